@@ -1,5 +1,6 @@
 """The proxy in front of a real store recognizes torch's requests, and cuts connections where it is told to."""
 
+import socket
 import time
 from collections.abc import Iterator
 from datetime import timedelta
@@ -50,6 +51,19 @@ def test_every_request_of_torchs_client_is_understood(proxy: Proxy) -> None:
     asked_by_connect = ("queue_len coxless", "barrier coxless:", "delete_key coxless:")
     said = [each.request for each, _ in proxy.requests() if not each.request.startswith(asked_by_connect)]
     assert said == [each.strip() for each in expected.split(",")]
+
+
+@pytest.mark.slow
+def test_a_stranger_is_turned_away_and_the_ranks_go_on(proxy: Proxy) -> None:
+    """Regression: a client of an etcd that had the port before ended the proxy."""
+    host, _, port = proxy.addresses[0].rpartition(":")
+    store = coxless.connect(proxy.addresses[0])
+    with socket.create_connection((host, int(port)), timeout=30) as stranger:
+        stranger.sendall(b"PRI * HTTP/2.0\r\n\r\n")
+        assert stranger.recv(1) == b""
+    store.set("met", "a stranger")
+    assert store.get("met") == b"a stranger"
+    assert proxy.cut_all() > 0
 
 
 def test_a_request_that_comes_in_pieces_is_one_request() -> None:

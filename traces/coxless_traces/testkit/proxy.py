@@ -24,7 +24,7 @@ from collections.abc import Mapping, Sequence
 from types import TracebackType
 from typing import Any, NamedTuple, Self
 
-from coxless_traces.testkit.wire import Request, RequestParser, stable_name
+from coxless_traces.testkit.wire import Request, RequestParser, UnknownRequest, stable_name
 
 CUTS = (
     "request lost",
@@ -228,7 +228,15 @@ class _Connection:
             if not self.forwarder.parse:
                 await loop.sock_sendall(self.server, data)
                 continue
-            for request in self.parser.feed(data):
+            try:
+                requests = self.parser.feed(data)
+            except UnknownRequest:
+                if self.number is not None:
+                    raise
+                # Every client of the store begins with a request that is known. This one looks for a server that had
+                # the port before, so the store does not need to hear it.
+                raise _Cut from None
+            for request in requests:
                 await self._forward(request)
 
     async def _forward(self, request: Request) -> None:
