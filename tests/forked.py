@@ -30,6 +30,8 @@ _BEGIN = "import sys; sys.path[:] = {!r}; from tests.forked import serve; serve(
 _MOST = 1 << 20
 """Bytes of a question."""
 _REAL = subprocess.Popen
+_PATH = tuple(sys.path)
+"""Where the process that forks finds its modules."""
 
 
 class _Wanted(NamedTuple):
@@ -77,7 +79,7 @@ class Forked(subprocess.Popen[Any]):
             cls._server, other = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
             with other:
                 _REAL(
-                    [sys.executable, "-c", _BEGIN.format(sys.path, other.fileno())],
+                    [sys.executable, "-c", _BEGIN.format([*_PATH], other.fileno())],
                     pass_fds=[other.fileno()],
                     start_new_session=True,
                 )
@@ -117,7 +119,7 @@ def _wanted(args: Any, given: Mapping[str, Any]) -> _Wanted | None:
 
 def _finds_the_same(environment: Mapping[str, str]) -> bool:
     """Whether a Python with these variables imports the same modules as this one, and treats them alike."""
-    if not set(filter(None, environment.get("PYTHONPATH", "").split(os.pathsep))) <= set(sys.path):
+    if not set(filter(None, environment.get("PYTHONPATH", "").split(os.pathsep))) <= set(_PATH):
         return False
     changed = dict(environment.items() ^ os.environ.items())
     return not any(name.startswith("PYTHON") for name in changed.keys() - {"PYTHONPATH", "PYTHONUNBUFFERED"})

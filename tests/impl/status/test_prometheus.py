@@ -118,6 +118,10 @@ def test_the_numbers_are_right_while_ranks_and_a_supervisor_are_killed(address: 
             return {series["metric"].get("rank"): float(series["value"][1]) for series in result}
         return {}
 
+    def of_both(query: str) -> dict[str | None, float]:
+        """On a busy machine a rank may have no number for a moment: the server did not get it in time."""
+        return until(lambda: answer if (answer := ask(query)).keys() == {"0", "1"} else None)
+
     with contextlib.ExitStack() as started:
         machines = [Machine(started, tmp_path, address, rank) for rank in range(2)]
         targets = [f"127.0.0.1:{machine.port}" for machine in machines]
@@ -134,7 +138,7 @@ def test_the_numbers_are_right_while_ranks_and_a_supervisor_are_killed(address: 
         started.callback(ends, server)
 
         until(lambda: ask("coxless_restarts_total == 1 and coxless_rejoins_total == 1").get("1"))
-        assert ask("coxless_restarts_total")["0"] == 0
+        assert of_both("coxless_restarts_total")["0"] == 0
         until(lambda: ask('coxless_updates_total{result="failed"} > 2').get("0"))
         assert ask("resets(coxless_iterations_total[1h])") == {"0": 0, "1": 0}, "a total never goes back"
 
@@ -142,15 +146,15 @@ def test_the_numbers_are_right_while_ranks_and_a_supervisor_are_killed(address: 
         ends(machines[1].process)
         again = Machine(started, tmp_path, address, 1, machines[1].port)
         until(lambda: ask("resets(coxless_iterations_total[1h]) == 1 and coxless_rejoins_total == 1").get("1"))
-        reached = ask("coxless_iteration")["0"]
+        reached = of_both("coxless_iteration")["0"]
         until(lambda: ask(f"coxless_iteration >= {reached}").get("1"))
-        # Both ranks have been in the crew from the start, but for the times at which rank 1 was dead.
-        counted = ask("increase(coxless_iterations_total[1h])")
-        assert 0 < counted["1"] < counted["0"]
-        assert ask("count by (run) (coxless_run_info)") == {None: 2}
+        counted = of_both("increase(coxless_iterations_total[1h])")
+        made = of_both("coxless_iteration")["0"]
+        assert all(0 < number < 1.1 * made for number in counted.values()), "Prometheus estimates; none counts twice"
+        until(lambda: ask("count by (run) (coxless_run_info)").get(None) == 2 or None)
         for query in QUERIES:
             none_yet = " or vector(0)" if "recovery" in query else ""  # only DataParallel measures these
-            assert ask(query.replace("$run", "j.b") + none_yet), query
+            until(lambda: ask(query.replace("$run", "j.b") + none_yet) or None)  # noqa: B023  (called at once)
 
         (tmp_path / "over").touch()
         assert [machine.process.wait(120) for machine in (machines[0], again)] == [0, 0]

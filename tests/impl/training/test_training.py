@@ -117,9 +117,11 @@ def test_the_first_that_is_left_deletes_the_addresses_of_the_dead(store: Any, mo
 
     monkeypatch.setattr(Cleaner, "delete", delete)
     harbour = Harbour(store, 4)
+    both = threading.Barrier(2, timeout=60)  # if one died earlier, the other would give up before it has averaged
 
     def die(name: str, iteration: Any, crew: Crew) -> None:
         if name == "averaged" and iteration.number == 2 and crew.member.rank in (0, 2):
+            both.wait()
             harbour.kill(crew.member)
             raise Killed
 
