@@ -47,6 +47,9 @@ docs: $(STAMP)
 verify: $(STAMP)
 	$(BIN)/python model/promela/compare.py --large
 	$(BIN)/coxless verify
+	$(BIN)/coxless prove
+	$(BIN)/coxless refinement --crashes 1 --restarts 1 --suspicions 1 --join-timeouts 0
+	$(BIN)/coxless refinement verified --sample 2000
 	$(BIN)/coxless cover --ranks 2 --iterations 2 --crashes 1 --restarts 1 --suspicions 1 --target tcp
 	$(BIN)/coxless cover --ranks 3 --iterations 2 --crashes 1 --symmetry --target tcp
 	$(BIN)/coxless cover --ranks 3 --iterations 1 --crashes 1 --restarts 1 --suspicions 1 --symmetry --target tcp

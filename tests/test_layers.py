@@ -29,6 +29,7 @@ LAYERS: dict[str, set[str]] = {
     "coxless.metrics": {"coxless", "coxless.stores"},
     "coxless.runtime": {"coxless", "coxless.protocol", "coxless.stores", "coxless.metrics"},
     "coxless.launcher": {"coxless", "coxless.protocol", "coxless.stores", "coxless.runtime"},
+    "coxless.hosts": {"coxless", "coxless.protocol", "coxless.stores", "coxless.runtime"},
     "coxless.status": {"coxless", "coxless.protocol", "coxless.stores", "coxless.runtime"},
     "coxless.training": {
         "coxless",
@@ -59,6 +60,7 @@ LAYERS: dict[str, set[str]] = {
     "coxless_model.pictures": {"coxless_model.checker", "coxless_model.spec", "coxless_model.runs"},
     "coxless_model.proof": {"coxless_model.checker", "coxless_model.spec", "coxless_model.runs"},
     "coxless_model.proof.solving": {"coxless_model.spec", "coxless_model.proof"},
+    "coxless_model.proof.ties": {"coxless_model.checker", "coxless_model.spec", "coxless_model.proof"},
     "coxless_model.cli": {
         "coxless_model.checker",
         "coxless_model.spec",
@@ -67,6 +69,7 @@ LAYERS: dict[str, set[str]] = {
         "coxless_model.explorer",
         "coxless_model.proof",
         "coxless_model.proof.solving",
+        "coxless_model.proof.ties",
     },
     "coxless_model.explorer": {
         "coxless_model.checker",
@@ -85,8 +88,15 @@ LAYERS: dict[str, set[str]] = {
     "coxless_traces.validate": {"coxless_traces", "coxless_traces.recordings", "coxless_traces.store_check"},
     "coxless_traces.report": {"coxless_traces.recordings", "coxless_traces.validate"},
     "coxless_traces.explorer": {"coxless_traces", "coxless_traces.replay", "coxless_traces.drawn"},
-    "coxless_traces.simulation": {"coxless_traces", "coxless_traces.validate"},
-    "coxless_traces.simulation.scale": {"coxless_traces.simulation"},
+    "coxless_traces.simulation": {
+        "coxless_traces",
+        "coxless_traces.validate",
+        "coxless_traces.simulation.machine",
+        "coxless_traces.simulation.network",
+    },
+    "coxless_traces.simulation.machine": set(),
+    "coxless_traces.simulation.network": {"coxless_traces.simulation.machine"},
+    "coxless_traces.simulation.scale": {"coxless_traces.simulation.network"},
     "coxless_traces.cli": {
         "coxless_traces",
         "coxless_traces.explorer",

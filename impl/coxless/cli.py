@@ -39,6 +39,7 @@ _SUMMARIES = {
     "mapping": "Print which model action is which store operation.",
     "verify": "Check the model in large configurations.",
     "prove": "Prove that the protocol is safe for any number of ranks.",
+    "refinement": "Check within bounds that the proof is about the model.",
     "validate": "Check the recording of a real run against the model.",
     "report": "Show a recorded run as a page.",
     "simulate": "Run the whole library in a simulated world, with faults.",

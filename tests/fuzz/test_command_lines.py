@@ -16,7 +16,7 @@ from coxless.stores.listening import bind
 from coxless_model.cli import commands as model_commands
 from coxless_model.runs import corpus
 
-COSTLY = ("verify", "cover", "mutants", "simulate", "fuzz", "prove")
+COSTLY = ("verify", "cover", "mutants", "simulate", "fuzz", "prove", "refinement")
 """These commands take minutes, so they only parse their arguments here."""
 
 

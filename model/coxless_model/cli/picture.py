@@ -41,15 +41,25 @@ def picture(file: Path, output: Path) -> None:
 
     Exit code: 0 done, 2 wrong usage, or a file that is no run of the model.
     """
-    draw = FORMATS.get(output.suffix)
-    if draw is None:
-        raise click.UsageError(f"a picture ends in {', '.join(FORMATS)}, not in {output.suffix or 'nothing'}")
+    draw = format_of(output)
     try:
         drawn = draw(scene(itf.read(file)))
     except itf.CorruptTrace as error:
         raise NoPicture(str(error)) from None
     except ValueError as error:
         raise NoPicture(f"{file}: {error}") from None
+    save(drawn, output)
+
+
+def format_of(output: Path) -> Callable[[Scene], str]:
+    """What draws a picture of this name. Raises a usage error."""
+    if output.suffix not in FORMATS:
+        raise click.UsageError(f"a picture ends in {', '.join(FORMATS)}, not in {output.suffix or 'nothing'}")
+    return FORMATS[output.suffix]
+
+
+def save(drawn: str, output: Path) -> None:
+    """Write the picture. Raises NoPicture."""
     try:
         output.write_text(drawn, encoding="utf-8")
     except OSError as error:

@@ -8,6 +8,7 @@ from rich.table import Table
 from rich.text import Text
 
 from coxless_model.cli.report import text
+from coxless_model.pictures.scene import Broken, Scene, Step
 from coxless_model.proof.concrete import Concrete
 from coxless_model.proof.effects import alive, has_record
 from coxless_model.proof.obligation import Obligation
@@ -101,15 +102,40 @@ def told(found: Counterexample, obligation: Obligation, reason: str) -> Renderab
     if found.actor is not None:
         parts.append(f"{text(found.actor)} takes the step {obligation.action}.")
     if found.after is not None:
-        after = dict(words.facts(found.after))
-        changed = [name for name in dict.fromkeys((*before, *after)) if before.get(name) != after.get(name)]
-        parts.append(
-            _table(
-                "what changes",
-                ((name, f"{before.get(name, 'nothing')} → {after.get(name, 'nothing')}") for name in changed),
-            )
-        )
+        parts.append(_table("what changes", _changes(found)))
     return Group(*parts, "")
+
+
+def _changes(found: Counterexample) -> Iterator[tuple[str, str]]:
+    words = _Words(found.before)
+    before, after = (dict(words.facts(each)) for each in (found.before, found.after or found.before))
+    for name in dict.fromkeys((*before, *after)):
+        if before.get(name) != after.get(name):
+            yield name, f"{before.get(name, 'nothing')} → {after.get(name, 'nothing')}"
+
+
+def drawn(found: Counterexample, obligation: Obligation, reason: str) -> Scene:
+    """What `told` says, as a picture: what each process and the store begin with, the step, and what it changes."""
+    state = found.before
+    processes = [text(each) for each in state.universe.members if alive(state, each) or each == found.actor]
+    lanes = (*(processes[:1] or ["nobody"]), "store", *processes[1:])
+
+    def on(lane: str, facts: Iterable[tuple[str, str]]) -> tuple[str, ...]:
+        return tuple(
+            f"{name.removeprefix(f'{lane} ')}: {fact}"
+            for name, fact in facts
+            if next((each for each in processes if name.startswith(f"{each} ")), "store") == lane
+        )
+
+    before, changes = list(_Words(state).facts(state)), list(_changes(found))
+    steps = [Step(place, "begins so", news=on(lane, before)) for place, lane in enumerate(lanes)]
+    if found.actor is not None:
+        actor, written = text(found.actor), on("store", changes)
+        steps.append(Step(lanes.index(actor), obligation.action, sent=bool(written), news=on(actor, changes)))
+        steps += [Step(1, "changes", news=written)] if written else []
+    broken = Broken(len(steps), obligation.conjunct, "it does not hold here", reason)
+    story = "The invariant allows this state. Perhaps no run reaches it."
+    return Scene("A counterexample to induction", story, "", lanes, 1, tuple(steps), broken, None)
 
 
 def _table(title: str, lines: Iterable[tuple[str, str]]) -> Table:

@@ -14,12 +14,14 @@ from rich.progress import Progress as Bar
 
 from coxless_model.cli import report
 from coxless_model.cli.bounds import mutant_named
-from coxless_model.cli.proof_report import disagreement, opened, summary, told, verdict_of
+from coxless_model.cli.picture import format_of, save
+from coxless_model.cli.proof_report import disagreement, drawn, opened, summary, told, verdict_of
 from coxless_model.proof import CONJUNCTS, Obligation, obligations
 from coxless_model.proof.solving.counterexample import counterexample
 from coxless_model.proof.solving.known import KnownAnswers, usual_file
 from coxless_model.proof.solving.solved import NOT_ASKED, OnAnswer, Solved, solve, unsolved
 from coxless_model.proof.solving.solvers import SOLVERS, Verdict
+from coxless_model.proof.ties import refinement
 from coxless_model.runs.configuration import BUDGETS
 from coxless_model.spec.mutants import Mutant
 
@@ -47,6 +49,11 @@ PATIENCE = 5.0
     type=click.Path(path_type=Path, file_okay=False),
     help="Write the obligations here as SMT-LIB files, and ask no solver.",
 )
+@click.option(
+    "--picture",
+    type=click.Path(path_type=Path, dir_okay=False),
+    help="Draw the counterexample, if there is one: .svg, .html or .mmd.",
+)
 @click.pass_context
 def prove(context: click.Context, /, what: str, solvers: tuple[str, ...], **options: Any) -> None:
     """Prove that the protocol is safe for any number of ranks and iterations.
@@ -54,15 +61,18 @@ def prove(context: click.Context, /, what: str, solvers: tuple[str, ...], **opti
     The argument is `hardened` (the protocol of the library, the default), or the name of a mutant.
 
     The proof is an invariant. Each obligation says that one step keeps one part of it, or that a property follows from
-    it. Two solvers, z3 and cvc5, have to prove every obligation. If one does not hold, a state and a step show why.
+    it, or that a step function of the model takes only such steps. Two solvers, z3 and cvc5, have to prove every
+    obligation. If one does not hold, a state and a step show why.
 
     Exit code: 0 all obligations are proved, 1 one of them does not hold, 2 wrong usage, 3 undetermined: a solver gave
     up or reached its limit, or Ctrl-C ended it.
     """
     guard = None if what == "hardened" else _mutant(what).guard
+    if options["picture"] is not None:
+        format_of(options["picture"])
     try:
         with Console(stderr=True).status("writing the obligations"):  # seconds
-            asked = obligations(guard)
+            asked = all_obligations(guard)
     except ValueError as error:
         raise click.UsageError(str(error)) from None
     except KeyboardInterrupt:
@@ -79,8 +89,13 @@ def prove(context: click.Context, /, what: str, solvers: tuple[str, ...], **opti
     except KeyboardInterrupt:
         answered = sum(NOT_ASKED not in each.answers.values() for each in whole)
         click.echo(f"Interrupted after {answered} of {len(whole)} obligations.\n")
-    _show(whole, guard)
+    _show(whole, guard, options["picture"])
     context.exit(EXIT[verdict_of(whole)])
+
+
+def all_obligations(guard: str | None) -> tuple[Obligation, ...]:
+    """Those of the invariant; for the protocol itself, also those that its step functions give."""
+    return (*obligations(guard), *(each.written() for each in (refinement.questions() if guard is None else ())))
 
 
 def _mutant(name: str) -> Mutant:
@@ -118,24 +133,27 @@ def _progress(whole: Sequence[Solved]) -> Iterator[OnAnswer]:
         yield show
 
 
-def _show(whole: Sequence[Solved], mutant: str | None) -> None:
+def _show(whole: Sequence[Solved], mutant: str | None, picture: Path | None) -> None:
     if disputed := [each for each in whole if each.disputed]:
         report.to_console(disagreement(disputed))
     if verdict_of(whole) is not Verdict.PROVED:
         report.to_console(opened(whole))
     refuted = [each.obligation for each in whole if each.verdict is Verdict.REFUTED and not each.disputed]
     if refuted:
-        _show_counterexample(refuted[0], mutant)
+        _show_counterexample(refuted[0], mutant, picture)
     report.to_console(summary(whole, mutant))
 
 
-def _show_counterexample(obligation: Obligation, mutant: str | None) -> None:
+def _show_counterexample(obligation: Obligation, mutant: str | None, picture: Path | None) -> None:
     found = counterexample(obligation, mutant, PATIENCE)
     if found is None:
         click.echo("No small counterexample was found.\n")
         return
     reason = CONJUNCTS[obligation.conjunct].why if obligation.conjunct in CONJUNCTS else ""
     report.to_console(told(found, obligation, reason))
+    if picture is not None:
+        save(format_of(picture)(drawn(found, obligation, reason)), picture)
+        click.echo(f"The picture is {picture}.")
     if mutant is not None:
         click.echo(
             f"`coxless check {mutant}` looks for a run that leads to damage. `coxless trace --corpus DIR` writes it to "

@@ -1,7 +1,7 @@
 """The proof for any number of ranks and iterations: an invariant, and what each step must show of it.
 
 `steps.py` says what the protocol does, `promises.py` what it promises, `invariant.py` and `barrier.py` why it keeps its
-promises, and `scope.py` what the proof does not say. `conformance.py` holds all of it against the functions that the
+promises, and `scope.py` what the proof does not say. `ties/` holds all of it against the functions that the
 search explores.
 """
 

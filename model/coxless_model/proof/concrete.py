@@ -17,6 +17,7 @@ from coxless_model.spec.values import Epoch, Listed, Member, Record, genesis, li
 
 Table = dict[tuple[Any, ...], Any]
 FLAGS = ("", "o", "f", "j")
+_ARGUMENTS = {name: tuple(map(str, sorts[:-1])) for name, sorts in FIELDS.items()}
 
 
 class Look(NamedTuple):
@@ -116,7 +117,7 @@ class Universe:
 
     def places(self, field: str) -> Iterator[tuple[Any, ...]]:
         """All arguments of a field."""
-        return product(*(self.by_sort[str(sort)] for sort in FIELDS[field][:-1]))
+        return product(*(self.by_sort[sort] for sort in _ARGUMENTS[field]))
 
 
 NO_EPOCH = Epoch(0, ())
@@ -216,8 +217,6 @@ def _process(system: Hardened, found: dict[str, Table], p: Process, truth: dict[
     )
     coming = p.pending or p.proposal
     fields |= {} if coming is None else record_fields(coming, "next_")
-    if p.at == "recover":  # It reads the register again, before anything rests on this.
-        fields["attention"] = False
     if last:  # The model ends here. To the proof, this process trains its next iteration, for ever.
         fields |= {"at": "arrive", "broken": False}
     for name, value in fields.items():

@@ -99,9 +99,9 @@ def decided(setting: Setting, s: State, p: Value, v: Record) -> State:
 
 
 def lose_reply(setting: Setting, s: State, p: Value) -> State:
-    """22. The connection was lost. The register is read again, so what p knows of attention does not matter."""
+    """22. The connection was lost. The register is read again."""
     flag = s.flag(p) if setting.guards("keep_vote") else If(equal(s.flag(p), "f"), "o", s.flag(p), FLAG)
-    return go(s, p, "recover", signed=False, full=False, broken=False, attention=False, flag=flag)
+    return go(s, p, "recover", signed=False, full=False, broken=False, flag=flag)
 
 
 def due(s: State, p: Value, these: Callable[[Value], Formula]) -> State:

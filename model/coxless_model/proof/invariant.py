@@ -70,6 +70,11 @@ def enough(s: State) -> Formula:
     return Implies(s.register_k() >= 1, s.size(s.register_epoch()) >= s.min_ranks())
 
 
+def winner(s: State) -> Formula:
+    """Who has won the last decision is listed in it: nobody proposes a list without itself."""
+    return Implies(s.register_k() >= 1, s.listed(s.register_epoch(), s.register_winner()))
+
+
 # --- Processes --------------------------------------------------------------------------------------------------------
 
 
@@ -194,6 +199,18 @@ def timeouts(s: State) -> Formula:
     return s.every(lambda m: when(s.join_timeout(m), lambda: s.waited(m)))
 
 
+def nothing_left_over(s: State) -> Formula:
+    """What a process knows for one step only, it knows at no other: it forgets it when it goes on."""
+    return s.every(
+        lambda m: And(
+            Implies(s.beating(m), equal(s.at(m), "read_heartbeat")),
+            Implies(equal(s.at(m), "create_register"), Not(s.join_timeout(m))),
+            Implies(equal(s.at(m), "recover"), Not(s.signed(m))),
+            Implies(equal(s.at(m), "read_members"), among(s.mode(m), "join", "learn")),
+        )
+    )
+
+
 KNOWLEDGE = (
     register,
     record,
@@ -203,6 +220,7 @@ KNOWLEDGE = (
     lists,
     since,
     enough,
+    winner,
     numbers,
     members,
     joiners,
@@ -215,6 +233,7 @@ KNOWLEDGE = (
     replaced,
     floors,
     timeouts,
+    nothing_left_over,
 )
 
 # --- The whole --------------------------------------------------------------------------------------------------------

@@ -43,6 +43,11 @@ def symbolic(value: Value) -> bool:
     return isinstance(value, z3.ExprRef)
 
 
+def is_value_of(text: str, sort: Any) -> bool:
+    """Whether the sort has a flag, a mode or a step of this name."""
+    return any(sort.eq(each) and text in terms for each, terms in _TERMS.items())
+
+
 def term(value: Value, sort: Any) -> Value:
     """The solver's term for a value. Flags, modes and steps are written as texts."""
     if symbolic(value):
@@ -53,11 +58,11 @@ def term(value: Value, sort: Any) -> Value:
 
 
 def And(*parts: Formula) -> Formula:
-    return _joined(parts, True, z3.And)
+    return _joined(parts, True, z3.Z3_mk_and)
 
 
 def Or(*parts: Formula) -> Formula:
-    return _joined(parts, False, z3.Or)
+    return _joined(parts, False, z3.Z3_mk_or)
 
 
 def _joined(parts: tuple[Formula, ...], neutral: bool, join: Callable[..., Formula]) -> Formula:
@@ -68,11 +73,18 @@ def _joined(parts: tuple[Formula, ...], neutral: bool, join: Callable[..., Formu
             if part is (not neutral):
                 return part
             terms.append(part)
-    return neutral if not terms else terms[0] if len(terms) == 1 else join(*terms)
+    if len(terms) < 2:
+        return terms[0] if terms else neutral
+    return _formula(join, len(terms), (z3.Ast * len(terms))(*(each.ast for each in terms)))
+
+
+def _formula(make: Callable[..., Any], *arguments: Any) -> Formula:
+    """Made by z3's C interface, which checks the sorts. `z3.And` checks them again, and takes ten times as long."""
+    return z3.BoolRef(make(TRUTH.ctx_ref(), *arguments), TRUTH.ctx)
 
 
 def Not(part: Formula) -> Formula:
-    return z3.Not(part) if symbolic(part) else not part
+    return _formula(z3.Z3_mk_not, part.ast) if symbolic(part) else not part
 
 
 def Implies(reason: Formula, consequence: Formula) -> Formula:
@@ -94,8 +106,8 @@ def If(condition: Formula, yes: Value, no: Value, sort: Any = None) -> Value:
 
 def equal(one: Value, other: Value) -> Formula:
     if symbolic(one):
-        other = term(other, one.sort())
-        return True if one.eq(other) else one == other
+        other = other if symbolic(other) else term(other, one.sort())
+        return True if one.eq(other) else _formula(z3.Z3_mk_eq, one.ast, other.ast)
     return equal(other, one) if symbolic(other) else one == other
 
 

@@ -13,3 +13,5 @@ class Obligation:
     """The conjunct that must hold after the step, or the property that is to follow."""
     smt2: str
     """An SMT-LIB 2.6 script that ends in its one `(check-sat)`. `unsat` means: proved."""
+    shorter: str = ""
+    """The same with only some of what is given. It mostly suffices, and a solver reads it in a fraction of the time."""

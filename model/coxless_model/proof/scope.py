@@ -26,8 +26,10 @@ ASSUMED: dict[str, str] = {
         "facts are proved: `counted`, and the step `count_in: counted twice`, which never happens."
     ),
     "the steps": (
-        "The steps of the proof are written a second time, as relations. Tests hold them against the functions that "
-        "the search explores: each transition has to be one that the relations allow."
+        "The invariant is proved of relations. The model's own step functions run on symbolic values, and the solvers "
+        "prove that each of their paths consists of these relations. Only within bounds is that checked of "
+        "`read_arrived` and `read_heartbeat` with its `close`, which loop over lists, and of what the environment and "
+        "the ghost do."
     ),
 }
 """What the proof rests on."""

@@ -45,9 +45,14 @@ class Question(NamedTuple):
     given: str
     """What is known, as a script."""
     goal: Callable[[], Formula]
+    mostly_enough: str = ""
+    """A part of what is given."""
 
     def written(self) -> Obligation:
-        return Obligation(self.action, self.conjunct, f"{self.given}{_assertions([Not(self.goal())])}(check-sat)\n")
+        asked = f"{_assertions([Not(self.goal())])}(check-sat)\n"
+        return Obligation(
+            self.action, self.conjunct, self.given + asked, self.mostly_enough and self.mostly_enough + asked
+        )
 
 
 def obligations(mutant: str | None = None) -> tuple[Obligation, ...]:
@@ -75,9 +80,10 @@ def questions(mutant: str | None = None) -> Iterator[Question]:
     for name, promise in OF_A_STATE.items():
         yield Question("property", name, known_before(), partial(promise, before))
     for step, way in taken:
-        given = known_before() + _assertions([way.guard])
+        guard = _assertions([way.guard])
         for name, goal in _goals(before, way):
-            yield Question(f"{step}: {way.name}" if way.name else step, name, given, goal)
+            action = f"{step}: {way.name}" if way.name else step
+            yield Question(action, name, known_before() + guard, goal, _known_about(name) + guard)
 
 
 def _goals(before: State, way: Way) -> Iterator[tuple[str, Callable[[], Formula]]]:
@@ -86,7 +92,7 @@ def _goals(before: State, way: Way) -> Iterator[tuple[str, Callable[[], Formula]
         return
     changed = {name for name, function in way.after.functions.items() if function is not before.functions[name]}
     for name, conjunct in CONJUNCTS.items():
-        if _read_by(name) & changed:
+        if read_by(name) & changed:
             yield name, partial(conjunct.holds, way.after)
     for name, promise in OF_A_STEP.items():
         if name == "S5 monotonic" or "register_k" in changed:
@@ -94,7 +100,7 @@ def _goals(before: State, way: Way) -> Iterator[tuple[str, Callable[[], Formula]
 
 
 @cache
-def _read_by(name: str) -> frozenset[str]:
+def read_by(name: str) -> frozenset[str]:
     """The fields of the state that the conjunct reads."""
     seen: set[str] = set()
     s = any_state()
@@ -119,7 +125,17 @@ def known_of_names() -> str:
 @cache
 def known_before() -> str:
     """The beginning of a script about a step: the invariant holds before it."""
-    return known_of_names() + _assertions(conjunct.holds(any_state()) for conjunct in CONJUNCTS.values())
+    return known_of_names() + "".join(map(_holds, CONJUNCTS))
+
+
+def _known_about(name: str) -> str:
+    """Most conjuncts hold after most steps just because they held before."""
+    return known_of_names() + "".join(_holds(each) for each in CONJUNCTS if each in (name, "register", "record"))
+
+
+@cache
+def _holds(name: str) -> str:
+    return _assertions([CONJUNCTS[name].holds(any_state())])
 
 
 def names_and_lists(s: State) -> Iterator[Formula]:

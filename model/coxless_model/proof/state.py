@@ -27,6 +27,7 @@ from coxless_model.proof.logic import (
     If,
     Value,
     equal,
+    symbolic,
     term,
 )
 
@@ -202,7 +203,15 @@ def _unknown(name: str, *sorts: Any) -> Function:
     if len(sorts) == 1:
         return _constant(z3.Const(name, sorts[0]))
     function = z3.Function(name, *sorts)
-    return lambda *x: function(*map(term, x, sorts))
+    made: dict[tuple[Any, ...], Value] = {}  # z3 is slow to make a term; one that is kept keeps its arguments' ids
+
+    def applied(*place: Value) -> Value:
+        key = tuple((each.get_id(),) if symbolic(each) else each for each in place)
+        if key not in made:
+            made[key] = function(*map(term, place, sorts))
+        return made[key]
+
+    return applied
 
 
 def any_state() -> Symbolic:

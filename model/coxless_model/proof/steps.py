@@ -1,7 +1,7 @@
 """The steps of the protocol, as relations between the state before and the state after.
 
 They say what `spec/hardened.py` and `spec/recovery.py` say, step by step and under the same names, for any number of
-ranks. `conformance.py` holds them against the model: each transition of the model is one or a few of these steps.
+ranks. `ties/` holds them against the model: each transition of the model is one or a few of these steps.
 
 A step may go in several *ways*. Each has a guard, which says when it is possible. Where the model asks something that
 does not matter for safety (does a heartbeat arrive, is a list still there), both ways are possible at any time. So the

@@ -9,7 +9,9 @@ from click.testing import CliRunner, Result
 from rich.console import Console
 
 from coxless_model.cli import prove
-from coxless_model.cli.proof_report import told
+from coxless_model.cli.proof_report import drawn, told
+from coxless_model.cli.refinement import refinement
+from coxless_model.pictures.svg import svg
 from coxless_model.proof import CONJUNCTS, Obligation, obligations, scripts
 from coxless_model.proof.solving.counterexample import counterexample
 from coxless_model.proof.solving.known import KnownAnswers
@@ -27,7 +29,7 @@ def answered(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Answered:
 
     def prepare(*answers: tuple[Verdict, Verdict]) -> None:
         asked = [Obligation("arrive", f"part {place}", QUESTION.format(place)) for place in range(len(answers))]
-        monkeypatch.setattr(prove, "obligations", lambda mutant: asked)
+        monkeypatch.setattr(prove, "all_obligations", lambda mutant: asked)
         monkeypatch.setattr(prove, "usual_file", lambda: tmp_path / "proofs")
         monkeypatch.setattr(prove, "counterexample", lambda *_: None)
         known = KnownAnswers(tmp_path / "proofs")
@@ -129,3 +131,19 @@ def test_a_counterexample_is_a_state_and_a_step_that_break_the_invariant(monkeyp
     console = Console(width=200, record=True, file=StringIO())
     console.print(told(found, asked, CONJUNCTS["record"].why))
     assert "propose_same_epoch → arrive" in console.export_text()
+    assert "record is violated" in svg(drawn(found, asked, ""))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("arguments", "code", "said"),
+    [
+        ("--iterations 1 --crashes 0 --join-timeouts 0", 0, "| they agree |"),
+        ("commit --sample 500", 1, "no steps of the proof do what the model does"),
+        ("--store-losses 1", 2, "the proof has no store losses"),
+        ("verified --ranks 3", 2, "has its own bounds"),
+    ],
+)
+def test_the_model_is_held_against_the_proof(arguments: str, code: int, said: str) -> None:
+    result = CliRunner().invoke(refinement, arguments, catch_exceptions=False)
+    assert (result.exit_code, said in result.output) == (code, True), result.output

@@ -2,19 +2,24 @@
 
 from functools import partial
 from itertools import groupby
+from pathlib import Path
 
 import pytest
 import z3
 
+from coxless_model.cli.prove import all_obligations
 from coxless_model.proof import obligations
+from coxless_model.proof.logic import Not, Or
 from coxless_model.proof.promises import OF_A_DECISION, OF_A_STATE, OF_A_STEP
 from coxless_model.proof.scripts import ACTOR, Question, known_of_names, questions
+from coxless_model.proof.solving.examples import has_small_example
+from coxless_model.proof.solving.solvers import Verdict, ask
 from coxless_model.proof.state import any_state
 from coxless_model.spec.mutants import MUTANTS
 
 EFFORT = 400_000
-"""The most that z3 may do for one obligation, in its own unit. Unlike a time, it is the same on a busy machine. Each
-obligation of the protocol needs less than half of it.
+"""The most that z3 may do for one obligation, in its own unit. Unlike a time, it is the same on a busy machine. The
+few that need more are asked as `coxless prove` asks them.
 """
 
 
@@ -29,13 +34,16 @@ def answers(those: list[str]) -> list[str]:
 
 @pytest.mark.slow
 def test_every_obligation_is_discharged() -> None:
-    whole = obligations()
+    whole = all_obligations(None)
     for action, those in groupby(whole, key=lambda each: each.action):
         asked = list(those)
         said = answers([each.smt2 for each in asked])
-        open_ = [each.conjunct for each, answer in zip(asked, said, strict=True) if answer != "unsat"]
+        hard = [each for each, answer in zip(asked, said, strict=True) if answer != "unsat"]
+        open_ = [each.conjunct for each in hard if ask("z3", each.smt2, 5).verdict is not Verdict.PROVED]
         assert open_ == [], action
     assert len(whole) > 1500
+    for each in whole[::7]:  # the shorter form takes nothing for given that the whole one does not
+        assert set(each.shorter.split("(assert ")) - {""} <= set(each.smt2.split("(assert "))
 
 
 CLOSE, WON = "read_heartbeat: close", "propose_same_epoch: won"
@@ -105,7 +113,24 @@ def the(guard: str | None, action: str, conjunct: str) -> Question:
 @pytest.mark.slow
 @pytest.mark.parametrize("guard", OPENED)
 def test_without_a_guard_an_obligation_is_open(guard: str) -> None:
-    assert answers([the(guard, *OPENED[guard]).written().smt2]) != ["unsat"]
+    smt2 = the(guard, *OPENED[guard]).written().smt2
+    if OPENED[guard][0] == CLOSE:  # z3 gives up on most of these. ties/test_promises.py has a run against each.
+        assert answers([smt2]) != ["unsat"]
+    else:
+        assert has_small_example(smt2, seconds=1)
+
+
+def test_the_page_about_the_proof_has_this_table() -> None:
+    page = (Path(__file__).parents[3] / "docs/explanation/proof.md").read_text(encoding="utf-8")
+    for guard, (step, conjunct) in OPENED.items():
+        assert f"| `{guard}` | {step} | {conjunct} |" in page
+
+
+@pytest.mark.slow
+def test_the_opposite_of_a_conclusion_cannot_be_proved() -> None:
+    """It could, if what an obligation takes for given contradicted itself."""
+    asked = the(None, WON, "S2 no gap")
+    assert has_small_example(asked._replace(goal=lambda: Not(asked.goal())).written().smt2, seconds=1)
 
 
 def test_a_mutant_outside_the_proof_is_an_error() -> None:
@@ -114,8 +139,8 @@ def test_a_mutant_outside_the_proof_is_an_error() -> None:
 
 
 @pytest.mark.parametrize("name", [*OF_A_STATE, *OF_A_STEP])
-def test_no_promise_holds_in_every_state(name: str) -> None:
-    """So each of them needs the invariant, and says something."""
+def test_not_even_a_weakened_promise_holds_in_every_state(name: str) -> None:
+    """So each of them needs the invariant, and says something. Weakened, it says nothing of the first iterations."""
     before = any_state()
     promise = (
         partial(OF_A_STATE[name], before)
@@ -124,4 +149,5 @@ def test_no_promise_holds_in_every_state(name: str) -> None:
         if name in OF_A_DECISION
         else the(None, WON, name).goal
     )
-    assert answers([Question("", name, known_of_names(), promise).written().smt2]) == ["sat"]
+    weakened = partial(Or, before.register_k() < 3, promise())
+    assert answers([Question("", name, known_of_names(), weakened).written().smt2]) == ["sat"]

@@ -13,7 +13,7 @@ from coxless_model.proof.obligation import Obligation
 from coxless_model.proof.scripts import ACTOR, CHOICE
 from coxless_model.proof.solving.examples import Example, Value, example
 from coxless_model.proof.state import FIELDS, FIXED, Function, State
-from coxless_model.proof.steps import Choice, Way, ways
+from coxless_model.proof.steps import EVENTS, STEPS, Choice, Way, ways
 from coxless_model.spec.values import Member
 
 
@@ -41,6 +41,8 @@ def counterexample(obligation: Obligation, mutant: str | None, seconds: float) -
         return Counterexample(None, state, None)
     chosen = (found.tables.get(str(each), {}).get(()) for each in (ACTOR, *CHOICE))
     actor, *choice = (names.get(each, each) for each in chosen)
+    if obligation.action.partition(": ")[0] not in STEPS | EVENTS:  # a path of the model that the proof lacks
+        return Counterexample(actor, state, None)
     way = _way(obligation.action, mutant, state, actor, Choice(*choice))
     return Counterexample(actor, state, None if way.after is None else _concrete(way.after, state))
 

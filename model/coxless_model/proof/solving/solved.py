@@ -7,6 +7,7 @@ kills when it has used too much processor time.
 import multiprocessing
 import os
 import signal
+import time
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future, as_completed
 from typing import NamedTuple
@@ -16,10 +17,12 @@ from pebble import ProcessExpired, ProcessPool
 from coxless_model.proof.obligation import Obligation
 from coxless_model.proof.solving.examples import has_small_example
 from coxless_model.proof.solving.known import KnownAnswers
-from coxless_model.proof.solving.solvers import Answer, Verdict, ask
+from coxless_model.proof.solving.solvers import Answer, Verdict, ask, proves_at_once
 
 GRACE = 20.0
 """Seconds of processor time beyond its limit at which a solver is killed."""
+SHORT = 0.02
+"""Seconds of processor time for the shorter form of an obligation."""
 FIRST = 0.5
 """Seconds of processor time after which a small example is looked for. Most proofs are found in a tenth of it."""
 SMALL = 0.5
@@ -89,7 +92,7 @@ def solve(whole: Sequence[Solved], seconds: float, known: KnownAnswers, on_answe
                     on_answer(each, solver)
                     continue
                 limit = min(seconds, SECOND_OPINION) if each.verdict is Verdict.REFUTED else seconds
-                asked[pool.schedule(_answer, (solver, smt2, limit, limit + GRACE))] = each
+                asked[pool.schedule(_answer, (solver, each.obligation, limit, limit + GRACE))] = each
             for done in as_completed(asked):
                 each = asked[done]
                 each.answers[solver] = answer = _result(done, seconds)
@@ -100,10 +103,13 @@ def solve(whole: Sequence[Solved], seconds: float, known: KnownAnswers, on_answe
         pool.join()
 
 
-def _answer(solver: str, smt2: str, seconds: float, killed_after: float) -> Answer:
+def _answer(solver: str, obligation: Obligation, seconds: float, killed_after: float) -> Answer:
     """The solver's answer. Where z3 is lost among examples of every size, a small one may still be there."""
     signal.setitimer(signal.ITIMER_PROF, killed_after)
+    smt2, began = obligation.smt2, time.process_time()
     try:
+        if obligation.shorter and proves_at_once(solver, obligation.shorter, SHORT):
+            return Answer(Verdict.PROVED, time.process_time() - began)
         if solver == "z3":
             answer = ask(solver, smt2, min(seconds, FIRST))
             if answer.verdict is Verdict.UNKNOWN and has_small_example(smt2, SMALL):

@@ -6,6 +6,7 @@ A solver is given an amount of work, and no time on the clock: so the answer is 
 import time
 from collections.abc import Callable
 from enum import StrEnum
+from functools import lru_cache
 from typing import NamedTuple
 
 import cvc5
@@ -34,26 +35,33 @@ MOST_WORK = 2**32 - 1
 VERDICTS = {"unsat": Verdict.PROVED, "sat": Verdict.REFUTED, "unknown": Verdict.UNKNOWN}
 
 
-def _z3(script: str) -> str:
-    context = z3.Context()  # has to outlive the call
-    return str(z3.Z3_eval_smtlib2_string(context.ref(), script))
+Session = Callable[[str], str]
+"""Runs commands, and returns what the solver's own program would print. It remembers those before."""
 
 
-def _cvc5(script: str) -> str:
+def _z3() -> Session:
+    context = z3.Context()
+    return lambda script: str(z3.Z3_eval_smtlib2_string(context.ref(), script))
+
+
+def _cvc5() -> Session:
     terms = cvc5.TermManager()
     solver, symbols = cvc5.Solver(terms), cvc5.SymbolManager(terms)
-    parser = cvc5.InputParser(solver, symbols)
-    parser.setStringInput(cvc5.InputLanguage.SMT_LIB_2_6, script, "obligation")
-    replies = []
-    while not (command := parser.nextCommand()).isNull():
-        replies.append(str(command.invoke(solver, symbols)))
-    return "".join(replies)
+
+    def run(script: str) -> str:
+        parser = cvc5.InputParser(solver, symbols)
+        parser.setStringInput(cvc5.InputLanguage.SMT_LIB_2_6, script, "obligation")
+        replies = []
+        while not (command := parser.nextCommand()).isNull():
+            replies.append(str(command.invoke(solver, symbols)))
+        return "".join(replies)
+
+    return run
 
 
 class Solver(NamedTuple):
     version: str
-    run: Callable[[str], str]
-    """Runs a script, and returns what the solver's own program would print."""
+    start: Callable[[], Session]
     limit: str
     """The option for the most work on one question, in a unit of the solver."""
     pace: int
@@ -84,13 +92,27 @@ def ask(name: str, smt2: str, seconds: float) -> Answer:
     """
     began = time.process_time()
     try:
-        printed = SOLVERS[name].run(script_for(name, smt2, seconds))
+        printed = SOLVERS[name].start()(script_for(name, smt2, seconds))
     except (z3.Z3Exception, RuntimeError) as error:
         raise ValueError(f"{name} cannot read the script: {_text(error)}") from None
     word, _, reason = printed.strip().partition(" ")
     if word not in VERDICTS or "\n" in printed.strip():
         raise ValueError(f"{name} was to answer one question, and printed {printed!r}")
     return Answer(VERDICTS[word], time.process_time() - began, reason.strip("()").lower())
+
+
+def proves_at_once(name: str, smt2: str, seconds: float) -> bool:
+    """Whether a solver that is running already proves it. To start one takes longer than most proofs do."""
+    declarations, word, rest = smt2.partition("(assert ")
+    session = _running(name, script_for(name, declarations, seconds))
+    return session(f"(push 1)\n{word}{rest}(pop 1)\n").strip() == "unsat"
+
+
+@lru_cache(maxsize=1)
+def _running(name: str, beginning: str) -> Session:
+    session = SOLVERS[name].start()
+    session(beginning)
+    return session
 
 
 def _text(error: Exception) -> str:

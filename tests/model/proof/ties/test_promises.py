@@ -5,11 +5,11 @@ from pathlib import Path
 import pytest
 
 from coxless_model.proof.concrete import first, follow
-from coxless_model.proof.conformance import broken_promises
+from coxless_model.proof.ties.conformance import broken_promises
 from coxless_model.runs import itf
 from coxless_model.spec.mutants import MUTANTS, Mutant
 
-RUNS = Path(__file__).parents[3] / "traces" / "mutants"
+RUNS = Path(__file__).parents[4] / "traces" / "mutants"
 NOT_COMPARED = {
     "spare_the_register": "The proof calls it S1 that an iteration is decided again after the register was deleted.",
     "stand_down": "To the proof this is a step that never happens, and no promise.",

@@ -62,6 +62,8 @@ class Taken(NamedTuple):
 
     name: str
     before: State
+    actor: Member
+    choice: Choice
 
 
 def admitted(system: Hardened, before: Seen, action: Action, after: Seen) -> tuple[Taken, ...] | None:
@@ -99,8 +101,8 @@ def admitted(system: Hardened, before: Seen, action: Action, after: Seen) -> tup
             return taken
         if len(taken) < MOST_STEPS:
             waiting += [
-                (catch_up(later, p), (*taken, Taken(name, s)))
-                for name, later in _possible(s, p, choice, _events(action))
+                (catch_up(later, p), (*taken, Taken(name, s, p, choice)))
+                for name, later in possible(s, p, choice, _events(action))
             ]
     return None
 
@@ -116,7 +118,7 @@ def _same(first: State) -> dict[str, Function]:
     return {name: function for name, function in first.functions.items() if name not in SHOWN}
 
 
-def _possible(s: State, p: Member, choice: Choice, events: tuple[str, ...]) -> Iterator[tuple[str, State]]:
+def possible(s: State, p: Member, choice: Choice, events: tuple[str, ...]) -> Iterator[tuple[str, State]]:
     """The steps that the proof allows here, each with the state after it."""
     for name in (*events, *([s.at(p)] if s.at(p) in STEPS else [])):
         for way in ways(Setting(), s, p, choice, name):
