@@ -33,7 +33,11 @@ def fresh_clone(origin: Store) -> Store:
     It blocks for as long as the server is stopped, so call it in an `Attempt`. Raises OSError and RuntimeError.
     """
     clone = kind_of(origin).clone(origin)
-    clone.check([keys.REGISTER])  # only a reply proves that the server serves
+    try:
+        clone.check([keys.REGISTER])  # only a reply proves that the server serves
+    except BaseException:
+        close_store(clone)
+        raise
     return clone
 
 

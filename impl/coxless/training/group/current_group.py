@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from datetime import timedelta
 
 from coxless.training.group.crew_interface import CrewLike, IterationLike
@@ -31,6 +32,7 @@ class CurrentGroup:
         self._watch = watch
         self._background = Background()
         self._cleaner = Cleaner(crew.store)
+        weakref.finalize(self, self._background.end, self._cleaner.close).atexit = False
 
     def covers(self, iteration: IterationLike) -> bool:
         """Whether the group of this iteration's epoch is there. Raises RuntimeError for one that has failed."""

@@ -15,6 +15,7 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterable
+from contextlib import ExitStack
 from datetime import timedelta
 from functools import partial
 from typing import Any, NamedTuple
@@ -28,7 +29,7 @@ from coxless.protocol.operations import ConnectionBroken
 from coxless.stores.blocking_calls import start_in_torch
 from coxless.stores.connection import Connection
 from coxless.stores.outage import Outage
-from coxless.stores.torch_stores import fresh_clone
+from coxless.stores.torch_stores import close_store, fresh_clone
 from coxless.training.group.pending_work import Background
 from coxless.training.group.sealed_store import NamedPrefix, SealedStore
 
@@ -236,7 +237,12 @@ def open_group(
 
     def meet() -> None:
         try:
-            made.append(make(NamedPrefix(_prefix(epoch), fresh_clone(store)), index, size, timeout))
+            with ExitStack() as opened:
+                own = fresh_clone(store)
+                opened.callback(close_store, own)
+                made.append(make(NamedPrefix(_prefix(epoch), own), index, size, timeout))
+                # The backend may use its store as long as it lives. An EtcdStore does not close itself.
+                weakref.finalize(made[0], background.call, opened.pop_all().close).atexit = False
         except BaseException as error:  # noqa: BLE001  (raised below, in the caller's thread)
             failures.append(error)
         met.set()
@@ -282,6 +288,11 @@ class Cleaner:
             self._delete(epoch, mine, backend)
         except ConnectionBroken:  # that shows only when it is used
             self._delete(epoch, mine, backend)
+
+    def close(self) -> None:
+        """Close the connection, if there is one."""
+        if self._connection is not None:
+            self._connection.close()
 
     def _delete(self, epoch: str, indices: list[int], backend: str | MakeBackend) -> None:
         if self._connection is None:

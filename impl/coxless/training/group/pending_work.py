@@ -32,7 +32,8 @@ class Background:
         self._jobs: SimpleQueue[Callable[[], object]] = SimpleQueue()
         self._parked: list[_Parked] = []
         self._thread: threading.Thread | None = None
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()  # reentrant: a finalizer may make a call
+        self._ending = False
 
     @property
     def pending(self) -> int:
@@ -72,12 +73,21 @@ class Background:
                 self._thread = threading.Thread(target=self._run, name="coxless-background", daemon=True)
                 self._thread.start()
 
+    def end(self, last: Callable[[], object]) -> None:
+        """Lets the thread end after this call, when nothing is left to do. A later call starts another one."""
+        self._jobs.put(last)
+        self._ending = True
+
     def _run(self) -> None:
         while True:
             self._drop_completed()
             try:
                 job = self._jobs.get(timeout=POLL_INTERVAL if self._parked else IDLE)
             except Empty:
+                with self._lock:
+                    if self._ending and not self._parked and self._jobs.empty():
+                        self._thread = None
+                        return
                 continue
             try:
                 job()
