@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import cmath
 import logging
 from collections.abc import Mapping
 from itertools import islice, zip_longest
@@ -242,6 +243,8 @@ class TrainingState:
         """Returns the name of a parameter that is trained and has a value that is NaN or infinite."""
         names = parameter_names(self.model, self.optimizer)
         trained = [parameter for parameter in self.parameters() if parameter.requires_grad]
+        # `isfinite` needs more memory than the parameter has. A sum needs none, and is finite only if all values are.
+        trained = [parameter for parameter in trained if not cmath.isfinite(parameter.detach().sum().item())]
         return next((names[id(each)] for each in trained if not each.isfinite().all()), None)
 
     def digests(self) -> dict[str, str]:
