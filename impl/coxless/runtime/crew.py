@@ -60,7 +60,14 @@ class Crew:
     """
 
     def __init__(
-        self, store: Store, world: World, timing: Timing, *, limit: timedelta = CONNECT_TIMEOUT, run: Wanted = ANY_RUN
+        self,
+        store: Store,
+        world: World,
+        timing: Timing,
+        *,
+        limit: timedelta = CONNECT_TIMEOUT,
+        run: Wanted = ANY_RUN,
+        of_hosts: bool = False,
     ) -> None:
         """Connect to the store and settle which run uses it. If any of this fails, close what was opened.
 
@@ -70,6 +77,8 @@ class Crew:
             timing: Every duration.
             limit: How long connecting to the store may take.
             run: Which run this rank belongs to.
+            of_hosts: This member speaks for a host (`coxless.hosts`). Its supervisor watches another store and is not
+                told of it. It records in the folder `hosts`.
         """
         began = time.monotonic()
         self.world = world
@@ -80,6 +89,7 @@ class Crew:
         self._fast: FastPath | None = None
         self._vote: tuple[bool, bool | None] = (True, None)
         self._left = False
+        self._of_hosts = of_hosts
         self._timeout = timing.timeout.total_seconds()
         self._over: CoxlessError | None = None
         silence = {
@@ -98,7 +108,7 @@ class Crew:
         faults = observers_of_crew()
         outage = Outage(rank=world.rank)
         with ExitStack() as opened:
-            self._recorder = recorder_from_env(f"rank{world.rank}")
+            self._recorder = recorder_from_env(f"rank{world.rank}", below="hosts" if of_hosts else "")
             if self._recorder is not None:
                 opened.callback(self._recorder.close)
                 self._recorder.start(self._state)
@@ -262,10 +272,10 @@ class Crew:
 
     def vote(self, ok: bool, *, holds: bool | None = None) -> None:
         """Say whether this iteration's step worked here. Without a call it did. See `advance` for `holds`."""
-        self._vote = _checked_vote(ok, holds)
+        self._vote = checked_vote(ok, holds)
         self._housekeeper.alive()
 
-    def advance(self, ok: bool = True, *, holds: bool | None = None) -> Iteration:
+    def advance(self, ok: bool = True, *, holds: bool | None = None, timeout: timedelta | None = None) -> Iteration:
         """Arrive at the barrier with this rank's vote on the present iteration, and return the next one.
 
         The first call founds or joins the crew; its vote is not used.
@@ -274,6 +284,7 @@ class Crew:
             ok: This rank's step worked. The update is committed only if every member that goes on says so.
             holds: Whether this rank holds the model state now. By default it does if its step worked or it held the
                 state before.
+            timeout: How long this call may take, if not as long as `join` was told.
 
         Raises:
             IterationTimeoutError: Ranks were missing for `timeout`. The message names them. The call may be repeated:
@@ -285,13 +296,17 @@ class Crew:
         """
         began = time.monotonic()
         if ok is not True or holds is not None:
-            ok, holds = _checked_vote(ok, holds)
+            ok, holds = checked_vote(ok, holds)
+        if timeout is not None and not (isinstance(timeout, timedelta) and timeout > timedelta(0)):
+            raise ValueError(f"timeout must be a datetime.timedelta longer than zero, not {timeout!r}")
         fast, iteration = self._fast, None
         try:
             if fast is not None and ok:
                 iteration = fast(self._iteration, began)
             if iteration is None:
-                iteration = self._advance(ok, holds, began)
+                iteration = self._advance(
+                    ok, holds, began, self._timeout if timeout is None else timeout.total_seconds()
+                )
         except (IterationTimeoutError, StoreUnreachableError):
             self.waited(time.monotonic() - began)  # the advance that ends the iteration knows only its own time
             raise
@@ -307,7 +322,7 @@ class Crew:
         self._iteration = iteration
         return iteration
 
-    def _advance(self, ok: bool, holds: bool | None, began: float) -> Iteration:
+    def _advance(self, ok: bool, holds: bool | None, began: float, seconds: float) -> Iteration:
         """Do what `advance` says, from wherever the fast path has stopped."""
         if self._over is not None:
             raise self._over
@@ -318,7 +333,7 @@ class Crew:
             refuse_other(housekeeper.other_run, self.run_id, address(self.store))
         housekeeper.in_call()
         try:
-            iteration = iteration_from(self._decide(previous, ok, holds, began + self._timeout), previous)
+            iteration = iteration_from(self._decide(previous, ok, holds, began + seconds), previous)
         finally:
             housekeeper.alive()
         housekeeper.iteration = iteration.number
@@ -410,7 +425,7 @@ class Crew:
     def _announce(self, member: Member) -> None:
         """Start the heartbeats of the incarnation just taken, and tell the supervisor which member this process is."""
         path = os.environ.get("COXLESS_MEMBER_FILE")
-        if path:
+        if path and not self._of_hosts:
             try:
                 with open(path, "a", encoding="ascii") as file:
                     file.write(f"{prefix_of(self.run_id)}{member}\n")
@@ -470,7 +485,8 @@ class Crew:
         self._leave(last_out=kind is None, patience=INTERRUPTED_PATIENCE if interrupted else LEAVE_PATIENCE)
 
 
-def _checked_vote(ok: bool, holds: bool | None) -> tuple[bool, bool | None]:
+def checked_vote(ok: bool, holds: bool | None) -> tuple[bool, bool | None]:
+    """The vote with plain truth values. Raises ValueError for one that contradicts itself."""
     if ok and holds is False:
         raise ValueError("ok=True with holds=False: a rank whose step worked holds the model state; vote ok=False")
     return bool(ok), holds
@@ -543,18 +559,23 @@ def join(
         raise
 
 
-class JoinOptions(TypedDict, total=False):
+class Durations(TypedDict, total=False):
+    """The times of the protocol that `join` takes."""
+
+    heartbeat_interval: timedelta
+    heartbeat_timeout: timedelta
+    patience: timedelta
+    join_timeout: timedelta
+    timeout: timedelta
+
+
+class JoinOptions(Durations, total=False):
     """What `join` takes besides the store."""
 
     rank: int | None
     world_size: int | None
     min_ranks: int
     run_id: str | None
-    heartbeat_interval: timedelta
-    heartbeat_timeout: timedelta
-    patience: timedelta
-    join_timeout: timedelta
-    timeout: timedelta
     stall_timeout: timedelta | None
 
 

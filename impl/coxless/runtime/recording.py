@@ -177,8 +177,8 @@ def _plain(argument: object) -> object:
     return argument if isinstance(argument, int | str) and not isinstance(argument, tuple) else str(argument)
 
 
-def recorder_from_env(name: str, environment: Mapping[str, str] = os.environ) -> Recorder | None:
-    """Make a recorder if COXLESS_TRACE names a folder.
+def recorder_from_env(name: str, environment: Mapping[str, str] = os.environ, *, below: str = "") -> Recorder | None:
+    """Make a recorder if COXLESS_TRACE names a folder. `below`: a folder inside of it to write to.
 
     Raises:
         CoxlessError: The folder cannot be written to, or COXLESS_TRACE_LIMIT is not a number.
@@ -190,6 +190,6 @@ def recorder_from_env(name: str, environment: Mapping[str, str] = os.environ) ->
     if re.fullmatch("[1-9][0-9]{0,17}", limit) is None:
         raise CoxlessError(f"COXLESS_TRACE_LIMIT={limit[:60]!r} is not a number of bytes")
     try:
-        return Recorder(Path(folder), name, limit=int(limit))
+        return Recorder(Path(folder, below), name, limit=int(limit))
     except (OSError, ValueError) as error:
         raise CoxlessError(f"cannot record to COXLESS_TRACE={folder}: {error}") from None

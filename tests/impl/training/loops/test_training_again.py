@@ -50,7 +50,7 @@ def test_after_a_deadline(address: str) -> None:
             if number == 1:
                 advance = crew.advance
 
-                def late(ok: bool = True, *, holds: bool | None = None) -> coxless.Iteration:
+                def late(ok: bool = True, *, holds: bool | None = None, timeout: object = None) -> coxless.Iteration:
                     assert crew.iteration is None or crew.iteration.number != 3 or gave_up.wait(60)
                     return advance(ok, holds=holds)
 

@@ -1,0 +1,265 @@
+"""A rank's place in a crew of hosts: what training code holds and calls."""
+
+import math
+import time
+from contextlib import ExitStack
+from types import TracebackType
+from typing import Self, Unpack
+
+from torch.distributed import Store
+
+from coxless.errors import CoxlessError, CrewEndedError, IterationTimeoutError, StoreUnreachableError
+from coxless.hosts import steps
+from coxless.hosts.decision import KEY, decode
+from coxless.hosts.membership import Membership, left_until
+from coxless.protocol.operations import ConnectionBroken
+from coxless.protocol.values import parse_published, published_text
+from coxless.runtime.config import World
+from coxless.runtime.crew import Crew, Durations, checked_vote
+from coxless.runtime.crew import join as join_crew
+from coxless.runtime.iteration import Iteration
+from coxless.runtime.run_identity import checked_run, prefix_of
+from coxless.stores.connect import connect, refuse_unfit
+from coxless.stores.connection import Connection
+from coxless.stores.torch_stores import close_store
+
+_TROUBLE = "trouble"
+_RELAY = 1.0
+"""How often (s) a leader that waits for its ranks asks whether they wait in vain."""
+_PAUSE = 0.1
+"""The time (s) between two looks at whether the host has all its ranks again."""
+
+
+class CrewOfHosts:
+    """One rank's membership in a crew of hosts. `join` makes it, and `DataParallel` takes it in place of a `Crew`.
+
+    Its iterations list all ranks of the hosts that take part. A rank has the incarnation of its host's member.
+    """
+
+    def __init__(self, local: Crew, membership: Membership) -> None:
+        """local: the crew of this host's ranks. It is advanced only here."""
+        self._local, self._membership = local, membership
+        self._size = local.world.world_size
+        self.store = membership.store
+        """The job's store, for process groups."""
+        self.run_id = membership.run_id
+        """The run that this rank belongs to."""
+        self.rank = membership.hosts.rank * self._size + local.rank
+        """Which rank of the whole job this process is."""
+        self.iteration: Iteration | None = None
+        """The latest iteration that this rank takes part in; None before the first."""
+        self._stopped: tuple[steps.Steps, steps.Request] | None = None  # an advance whose time ran out
+        self._over: CoxlessError | None = None
+        self._incomplete_since = math.inf
+        self._written = ""  # the key of the last decision
+        self._connection = Connection(local.store)
+        self._connection.prefix = prefix_of(local.run_id)
+
+    def advance(self, ok: bool = True, *, holds: bool | None = None) -> Iteration:
+        """Vote on the present iteration, and return the next one: see `coxless.Crew.advance`.
+
+        When a rank of this host was lost, this waits until it is back, and all of them rejoin.
+
+        Raises:
+            IterationTimeoutError: The call may be repeated.
+            StoreUnreachableError: The call may be repeated.
+            CrewEndedError: A rank of this host has not come back within `join_timeout`.
+            CoxlessError: What else `Crew.advance` raises; or an earlier call was interrupted, as by Ctrl-C.
+        """
+        ok, holds = checked_vote(ok, holds)
+        if self._over is not None:
+            raise self._over
+        deadline, last = time.monotonic() + self._local.timing.timeout.total_seconds(), self.iteration
+        # After an exception from a signal handler nobody knows which round is next: a vote could land in another.
+        self._over = CoxlessError(f"an advance of rank {self.rank} was interrupted: leave the crew, and join again")
+        if self._stopped is None:
+            run = steps.enter() if last is None else steps.advance(ok, ok or (last.holds if holds is None else holds))
+            self._stopped = run, next(run)
+        (run, request), self._stopped = self._stopped, None
+        try:
+            try:
+                while True:
+                    request = run.send(self._perform(request, deadline))
+            except StopIteration as end:
+                decision = end.value
+            self.iteration = decode(decision, last, local_rank=self._local.rank, size=self._size)
+        except (IterationTimeoutError, StoreUnreachableError):
+            self._stopped, self._over = (run, request), None
+            raise
+        except CoxlessError as error:
+            self._over = error
+            raise
+        self._over = None
+        return self.iteration
+
+    def _perform(self, request: steps.Request, deadline: float) -> object:
+        match request:
+            case steps.Round(yes):
+                decided = self._round(yes, deadline)
+                return decided.committed if decided.world_size == self._size and all(decided.holders) else None
+            case steps.Decide(ok, holds):
+                return self._membership.decide(ok, holds, deadline) if self._local.rank == 0 else None
+            case steps.Share(decision):
+                return self._share(decision, deadline)
+        self._resign(deadline)
+        return None
+
+    def _round(self, yes: bool, deadline: float) -> Iteration:
+        """Advance the crew of this host. There `holds` says only that a rank was in the round before."""
+        while True:
+            crew = self._membership.crew
+            until = deadline if crew is None else min(deadline, time.monotonic() + _RELAY)
+            try:
+                return self._local.advance(yes, holds=True, timeout=left_until(until))
+            except (IterationTimeoutError, StoreUnreachableError):
+                if time.monotonic() >= deadline:
+                    raise
+            # The collective may have completed for the leader and hang for another rank, which does not see why.
+            if crew is not None and crew.iteration is not None and (trouble := crew.trouble()) is not None:
+                self._local.publish(_TROUBLE, f"{crew.iteration.number} {trouble}")
+
+    def _share(self, decision: str | None, deadline: float) -> str | None:
+        local, connection = self._local, self._connection
+        assert local.iteration is not None
+        key = f"{KEY}:{local.iteration.epoch}:{local.iteration.number}"
+        try:
+            if local.rank == 0:
+                assert decision is not None
+                connection.set(key, decision)
+                connection.delete(self._written or KEY)  # its reply also shows that the decision has arrived
+                self._written = key
+            while decision is None:
+                if connection.wait(key, local.timing.patience):
+                    return connection.read(key)
+                if local.trouble() is not None or time.monotonic() >= deadline:
+                    break
+        except ConnectionBroken:
+            connection.reconnect(deadline)
+            # The store may have lost the decision, so nobody waits for it any longer. The leader writes it again.
+            return self._share(decision, deadline) if local.rank == 0 else None
+        return decision
+
+    def _resign(self, deadline: float) -> None:
+        local = self._local
+        if self._incomplete_since == math.inf:
+            self._incomplete_since = time.monotonic()
+            self._membership.leave()
+            first_that_stayed = local.iteration is not None and local.iteration.source == local.iteration.index
+            if self.iteration is not None and first_that_stayed and local.rank > 0:
+                self._membership.mark_dead(self.iteration.me._replace(rank=self._membership.hosts.rank))
+        present = local.iteration or self._round(True, deadline)
+        while present.world_size < self._size:
+            missing = sorted({*range(self._size)} - {member.rank for member in present.participants})
+            said = f"host {self._membership.hosts.rank} lacks its ranks {missing}, and takes part only as a whole"
+            if time.monotonic() > self._incomplete_since + local.timing.join_timeout.total_seconds():
+                raise CrewEndedError(f"{said}: they have not come within join_timeout. See why they ended")
+            if time.monotonic() > deadline:
+                raise IterationTimeoutError(said)
+            time.sleep(_PAUSE)
+            present = self._round(True, deadline)
+        self._incomplete_since = math.inf
+
+    def trouble(self) -> str | None:
+        """Why the present iteration cannot complete, or None. Only the leader asks the job's store."""
+        if self.iteration is None:
+            return None
+        if (trouble := self._local.trouble()) is not None:
+            return f"on this host, {trouble}"
+        if self._membership.crew is not None:
+            trouble = self._membership.crew.trouble()
+        else:
+            try:
+                number, _, told = (self._local.published(_TROUBLE) or "").partition(" ")
+            except StoreUnreachableError:
+                return None  # no trouble of the collective
+            trouble = told if number == str(self.iteration.number) else None
+        return trouble and trouble.replace("rank", "host")
+
+    def waited(self, seconds: float) -> None:
+        """Say that this rank has waited for the others: see `coxless.Crew.waited`."""
+        self._local.waited(seconds)
+        if self._membership.crew is not None:
+            self._membership.crew.waited(seconds)
+
+    def publish(self, name: str, value: str) -> None:
+        """Publish a text in the job's store. Only that of a leader is written again if the store loses it."""
+        if self._membership.crew is not None:
+            self._membership.crew.publish(name, value)
+        else:
+            self._membership.hint(*published_text(name, value))
+
+    def published(self, name: str) -> str | None:
+        """The text that a rank of any host has published under this name, or None. Raises StoreUnreachableError."""
+        key, _ = published_text(name, "")
+        text = self._membership.ask(lambda connection: connection.read(key))
+        return None if text is None else parse_published(key, text)
+
+    def leave(self) -> None:
+        """Leave cleanly. The other hosts go on without this one. Calling it twice is harmless."""
+        self.__exit__(None, None, None)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, value: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        self._over = CoxlessError(f"rank {self.rank} has left the crew: join again to take part")
+        self._connection.close()
+        for crew in filter(None, (self._membership.crew, self._local)):
+            crew.__exit__(kind, value, traceback)
+
+
+def join(
+    store: Store | str,
+    *,
+    host: int,
+    hosts: int,
+    run_id: str,
+    min_hosts: int = 1,
+    local_store: Store | str | None = None,
+    local_rank: int | None = None,
+    local_world_size: int | None = None,
+    **durations: Unpack[Durations],
+) -> CrewOfHosts:
+    """Take this rank's place in a crew of hosts. Does not wait for the others: the first iteration does.
+
+    Start the ranks of each host as a job of their own, with `coxless run -n 8 train.py`. That gives them their local
+    store, and numbers them from 0. All hosts need the same number of ranks.
+
+    Args:
+        store: The job's store, or its address: the same for all hosts.
+        host: Which host this is, 0 to hosts - 1.
+        hosts: How many hosts founding waits for.
+        run_id: The name of the run: the same on all hosts, and different from that of every other job.
+        min_hosts: No iteration is decided with fewer hosts.
+        local_store: The store of this host alone. From the environment when None, as in `coxless.join`.
+        local_rank: Which rank of its host this process is. From RANK when None.
+        local_world_size: How many ranks the host has. From WORLD_SIZE when None.
+        durations: `heartbeat_timeout` and so on, as in `coxless.join`. They hold within a host and between hosts.
+
+    Raises:
+        ValueError: For a bad argument.
+        CoxlessError: What `coxless.join` raises.
+    """
+    if not 0 <= host < hosts or not 1 <= min_hosts <= hosts:
+        raise ValueError(
+            f"host is {host} and min_hosts is {min_hosts}: with hosts={hosts} they must be 0 to {hosts - 1}, "
+            f"and 1 to {hosts}"
+        )
+    world, run = World(host, hosts, min_hosts), checked_run(run_id, "run_id")
+    with ExitStack() as opened:
+        if isinstance(store, str):
+            store = connect(store)
+            opened.callback(close_store, store)
+        else:
+            refuse_unfit(store)
+        local = opened.enter_context(join_crew(local_store, rank=local_rank, world_size=local_world_size, **durations))
+        if local.run_id == run:
+            raise ValueError(
+                f"the ranks of this host alone are run {run!r} already: give the whole job another run_id, and a "
+                "store of its own"
+            )
+        crew = CrewOfHosts(local, Membership(store, world, local.timing, run, size=local.world.world_size))
+        opened.pop_all()
+        return crew

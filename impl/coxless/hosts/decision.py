@@ -1,0 +1,50 @@
+"""What a leader tells the ranks of its host: an iteration of the crew of hosts, or the error that has ended it."""
+
+import json
+from collections.abc import Iterable
+
+from coxless.errors import CorruptStoreError, CoxlessError, CrewEndedError, OtherRunError, SupersededError
+from coxless.protocol.values import Member, corrupt
+from coxless.runtime.iteration import Iteration
+
+KEY = "host_decision"
+_ERRORS = {each.__name__: each for each in (CorruptStoreError, CrewEndedError, OtherRunError, SupersededError)}
+
+
+def encode(iteration: Iteration, previous: Iteration | None) -> str:
+    """The iteration as text. The lists are left out while the epoch stays, since they grow with the number of hosts."""
+    if previous is not None and not iteration.rejoined and iteration.epoch == previous.epoch:
+        return json.dumps({name: getattr(iteration, name) for name in ("number", "committed", "winner")})
+    return json.dumps(iteration._asdict())
+
+
+def encode_error(error: CoxlessError) -> str:
+    """The error as text."""
+    return json.dumps({"error": type(error).__name__, "message": f"in the crew of hosts, a rank is a host: {error}"})
+
+
+def decode(text: str, previous: Iteration | None, *, local_rank: int, size: int) -> Iteration:
+    """The iteration as one rank sees it: each host stands for `size` participants.
+
+    Raises:
+        CoxlessError: The leader's error; CorruptStoreError for a text that no leader wrote.
+    """
+
+    def ranks(hosts: Iterable[Member]) -> tuple[Member, ...]:
+        return tuple(Member(host * size + local, n, nonce) for host, n, nonce in hosts for local in range(size))
+
+    try:
+        said = json.loads(text)
+        if "error" not in said:
+            said["winner"] = ranks([said["winner"]])[0]
+            if previous is not None and "epoch" not in said:
+                holders = (True,) * previous.world_size
+                return previous._replace(**said, holders=holders, joined=(), left=(), rejoined=False)
+            said |= {name: ranks(said[name]) for name in ("participants", "joined", "left")}
+            said["holders"] = tuple(holds for holds in said["holders"] for _ in range(size))
+            said["index"] = said["index"] * size + local_rank
+            return Iteration(**said)
+        error = _ERRORS.get(said["error"], CoxlessError)(said["message"])
+    except (ValueError, TypeError, KeyError):
+        raise corrupt(KEY, text, "a decision of the crew of hosts") from None
+    raise error

@@ -1,0 +1,109 @@
+"""A host's place in the crew of hosts: the leader's member, and the little that the other ranks ask of that store."""
+
+import logging
+import time
+from collections.abc import Callable
+from datetime import timedelta
+from typing import TypeVar
+
+from torch.distributed import Store
+
+from coxless.errors import CoxlessError, IterationTimeoutError, StoreUnreachableError
+from coxless.hosts.decision import encode, encode_error
+from coxless.protocol import keys
+from coxless.protocol.operations import ConnectionBroken
+from coxless.protocol.values import DEAD, Member
+from coxless.runtime.config import Timing, World
+from coxless.runtime.crew import Crew
+from coxless.runtime.run_identity import prefix_of, wanted_run
+from coxless.stores.connection import Connection
+from coxless.stores.torch_stores import address
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+SIZE = keys.published("ranks_of_a_host")
+_CONNECT = timedelta(seconds=2)
+
+
+class Membership:
+    """Each rank has one. Only that of the leader ever joins."""
+
+    def __init__(self, store: Store, hosts: World, timing: Timing, run_id: str, *, size: int) -> None:
+        """Nothing is asked yet. `hosts` says which host this is, and `size` how many ranks it has."""
+        self.store, self.hosts, self.timing, self.run_id = store, hosts, timing, run_id
+        self.crew: Crew | None = None
+        """None on the other ranks, and between two members."""
+        self._size = size
+
+    def decide(self, ok: bool, holds: bool, deadline: float) -> str:
+        """Advance, or join. Returns the decision as text; also a final error, which all ranks have to get.
+
+        Raises:
+            IterationTimeoutError: The call may be repeated.
+            StoreUnreachableError: The call may be repeated.
+        """
+        try:
+            crew = self.crew or self._join(deadline)
+            previous = crew.iteration
+            return encode(crew.advance(ok, holds=holds, timeout=left_until(deadline)), previous)
+        except (IterationTimeoutError, StoreUnreachableError):
+            raise
+        except CoxlessError as error:
+            return encode_error(error)
+
+    def _join(self, deadline: float) -> Crew:
+        while self.crew is None:
+            try:
+                theirs = self.ask(lambda connection: connection.compare_set(SIZE, "", str(self._size)))
+                if theirs != str(self._size):
+                    raise CoxlessError(
+                        f"host {self.hosts.rank} has {self._size} ranks, and the other hosts of run {self.run_id!r} "
+                        f"have {theirs[:20]}: start the same number on each"
+                    )
+                run = wanted_run(self.run_id)
+                self.crew = Crew(self.store, self.hosts, self.timing, limit=_CONNECT, run=run, of_hosts=True)
+            except StoreUnreachableError:
+                if time.monotonic() >= deadline:
+                    raise
+        self.crew.publish("ranks_of_a_host", str(self._size))  # so that it comes back after a loss of the store
+        return self.crew
+
+    def leave(self) -> None:
+        """End the member, if this rank has one."""
+        crew, self.crew = self.crew, None
+        if crew is not None:
+            crew.leave()
+
+    def mark_dead(self, member: Member) -> None:
+        """Spare the other hosts the heartbeat timeout. If the leader lives, this is only a wrong suspicion."""
+        self.hint(keys.heartbeat(member), DEAD)
+
+    def hint(self, key: str, value: str) -> None:
+        """Write something that may be lost."""
+
+        def write(connection: Connection) -> None:
+            connection.set(key, value)
+            connection.ping()
+
+        try:
+            self.ask(write)
+        except StoreUnreachableError as error:
+            logger.info("%s was not written: %s", key, error)
+
+    def ask(self, question: Callable[[Connection], T]) -> T:
+        """Ask the job's store on a connection that is made for it: this is rare. Raises StoreUnreachableError."""
+        connection = Connection(self.store, limit=_CONNECT, world_size=self.hosts.world_size)
+        connection.prefix = prefix_of(self.run_id)
+        try:
+            return question(connection)
+        except ConnectionBroken:
+            raise StoreUnreachableError(f"the store at {address(self.store)} does not answer") from None
+        finally:
+            connection.close()
+
+
+def left_until(deadline: float) -> timedelta:
+    """The time until a deadline on time.monotonic(); always enough to ask the store once."""
+    return timedelta(seconds=max(0.1, deadline - time.monotonic()))

@@ -1,0 +1,139 @@
+"""A member that stands for several processes: one host in a crew of hosts (`coxless.hosts`).
+
+Both crews are taken for what S1 to S8 promise. A round of the host's own crew is one atomic decision. The crew of hosts
+answers the leader with any decision that its vote allows. What is left to check is how a host joins the two.
+
+A rank may be lost at any time: it crashes and is started again, or is left behind and comes back. It may miss the
+decision, because a connection breaks or the host's store loses its data. There is no bound on faults or iterations.
+"""
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+GUARDS = {
+    "all_ok": "H2",
+    "all_hold": "H3",
+    "resign": "H4",
+    "confirm": "H1",
+}
+"""Each safety measure, and the property that breaks without it."""
+ROUNDS = ("vote_ok", "vote_holds", "confirm", "resign")
+"""The steps at which a rank waits for a round."""
+
+
+class Decision(NamedTuple):
+    """What the crew of hosts has decided, as far as it concerns this host."""
+
+    parity: int
+    """Tells it from the decision before."""
+    committed: bool = False
+    holds: bool = False
+    rejoined: bool = True
+
+
+class Rank(NamedTuple):
+    at: str = "resign"
+    new: bool = True
+    """It was not in the last round."""
+    ok: bool = False
+    holds: bool = False
+    """Whether its last step has worked, and whether it has the model state."""
+    vote: tuple[bool, bool] = (False, False)
+    """What the rounds have made of that, for the whole host."""
+    heard: Decision | None = None
+    fresh: bool = True
+    """It has taken part in no iteration yet."""
+
+
+class Host(NamedTuple):
+    ranks: tuple[Rank, ...]
+    member: bool = False
+    """The leader is a member of the crew of hosts."""
+    decided: Decision = Decision(0)
+    written: Decision | None = None
+    """What the host's store holds for the present round."""
+
+    def but(self, number: int, rank: Rank) -> "Host":
+        return self._replace(ranks=(*self.ranks[:number], rank, *self.ranks[number + 1 :]))
+
+
+class Step(NamedTuple):
+    name: str
+    rank: int | None
+    """None: all ranks take it together."""
+    reply: object
+    after: Host
+
+
+def steps(host: Host, missing: str = "") -> Iterator[Step]:
+    """All that can happen next. `missing`: the guard that a mutant lacks."""
+    if all(rank.at in ROUNDS for rank in host.ranks):
+        yield _round(host, missing)
+    for number, rank in enumerate(host.ranks):
+        yield Step("lose", number, None, host.but(number, Rank())._replace(member=host.member and number > 0))
+        if rank.at == "train":
+            for ok, holds in ((True, True), (False, True), (False, False)):
+                voting = Rank("vote_ok", new=False, ok=ok, holds=holds, fresh=False)
+                yield Step("train", number, (ok, holds), host.but(number, voting))
+        elif rank.at == "decide" and number == 0:
+            for decision in _decisions(host, *rank.vote):
+                after = host.but(0, rank._replace(at="share", heard=decision))
+                yield Step("decide", 0, decision, after._replace(member=True, decided=decision))
+        elif rank.at == "decide":
+            yield Step("decide", number, None, host.but(number, rank._replace(at="share")))
+        elif rank.at == "share":
+            for heard in dict.fromkeys((rank.heard, rank.heard or host.written)):
+                after = host.but(number, rank._replace(at="confirm", heard=heard))
+                yield Step("share", number, heard, after._replace(written=heard) if number == 0 else after)
+
+
+def _decisions(host: Host, ok: bool, holds: bool) -> Iterator[Decision]:
+    """The member joins, or was left behind; or it goes on, and the update counts at most if it voted so (S7, S8)."""
+    parity = 1 - host.decided.parity
+    yield Decision(parity)
+    if host.member:
+        yield from (Decision(parity, committed, holds, rejoined=False) for committed in sorted({False, ok}))
+
+
+def _round(host: Host, missing: str) -> Step:
+    ranks = host.ranks
+    host = host._replace(written=None)
+    if any(rank.new for rank in ranks):
+        again = tuple(rank._replace(at="decide", new=False, vote=(False, False), heard=None) for rank in ranks)
+        return Step("round", None, None, host._replace(ranks=again, member=host.member and missing == "resign"))
+    (at,) = {rank.at for rank in ranks}  # all branch on the same rounds
+    if at == "vote_ok":
+        yes = all(rank.ok for rank in ranks[: 1 if missing == "all_ok" else None])
+        after = (rank._replace(at="decide" if yes else "vote_holds", vote=(yes, yes)) for rank in ranks)
+    elif at == "vote_holds":
+        yes = all(rank.holds for rank in ranks[: 1 if missing == "all_hold" else None])
+        after = (rank._replace(at="decide", vote=(False, yes)) for rank in ranks)
+    else:
+        yes = all(rank.heard for rank in ranks) or missing == "confirm"
+        after = (rank._replace(at="train" if yes else "share") for rank in ranks)
+    return Step("round", None, yes, host._replace(ranks=tuple(after)))
+
+
+def broken(host: Host) -> Iterator[str]:
+    """The properties that do not hold. docs/how-to/a-crew-of-hosts.md says them in words."""
+    decided = host.decided
+    for rank in host.ranks:
+        if rank.at == "train":
+            wrong = {
+                "H1": rank.heard != decided,
+                "H2": decided.committed and not rank.ok,
+                "H3": decided.holds and not rank.holds,
+                "H4": rank.fresh and not decided.rejoined,
+            }
+            yield from (name for name, so in wrong.items() if so)
+
+
+def reachable(ranks: int, missing: str = "") -> set[Host]:
+    """Every state of a host with so many ranks."""
+    waiting = [Host((Rank(),) * ranks)]
+    known = set(waiting)
+    while waiting:
+        new = {step.after for step in steps(waiting.pop(), missing)} - known
+        known |= new
+        waiting += new
+    return known
