@@ -4,53 +4,122 @@ import hashlib
 import os
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from coxless.runtime.crew import Crew
+from coxless.training.group.bucket import Bucket
+from coxless.training.group.pending_work import Background
+from coxless.training.state.buffers import Snapshot
 from coxless_traces.shrink import smallest
+from coxless_traces.simulation.coverage import Point
 from coxless_traces.simulation.faults import KINDS, Fault, plan, read, write
+from coxless_traces.simulation.run import Outcome
+from coxless_traces.simulation.sweep import Guide, Task
+from coxless_traces.simulation.world import Setup
+from tests.traces.simulation.apart import apart
+from tests.traces.simulation.old_bugs import BUGS, Bug, found_by
 
 pytestmark = pytest.mark.slow
 
-PROGRAM = """
-import sys
-from pathlib import Path
-from coxless_traces.simulation.sweep import Task
-for seed in map(int, sys.argv[2].split()):
-    outcome = Task(seed, 5, 600.0).run(Path(sys.argv[1]) / str(seed))
-    print(seed, outcome.iterations, outcome.committed, outcome.rejoined, outcome.turns, outcome.faults, outcome.wrong)
-"""
+QUICK = 14
+"""A seed whose steps and timeouts are short."""
+EVERYTHING = Setup(4, "etcd", "training", hosts=2)
+SEEDS = {
+    Setup(): (range(1, 7), 300.0),
+    Setup(3, "etcd"): (range(1, 5), 60.0),
+    Setup(4, loop="training"): (range(1, 5), 60.0),
+    Setup(4, hosts=2): (range(1, 5), 100.0),
+}
 
 
-def simulated(folder: Path, seeds: str, hash_seed: str = "1") -> list[str]:
-    """Run them in a process of their own: the simulation replaces what the library's modules see."""
-    command = [sys.executable, "-c", PROGRAM, str(folder), seeds]
-    environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
-    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=280, check=False)
-    assert done.returncode == 0, done.stderr
-    return done.stdout.splitlines()
+def outcomes(tasks: list[Task]) -> list[Outcome]:
+    return [task.run() for task in tasks]
 
 
-def content(folder: Path) -> dict[str, str]:
+@pytest.mark.parametrize("setup", SEEDS, ids=str)
+def test_nothing_goes_wrong(setup: Setup) -> None:
+    seeds, seconds = SEEDS[setup]
+    ran = apart(outcomes, [Task(seed, setup, seconds) for seed in seeds])
+    assert {each.seed: each.wrong for each in ran if each.wrong} == {}
+    assert all(each.committed for each in ran) and len({kind for each in ran for kind in each.faults}) > 5
+
+
+def recorded(folder: Path) -> dict[str, str]:
     """A digest of each file of a recording."""
-    return {path.name: hashlib.sha256(path.read_bytes()).hexdigest() for path in folder.rglob("*.jsonl")}
+    faults = tuple(Fault(2.0 + 3 * n, kind, n % 4, 0.5, n) for n, kind in enumerate(("kill", "lose leader", "cut")))
+    outcome = Task(QUICK, EVERYTHING, 20.0, faults).run(folder)
+    assert (outcome.wrong, len(outcome.faults)) == ([], 3)
+    return {path.name: hashlib.sha256(path.read_bytes()).hexdigest() for path in sorted(folder.glob("*.jsonl"))}
 
 
-def test_nothing_goes_wrong_and_the_same_seed_gives_the_same_bytes(tmp_path: Path) -> None:
-    first = simulated(tmp_path / "first", "1 2 3 4")
-    assert [line for line in first if not line.endswith("[]")] == []
-    again = simulated(tmp_path / "again", "3", hash_seed="4242")
-    assert again == [first[2]]
-    assert content(tmp_path / "again" / "3") == content(tmp_path / "first" / "3") != {}
+def test_the_same_seed_gives_the_same_bytes_with_another_hash_seed(tmp_path: Path) -> None:
+    command = [sys.executable, "-c", f"from {__name__} import *; print(recorded(Path({str(tmp_path / 'again')!r})))"]
+    again = subprocess.check_output(command, env={**os.environ, "PYTHONHASHSEED": "4242"}, text=True)
+    assert again.strip() == str(apart(recorded, tmp_path / "first")) != "{}"
+
+
+def found_at_some_message(name: str, task: Task) -> bool:
+    """The last fault strikes at one message after the other, so that this does not rest on the luck of a seed."""
+    *others, last = task.schedule
+    return any(found_by(BUGS[name], replace(task, faults=(*others, last._replace(message=n)))) for n in range(1, 40))
+
+
+def test_a_key_that_is_read_while_it_is_deleted_is_found() -> None:
+    task = Task(QUICK, Setup(2), 3.0, (Fault(1.3, "cut", 0, 0.1, 2), Fault(1.3, "freeze", 0, 9.0)))
+    assert apart(found_at_some_message, "a key is read while it is deleted", task)
+
+
+def test_a_reply_that_is_lost_together_with_the_store_is_found() -> None:
+    task = Task(QUICK, Setup(2), 2.0, (Fault(1.3, "lose store", 0, 0.1),), validated=True)
+    assert apart(found_at_some_message, "a reply is lost together with the store", task)
+
+
+def training(seed: int) -> Task:
+    return Task(seed, Setup(3, loop="training"), 10.0, (Fault(1.0, "fail", 1, 1.0), Fault(3.0, "hang store", -1, 20.0)))
+
+
+CHECKS = {
+    "has a wrong model": Bug(Snapshot.restore, "put_buffers(self._contents.model, self._values())", "pass", training),
+    "a wrong model at position 1": Bug(Bucket.take, "gradient if flag else None", "2 * gradient", training),
+    "still has coxless-background": Bug(Background.end, "self._ending = True", "pass", training),
+    "and may take 8 s": Bug(Crew._advance, "began + seconds", "began + 10 * seconds", training),
+}
+"""What a check says -> a mistake that it has to notice."""
+
+
+def complaints() -> dict[str, str]:
+    said = {}
+    for words, bug in CHECKS.items():
+        with bug.put_back():
+            said[words] = " ".join(bug.task(QUICK).run().wrong)
+    assert training(QUICK).run().wrong == []
+    return said
+
+
+def test_each_check_can_fail() -> None:
+    assert {words: said for words, said in apart(complaints).items() if words not in said} == {}
+
+
+def test_only_a_run_that_has_covered_something_new_is_varied() -> None:
+    guide, covered = Guide(), {Point("sign", False, ("kill",)): 30.0}
+    first, second, following = (Task(seed, Setup(), 60.0) for seed in (1, 2, 4))
+    assert guide.instead_of(following) == following
+    for task in (first, second):
+        guide.learn(task, Outcome(task.seed, covered=covered))
+    varied = guide.instead_of(following)
+    added = set(varied.schedule) - set(first.schedule)
+    assert varied.seed == 1 and added and all(29.5 <= fault.at <= 30.0 for fault in added)
 
 
 def test_a_schedule_is_a_function_of_the_seed_and_can_be_kept_in_a_file(tmp_path: Path) -> None:
-    schedule = plan(7, ranks=5, seconds=3600.0)
-    assert schedule == plan(7, ranks=5, seconds=3600.0) != plan(8, ranks=5, seconds=3600.0)
-    assert {fault.kind for seed in range(20) for fault in plan(seed, ranks=5, seconds=3600.0)} == set(KINDS)
+    schedule = plan(7, Setup(), 3600.0)
+    assert schedule == plan(7, Setup(), 3600.0) != plan(8, Setup(), 3600.0)
+    assert {fault.kind for seed in range(60) for fault in plan(seed, EVERYTHING, 3600.0)} == set(KINDS)
     write(tmp_path / "faults.json", schedule)
-    assert read(tmp_path / "faults.json", ranks=5) == schedule
+    assert read(tmp_path / "faults.json", Setup()) == schedule
 
 
 @pytest.mark.parametrize(
@@ -60,13 +129,15 @@ def test_a_schedule_is_a_function_of_the_seed_and_can_be_kept_in_a_file(tmp_path
         ("{}", "holds no list"),
         ('[{"at": 1, "kind": "kill", "rank": 5, "lasts": 1}]', "fault 1 of .* rank .below 5"),
         ('[{"at": 1, "kind": "eat", "rank": 0, "lasts": 1}]', "kind .one of kill, die"),
+        ('[{"at": 1, "kind": "kill", "rank": -1, "lasts": 1}]', "fault 1"),
+        ('[{"at": 1, "kind": "lose leader", "rank": 0, "lasts": 1}]', "fault 1"),
         ('[{"when": 1}]', "fault 1"),
     ],
 )
 def test_a_schedule_that_cannot_be_done_is_refused(tmp_path: Path, text: str, complaint: str) -> None:
     (tmp_path / "faults.json").write_text(text)
     with pytest.raises(ValueError, match=complaint):
-        read(tmp_path / "faults.json", ranks=5)
+        read(tmp_path / "faults.json", Setup())
 
 
 def test_the_smallest_part_that_fails_is_found() -> None:
@@ -85,7 +156,7 @@ def test_a_schedule_is_done_and_the_model_admits_what_was_recorded(tmp_path: Pat
     """A rank is killed as soon as it waits for a frozen one: it was counted, and nobody recorded that."""
     write(tmp_path / "faults.json", [Fault(20.0, "freeze", 4, 6.0), Fault(20.06, "kill", 1, 1.0)])
     command = "from coxless_traces.cli.simulate_command import simulate; simulate()"
-    options = ["--seeds", "1", "--minutes", "1", "--validate", "--faults", str(tmp_path / "faults.json")]
+    options = ["--seeds", "1", "--minutes", "0.5", "--validate", "--faults", str(tmp_path / "faults.json")]
     done = subprocess.run(
         [sys.executable, "-c", command, *options], capture_output=True, text=True, timeout=280, check=False
     )

@@ -11,8 +11,9 @@ from torch.distributed import DistNetworkError, DistStoreError
 
 from coxless.stores.connect import connect
 from coxless.stores.server import StoreServer
-from coxless_traces.simulation.scheduler import Scheduler
-from coxless_traces.simulation.store_server import Network, Server, SimulatedStore
+from coxless_traces.simulation.machine.scheduler import Scheduler
+from coxless_traces.simulation.network.links import Network
+from coxless_traces.simulation.network.tcp_store import Server, SimulatedStore
 
 T = TypeVar("T")
 Command = tuple[str, tuple[Any, ...]]

@@ -4,6 +4,7 @@ Exit codes:
     0: nothing went wrong.
     1: a promise was broken. The seed, the smallest schedule that was found, and the recording are named.
     2: the command was wrong.
+    3: Ctrl-C ended it, and nothing had gone wrong.
 """
 
 import math
@@ -13,13 +14,16 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import replace
+from importlib.util import find_spec
 from pathlib import Path
 
 import click
 
 from coxless_traces.simulation import faults as schedules
+from coxless_traces.simulation.loops import BATCH, LOOPS
 from coxless_traces.simulation.run import Outcome
-from coxless_traces.simulation.sweep import Task, shrink, sweep
+from coxless_traces.simulation.sweep import Guide, Task, shrink, sweep
+from coxless_traces.simulation.world import Setup
 
 EVERY = 10.0
 """Seconds between two lines that tell how far it is."""
@@ -35,7 +39,17 @@ EVERY = 10.0
     show_default=True,
     help="How long each run lasts, on the simulated clock.",
 )
-@click.option("--ranks", type=click.IntRange(min=2), default=5, show_default=True, help="The ranks of a crew.")
+@click.option("--ranks", type=click.IntRange(2, 64), default=5, show_default=True, help="The ranks of a crew.")
+@click.option("--store", type=click.Choice(("tcp", "etcd")), default="tcp", show_default=True, help="The job's store.")
+@click.option(
+    "--loop",
+    type=click.Choice(tuple(LOOPS)),
+    default="numbers",
+    show_default=True,
+    help="What the ranks run: the bare crew, or DataParallel with a small model.",
+)
+@click.option("--hosts", type=click.IntRange(min=2), help="Make it a crew of so many hosts, which share the ranks.")
+@click.option("--guided", is_flag=True, help="Vary the runs that cover something new, in place of two in three seeds.")
 @click.option(
     "--faults",
     "schedule",
@@ -62,6 +76,10 @@ def simulate(
     seeds: int,
     minutes: float,
     ranks: int,
+    store: str,
+    loop: str,
+    hosts: int | None,
+    guided: bool,
     schedule: Path | None,
     validated: bool,
     out: Path,
@@ -73,35 +91,46 @@ def simulate(
     """
     if not math.isfinite(minutes):
         raise click.UsageError(f"--minutes {minutes} has no end: give a number.")
+    if hosts and ranks % hosts:
+        raise click.UsageError(f"{ranks} ranks cannot be shared evenly among {hosts} hosts: take --ranks {2 * hosts}.")
+    if loop == "training" and ranks > BATCH:
+        raise click.UsageError(f"--loop training has samples for {BATCH} ranks at most, not for {ranks}.")
+    if store == "etcd" and find_spec("aetcd") is None:
+        raise click.UsageError("--store etcd needs the extra 'etcd': pip install 'coxless[etcd]'")
+    setup = Setup(ranks, store, loop, hosts or 0)
     try:
-        faults = None if schedule is None else schedules.read(schedule, ranks=ranks)
+        faults = None if schedule is None else schedules.read(schedule, setup)
     except ValueError as error:
         raise click.UsageError(str(error)) from None
-    tasks = [Task(number, ranks, minutes * 60, faults, validated) for number in range(seed, seed + seeds)]
-    total = Total(seeds)
-    failed = []
+    tasks = (Task(number, setup, minutes * 60, faults, validated) for number in range(seed, seed + seeds))
+    guide = Guide()
+    chosen = map(guide.instead_of, tasks) if guided else tasks
+    total = Total(seeds, guide)
+    failed, interrupted = [], False
     try:
-        for task, outcome in sweep(tasks, workers=min(os.cpu_count() or 1, seeds)):
+        for task, outcome in sweep(chosen, workers=min(os.cpu_count() or 1, seeds)):
+            guide.learn(task, outcome)
             total.add(outcome)
             if outcome.wrong:
                 failed.append(task)
                 click.echo(f"seed {task.seed}: {outcome.wrong[0]}")
     except KeyboardInterrupt:
         click.echo("interrupted")
+        interrupted = True
     click.echo(total.line())
     if failed:
         first = min(failed, key=lambda task: task.seed)
         click.echo(f"\nSearching for the smallest schedule with which seed {first.seed} fails (a minute at most).")
         for line in _reported(first, out):
             click.echo(line)
-        context.exit(1)
+    context.exit(1 if failed else 3 if interrupted else 0)
 
 
 class Total:
     """What all runs so far have done."""
 
-    def __init__(self, seeds: int) -> None:
-        self._seeds = seeds
+    def __init__(self, seeds: int, guide: Guide) -> None:
+        self._seeds, self._guide = seeds, guide
         self._began = self._told = time.monotonic()
         self._runs = self._iterations = 0
         self._hours = 0.0
@@ -120,7 +149,8 @@ class Total:
         each = self._hours / max(time.monotonic() - self._began, 1e-9) * 3600
         return (
             f"{self._runs} of {self._seeds} seeds: {self._hours:.1f} simulated hours ({each:.0f} in an hour), "
-            f"{self._iterations} iterations, {self._faults.total()} faults of {len(self._faults)} kinds"
+            f"{self._iterations} iterations, {self._faults.total()} faults of {len(self._faults)} kinds, "
+            f"{len(self._guide.covered)} pairs of step and situation"
         )
 
 
@@ -135,13 +165,14 @@ def _reported(failed: Task, out: Path) -> Iterator[str]:
     assert small.faults is not None
     schedules.write(folder / "faults.json", small.faults)
     (folder / "log.txt").write_text("\n".join(outcome.log) + "\n")
-    yield f"With {len(small.faults)} faults, in {small.seconds / 60:.1f} minutes:"
+    yield f"With {small.setup.ranks} ranks and {len(small.faults)} faults, in {small.seconds / 60:.1f} minutes:"
     yield from (f"  {fault}" for fault in small.faults)
     yield from outcome.wrong or ["  the model does not admit the recording"]
-    again = f"--seed {small.seed} --seeds 1 --minutes {small.seconds / 60!r} --ranks {small.ranks}"
+    again = f"--seed {small.seed} --seeds 1 --minutes {small.seconds / 60!r}"
+    again += "".join(f" --{name} {value}" for name, value in small.setup._asdict().items() if value)
     judged = " --validate" if small.validated else ""
     quoted = shlex.quote(str(recording))
     yield f"again:      coxless simulate {again}{judged} --faults {shlex.quote(str(folder / 'faults.json'))}"
-    yield f"the model:  coxless validate {quoted}"
+    yield f"the model:  coxless validate {quoted}  # writes a trace, if the model sees the fault"
     yield f"a picture:  coxless report {quoted} -o {shlex.quote(str(folder / 'report.html'))}"
     yield f"the log:    {folder / 'log.txt'}"

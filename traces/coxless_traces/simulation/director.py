@@ -5,12 +5,13 @@ must stay, and a store that comes back empty must find the ranks that know its d
 docs/explanation/protocol.md).
 """
 
+import signal
 from collections import Counter, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
-from coxless_traces.simulation.faults import Fault
-from coxless_traces.simulation.scheduler import Process
+from coxless_traces.simulation.faults import NOBODYS, Fault
+from coxless_traces.simulation.machine.scheduler import Process
 from coxless_traces.simulation.world import Place, World
 
 SETTLES = 120.0
@@ -25,14 +26,21 @@ class Director:
     def __init__(self, world: World, faults: Sequence[Fault], tell: Callable[[str, Fault], object]) -> None:
         """tell: called with "done" or "left out", and the fault."""
         self.done: Counter[str] = Counter()
-        self.over = 0.0
-        """When (s) the last fault that was done is over."""
+        self._acting: list[tuple[str, float]] = []
+        """The kinds of the latest faults, and when each is over."""
         self._world = world
         self._waiting = deque(faults)
         self._tell = tell
         self._settling = False
-        """The store has lost its data, and not all ranks train again yet."""
+        """A store has lost its data, and not all ranks train again yet."""
+        self._lost_at = 0
+        """The iteration at which it did."""
         world.scheduler.call_at(0.0, self._look)
+
+    def situation(self) -> tuple[str, ...]:
+        """The kinds of the last two faults that are not over, or only just."""
+        self._acting = [each for each in self._acting if self._world.scheduler.now < each[1] + 1.0]
+        return tuple(sorted({kind for kind, _ in self._acting[-2:]}))
 
     def _look(self) -> None:
         world, waiting = self._world, self._waiting
@@ -51,29 +59,36 @@ class Director:
                 self._tell("left out", fault)
             waiting.popleft()
         if waiting and now < world.ends:
-            later = max(now + LOOK, waiting[0].at) if waiting[0].at > now else now + LOOK
+            later = waiting[0].at if waiting[0].at > now else now + LOOK
             world.scheduler.call_at(later, self._look)
 
     def _trains(self, place: Place) -> bool:
         """Whether it takes part, holds the state, and nothing keeps it from answering."""
         iteration, now = place.iteration, self._world.scheduler.now
         current = iteration is not None and iteration.number >= self._world.observer.last - 1 and iteration.holds
-        return place.runs and current and now >= place.touched
+        return place.runs and not place.leaves and current and now >= place.touched
 
     def _allows(self, fault: Fault) -> bool:
-        places = self._world.places
+        world = self._world
+        places = world.places
+        if world.scheduler.now >= world.ends or any(place.finished for place in places):
+            return False
         all_train = all(map(self._trains, places))
-        if self._settling and not all_train:
+        if self._settling and not (all_train and abs(world.observer.last - self._lost_at) > 2):
             return False
         self._settling = False
-        if fault.kind == "lose store":
+        if fault.kind in ("lose store", "lose local store"):
             return all_train
-        if fault.rank < 0 or fault.kind in ("slow rank", "fail", "clock"):
+        if fault.kind in (*NOBODYS, "slow rank", "fail", "clock"):
             return True
-        place = places[fault.rank]
-        if not place.runs:
-            return False
-        return any(self._trains(other) for other in places if other is not place)
+        struck = self._struck(fault)
+        units = world.hosts if world.setup.hosts else [[place] for place in places]
+        spared = (unit for unit in units if not any(place in struck for place in unit))
+        return places[fault.rank].runs and any(all(map(self._trains, unit)) for unit in spared)
+
+    def _struck(self, fault: Fault) -> list[Place]:
+        place = self._world.places[fault.rank]
+        return self._world.hosts[place.host] if fault.kind == "kill supervisor" else [place]
 
     def _do_at_message(self, fault: Fault, process: Process) -> None:
         def strike() -> None:
@@ -89,65 +104,82 @@ class Director:
         self.done[fault.kind] += 1
         self._tell("done", fault)
         world = self._world
-        scheduler, server, network = world.scheduler, world.server, world.network
-        over = scheduler.now + fault.lasts
-        self.over = max(self.over, over)
+        over = world.scheduler.now + fault.lasts
+        world.calm = max(world.calm, over)
+        self._acting.append((fault.kind, over))
+        do = self._to_the_store if fault.kind in (*NOBODYS, "lose local store") else self._to_a_rank
+        for undo in do(fault, over):
+            world.scheduler.call_at(over, undo)
 
-        def undo(action: Callable[[], object]) -> None:
-            scheduler.call_at(over, action)
-
+    def _to_the_store(self, fault: Fault, over: float) -> Iterator[Callable[[], object]]:
+        """Do the fault, and yield what ends it."""
+        world, server = self._world, self._world.server
         match fault.kind:
+            case "slow network":
+                world.network.delay = 0.02
+                yield partial(setattr, world.network, "delay", 0.0)
             case "hang store":
                 server.stop()
-                undo(server.resume)
-                return
-            case "lose store":
-                self._settling = True
+                yield server.resume
+            case "lose leader":
+                server.lose_leader(over)
+            case "stale member":
+                server.fall_behind(over)
+            case "lose local store":
+                self._settling, self._lost_at = True, world.observer.last
+                local = world.local_servers[world.places[fault.rank].host]
+                local.kill()
+                yield local.restart
+            case _:
+                self._settling, self._lost_at = True, world.observer.last
+                world.observer.void |= not all(map(self._trains, world.places))
                 server.kill()
-                world.store_died()
-                undo(world.restart_store)
-                return
-            case "slow network":
-                network.delay = 0.02
-                undo(partial(setattr, network, "delay", 0.0))
-                return
-        place = world.places[fault.rank]
+                world.record("store_died")
+                yield server.restart
+                yield partial(world.record, "store_restarted")
+
+    def _to_a_rank(self, fault: Fault, over: float) -> Iterator[Callable[[], object]]:
+        """Do the fault, and yield what ends it."""
+        world, scheduler, place = self._world, self._world.scheduler, self._world.places[fault.rank]
         process = place.process
+        if process is None:  # it has yet to be started for the first time
+            return
+        if fault.kind not in ("slow rank", "fail", "clock"):
+            for each in self._struck(fault):
+                # It stays silent until its next heartbeat, and the others notice that by then.
+                each.touched = max(each.touched, over + world.pace.heartbeat_interval)
+            place.restart = fault.lasts
         match fault.kind:
             case "slow rank":
                 place.slowness = 10.0
-                undo(partial(setattr, place, "slowness", 1.0))
-                return
+                yield partial(setattr, place, "slowness", 1.0)
             case "fail":
                 place.fails = True
-                undo(partial(setattr, place, "fails", False))
-                return
+                yield partial(setattr, place, "fails", False)
             case "clock":
-                if process is not None:
-                    process.clock_error += scheduler.random.choice((-86400.0, -1.0, 1.0, 3600.0))
-                return
-        assert process is not None
-        # It stays silent until its next heartbeat, and the others notice that by then.
-        place.touched = max(place.touched, over + world.pace.heartbeat_interval)
-        place.restart = fault.lasts
-        match fault.kind:
+                process.clock_error += scheduler.random.choice((-86400.0, -1.0, 1.0, 3600.0))
             case "kill" | "die":
                 place.marked = fault.kind == "kill"
                 scheduler.kill(process)
-            case "interrupt":
-                scheduler.interrupt(process)
+            case "kill supervisor":
+                scheduler.kill(world.supervisors[place.host])
+                yield partial(world.start, place.host)
+            case "interrupt" | "terminate":
+                place.leaves = True  # from now on it holds the state for nobody
+                scheduler.send_signal(process, signal.SIGINT if fault.kind == "interrupt" else signal.SIGTERM)
             case "leave":
                 place.leaves = True
             case "freeze":
                 scheduler.freeze(process)
-                undo(partial(scheduler.thaw, process))
+                yield partial(scheduler.thaw, process)
             case "partition":
-                network.cut_off[process] = over
-            case "cut" | "vanish":
-                for link in [link for link in server.links if link.owner is process]:
-                    if fault.kind == "cut":
-                        link.close()
-                    else:
-                        link.silent = True
-            case _:
-                raise ValueError(f"{fault.kind!r} is no kind of fault")
+                world.network.cut_off[process] = max(over, world.network.cut_off.get(process, 0.0))
+            case "cut":
+                for link in world.links_of(process):
+                    link.close()
+            case "vanish":
+                for link in world.links_of(process):
+                    link.silent = True
+                    # A host that is back resets the connection. Nothing else ends one of gRPC, or a group's meeting.
+                    if world.setup.store == "etcd" or world.setup.loop == "training":
+                        yield link.close

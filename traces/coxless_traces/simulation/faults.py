@@ -5,15 +5,22 @@ mistakes than one in which everything does.
 """
 
 import json
+import math
 import random
 from collections.abc import Sequence
+from operator import index
 from pathlib import Path
 from typing import NamedTuple
+
+from coxless_traces.simulation.network.links import RARE
+from coxless_traces.simulation.world import Setup
 
 KINDS = {
     "kill": "a rank is killed, marked dead by its supervisor, and started again",
     "die": "a rank is killed, and nobody marks it dead; it is started again",
     "interrupt": "Ctrl-C ends a rank, which leaves and is started again",
+    "terminate": "SIGTERM ends a rank, which is started again",
+    "kill supervisor": "a supervisor is killed, and its ranks with it; nobody marks them dead",
     "leave": "a rank leaves in its loop, and joins again later",
     "freeze": "all threads of a rank stand still",
     "cut": "all connections of a rank are reset",
@@ -25,10 +32,14 @@ KINDS = {
     "clock": "the wall clock of a rank jumps",
     "hang store": "the store does not answer",
     "lose store": "the store is killed, and comes back empty",
+    "lose store at will": "the same at any moment, also where the store-loss clause does not hold",
+    "lose local store": "in a crew of hosts: the store of a rank's host is killed, and comes back empty",
+    "lose leader": "etcd has no leader; a write that failed may take effect later",
+    "stale member": "a member of etcd answers reads with the past",
 }
 """The kinds of faults, and what they do."""
-NOBODYS = ("slow network", "hang store", "lose store")
-"""Those that strike no rank."""
+NOBODYS = ("slow network", "hang store", "lose store", "lose store at will", "lose leader", "stale member")
+"""Those that strike no rank. Their `rank` only says at whose message they strike."""
 
 
 class Fault(NamedTuple):
@@ -38,39 +49,63 @@ class Fault(NamedTuple):
     """Seconds from the start of the run."""
     kind: str
     rank: int
-    """Whom it strikes; -1: the store or the network."""
+    """Whom it strikes; -1: nobody."""
     lasts: float
     """Seconds until the restart, or until the fault is over."""
     message: int = 0
-    """It strikes when the rank's next so many-th message arrives: between two steps of the protocol. 0: at once."""
+    """It strikes when the rank's next so many-th message arrives: between two steps of the protocol.
+
+    0: at once. -1: at its next message of a rare sort.
+    """
 
     def __str__(self) -> str:
-        who = "" if self.rank < 0 else f" of rank {self.rank}"
-        when = f", at message {self.message}" if self.message else ""
+        who = "" if self.kind in NOBODYS else f" of rank {self.rank}"
+        which = "a rare message" if self.message == RARE else f"message {self.message}"
+        when = f", at {which} of rank {self.rank}" if self.message else ""
         return f"{self.at:9.2f} s  {self.kind}{who}{when}, for {self.lasts:.2f} s"
 
 
-def plan(seed: int, *, ranks: int, seconds: float) -> tuple[Fault, ...]:
+def kinds_in(setup: Setup) -> list[str]:
+    """The kinds of faults that such a world has."""
+    lacks = () if setup.store == "etcd" else ("lose leader", "stale member")
+    return [kind for kind in KINDS if kind not in lacks and (setup.hosts or kind != "lose local store")]
+
+
+def plan(seed: int, setup: Setup, seconds: float) -> tuple[Fault, ...]:
     """The faults of a run."""
     chance = random.Random(f"faults {seed}")
-    kinds = [kind for kind in KINDS if chance.random() < 0.5] or ["kill"]
-    every = chance.choice((5.0, 20.0, 60.0, 200.0))  # seconds between two faults
+    share = chance.choice((0.15, 0.5))  # among few kinds, each strikes often
+    # After a loss at will little is promised, so few seeds have it.
+    kinds = [
+        kind for kind in kinds_in(setup) if chance.random() < (share / 5 if kind == "lose store at will" else share)
+    ]
+    every = min(chance.choice((5.0, 20.0, 60.0, 200.0)), seconds / 10)  # seconds between two faults
     faults = []
-    at, rank = chance.uniform(0.0, every), chance.randrange(ranks)
+    at, rank = chance.uniform(0.0, every), chance.randrange(setup.ranks)
     while at < seconds:
-        kind = chance.choice(kinds)
-        # Most faults are short; some outlast every time limit but the heartbeat timeout, and a few that one, too.
-        lasts = round(chance.choice((0.01, 0.3, 3.0, 12.0, 45.0)) * chance.uniform(0.3, 1.0), 3)
-        if kind in NOBODYS:
-            faults.append(Fault(round(at, 3), kind, -1, lasts))
-        else:
-            message = chance.choice((0, chance.randrange(1, 16)))
-            faults.append(Fault(round(at, 3), kind, rank, lasts, message))
+        faults.append(_drawn(chance, at, chance.choice(kinds or ["kill"]), rank))
         if chance.random() < 0.7:
-            at, rank = at + chance.expovariate(1 / every), chance.randrange(ranks)
+            at, rank = at + chance.expovariate(1 / every), chance.randrange(setup.ranks)
         else:  # the next one strikes in the middle of what the library does about this one
-            at, rank = at + chance.uniform(0.0, 0.05), chance.choice((rank, chance.randrange(ranks)))
+            at, rank = at + chance.uniform(0.0, 0.05), chance.choice((rank, chance.randrange(setup.ranks)))
     return tuple(faults)
+
+
+def mutated(faults: Sequence[Fault], times: Sequence[float], setup: Setup, chance: random.Random) -> tuple[Fault, ...]:
+    """The schedule with other faults around some of these times, at which its run covered something new."""
+    kinds = [kind for kind in kinds_in(setup) if kind != "lose store at will"]
+    more = [
+        _drawn(chance, max(0.0, at - chance.uniform(0.0, 0.5)), chance.choice(kinds), chance.randrange(setup.ranks))
+        for at in chance.choices(times, k=max(3, len(faults) // 3))
+    ]
+    kept = [fault for fault in faults if chance.random() < 2 / 3]
+    return tuple(sorted((*kept, *more)))
+
+
+def _drawn(chance: random.Random, at: float, kind: str, rank: int) -> Fault:
+    # Most faults are short; some outlast every time limit but the heartbeat timeout, and a few that one, too.
+    lasts = round(chance.choice((0.01, 0.3, 3.0, 12.0, 45.0)) * chance.uniform(0.3, 1.0), 3)
+    return Fault(round(at, 3), kind, rank, lasts, chance.choice((0, chance.randrange(1, 16), RARE)))
 
 
 def write(path: Path, faults: Sequence[Fault]) -> None:
@@ -78,7 +113,7 @@ def write(path: Path, faults: Sequence[Fault]) -> None:
     path.write_text("[\n" + ",\n".join(json.dumps(fault._asdict()) for fault in faults) + "\n]\n")
 
 
-def read(path: Path, *, ranks: int) -> tuple[Fault, ...]:
+def read(path: Path, setup: Setup) -> tuple[Fault, ...]:
     """Read a schedule. Raises ValueError, with what is wrong in which fault."""
     try:
         entries = json.loads(path.read_text())
@@ -90,13 +125,15 @@ def read(path: Path, *, ranks: int) -> tuple[Fault, ...]:
     for number, entry in enumerate(entries, 1):
         try:
             fault = Fault(**entry)
-            good = fault.kind in KINDS and -1 <= fault.rank < ranks and min(fault.at, fault.lasts, fault.message) >= 0
+            lowest = -1 if fault.kind in NOBODYS else 0
+            known = fault.kind in kinds_in(setup) and lowest <= index(fault.rank) < setup.ranks
+            good = known and index(fault.message) >= RARE and fault.at >= 0 and 0 <= fault.lasts < math.inf
         except TypeError:
             good = False
         if not good:
             raise ValueError(
                 f"fault {number} of {path} is {json.dumps(entry)}: it needs at and lasts (seconds), "
-                f"rank (below {ranks}, or -1) and kind (one of {', '.join(KINDS)})"
+                f"rank (below {setup.ranks}) and kind (one of {', '.join(kinds_in(setup))})"
             )
         faults.append(fault)
     return tuple(sorted(faults, key=lambda fault: fault.at))

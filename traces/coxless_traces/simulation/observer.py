@@ -10,7 +10,10 @@ from typing import NamedTuple
 from coxless import Iteration
 from coxless.protocol import keys
 from coxless.protocol.values import Member, parse_record
-from coxless_traces.simulation.scheduler import Process
+from coxless_traces.simulation.machine.scheduler import Process
+
+KEPT = 2000
+"""For so many iterations the observer remembers what was told: more than a frozen rank sleeps through."""
 
 
 class Agreed(NamedTuple):
@@ -31,7 +34,9 @@ class Observer:
         """The promises that were broken."""
         self.last = 0
         """The latest iteration that the register has held."""
-        self.decided_at = 0.0
+        self.void = False
+        """The store was lost beyond the clause: S1 to S8 are no longer promised."""
+        self.committed_at = 0.0
         self.committed = 0
         self.rejoined = 0
         self._agreed: dict[int, Agreed] = {}
@@ -41,8 +46,13 @@ class Observer:
         self._seen: dict[int, tuple[int, Process]] = {}
         """For each rank, the last iteration that it was told, and the process that was."""
 
-    def _say(self, now: float, what: str) -> None:
+    def say(self, now: float, what: str) -> None:
+        """Note something that is wrong, whatever has happened before."""
         self.wrong.append(f"{now:.3f} s: {what}")
+
+    def _broken(self, now: float, what: str) -> None:
+        if not self.void:
+            self.say(now, what)
 
     # --- the store
 
@@ -51,10 +61,11 @@ class Observer:
         if not key.endswith(keys.REGISTER):
             return
         record = parse_record(value.decode())
-        if record.iteration == self.last + 1:
-            self.last, self.decided_at = record.iteration, now
+        if record.iteration == self.last + 1 or (self.void and record.iteration != self.last):
+            self.last = record.iteration
+            self.committed_at = now if record.committed else self.committed_at
         elif record.iteration > self.last:
-            self._say(now, f"S2: iteration {record.iteration} follows {self.last}")
+            self._broken(now, f"S2: iteration {record.iteration} follows {self.last}")
 
     # --- the ranks
 
@@ -66,22 +77,21 @@ class Observer:
         )
         first = self._agreed.setdefault(number, agreed)
         if first != agreed:
-            self._say(now, f"S1: {process.name} is told {agreed} of iteration {number}, another rank {first}")
+            self._broken(now, f"S1: {process.name} is told {agreed} of iteration {number}, another rank {first}")
         if str(me.rank) != process.name.partition(" ")[0].removeprefix("rank"):
-            self._say(now, f"S4: {process.name} takes part in iteration {number} as {me}")
+            self._broken(now, f"S4: {process.name} takes part in iteration {number} as {me}")
         before, owner = self._seen.get(me.rank, (0, process))
         if number <= before:
-            self._say(now, f"S5: {process.name} is told of iteration {number} after {before}")
+            self._broken(now, f"S5: {process.name} is told of iteration {number} after {before}")
         if owner is not process and owner.code is None:
-            self._say(now, f"S6: {process.name} takes part in iteration {number}, and so does {owner.name}")
+            self._broken(now, f"S6: {process.name} takes part in iteration {number}, and so does {owner.name}")
         self._seen[me.rank] = (number, process)
         self.rejoined += iteration.rejoined
         last = self._agreed.get(number - 1)
         if first is agreed and last is not None:
             self._check_commit(now, number, agreed, last)
-        for old in [old for old in self._agreed if old < number - 50]:
-            del self._agreed[old]
-            self._state.pop(old, None)
+        self._agreed.pop(number - KEPT, None)
+        self._state.pop(number - KEPT, None)
 
     def _check_commit(self, now: float, number: int, agreed: Agreed, last: Agreed) -> None:
         staying = [member for member in agreed.participants if member in last.participants]
@@ -89,7 +99,7 @@ class Observer:
         self.committed += agreed.committed
         if agreed.committed and not (votes and all(votes)):
             failed = [str(member) for member, ok in zip(staying, votes, strict=True) if not ok]
-            self._say(now, f"S8: the update of iteration {number - 1} counts, and it did not work for {failed}")
+            self._broken(now, f"S8: the update of iteration {number - 1} counts, and it did not work for {failed}")
 
     def voted(self, iteration: Iteration, ok: bool) -> None:
         """Note the vote of a rank."""
@@ -100,9 +110,12 @@ class Observer:
 
     def trains(self, now: float, process: Process, number: int, state: Sequence[int]) -> None:
         """Note with which state a rank begins an iteration (S7: all begin with the same)."""
+        before, agreed = self._state.get(number - 1), self._agreed.get(number)
+        if before and agreed and any(agreed.holders) and state[0] != before[0] + agreed.committed:
+            self._broken(now, f"S8: {process.name} begins iteration {number} with {state[0]} updates after {before[0]}")
         first = self._state.setdefault(number, tuple(state))
         if first != tuple(state):
-            self._say(
+            self._broken(
                 now, f"S7: {process.name} begins iteration {number} with update {state[-1:]}, another with {first[-1:]}"
             )
 

@@ -1,86 +1,120 @@
-"""What a simulated rank does: a training loop as in docs/how-to/port-a-loop.md, with numbers in place of a model."""
+"""What a simulated rank does: it joins, runs a loop, and leaves. Each of its calls has to keep its deadline."""
 
+import contextlib
+import gc
+from collections.abc import Callable, Iterator
 from datetime import timedelta
+from typing import Any
 
 import coxless
-from coxless import Crew, Iteration, StoreUnreachableError
-from coxless_traces.simulation.world import ADDRESS, World
+import coxless.hosts
+from coxless import CrewEndedError, Iteration, IterationTimeoutError, StoreUnreachableError
+from coxless.runtime.crew import LEAVE_PATIENCE
+from coxless.stores.torch_stores import CONNECT_TIMEOUT, close_store
+from coxless_traces.simulation.world import RUN, Place, World
 
-State = tuple[int, int]
-"""How many updates the state contains, and a digest of them."""
-BEGINNING: State = (0, 0)
 LEFT_ALONE = 3
 """The exit code of a rank that has left before the end. Its supervisor starts it again."""
 NO_STORE = 4
 """The exit code of a rank that found no store. It is started again, too."""
-TRANSFER_LIMIT = 20.0
-"""How long (s) a rank waits for the state before it votes that it did not get it."""
+LATE = 3.0
+"""By how much (s) a call may miss its deadline: the operation in flight has to end."""
+A_FEW_SECONDS = 5.0
+"""The deadline of a question to the store."""
+OF_THE_PROCESS = {"MainThread", "coxless-watchdog"}
+"""The threads that stay when a rank has left."""
 
 
-def train(world: World, rank: int) -> None:
-    """The main thread of a rank. It takes part until the world says that the run is over."""
-    pace = world.pace
+class WatchedCrew:
+    """A crew whose answers the observer sees."""
+
+    def __init__(self, world: World, place: Place, crew: Any) -> None:
+        self._world, self._place, self._crew = world, place, crew
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._crew, name)
+
+    def advance(self, ok: bool = True, *, holds: bool | None = None) -> Iteration:
+        """Repeats a call whose time has run out, as the library allows."""
+        world = self._world
+        if self._crew.iteration is not None:
+            world.observer.voted(self._crew.iteration, ok)
+        while True:
+            with contextlib.suppress(IterationTimeoutError, StoreUnreachableError):
+                with _within(world, "advance", world.pace.timeout):
+                    iteration: Iteration = self._crew.advance(ok, holds=holds)
+                world.observer.entered(world.scheduler.now, world.scheduler.running(), iteration)
+                self._place.iteration, self._place.entered = iteration, world.scheduler.now
+                return iteration
+
+    def trouble(self) -> str | None:
+        with _within(self._world, "trouble", A_FEW_SECONDS):
+            trouble: str | None = self._crew.trouble()
+        return trouble
+
+
+Loop = Callable[[World, Place, WatchedCrew], bool]
+"""Returns whether the run is over; else this rank leaves before the others."""
+
+
+def main(loop: Loop, world: World, place: Place) -> None:
+    """The main thread of a rank."""
     try:
-        crew = coxless.join(
-            ADDRESS,
-            rank=rank,
-            world_size=world.ranks,
-            run_id="simulated",
-            heartbeat_interval=timedelta(seconds=pace.heartbeat_interval),
-            heartbeat_timeout=timedelta(seconds=pace.heartbeat_timeout),
-            patience=timedelta(seconds=pace.patience),
-            join_timeout=timedelta(seconds=pace.join_timeout),
-            timeout=timedelta(seconds=pace.timeout),
-        )
+        with _within(world, "join", CONNECT_TIMEOUT.total_seconds() + A_FEW_SECONDS):
+            crew = _join(world, place)
     except StoreUnreachableError:  # the store was away for longer than a rank waits to join
         raise SystemExit(NO_STORE) from None
     with crew:
-        finished = _loop(world, rank, crew)
+        try:
+            finished = loop(world, place, WatchedCrew(world, place, crew))
+        except CrewEndedError:
+            if not any(other.finished for other in world.places):
+                raise
+            return
+        place.finished = finished
+        with _within(world, "leave", LEAVE_PATIENCE):
+            crew.leave()
     if not finished:
         raise SystemExit(LEFT_ALONE)
+    close_store(crew.store)
+    del crew
+    gc.collect()  # what a trainer has opened ends with it, and so does a TCPStore
+    _leaves_nothing(world)
 
 
-def _loop(world: World, rank: int, crew: Crew) -> bool:
-    """Train. Returns whether the run is over; else this rank leaves before the others."""
-    scheduler, observer, place = world.scheduler, world.observer, world.places[rank]
-    process = place.process
-    assert process is not None
-    state: State | None = None
-    trained: State | None = None
-    for iteration in crew.iterations():
-        observer.entered(scheduler.now, process, iteration)
-        place.iteration = iteration
-        if iteration.rejoined:
-            state = None
-        elif iteration.committed:
-            state = trained
-        trained = None
-        if not any(iteration.holders):
-            state = BEGINNING
-        elif not iteration.holds:
-            state = _receive(world, crew, iteration)
-        if state is not None:
-            observer.trains(scheduler.now, process, iteration.number, state)
-        if world.is_last(iteration):
-            return True
-        if place.leaves:
-            return False
-        scheduler.block(scheduler.random.uniform(0.5, 1.5) * world.pace.step * place.slowness)
-        ok = state is not None and not (place.fails and scheduler.random.random() < 0.5)
-        if ok and state is not None:
-            members = ",".join(map(str, iteration.participants))
-            trained = (state[0] + 1, world.digest(f"{state} {iteration.number} {members}"))
-        observer.voted(iteration, ok)
-        crew.vote(ok, holds=None if ok else state is not None)
-    return False
+def _join(world: World, place: Place) -> Any:
+    times: Any = {name: timedelta(seconds=each) for name, each in world.pace._asdict().items() if name != "step"}
+    environment = world.scheduler.running().environment
+    if not world.setup.hosts:
+        return coxless.join(world.address, **times)
+    local, hosts = environment["COXLESS_STORE"], len(world.hosts)
+    return coxless.hosts.join(world.address, host=place.host, hosts=hosts, run_id=RUN, local_store=local, **times)
 
 
-def _receive(world: World, crew: Crew, iteration: Iteration) -> State | None:
-    """Take the state from a holder, which may not have come to this iteration yet, or never comes."""
-    until = world.scheduler.now + TRANSFER_LIMIT
-    while (found := world.observer.state_of(iteration.number)) is None:
-        if world.scheduler.now > until or crew.trouble() is not None:
-            return None
-        world.scheduler.block(0.05)
-    world.scheduler.block(0.2)
-    return found  # type: ignore[return-value]
+@contextlib.contextmanager
+def _within(world: World, call: str, seconds: float) -> Iterator[None]:
+    scheduler, began = world.scheduler, world.scheduler.now
+    process = scheduler.running()
+    try:
+        yield
+    finally:
+        took = scheduler.now - max(began, process.thawed)
+        if took > seconds + LATE * (2 if world.setup.hosts else 1):  # a leader has two crews
+            world.observer.say(scheduler.now, f"{call} of {process.name} took {took:.1f} s, and may take {seconds:g} s")
+
+
+def _leaves_nothing(world: World) -> None:
+    """No thread, connection or file of the crew stays, once all that was in flight has had its time."""
+    scheduler, process = world.scheduler, world.scheduler.running()
+    until = scheduler.now + 3 * world.collective_timeout
+    while scheduler.now < until:
+        scheduler.sleep(2.0)
+        # Nothing can end torch's attempt to connect to a host that has vanished: see stores/blocking_calls.py.
+        stuck = [link.reader for link in world.links_of(process) if link.silent]
+        threads = (task for task in process.tasks if not (task in stuck and task.name == "coxless-connect"))
+        left = [task.name for task in threads if not task.done and task.name not in OF_THE_PROCESS]
+        left += ["a connection" for link in world.links_of(process) if not link.silent]
+        left += ["a file"] * len(process.files)
+        if not left:
+            return
+    world.observer.say(scheduler.now, f"{process.name} has left, and still has {', '.join(left)}")

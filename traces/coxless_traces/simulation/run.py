@@ -8,21 +8,29 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
-from coxless.launcher.output import OutputForwarder
-from coxless.launcher.rank_process import RankProcess
-from coxless.stores.connect import connect
+from coxless.runtime.recording import Recorder, recorder_from_env
+from coxless.runtime.run_identity import wanted_run
+from coxless_traces.simulation.coverage import Point, noting
 from coxless_traces.simulation.director import Director
-from coxless_traces.simulation.faults import Fault, plan
-from coxless_traces.simulation.rank import train
-from coxless_traces.simulation.scheduler import Scheduler
-from coxless_traces.simulation.standins import simulated
-from coxless_traces.simulation.world import Forwarder, Pace, SimulatedRank, World
+from coxless_traces.simulation.faults import Fault
+from coxless_traces.simulation.loops import LOOPS
+from coxless_traces.simulation.machine.scheduler import Scheduler
+from coxless_traces.simulation.machine.standins import simulated
+from coxless_traces.simulation.rank import main
+from coxless_traces.simulation.world import Pace, Setup, World
 
+PACES = (
+    Pace(step=0.2, heartbeat_interval=1.0, heartbeat_timeout=5.0, timeout=8.0),
+    Pace(step=0.05),
+    Pace(step=1.0),
+    Pace(step=5.0),
+)
 HOUR = 3600.0
 STANDS_STILL = 240.0
-"""How long (s) a crew may decide nothing when no fault disturbs it. A step of a slow rank takes up to 75 s."""
+"""How long (s) a crew may commit nothing when no fault disturbs it. A step of a slow rank takes up to 75 s."""
 KEYS = 16
 """The most keys for each rank that a crew leaves in the store, however long it ran."""
+RECEIPTS = 4
 COLLECT = 300.0
 """The time (s) between two collections of garbage."""
 LOOK = 10.0
@@ -40,53 +48,79 @@ class Outcome:
     rejoined: int = 0
     turns: int = 0
     faults: dict[str, int] = field(default_factory=dict)
+    covered: dict[Point, float] = field(default_factory=dict)
+    """Each with the time (s) at which it first was."""
+    void: bool = False
+    """The store was lost beyond the clause."""
     wrong: list[str] = field(default_factory=list)
     log: list[str] = field(default_factory=list)
 
 
-def run(
-    seed: int, folder: Path, *, ranks: int = 5, seconds: float = HOUR, faults: Sequence[Fault] | None = None
-) -> Outcome:
+def run(seed: int, folder: Path, setup: Setup, seconds: float, faults: Sequence[Fault], *, recorded: bool) -> Outcome:
     """Run one seed.
 
     Args:
-        seed: Decides the faults, and the order in which everything runs.
+        seed: Decides the pace, and the order in which everything runs.
         folder: Where the recordings go. `coxless validate` reads them.
-        ranks: The number of ranks.
+        setup: What is simulated.
         seconds: How long faults happen, on the simulated clock.
-        faults: What goes wrong; None: as the seed decides.
+        faults: What goes wrong.
+        recorded: Whether anybody will read the recordings.
     """
-    scheduler = Scheduler(seed)
-    outcome = Outcome(seed)
-    pace = Pace(step=scheduler.random.choice((0.05, 1.0, 5.0)))
-    world = World(scheduler, train, ranks=ranks, pace=pace, ends=seconds, folder=folder)
-    instead = {RankProcess: partial(SimulatedRank, world), OutputForwarder: Forwarder, connect: world.connect}
-    schedule = plan(seed, ranks=ranks, seconds=seconds) if faults is None else faults
-    with _collected(scheduler), simulated(scheduler, instead, folder), _logged(scheduler, outcome.log):
-        director = Director(
-            world, schedule, lambda what, fault: outcome.log.append(f"{scheduler.now:9.3f} {what}: {fault}")
-        )
-        supervisor = world.start()
-        while supervisor.code is None and not world.observer.wrong:
-            scheduler.run(scheduler.now + LOOK)
-            last = max(world.observer.decided_at, director.over)
-            if scheduler.now > last + STANDS_STILL:
-                break
-        outcome.wrong = list(world.observer.wrong) or list(_wrong_at_the_end(world))
-        outcome.hours = scheduler.now / HOUR
-        outcome.iterations, outcome.committed = world.observer.last, world.observer.committed
-        outcome.rejoined, outcome.turns = world.observer.rejoined, scheduler.turns
-        outcome.faults = dict(director.done)
-        scheduler.close()
+    scheduler, outcome = Scheduler(seed), Outcome(seed)
+    pace = scheduler.random.choice(PACES)
+    world = World(scheduler, partial(main, LOOPS[setup.loop]), setup, pace=pace, ends=seconds, folder=folder)
+    director = Director(world, faults, lambda what, fault: outcome.log.append(f"{scheduler.now:9.3f} {what}: {fault}"))
+    recorder = noting(
+        scheduler,
+        lambda step, broken: outcome.covered.setdefault(Point(step, broken, director.situation()), scheduler.now),
+        writes=recorded,
+    )
+
+    def record(name: str, environment: object = None, *, below: str = "") -> Recorder | None:
+        """Of a crew of hosts only that crew is recorded, and not the one inside each host."""
+        return recorder(folder, name, limit=1 << 40) if bool(below) == bool(setup.hosts) else None
+
+    # These two have the real environment as a default.
+    instead = [
+        (recorder_from_env, record),
+        (wanted_run, lambda given, environment=None: wanted_run(given, scheduler.running().environment)),
+    ]
+    with _collected(scheduler), simulated(scheduler, [*world.standins, *instead]), _logged(scheduler, outcome.log):
+        try:
+            outcome.wrong = _watch(world)
+        finally:
+            scheduler.close()
+            gc.collect()  # finalizers of the library have to find this world
+    observer = world.observer
+    outcome.hours, outcome.turns, outcome.faults = scheduler.now / HOUR, scheduler.turns, dict(director.done)
+    outcome.iterations, outcome.committed, outcome.rejoined = observer.last, observer.committed, observer.rejoined
+    outcome.void = observer.void
     return outcome
 
 
-def _wrong_at_the_end(world: World) -> Iterator[str]:
-    """What can only be seen when the run is over."""
-    yield from world.unfinished()
-    left = len(world.server.data)
-    if left > KEYS * world.ranks:
-        yield f"L3: {left} keys are left in the store after {world.observer.last} iterations"
+def _watch(world: World) -> list[str]:
+    """Run the world to its end, or until something is wrong."""
+    scheduler, observer = world.scheduler, world.observer
+    for host in range(len(world.hosts)):
+        world.start(host)
+    while not world.finished:
+        scheduler.run(scheduler.now + LOOK)
+        if wrong := observer.wrong + world.errors():
+            return wrong
+        ending = any(place.finished for place in world.places)
+        patience = STANDS_STILL + (2 * world.pace.join_timeout if ending or observer.void else 0.0)
+        if scheduler.now > max(observer.committed_at, world.calm) + patience:
+            return [f"L1: no update has counted since {observer.committed_at:.0f} s, at iteration {observer.last}"]
+        for place in world.places:
+            if not ending and scheduler.now > max(place.entered, world.calm) + patience:
+                return [f"L2: rank {place.rank} has taken no part since {place.entered:.0f} s"]
+    # In etcd each process leaves a receipt for each of its threads that wrote, until the run ends.
+    receipts = [key for key in world.server.held() if "/slot/" in key]
+    left = sorted(set(world.server.held()) - set(receipts[: RECEIPTS * len(scheduler.processes)]))
+    if len(left) > KEYS * len(world.places) and not observer.void:
+        return [f"L3: {len(left)} keys are left after {observer.last} iterations, such as {left[len(left) // 2]}"]
+    return []
 
 
 @contextlib.contextmanager

@@ -1,19 +1,26 @@
 """Runs many seeds on all cores, and makes a failing one small."""
 
 import multiprocessing
+import random
 import signal
 import time
-from collections.abc import Iterator, Sequence
-from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
+from collections import deque
+from collections.abc import Generator, Iterable, Sequence
+from concurrent.futures import Future, ProcessPoolExecutor
 from dataclasses import dataclass, replace
+from itertools import islice
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from coxless_traces.shrink import smallest
-from coxless_traces.simulation.faults import Fault, plan
+from coxless_traces.simulation.coverage import Point
+from coxless_traces.simulation.faults import Fault, mutated, plan
 from coxless_traces.simulation.run import Outcome, run
+from coxless_traces.simulation.world import Setup
 from coxless_traces.validate.verdict import validate
 
+AHEAD = 8
+"""So many runs are begun before the result of the first is needed, at least."""
 TO_SHRINK = 60.0
 """Seconds for which a smaller schedule is searched."""
 
@@ -23,7 +30,7 @@ class Task:
     """What to run with one seed."""
 
     seed: int
-    ranks: int
+    setup: Setup
     seconds: float
     """How long faults happen, on the simulated clock."""
     faults: tuple[Fault, ...] | None = None
@@ -31,38 +38,65 @@ class Task:
     validated: bool = False
     """Whether the model judges the recording. It takes many times as long as the run."""
 
+    @property
+    def schedule(self) -> tuple[Fault, ...]:
+        return plan(self.seed, self.setup, self.seconds) if self.faults is None else self.faults
+
     def run(self, folder: Path | None = None) -> Outcome:
         """Run it. The recording stays if there is a folder for it."""
         if folder is None:
             with TemporaryDirectory(prefix="coxless-simulate-") as temporary:
-                return self.run(Path(temporary))
+                return self._run(Path(temporary), recorded=self.validated)
         folder.mkdir(parents=True, exist_ok=True)
-        outcome = run(self.seed, folder, ranks=self.ranks, seconds=self.seconds, faults=self.faults)
-        if self.validated and not outcome.wrong:
+        return self._run(folder, recorded=True)
+
+    def _run(self, folder: Path, *, recorded: bool) -> Outcome:
+        outcome = run(self.seed, folder, self.setup, self.seconds, self.schedule, recorded=recorded)
+        if self.validated and not outcome.wrong and not outcome.void:
             verdict = validate(folder)
             if not verdict.holds:
-                outcome.wrong.append(f"coxless validate: {verdict.word}")
+                outcome.wrong.append(
+                    f"coxless validate: {verdict.word}: {verdict.why or verdict.broken or verdict.flaws}"
+                )
         return outcome
 
 
-def sweep(tasks: Sequence[Task], *, workers: int) -> Iterator[tuple[Task, Outcome]]:
-    """Run all of them, and give each result as soon as it is there. Whoever stops early ends what still runs."""
+class Guide:
+    """Puts variants of the runs that have covered something new in the place of two in three seeds."""
+
+    def __init__(self) -> None:
+        self.covered: set[Point] = set()
+        self._promising: list[tuple[Task, list[float]]] = []
+
+    def learn(self, task: Task, outcome: Outcome) -> None:
+        """Note what a run has covered."""
+        if times := [at for point, at in outcome.covered.items() if point not in self.covered]:
+            self._promising = [*self._promising[-15:], (task, times)]
+        self.covered.update(outcome.covered)
+
+    def instead_of(self, task: Task) -> Task:
+        """What to run next."""
+        if task.seed % 3 == 0 or not self._promising:
+            return task
+        chance = random.Random(task.seed)
+        ((parent, times),) = chance.choices(self._promising, [len(times) for _, times in self._promising])
+        return replace(parent, faults=mutated(parent.schedule, times, task.setup, chance))
+
+
+def sweep(tasks: Iterable[Task], *, workers: int) -> Generator[tuple[Task, Outcome], None, None]:
+    """Run all of them, and give the results in their order. Whoever stops early ends what still runs."""
     context = multiprocessing.get_context("spawn")
     executor = ProcessPoolExecutor(
         workers, context, initializer=signal.signal, initargs=(signal.SIGINT, signal.SIG_IGN)
     )
-    waiting = iter(tasks)
-    running: dict[Future[Outcome], Task] = {}
+    running: deque[tuple[Task, Future[Outcome]]] = deque()
+    submitted = ((task, executor.submit(task.run)) for task in tasks)
     try:
-        while True:
-            for task in waiting:  # a few at a time, so that little is left to end when somebody stops
-                running[executor.submit(task.run)] = task
-                if len(running) > workers:
-                    break
-            if not running:
-                return
-            for future in wait(running, return_when=FIRST_COMPLETED).done:
-                yield running.pop(future), future.result()
+        running.extend(islice(submitted, max(AHEAD, 2 * workers)))
+        while running:
+            task, future = running.popleft()
+            yield task, future.result()
+            running.extend(islice(submitted, 1))
     finally:
         workers_left = list(multiprocessing.active_children())
         executor.shutdown(wait=False, cancel_futures=True)
@@ -71,13 +105,13 @@ def sweep(tasks: Sequence[Task], *, workers: int) -> Iterator[tuple[Task, Outcom
 
 
 def shrink(task: Task, seconds: float = TO_SHRINK) -> Task:
-    """Find a smaller task that still fails: fewer faults, and a shorter time.
+    """Find a smaller task that still fails: fewer faults, a shorter time, fewer ranks.
 
     Each fault that is removed changes what the seed decides afterwards. So a failure may need its whole schedule, and
     the task comes back as it was.
     """
     deadline = time.monotonic() + seconds
-    faults = plan(task.seed, ranks=task.ranks, seconds=task.seconds) if task.faults is None else task.faults
+    faults = task.schedule
 
     def fails(part: Sequence[Fault]) -> bool:
         return bool(replace(task, faults=tuple(part)).run().wrong)
@@ -87,4 +121,11 @@ def shrink(task: Task, seconds: float = TO_SHRINK) -> Task:
     small = smallest(faults, fails, lambda: time.monotonic() > deadline)
     best = replace(task, faults=small)
     sooner = replace(best, seconds=max(fault.at + fault.lasts for fault in small) + 1.0)
-    return sooner if sooner.seconds < best.seconds and sooner.run().wrong else best
+    best = sooner if sooner.seconds < best.seconds and sooner.run().wrong else best
+    struck = sorted({fault.rank for fault in small} | {-1})
+    renamed = tuple(fault._replace(rank=struck.index(fault.rank) - 1) for fault in small)
+    for ranks in range(max(2, len(struck) - 1), 0 if task.setup.hosts else task.setup.ranks):
+        fewer = replace(best, setup=task.setup._replace(ranks=ranks), faults=renamed)
+        if time.monotonic() < deadline and fewer.run().wrong:
+            return fewer
+    return best

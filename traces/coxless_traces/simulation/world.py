@@ -1,24 +1,39 @@
-"""One simulated run: the ranks, their supervisor, a store, and what the faults have done to them."""
+"""One simulated run: the ranks, their supervisors, the stores, and what the faults have done to them."""
 
 import json
+import shutil
 import signal
 import tempfile
-import zlib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from coxless import Iteration, StoreUnreachableError
-from coxless.launcher.events import Exited, RestartPolicy
+from coxless.launcher.events import RestartPolicy
+from coxless.launcher.output import OutputForwarder
+from coxless.launcher.rank_process import RankProcess
 from coxless.launcher.supervisor import Supervisor
+from coxless.stores.connect import connect
+from coxless_traces.simulation.machine.scheduler import Process, Scheduler
+from coxless_traces.simulation.network.gloo import Gloo
+from coxless_traces.simulation.network.links import Link, Network
+from coxless_traces.simulation.network.tcp_store import Server, SimulatedStore
 from coxless_traces.simulation.observer import Observer
-from coxless_traces.simulation.scheduler import Process, Scheduler
-from coxless_traces.simulation.store_server import Network, Server, SimulatedStore
 
-ADDRESS = "simulated:29400"
+RUN = "simulated"
+
+
+class Setup(NamedTuple):
+    """What is simulated. The names are those of the options of `coxless simulate`."""
+
+    ranks: int = 5
+    store: str = "tcp"
+    loop: str = "numbers"
+    hosts: int = 0
+    """So many hosts are a crew of hosts. 0: the ranks are the members, under two supervisors."""
 
 
 class Pace(NamedTuple):
@@ -37,12 +52,16 @@ class Place:
     """A rank: its present process, and what the faults have done to it."""
 
     rank: int
+    host: int
     process: Process | None = None
     iteration: Iteration | None = None
     """The latest one that the present process takes part in."""
+    entered: float = 0.0
+    """When this rank last entered an iteration."""
     slowness: float = 1.0
     fails: bool = False
     leaves: bool = False
+    finished: bool = False
     marked: bool = True
     """Whether its supervisor tells the crew of its death."""
     restart: float = 0.5
@@ -52,7 +71,7 @@ class Place:
 
     @property
     def runs(self) -> bool:
-        return self.process is not None and self.process.code is None
+        return self.process is not None and self.process.code is None and not self.finished
 
 
 class World:
@@ -61,9 +80,9 @@ class World:
     def __init__(
         self,
         scheduler: Scheduler,
-        train: Callable[["World", int], None],
+        main: Callable[["World", Place], None],
+        setup: Setup,
         *,
-        ranks: int,
         pace: Pace,
         ends: float,
         folder: Path,
@@ -72,111 +91,108 @@ class World:
 
         Args:
             scheduler: Runs it.
-            train: What each rank does.
-            ranks: How many there are.
+            main: What each rank does.
+            setup: What is simulated.
             pace: The times of the run.
-            ends: After this time (s) the ranks finish together, as soon as all take part.
+            ends: No fault begins after this time (s).
             folder: Where the processes write their recordings.
         """
-        self.scheduler = scheduler
-        self.ranks = ranks
-        self.pace = pace
-        self.ends = ends
-        self.folder = folder
+        self.scheduler, self.main, self.setup = scheduler, main, setup
+        self.pace, self.ends, self.folder = pace, ends, folder
+        self.collective_timeout = 60.0 + 15 * pace.step
+        self.calm = 0.0
+        """When (s) the last fault that was done is over."""
         self.observer = Observer()
         self.network = Network(scheduler)
-        self.server = Server(lambda key, value: self.observer.register(scheduler.now, key, value))
-        self.places = [Place(rank) for rank in range(ranks)]
-        self.supervisor: Process | None = None
-        self._train = train
+        hosts = setup.hosts or 2
+        self.places = [Place(rank, rank * hosts // setup.ranks) for rank in range(setup.ranks)]
+        self.hosts = [[place for place in self.places if place.host == host] for host in range(hosts)]
+        self.supervisors: dict[int, Process] = {}
+        self.standins: list[tuple[object, object]] = [
+            (RankProcess, partial(SimulatedRank, self)),
+            (OutputForwarder, Forwarder),
+            (connect, self._connect),
+            *Gloo(self.network).standins(),
+        ]
+        """What the library has to find in place of its own."""
+        self.server: Any
+        """The job's store."""
+        if setup.store == "etcd":
+            from coxless_traces.simulation.network import etcd  # only this needs the extra `etcd`
+
+            self.address, self.server = etcd.ADDRESS, etcd.Etcd(self.network, self._written)
+            self.standins += self.server.standins()
+        else:
+            self.address, self.server = "simulated:29400", Server(self._written)
+        self.local_servers = [Server() for _ in range(setup.hosts)]
         self._lines = 0
-        self._record("store_started")
+        self.record("store_started")
         self._last: int | None = None
 
-    def start(self) -> Process:
-        """Start the supervisor, which starts the ranks. Returns its process."""
-        self.supervisor = self.scheduler.process("supervisor", self._supervise, {"COXLESS_TRACE": str(self.folder)})
-        return self.supervisor
+    def _written(self, key: str, value: bytes) -> None:
+        self.observer.register(self.scheduler.now, key, value)
 
-    def _supervise(self) -> None:
-        supervisor = Supervisor(
-            ["train"],
-            ranks=self.ranks,
-            store=ADDRESS,
-            restart=RestartPolicy(1 << 20, self.delay_of),
-            run_id="simulated",
+    def start(self, host: int) -> None:
+        """Start the supervisor of a host, which starts its ranks."""
+        self.supervisors[host] = self.scheduler.process(
+            f"supervisor{host}", partial(self._supervise, host), {"HOST": str(host)}
         )
-        code = supervisor.run()
-        if code != 0:
-            raise RuntimeError(f"the supervisor ended with {code}")
 
-    # --- what the library finds in place of its own
+    def _supervise(self, host: int) -> None:
+        places = self.hosts[host]
+        where: dict[str, Any] = {"store": f"host:{host + 1}", "run_id": f"host-{host}"}
+        if not self.setup.hosts:
+            where = {"store": self.address, "run_id": RUN, "first_rank": places[0].rank, "world_size": len(self.places)}
+        self.scheduler.running().idle = lambda: all(place.runs for place in places)
+        restart = RestartPolicy(1 << 20, lambda exited: timedelta(seconds=self.place_of(host, exited.rank).restart))
+        while True:
+            try:
+                raise SystemExit(Supervisor(["train"], ranks=len(places), restart=restart, **where).run())
+            except StoreUnreachableError:
+                continue  # whoever starts it tries again
 
-    def connect(self, address: str, *, timeout: timedelta = timedelta(seconds=10)) -> SimulatedStore:
-        """As `coxless.stores.connect.connect`."""
+    def place_of(self, host: int, rank: int) -> Place:
+        """The place of what the supervisor of this host calls `rank`."""
+        return self.hosts[host][rank] if self.setup.hosts else self.places[rank]
+
+    def links_of(self, process: Process) -> list[Link]:
+        return [link for each in (self.server, *self.local_servers) for link in each.links if link.owner is process]
+
+    def _connect(self, address: str, *, timeout: timedelta = timedelta(seconds=10)) -> Any:
+        if address.startswith("etcd://"):
+            return connect(address, timeout=timeout)
+        server = self.server if address == self.address else self.local_servers[int(address.partition(":")[2]) - 1]
         until = self.scheduler.now + timeout.total_seconds()
         while True:
             try:
-                return SimulatedStore(self.server, self.network)
+                return SimulatedStore(server, self.network)
             except OSError as error:
                 if self.scheduler.now >= until:
                     raise StoreUnreachableError(f"no store at {address}: {error}") from None
             self.scheduler.block(0.1)
 
-    # --- what the ranks ask
-
-    def digest(self, text: str) -> int:
-        """A number that is the same in each process and on each machine."""
-        return zlib.crc32(text.encode())
-
     def is_last(self, iteration: Iteration) -> bool:
-        """Whether the run ends with this iteration. All ranks get the same answer."""
-        if self._last is None and self.scheduler.now > self.ends and len(iteration.participants) == self.ranks:
+        """Whether a loop without an end of its own ends with this iteration. All ranks get the same answer."""
+        everybody = len(iteration.participants) == len(self.places)
+        if self._last is None and everybody and self.scheduler.now > max(self.ends, self.calm):
             self._last = iteration.number + 3
         return self._last is not None and iteration.number >= self._last
 
-    def delay_of(self, exited: Exited) -> timedelta | None:
-        """How long the supervisor waits before it starts a rank again."""
-        return timedelta(seconds=self.places[exited.rank].restart)
-
     @property
-    def over(self) -> bool:
-        """Whether the ranks have agreed on the end, so that who ends now is not started again."""
-        return self._last is not None
+    def finished(self) -> bool:
+        """Whether all ranks and their supervisors have ended well."""
+        return all(supervisor.code == 0 for supervisor in self.supervisors.values())
 
-    def unfinished(self) -> list[str]:
-        """What is wrong at the end: ranks that did not finish, and processes that ended with an error."""
-        wrong = []
-        for place in self.places:
-            process = place.process
-            if process is None or process.code != 0:
-                code = None if process is None else process.code
-                at = None if place.iteration is None else place.iteration.number
-                wrong.append(f"rank {place.rank} did not finish: code {code}, iteration {at} of {self.observer.last}")
-        if self.supervisor is None or self.supervisor.code != 0:
-            wrong.append("the supervisor did not finish")
-        return wrong + [f"{process.name}: {process.error}" for process in self.scheduler.processes if process.error]
+    def errors(self) -> list[str]:
+        """The threads that have ended with an error."""
+        return [f"{process.name}: {process.error}" for process in self.scheduler.processes if process.error]
 
-    # --- the store
-
-    def store_died(self) -> None:
-        """Record it, as the supervisor does that runs the store."""
-        self._record("store_died")
-
-    def restart_store(self) -> None:
-        """Start the store again, without data."""
-        self.server.restart()
-        self._record("store_restarted")
-
-    def _record(self, what: str) -> None:
+    def record(self, what: str) -> None:
+        """Record what has happened to the job's store, as the supervisor does that runs it."""
         line = {"n": self._lines, "t": "event", "what": what, "rank": None, "b": round(self.scheduler.now * 1e9)}
         self._lines += 1
         with (self.folder / "supervisor-of-the-store.jsonl").open("a") as file:
             file.write(json.dumps(line) + "\n")
-
-    def run_rank(self, rank: int) -> None:
-        """The main thread of a rank."""
-        self._train(self, rank)
 
 
 class SimulatedRank:
@@ -185,17 +201,21 @@ class SimulatedRank:
     def __init__(
         self, world: World, rank: int, command: object, environment: Mapping[str, str], forwarder: object, folder: Path
     ) -> None:
-        scheduler, place = world.scheduler, world.places[rank]
+        scheduler, supervisor = world.scheduler, world.scheduler.running()
+        place = world.place_of(int(supervisor.environment["HOST"]), rank)
         self.rank = rank
         self.started = scheduler.now
         self.returncode: int | None = None
         self._place = place
-        self._kill = scheduler.kill
+        self._send_signal = scheduler.send_signal
         with tempfile.NamedTemporaryFile(dir=folder, delete=False) as file:
             self._members = Path(file.name)
-        own = {**environment, "COXLESS_MEMBER_FILE": file.name}
-        name = f"rank{rank} process {environment['TORCHELASTIC_RESTART_COUNT']}"
-        self._process = scheduler.process(name, partial(world.run_rank, rank), own)
+        own = {**supervisor.environment, **environment, "COXLESS_MEMBER_FILE": file.name}
+        name = f"rank{place.rank} process {len(scheduler.processes)}"
+        self._process = scheduler.process(name, partial(world.main, world, place), own)
+        supervisor.at_end += [partial(scheduler.kill, self._process), partial(shutil.rmtree, folder, True)]
+        self._process.at_end.append(partial(scheduler.wake, supervisor.tasks[0]))
+        place.finished = False
         place.process, place.iteration, place.marked, place.leaves = self._process, None, True, False
 
     @property
@@ -208,7 +228,7 @@ class SimulatedRank:
 
     def signal(self, number: int, *, group: bool = False) -> bool:
         if self._process.code is None and number in (signal.SIGKILL, signal.SIGTERM):
-            self._kill(self._process, -number)
+            self._send_signal(self._process, number)
         return self._process.code is None
 
     def leaves_others(self) -> bool:

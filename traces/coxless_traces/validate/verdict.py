@@ -44,7 +44,7 @@ class Verdict(NamedTuple):
     """Replies of the store that no order of the operations on their key explains. Nothing is claimed of the
     crew then."""
     search: Result | None = None
-    """If a line is unexplained: how far the search came."""
+    """If a line is unexplained, or a property is broken: how far the search came."""
 
     @property
     def holds(self) -> bool:
@@ -96,6 +96,7 @@ def validate(folder: Path) -> Verdict:
         flaws=tuple(flaws),
         broken=tuple(f"{one.property}: {one.what.format(one.member)}" for one in broken),
         void=shared.ghost.void,
+        search=result if broken else None,
     )
     if not result.complete:
         return _unexplained(verdict, result, folder)

@@ -26,11 +26,11 @@ from coxless.protocol.operations import (
 from coxless.runtime.failure_detector import FailureDetector
 from coxless.runtime.patience import Patience
 from coxless.runtime.peers import Peers
+from coxless_traces.simulation.network.tcp_store import CANCELED, STOP_WAITING
 from coxless_traces.simulation.scale.costs import Costs
 from coxless_traces.simulation.scale.events import Events
 from coxless_traces.simulation.scale.sharing import Shared, SharingState
 from coxless_traces.simulation.scale.store import LONG, Client, Store, Works
-from coxless_traces.simulation.store_server import CANCELED, STOP_WAITING
 
 HEARTBEAT_TIMEOUT, JOIN_TIMEOUT = 30.0, 300.0
 RUN = "simulated"

@@ -4,9 +4,9 @@ from collections import Counter, deque
 from collections.abc import Callable
 from typing import Any, Protocol
 
+from coxless_traces.simulation.network.tcp_store import Server
 from coxless_traces.simulation.scale.costs import Costs
 from coxless_traces.simulation.scale.events import Events
-from coxless_traces.simulation.store_server import Server
 
 PREFIX = 11
 """The bytes before each key: the run, and the slash of torch's client."""
@@ -41,7 +41,7 @@ class Client:
 
 
 class Store:
-    """A store that is never down. `store_server.Server` says what it does with a command."""
+    """A store that is never down. `tcp_store.Server` says what it does with a command."""
 
     def __init__(self, events: Events, costs: Costs, processors: Works, connections: int) -> None:
         self.server = Server()

@@ -3,163 +3,43 @@
 Its rules are those that tests/impl/stores pins on the real server. `tests/traces/simulation` runs the same tests here.
 """
 
-from collections import deque
+import weakref
 from collections.abc import Callable
 from datetime import timedelta
-from functools import partial
 from typing import Any
 
 from torch.distributed import DistNetworkError, DistStoreError
 
 from coxless.stores.kinds import StoreKind, register
-from coxless_traces.simulation.scheduler import Process, Scheduler, Task
+from coxless_traces.simulation.network.links import Link, Listener, Network
 
-LATENCY = 20e-6
-"""The average time (s) that a message takes, on top of `Network.delay`."""
 CONNECT_LIMIT = 2.0
 """How long (s) an attempt to connect waits for a host that does not answer."""
 STOP_WAITING, CANCELED = "stop waiting", "canceled"
 
 
-class Network:
-    """How long messages take. Faults change it."""
-
-    def __init__(self, scheduler: Scheduler) -> None:
-        self.scheduler = scheduler
-        self.delay = 0.0
-        """The average additional time (s) of each message."""
-        self.cut_off: dict[Process, float] = {}
-        """Until when the messages of a process wait."""
-        self._at_message: dict[Process, list[tuple[int, Callable[[], object]]]] = {}
-
-    def at_message(self, process: Process, count: int, action: Callable[[], object]) -> None:
-        """Call the action when the next so many-th message of the process arrives, at the server or from there."""
-        self._at_message.setdefault(process, []).append((count, action))
-
-    def arrives(self, process: Process) -> None:
-        """Note that a message arrives."""
-        expected = self._at_message.pop(process, None)
-        if expected is None:
-            return
-        later = [(count - 1, action) for count, action in expected if count > 1]
-        if later:
-            self._at_message[process] = later
-        for count, action in expected:
-            if count == 1:
-                action()
-
-    def latency(self) -> float:
-        """Draw how long one message takes."""
-        return self.scheduler.random.expovariate(1 / (LATENCY + self.delay))
-
-
-class Link:
-    """A connection between one client and the server. Messages arrive in the order in which they were sent."""
-
-    def __init__(self, server: "Server", network: Network, owner: Process) -> None:
-        self.server = server
-        self.network = network
-        self.owner = owner
-        self.reset = False
-        """Both sides know that it is closed."""
-        self.silent = False
-        """Messages vanish, and nobody is told: the other host is gone."""
-        self.inbox: deque[object] = deque()
-        self.reader: Task | None = None
-        self._arrives = [0.0, 0.0]
-        """When the last message to the server, and to the client, arrives."""
-
-    def send(self, command: str, *arguments: Any) -> None:
-        """Send a command to the server. Raises DistNetworkError on a closed connection."""
-        if self.reset:
-            raise DistNetworkError("Broken pipe")
-        self._carry(0, partial(self.server.receive, self, command, arguments))
-
-    def reply(self, value: object) -> None:
-        """Send a reply to the client."""
-        self._carry(1, partial(self._arrived, value))
-
-    def close(self) -> None:
-        """Close the connection. A client that is blocked in a call is woken."""
-        self.reset = True
-        self.server.forget(self)
-        if self.reader is not None:
-            self.network.scheduler.wake(self.reader)
-
-    def end(self) -> None:
-        """The client's process has ended. The server carries out what was sent before."""
-        self._carry(0, lambda: self.server.forget(self))
-
-    def _carry(self, direction: int, arrive: Callable[[], object]) -> None:
-        scheduler = self.network.scheduler
-        sent = max(scheduler.now, self.network.cut_off.get(self.owner, 0.0))
-        at = max(self._arrives[direction], sent + self.network.latency())
-        self._arrives[direction] = at
-        scheduler.call_at(at, partial(self._deliver, arrive))
-
-    def _deliver(self, arrive: Callable[[], object]) -> None:
-        self.network.arrives(self.owner)
-        if not self.silent:
-            arrive()
-
-    def _arrived(self, value: object) -> None:
-        self.inbox.append(value)
-        if self.reader is not None:
-            self.network.scheduler.wake(self.reader)
-
-
-class Server:
-    """The server: its data, and who waits for what. It carries out one command after another."""
+class Server(Listener):
+    """The server: its data, and who waits for what."""
 
     def __init__(self, written: Callable[[str, bytes], object] = lambda key, value: None) -> None:
         """written: called with each value that a compare_set has written."""
+        super().__init__()
         self.data: dict[str, bytes] = {}
         self._written = written
-        self.links: dict[Link, None] = {}
-        self.up = True
-        self.stopped = False
-        self.commands = 0
-        self._held: list[tuple[Link, str, tuple[Any, ...]]] = []
         self._waiting: dict[str, list[Link]] = {}
         self._missing: dict[Link, int] = {}
         """For each client in a wait: how many of its keys were not there yet."""
 
-    def receive(self, link: Link, command: str, arguments: tuple[Any, ...]) -> None:
-        """Take a command off the network."""
-        if not self.up or link not in self.links:
-            link.close()
-        elif self.stopped:
-            self._held.append((link, command, arguments))
-        else:
-            self.commands += 1
-            getattr(self, f"_{command}")(link, *arguments)
+    def held(self) -> list[str]:
+        return list(self.data)
 
     def forget(self, link: Link) -> None:
-        """Forget a client. What it has written stays."""
-        self.links.pop(link, None)
+        super().forget(link)
         self._missing.pop(link, None)
 
     def kill(self) -> None:
-        """SIGKILL. Its data is lost."""
-        self.up = self.stopped = False
-        for link in list(self.links):
-            link.close()
-        self.data, self._held, self._waiting, self._missing = {}, [], {}, {}
-
-    def restart(self) -> None:
-        """Start again, without data."""
-        self.up = True
-
-    def stop(self) -> None:
-        """SIGSTOP."""
-        self.stopped = True
-
-    def resume(self) -> None:
-        """SIGCONT."""
-        self.stopped = False
-        held, self._held = self._held, []
-        for link, command, arguments in held:
-            self.receive(link, command, arguments)
+        super().kill()
+        self.data, self._waiting, self._missing = {}, {}, {}
 
     # --- the commands
 
@@ -226,9 +106,11 @@ class Server:
 
     def _cancel(self, link: Link) -> None:
         self._missing.pop(link, None)
-        for links in self._waiting.values():
+        for key, links in list(self._waiting.items()):
             if link in links:
                 links.remove(link)
+            if not links:
+                del self._waiting[key]
         link.reply(CANCELED)
 
     def _wake(self, key: str) -> None:
@@ -259,8 +141,7 @@ class SimulatedStore:
         if not server.up:
             raise ConnectionRefusedError("connection refused")
         self.link = Link(server, network, owner)
-        server.links[self.link] = None
-        owner.at_end.append(self.link.end)
+        weakref.finalize(self, self.link.end).atexit = False  # a real one closes itself, too
 
     def close(self) -> None:
         """Close the connection."""

@@ -5,11 +5,12 @@ waiting costs nothing, and the same seed gives the same run.
 """
 
 import heapq
-import os
 import random
+import signal
 import traceback
 from collections.abc import Callable
 from functools import partial
+from typing import Any
 
 from greenlet import GreenletExit, getcurrent, greenlet
 
@@ -54,15 +55,22 @@ class Process:
         self.environment = environment
         self.random = random.Random(seed)
         self.tasks: list[Task] = []
-        self.own: dict[str, object] = {}
+        self.own: dict[object, object] = {}
         """What a real process has for itself: objects that a module of the library makes when it is imported."""
         self.clock_error = 0.0
         """How far (s) its wall clock is off."""
-        self.wakeup = -1
-        """The file descriptor that the arrival of a signal is written to."""
-        self.signal: type[BaseException] | None = None
-        """What a signal's handler will raise in the main thread."""
+        self.files: list[Any] = []
+        """The files that it has open."""
+        self.handlers: dict[int, Any] = {signal.SIGINT: signal.default_int_handler}
+        self.signals: list[int] = []
+        """Those whose handlers have yet to run in the main thread."""
+        self.signalled = False
+        """A signal has come since the watchdog last asked."""
+        self.idle: Callable[[], bool] = bool
+        """Whether its main thread polls in vain until it is woken. Most of these looks are left out."""
         self.frozen = False
+        self.thawed = 0.0
+        """When it last went on after it was frozen."""
         self.held: list[tuple[Task, int, bool]] = []
         """The wake-ups that came while it was frozen."""
         self.code: int | None = None
@@ -80,6 +88,8 @@ class Scheduler:
         self.now = 0.0
         self.current: Task | None = None
         self.over = False
+        self.preempts = True
+        """False while a thread is inside of torch, whose state belongs to the one real thread."""
         self.turns = 0
         """How many times a thread ran."""
         self._queue: list[tuple[float, int, Task | None, int | Callable[[], object], bool]] = []
@@ -123,16 +133,18 @@ class Scheduler:
 
     def thaw(self, process: Process) -> None:
         """SIGCONT."""
-        process.frozen = False
+        process.frozen, process.thawed = False, self.now
         for task, turn, woken in process.held:
             self._resume(task, turn, woken)
         process.held = []
 
-    def interrupt(self, process: Process, error: type[BaseException] = KeyboardInterrupt) -> None:
-        """Send a signal whose handler raises this error, such as SIGINT."""
-        process.signal = error
-        if process.wakeup >= 0:
-            os.write(process.wakeup, b"\2")
+    def send_signal(self, process: Process, number: int) -> None:
+        """SIGINT or SIGTERM. Without a handler it ends the process."""
+        if not callable(process.handlers.get(number)):
+            self.kill(process, -number)
+            return
+        process.signals.append(number)
+        process.signalled = True
         if process.tasks[0].greenlet and not process.tasks[0].deaf:
             self.wake(process.tasks[0])
 
@@ -153,9 +165,28 @@ class Scheduler:
                         break
                     self.current = task
                     task.greenlet.throw(Killed)
+            self.kill(process)
+            for file in list(process.files):
+                file.close()
         self.current = None
 
     # --- for the threads
+
+    def running(self) -> Process:
+        """The process of the thread that asks."""
+        if self.current is None or self.over:
+            raise Killed
+        return self.current.process
+
+    def sleep(self, seconds: float) -> None:
+        """Let others run for so long."""
+        process = self.running()
+        if self.current is process.tasks[0] and process.idle():
+            self.block(5.0)
+            seconds *= self.random.random()
+        until = self.now + seconds
+        while self.now < until:
+            self.block(until - self.now)
 
     def start(self, process: Process, target: Callable[[], object], name: str) -> Task:
         """Start a thread."""
@@ -184,7 +215,7 @@ class Scheduler:
 
     def preempt(self) -> None:
         """Perhaps let others run first. Python may do so between any two instructions."""
-        if self.current is None or self.over:
+        if self.current is None or self.over or not self.preempts:
             return
         if self.random.random() < PREEMPTED:
             self.block(self.random.expovariate(1 / SWITCH))
@@ -193,9 +224,10 @@ class Scheduler:
         """Run the handler of a signal that came, as Python does between two instructions of the main thread."""
         assert self.current is not None
         process = self.current.process
-        if process.signal is not None and self.current is process.tasks[0]:
-            error, process.signal = process.signal, None
-            raise error
+        if process.signals and self.current is process.tasks[0]:
+            number = process.signals.pop()
+            if callable(handler := process.handlers[number]):
+                handler(number, None)
 
     def _resume(self, task: Task, turn: int, woken: bool) -> None:
         chance = self.random

@@ -1,0 +1,67 @@
+"""Two bugs that a soak once found, put back. `python -m tests.traces.simulation.old_bugs` lets seeds find them."""
+
+import contextlib
+import inspect
+import sys
+import textwrap
+import time
+from collections.abc import Callable, Iterator
+from itertools import count
+from typing import Any, NamedTuple
+
+from coxless.stores.connection import Connection
+from coxless_traces.simulation.sweep import Task
+from coxless_traces.simulation.world import Setup
+from coxless_traces.validate import explain
+from tests.faults.fault import replaced
+
+
+class Bug(NamedTuple):
+    function: Callable[..., Any]
+    old: str
+    new: str
+    task: Callable[[int], Task]
+    """What to run with a seed."""
+
+    @contextlib.contextmanager
+    def put_back(self) -> Iterator[None]:
+        function, code, made = self.function, self.function.__code__, dict[str, Any]()
+        exec(replaced(textwrap.dedent(inspect.getsource(function)), "", self.old, self.new), function.__globals__, made)
+        function.__code__ = made[function.__name__].__code__
+        try:
+            yield
+        finally:
+            function.__code__ = code
+
+
+BUGS = {
+    "a key is read while it is deleted": Bug(
+        Connection.peek,
+        "text if text or self._call(self.store.check, [self.prefix + key]) else None",
+        "text",
+        lambda seed: Task(seed, Setup(ranks=3), 300.0),
+    ),
+    # This one was in the validator, which rejected a run that was right.
+    "a reply is lost together with the store": Bug(
+        explain._connected_after_loss,
+        "not losses or losses[-1].begin <= items[following - 2].end",
+        "False",
+        lambda seed: Task(seed, Setup(ranks=2), 30.0, validated=True),
+    ),
+}
+
+
+def found_by(bug: Bug, task: Task) -> bool:
+    """Whether the run fails with the bug, and only with it."""
+    with bug.put_back():
+        wrong = task.run().wrong
+    return bool(wrong) and not task.run().wrong
+
+
+if __name__ == "__main__":
+    print("| the bug that was put back | the first seed that finds it | processor time |\n|---|---:|---:|")
+    for name, bug in BUGS.items():
+        if all(word in name for word in sys.argv[1:]):
+            began = time.process_time()
+            seed = next(seed for seed in count(1) if found_by(bug, bug.task(seed)))
+            print(f"| {name} | {seed} | {time.process_time() - began:.0f} s |", flush=True)

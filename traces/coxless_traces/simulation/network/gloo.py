@@ -1,0 +1,152 @@
+"""A simulated Gloo: a ring of peers that meet in the store.
+
+It fails as the real one does. The neighbours of a peer that is gone get an error, and the others hang until a neighbour
+gives up. A collective may complete for some and fail for others, and leaves rubbish in the tensor where it fails.
+"""
+
+import weakref
+from datetime import timedelta
+from functools import partial
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from coxless.training.group.sealed_store import NamedPrefix
+from coxless_traces.simulation.machine.standins import Overlay
+from coxless_traces.simulation.machine.threads import Event
+from coxless_traces.simulation.network.links import Network
+
+
+class Gloo:
+    """All peers of the world. The address of each is its place in the list."""
+
+    def __init__(self, network: Network) -> None:
+        self.network = network
+        self.peers: list[Peer] = []
+
+    def standins(self) -> list[tuple[object, object]]:
+        """What the library has to find in place of torch's own."""
+        group = type("ProcessGroupGloo", (ProcessGroup,), {"gloo": self})
+        return [(dist, Overlay(dist, self.network.scheduler, ProcessGroupGloo=group)), (NamedPrefix, Prefixed)]
+
+
+class Prefixed:
+    """`PrefixStore`, in Python: a simulated thread must not wait inside of torch."""
+
+    def __init__(self, prefix: str, store: Any) -> None:
+        self.prefix, self._store = prefix, store
+
+    def set(self, key: str, value: bytes) -> None:
+        self._store.set(f"{self.prefix}/{key}", value)
+
+    def get(self, key: str) -> Any:
+        return self._store.get(f"{self.prefix}/{key}")
+
+    def wait(self, keys: list[str], timeout: timedelta) -> None:
+        self._store.wait([f"{self.prefix}/{key}" for key in keys], timeout)
+
+    def check(self, keys: list[str]) -> Any:
+        return self._store.check([f"{self.prefix}/{key}" for key in keys])
+
+
+class Work:
+    """One peer's part in one collective."""
+
+    def __init__(self, peer: "Peer", tensor: torch.Tensor, source: int | None) -> None:
+        """source: of a broadcast; None: a sum."""
+        self.tensor, self.source = tensor.detach(), source
+        self._peer, self._scheduler = peer, peer.network.scheduler
+        self._until = self._scheduler.now + peer.timeout
+        self._ended, self._error = Event(self._scheduler), ""
+
+    def end(self, result: torch.Tensor | str) -> None:
+        """It has completed with this result, or has failed for this reason."""
+        if self._ended.is_set():
+            return
+        self._ended.set()
+        self._error = result if isinstance(result, str) else ""
+        if self.source != self._peer.index:
+            self.tensor.data.copy_(torch.full_like(self.tensor, 77) if isinstance(result, str) else result)
+
+    def is_completed(self) -> bool:
+        if self._scheduler.now > self._until:
+            self.end("Timed out waiting for recv operation to complete")
+        return self._ended.is_set()
+
+    def wait(self, timeout: timedelta | None = None) -> None:
+        if not self._ended.wait(None if timeout is None else timeout.total_seconds()) or self._error:
+            raise RuntimeError(self._error or "Operation timed out!")
+
+
+class Peer:
+    """The sockets of one participant."""
+
+    def __init__(self, network: Network, index: int, timeout: float) -> None:
+        self.network, self.index, self.timeout = network, index, timeout
+        self.owner = network.scheduler.running()
+        self.ring: list[Peer] = []
+        self.closed = False
+        self.started = self.completed = 0
+        self.pending: dict[int, Work] = {}
+        self._last = 0.0
+        self.owner.at_end.append(self.close)
+
+    def start(self, tensor: torch.Tensor, source: int | None) -> Work:
+        number, self.started = self.started, self.started + 1
+        work = self.pending[number] = Work(self, tensor, source)
+        self.notice()
+        parts = [peer.pending[number] for peer in self.ring if number in peer.pending and not peer.closed]
+        if len(parts) == len(self.ring):
+            forms = {(each.source, each.tensor.dtype, each.tensor.numel()) for each in parts}
+            assert len(forms) == 1, f"the participants started different collectives: {forms}"
+            result = parts[source or 0].tensor.clone()
+            for each in parts[1:] if source is None else ():
+                result += each.tensor
+            sent = max(self.network.scheduler.now, *(self.network.cut_off.get(peer.owner, 0.0) for peer in self.ring))
+            for peer in self.ring:
+                peer._last = max(peer._last, sent + self.network.latency())
+                self.network.scheduler.call_at(peer._last, partial(peer._receive, number, result))
+        return work
+
+    def _receive(self, number: int, result: torch.Tensor) -> None:
+        self.network.arrives(self.owner, ("collective", result.dtype))
+        if number in self.pending and not self.closed:
+            self.completed = number + 1
+            self.pending.pop(number).end(result)
+
+    def close(self) -> None:
+        self.closed = True
+        for peer in self.ring:
+            peer.notice()
+
+    def notice(self) -> None:
+        """Fail what a neighbour that is gone had not completed."""
+        for offset in (-1, 0, 1) if self.ring else ():
+            other = self.ring[(self.index + offset) % len(self.ring)]
+            for number in [number for number in self.pending if other.closed and number >= other.completed]:
+                self.pending.pop(number).end("Connection closed by peer")
+
+
+class ProcessGroup:
+    """`ProcessGroupGloo`. Its sockets are closed when nothing refers to it any more."""
+
+    gloo: Gloo
+
+    def __init__(self, store: Any, index: int, size: int, timeout: timedelta) -> None:
+        peers = self.gloo.peers
+        self._peer = Peer(self.gloo.network, index, timeout.total_seconds())
+        weakref.finalize(self, self._peer.close).atexit = False
+        peers.append(self._peer)
+        store.set(f"0/{index}", str(len(peers) - 1))
+        ring = []
+        for other in range(size):
+            store.wait([f"0/{other}"], timeout)
+            ring.append(peers[int(store.get(f"0/{other}"))])
+        self._peer.ring = ring
+
+    def allreduce(self, tensors: list[torch.Tensor]) -> Work:
+        return self._peer.start(tensors[0], None)
+
+    def broadcast(self, tensors: list[torch.Tensor], options: Any) -> Work:
+        return self._peer.start(tensors[0], options.rootRank)

@@ -1,0 +1,159 @@
+"""Connections between simulated processes and servers, and the moments at which a fault can strike on them."""
+
+from collections import Counter, deque
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from torch.distributed import DistNetworkError
+
+from coxless_traces.simulation.machine.scheduler import Process, Scheduler, Task
+
+LATENCY = 20e-6
+"""The average time (s) that a message takes, on top of `Network.delay`."""
+RARE = -1
+"""In place of the number of a message: the next one of a sort that has seldom been seen."""
+_NAMES = str.maketrans("", "", "0123456789abcdef")
+"""Takes iterations, members and epochs out of a key."""
+
+
+class Network:
+    """How long messages take. Faults change it."""
+
+    def __init__(self, scheduler: Scheduler) -> None:
+        self.scheduler = scheduler
+        self.delay = 0.0
+        """The average additional time (s) of each message."""
+        self.cut_off: dict[Process, float] = {}
+        """Until when the messages of a process wait."""
+        self._at_message: dict[Process, list[tuple[int, Callable[[], object]]]] = {}
+        self._seen: Counter[tuple[Any, ...]] = Counter()
+
+    def at_message(self, process: Process, count: int, action: Callable[[], object]) -> None:
+        """Call the action when the next so many-th message of the process arrives, at the server or from there."""
+        self._at_message.setdefault(process, []).append((count, action))
+
+    def arrives(self, process: Process, message: tuple[Any, ...]) -> None:
+        """Note that a message of this sort arrives."""
+        self._seen[message] += 1
+        for count, action in self._at_message.pop(process, ()):
+            if count == 1 or (count == RARE and self.scheduler.random.random() < 4 / (self._seen[message] + 3) ** 2):
+                action()
+            else:
+                self.at_message(process, max(count - 1, RARE), action)
+
+    def latency(self) -> float:
+        """Draw how long one message takes."""
+        return self.scheduler.random.expovariate(1 / (LATENCY + self.delay))
+
+
+class Link:
+    """A connection between one client and the server. Messages arrive in the order in which they were sent."""
+
+    def __init__(self, server: "Listener", network: Network, owner: Process) -> None:
+        self.server = server
+        self.network = network
+        self.owner = owner
+        self.reset = False
+        """Both sides know that it is closed."""
+        self.silent = False
+        """Messages vanish, and nobody is told: the other host is gone."""
+        self.inbox: deque[object] = deque()
+        self.reader: Task | None = None
+        self._arrives = [0.0, 0.0]
+        """When the last message to the server, and to the client, arrives."""
+        self._asked: tuple[Any, ...] = ()
+        server.links[self] = None
+        owner.at_end.append(self.end)
+
+    def send(self, command: str, *arguments: Any) -> None:
+        """Send a command to the server. Raises DistNetworkError on a closed connection."""
+        if self.reset:
+            raise DistNetworkError("Broken pipe")
+        self._asked = (command, str(arguments[:1]).translate(_NAMES))
+        self._carry(0, partial(self.server.receive, self, command, arguments))
+
+    def reply(self, value: object) -> None:
+        """Send a reply to the client."""
+        self._carry(1, partial(self._arrived, value))
+
+    def close(self) -> None:
+        """Close the connection. A client that is blocked in a call is woken."""
+        self.reset = True
+        self.server.forget(self)
+        if self.reader is not None:
+            self.network.scheduler.wake(self.reader)
+
+    def end(self) -> None:
+        """The client's process has ended. The server carries out what was sent before."""
+        if not self.reset:
+            self._carry(0, lambda: self.server.forget(self))
+
+    def _carry(self, direction: int, arrive: Callable[[], object]) -> None:
+        scheduler = self.network.scheduler
+        sent = max(scheduler.now, self.network.cut_off.get(self.owner, 0.0))
+        at = max(self._arrives[direction], sent + self.network.latency())
+        self._arrives[direction] = at
+        scheduler.call_at(at, partial(self._deliver, arrive, (bool(direction), *self._asked)))
+
+    def _deliver(self, arrive: Callable[[], object], message: tuple[Any, ...]) -> None:
+        self.network.arrives(self.owner, message)
+        if not self.silent:
+            arrive()
+
+    def _arrived(self, value: object) -> None:
+        if not self.reset:
+            self.inbox.append(value)
+        if self.reader is not None:
+            self.network.scheduler.wake(self.reader)
+
+
+class Listener:
+    """What all servers do. A command is carried out by the method of its name, one after another."""
+
+    def __init__(self) -> None:
+        self.links: dict[Link, None] = {}
+        self.up = True
+        self.stopped = False
+        self.commands = 0
+        self._held: list[tuple[Link, str, tuple[Any, ...]]] = []
+
+    def held(self) -> list[str]:
+        """What it holds."""
+        raise NotImplementedError
+
+    def receive(self, link: Link, command: str, arguments: tuple[Any, ...]) -> None:
+        """Take a command off the network."""
+        if not self.up or link not in self.links:
+            link.close()
+        elif self.stopped:
+            self._held.append((link, command, arguments))
+        else:
+            self.commands += 1
+            getattr(self, f"_{command}")(link, *arguments)
+
+    def forget(self, link: Link) -> None:
+        """Forget a client. What it has written stays."""
+        self.links.pop(link, None)
+
+    def kill(self) -> None:
+        """SIGKILL. Its data is lost."""
+        self.up = self.stopped = False
+        for link in list(self.links):
+            link.close()
+        self._held = []
+
+    def restart(self) -> None:
+        """Start again, without data."""
+        self.up = True
+
+    def stop(self) -> None:
+        """SIGSTOP."""
+        self.stopped = True
+
+    def resume(self) -> None:
+        """SIGCONT."""
+        self.stopped = False
+        held, self._held = self._held, []
+        for link, command, arguments in held:
+            self.receive(link, command, arguments)
