@@ -49,7 +49,10 @@ is only busy, all would connect again at once and make it busier still. Without 
 found a crew at all. For the same reason ranks that gave up, or took too long to connect, spread their next attempts
 over half of that extra time."""
 ATTEMPT_LIMIT = 30.0
-"""After so long (s) an attempt to connect is abandoned, and another one is made: the host of the first may be gone."""
+"""After so long (s) an attempt to connect is abandoned, and another one is made: the host of the first may be gone.
+
+The first one gets only the time of two replies, and each further one twice as much. Else one lost message would stop
+the heartbeats for a whole heartbeat timeout."""
 _SLOW = 1.0
 """After so long (s) without an answer the log says that the store is away."""
 _PROBE = keys.PROBE.encode()
@@ -97,6 +100,7 @@ class Connection:
         self._owned = False
         self._socket: socket.socket | None = None
         self._attempt: Attempt[Store] | None = None
+        self._attempt_limit = ATTEMPT_LIMIT
         self._outage = Outage() if outage is None else outage
         watchdog.watch(self)
         self.reconnect(time.monotonic() + limit.total_seconds())
@@ -328,7 +332,8 @@ class Connection:
                     f"the store at {address(self.store)} did not answer in time, and is not asked again at once"
                 )
             attempt = self._attempt
-            if attempt is None or time.monotonic() - attempt.began > ATTEMPT_LIMIT:
+            if attempt is None or time.monotonic() - attempt.began > self._attempt_limit:
+                self._attempt_limit = min(ATTEMPT_LIMIT, 2 * (self._attempt_limit if attempt else self.reply_limit))
                 self._attempt = attempt = Attempt(partial(fresh_clone, self.store))
             if attempt.ended(min(0.1, max(0.0, deadline - time.monotonic()))):
                 self._attempt = None

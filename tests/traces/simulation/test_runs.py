@@ -47,6 +47,11 @@ def test_nothing_goes_wrong(setup: Setup) -> None:
     assert all(each.committed for each in ran) and len({kind for each in ran for kind in each.faults}) > 5
 
 
+def test_an_attempt_to_connect_that_has_vanished_does_not_hold_up_the_housekeeper() -> None:
+    """With this seed, a rank once sent no heartbeats and deleted nothing for half a minute."""
+    assert apart(Task(111, Setup(3), 60.0).run).wrong == []
+
+
 def recorded(folder: Path) -> dict[str, str]:
     """A digest of each file of a recording."""
     faults = tuple(Fault(2.0 + 3 * n, kind, n % 4, 0.5, n) for n, kind in enumerate(("kill", "lose leader", "cut")))
