@@ -104,21 +104,27 @@ def solve(whole: Sequence[Solved], seconds: float, known: KnownAnswers, on_answe
 
 
 def _answer(solver: str, obligation: Obligation, seconds: float, killed_after: float) -> Answer:
-    """The solver's answer. Where z3 is lost among examples of every size, a small one may still be there."""
+    """The solver's answer, with the time of all attempts."""
     signal.setitimer(signal.ITIMER_PROF, killed_after)
-    smt2, began = obligation.smt2, time.process_time()
+    began = time.process_time()
     try:
-        if obligation.shorter and proves_at_once(solver, obligation.shorter, SHORT):
-            return Answer(Verdict.PROVED, time.process_time() - began)
-        if solver == "z3":
-            answer = ask(solver, smt2, min(seconds, FIRST))
-            if answer.verdict is Verdict.UNKNOWN and has_small_example(smt2, SMALL):
-                return Answer(Verdict.REFUTED, answer.seconds)
-            if answer.verdict is not Verdict.UNKNOWN or seconds <= FIRST:
-                return answer
-        return ask(solver, smt2, seconds)
+        return _attempts(solver, obligation, seconds)._replace(seconds=time.process_time() - began)
     finally:
         signal.setitimer(signal.ITIMER_PROF, 0)
+
+
+def _attempts(solver: str, obligation: Obligation, seconds: float) -> Answer:
+    """The cheapest first. Where z3 is lost among examples of every size, a small one may still be there."""
+    smt2 = obligation.smt2
+    if obligation.shorter and proves_at_once(solver, obligation.shorter, SHORT):
+        return Answer(Verdict.PROVED, 0.0)
+    if solver == "z3":
+        answer = ask(solver, smt2, min(seconds, FIRST))
+        if answer.verdict is Verdict.UNKNOWN and has_small_example(smt2, SMALL):
+            return Answer(Verdict.REFUTED, answer.seconds)
+        if answer.verdict is not Verdict.UNKNOWN or seconds <= FIRST:
+            return answer
+    return ask(solver, smt2, seconds)
 
 
 def _result(done: Future[Answer], seconds: float) -> Answer:

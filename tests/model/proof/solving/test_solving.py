@@ -8,7 +8,7 @@ from coxless_model.proof.obligation import Obligation
 from coxless_model.proof.solving import solved
 from coxless_model.proof.solving.known import KnownAnswers
 from coxless_model.proof.solving.solved import Solved, solve, unsolved
-from coxless_model.proof.solving.solvers import SOLVERS, Answer, Verdict, ask
+from coxless_model.proof.solving.solvers import SOLVERS, Answer, Verdict, ask, proves_at_once
 
 GROWS = "(set-logic ALL)\n(declare-fun f (Int) Int)\n(assert (forall ((x Int)) (> (f x) x)))\n"
 TRUE = f"{GROWS}(assert (< (f 3) 3))\n(check-sat)\n"
@@ -119,3 +119,10 @@ class TestAllObligations:
         assert half.verdict is Verdict.UNKNOWN
         both.answers.update(z3=Answer(Verdict.PROVED, 0), cvc5=Answer(Verdict.PROVED, 0))
         assert both.verdict is Verdict.PROVED
+
+
+@pytest.mark.parametrize("solver", ["z3", "cvc5"])
+def test_a_running_solver_keeps_nothing_of_the_question_before(solver: str) -> None:
+    """Else one proof, which is a contradiction, would prove all that follow."""
+    question = "(set-logic ALL)\n(declare-const x Int)\n(assert (= (* 2 x) {}))\n(check-sat)\n"
+    assert [proves_at_once(solver, question.format(number), 1) for number in (1, 2, 3)] == [True, False, True]
