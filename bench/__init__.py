@@ -3,6 +3,6 @@
 `make bench` and `make bench-model` run them; `bench/results/` holds the last results.
 """
 
-from coxless.torch_environment import quiet_torch
+from coxless.launcher.torch_environment import quiet_torch
 
 quiet_torch()  # before torch is imported: a timed-out wait would log, and look names up for it

@@ -15,7 +15,7 @@ each other: `protocol` decides, `stores` connects, `runtime` runs both under a t
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from coxless.torch_environment import quiet_torch
+from coxless.launcher.torch_environment import quiet_torch
 
 quiet_torch()  # before torch is imported
 

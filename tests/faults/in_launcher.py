@@ -148,7 +148,7 @@ FAULTS: tuple[Fault, ...] = (
         "if a rank cannot be restarted, the whole run ends with a traceback",
         (f"{LAUNCHING}test_a_program_that_is_gone_when_its_rank_is_started_again_is_given_up",)),
     # --- torch_environment
-    Fault("torch_environment:quiet_torch",
+    Fault("launcher.torch_environment:quiet_torch",
         "environment.setdefault(name, value)", "environment[name] = value",
         "the log level that the user has set for torch is lost",
         (f"{SMALL_PARTS}test_what_the_user_has_set_for_torch_stays",)),

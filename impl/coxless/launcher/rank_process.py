@@ -14,10 +14,10 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from coxless.launcher.output import OutputForwarder
+from coxless.launcher.torch_environment import quiet_torch
 from coxless.protocol.values import parse_member
 from coxless.runtime.run_identity import without_run
 from coxless.stores.address import TcpAddress, is_local, parse
-from coxless.torch_environment import quiet_torch
 
 logger = logging.getLogger(__name__)
 

@@ -7,13 +7,13 @@ from datetime import timedelta
 import pytest
 
 from coxless.launcher.events import Event, Kind
+from coxless.launcher.torch_environment import quiet_torch
 from coxless.protocol import RankState
 from coxless.protocol.operations import CompareSet, Read
 from coxless.protocol.values import Member, Record
 from coxless.runtime import fault_injection as fault
 from coxless.runtime.config import Timing, World, world_from
 from coxless.runtime.failure_detector import FailureDetector
-from coxless.torch_environment import quiet_torch
 
 TIMES = {
     "heartbeat_interval": timedelta(seconds=5),
