@@ -53,6 +53,7 @@ SECTIONS = (
         "`python -m bench.training` measures it. The memory is the peak of one rank.",
         ("training",),
     ),
+    Section("Loading data beside a DataLoader", "`python -m bench.loading` measures it.", ("loading",)),
     Section(
         "Versions of torch and Python",
         "[running.md](running.md#which-torch) says what older versions lack.",
@@ -79,6 +80,8 @@ SECTIONS = (
         "`coxless verify > out/bench/verify.md` searches them. [model.md](../explanation/model.md) explains the terms.",
         ("verify",),
     ),
+    Section("The proof", "See [proof.md](../explanation/proof.md).", ("proof",)),
+    Section("The simulation", "See [simulation.md](../explanation/simulation.md).", ("simulation", "guided")),
     Section("The soak", "A long run under faults: see [soak.md](../explanation/soak.md).", ("soak",)),
     Section(
         "Cuts at every point of a short run",
