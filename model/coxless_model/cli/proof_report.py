@@ -125,6 +125,7 @@ def drawn(found: Counterexample, obligation: Obligation, reason: str) -> Scene:
             f"{name.removeprefix(f'{lane} ')}: {fact}"
             for name, fact in facts
             if next((each for each in processes if name.startswith(f"{each} ")), "store") == lane
+            and (lane == "store" or name.endswith(("is at", "goes by", "proposes", "learns")))
         )
 
     before, changes = list(_Words(state).facts(state)), list(_changes(found))
@@ -134,7 +135,7 @@ def drawn(found: Counterexample, obligation: Obligation, reason: str) -> Scene:
         steps.append(Step(lanes.index(actor), obligation.action, sent=bool(written), news=on(actor, changes)))
         steps += [Step(1, "changes", news=written)] if written else []
     broken = Broken(len(steps), obligation.conjunct, "it does not hold here", reason)
-    story = "The invariant allows this state. Perhaps no run reaches it."
+    story = "The invariant allows this state. Perhaps no run reaches it. The command prints the rest of it."
     return Scene("A counterexample to induction", story, "", lanes, 1, tuple(steps), broken, None)
 
 
