@@ -83,6 +83,11 @@ class CrewOfHosts:
             except StopIteration as end:
                 decision = end.value
             self.iteration = decode(decision, last, local_rank=self._local.rank, size=self._size)
+            if self.iteration.me.rank != self.rank:
+                raise CoxlessError(
+                    f"this rank was given host={self._membership.hosts.rank}, and shares its local store with host "
+                    f"{self.iteration.me.rank // self._size}: start the ranks of each host as a job of their own"
+                )
         except (IterationTimeoutError, StoreUnreachableError):
             self._stopped, self._over = (run, request), None
             raise
@@ -118,7 +123,7 @@ class CrewOfHosts:
             if crew is not None and crew.iteration is not None and (trouble := crew.trouble()) is not None:
                 self._local.publish(_TROUBLE, f"{crew.iteration.number} {trouble}")
 
-    def _share(self, decision: str | None, deadline: float) -> str | None:
+    def _share(self, decision: str | None, deadline: float, attempts: int = 20) -> str | None:
         local, connection = self._local, self._connection
         assert local.iteration is not None
         key = f"{KEY}:{local.iteration.epoch}:{local.iteration.number}"
@@ -136,7 +141,11 @@ class CrewOfHosts:
         except ConnectionBroken:
             connection.reconnect(deadline)
             # The store may have lost the decision, so nobody waits for it any longer. The leader writes it again.
-            return self._share(decision, deadline) if local.rank == 0 else None
+            if local.rank == 0 and attempts == 1:
+                raise StoreUnreachableError(
+                    f"the store of host {self._membership.hosts.rank} keeps hanging up"
+                ) from None
+            return self._share(decision, deadline, attempts - 1) if local.rank == 0 else None
         return decision
 
     def _resign(self, deadline: float) -> None:

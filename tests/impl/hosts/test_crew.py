@@ -55,6 +55,18 @@ def test_each_rank_of_a_host_of_another_size_is_told() -> None:
                 called.result()
 
 
+def test_ranks_of_two_hosts_on_one_local_store_are_told() -> None:
+    """As under one launcher for all machines, where RANK counts through the whole job."""
+    store = HashStore()
+    same: dict[str, Any] = {"run_id": "job", "local_store": HashStore(), "local_world_size": 2}
+    with (
+        hosts.join(store, host=0, hosts=1, local_rank=0, **same) as first,
+        hosts.join(store, host=1, hosts=2, local_rank=1, **same) as second,
+        pytest.raises(CoxlessError, match="given host=1, and shares its local store with host 0"),
+    ):
+        advance([first, second])
+
+
 def test_a_host_does_not_wait_for_ever_for_its_rank() -> None:
     (alone,) = host_of(HashStore(), 0, 1, local_world_size=2, join_timeout=timedelta(seconds=0.2))
     with alone, pytest.raises(CrewEndedError, match=r"host 0 lacks its ranks \[1\]"):
