@@ -13,7 +13,7 @@ from coxless.stores.server import start_server
 from coxless_model.runs import itf
 from coxless_traces.cli.validate_command import validate as command
 from coxless_traces.recordings.ranks import FOREVER, read_recordings
-from coxless_traces.validate.mutation import MUTATIONS, mutate, mutation_table, try_mutations
+from coxless_traces.validate.mutation import MUTATIONS, mutate, mutation_table, reason_to_admit, try_mutations
 from coxless_traces.validate.verdict import validate
 from tests.forked import Forked
 from tests.impl.crews import crew_of, in_threads
@@ -140,3 +140,14 @@ def test_only_an_admitted_recording_is_mutated(healthy: Path, tmp_path: Path) ->
     result = CliRunner().invoke(command, [str(tmp_path), "--teeth", "1"])
     assert result.exit_code == 2
     assert "--teeth needs an admitted recording; this one is rejected" in result.output
+
+
+@pytest.mark.parametrize(("heartbeats", "excused"), [(1, False), (2, True)])
+def test_a_suspicion_may_change_nothing_only_if_another_member_is_alive(
+    tmp_path: Path, heartbeats: int, excused: bool
+) -> None:
+    alive, goes_on = '{"t": "op", "o": "ReadHeartbeat", "r": false}\n', '{"t": "decision"}\n'
+    (tmp_path / "rank0.jsonl").write_text(alive * heartbeats + goes_on)
+    changed = mutate(tmp_path, tmp_path / "changed", MUTATIONS[0], seed=0)
+    assert changed is not None
+    assert bool(reason_to_admit("a reply changed", changed)) == excused

@@ -12,6 +12,7 @@ import shutil
 import tempfile
 from collections import Counter
 from collections.abc import Callable, Iterator
+from itertools import takewhile
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -43,6 +44,8 @@ class Changed(NamedTuple):
     """... and as they are now."""
     last: bool
     """Whether the file has no later line of the training thread."""
+    another_beats: bool = False
+    """Whether another heartbeat that was read in the same pass showed a live member."""
 
 
 def _another(reply: Any) -> Any:
@@ -184,7 +187,14 @@ def mutate(source: Path, target: Path, mutation: Mutation, seed: int) -> Changed
     mutation.change(lines, at, chance)
     for name, each in files.items():
         (target / name).write_text("".join(json.dumps({**line, "n": n}) + "\n" for n, line in enumerate(each)))
-    return Changed(chosen, at, before, tuple(map(dict, lines[at : at + 2])), last)
+    return Changed(chosen, at, before, tuple(map(dict, lines[at : at + 2])), last, _another_beats(lines, at))
+
+
+def _another_beats(lines: list[Line], at: int) -> bool:
+    sides = (
+        [line for line in side if line["t"] not in ("delete", "forgot")] for side in (lines[:at][::-1], lines[at + 1 :])
+    )
+    return any(not line["r"] for side in sides for line in takewhile(_reads_heartbeat, side))
 
 
 WORDS = ("rejected", "the store's fault", "admitted", "undetermined")
@@ -221,6 +231,8 @@ def reason_to_admit(kind: str, changed: Changed) -> str:
     match kind:
         case "a reply changed" if _reads_heartbeat(first) and first["r"]:
             return "nobody has to suspect anyone, so 'not suspected' is always possible"
+        case "a reply changed" if _reads_heartbeat(first) and changed.another_beats:
+            return "a wrong suspicion: another missing member is alive, so the rank waits all the same"
         case "a reply changed" if first["t"] == "op" and first["o"] == "Wait" and first["r"]:
             return "a wait that was woken: its patience may also run out just before the wake takes effect"
         case "a line dropped" if _found_nothing(first):
