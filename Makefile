@@ -3,7 +3,7 @@
 # make test   lints, type-checks and runs every test
 # make check  the same with the quick tests only: two minutes at most
 # Each makes .venv itself; a second run starts at once. Besides:
-# make verify       the model at its large bounds, every transition on a real store (an hour or less)
+# make verify       the model at its large bounds, the proof, every transition on a real store
 # make soak         a training run whose ranks, store and connections are killed, stopped and cut: MINUTES=30 SEED=7
 # make bench        one advance (recorded, too), the recovery from a crash and the start, measured beside others
 # make docs         the documentation as a site: out/site/index.html

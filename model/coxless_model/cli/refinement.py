@@ -39,7 +39,7 @@ def refinement(context: click.Context, /, what: str, sample: int | None, seed: i
 
     Each state that the model reaches has to satisfy the invariant of `coxless prove`, and each transition has to
     consist of steps of the proof. `verified` takes the bounds of `coxless verify`, one after the other: without
-    --sample, that takes more than a day.
+    --sample, these are tens of millions of transitions.
 
     Exit code: 0 they agree, 1 they do not, 2 wrong usage, 3 Ctrl-C ended it.
     """

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator
 from functools import cache, partial
 from typing import Any, NamedTuple
 
+from coxless_model.proof import concrete
 from coxless_model.proof.effects import Setting, catch_up
 from coxless_model.proof.invariant import CONJUNCTS
 from coxless_model.proof.logic import MODE, OVER, And, Formula, Implies, Or, Value, equal, is_value_of
@@ -29,9 +30,9 @@ ACTION = "the model's "
 """Begins the name of the step in an obligation of this file."""
 LOOPS = ("read_arrived", "read_heartbeat")
 """The steps that loop over a list. They are held against the proof within bounds only."""
-AS = {"wake": "arrive", "write_members": "propose_new_epoch", "stopped": OVER}
+AS = concrete.AS | {"stopped": OVER}
 """Places of the model -> where the proof has such a process."""
-RUN = ("take_incarnation", *(step for step in STEPS if step not in LOOPS), "wake", "write_members", "clean_up")
+RUN = ("take_incarnation", *(step for step in STEPS if step not in LOOPS), *concrete.AS, "clean_up")
 """The steps that run on symbols."""
 KNOWLEDGE = ("mode", "member", "flag", "holds", "signed", "full", "beating", "join_timeout")
 """The fields that a process has under the same name in the model and in the proof."""

@@ -1,7 +1,7 @@
 """A simulated Gloo: a ring of peers that meet in the store.
 
-It fails as the real one does. The neighbours of a peer that is gone get an error, and the others hang until a neighbour
-gives up. A collective may complete for some and fail for others, and leaves rubbish in the tensor where it fails.
+The neighbours of a peer that is gone get an error, and the others hang until a neighbour gives up.
+A collective may complete for some and fail for others, and leaves rubbish in the tensor where it fails.
 """
 
 import weakref
