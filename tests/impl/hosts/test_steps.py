@@ -9,6 +9,7 @@ from coxless.hosts.steps import Decide, Resign, Round, Share, Steps, advance, en
 from coxless_model.hosts import GUARDS, Host, Rank, broken, reachable, steps
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("ranks", "states"), [(2, 1688), (3, 22_608)])
 def test_the_guarantees_hold_whatever_is_lost(ranks: int, states: int) -> None:
     hosts = reachable(ranks)
@@ -42,6 +43,7 @@ def answered(run: Steps, reply: object) -> object:
         return end.value
 
 
+@pytest.mark.slow
 def test_the_library_takes_the_steps_of_the_model() -> None:
     chance, host = random.Random(1), Host((Rank(),) * 3)
     runs = [enter() for _ in host.ranks]

@@ -4,6 +4,7 @@ from collections.abc import Callable
 from contextlib import closing
 from typing import TypeVar
 
+import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -15,6 +16,8 @@ from coxless_traces.simulation.network.links import Network
 from tests.conftest import NewRun
 from tests.traces.simulation.apart import apart
 from tests.traces.simulation.test_store import COMMANDS, Command, replies
+
+pytestmark = pytest.mark.slow
 
 T = TypeVar("T")
 

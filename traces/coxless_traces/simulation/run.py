@@ -109,7 +109,9 @@ def _watch(world: World) -> list[str]:
         if wrong := observer.wrong + world.errors():
             return wrong
         ending = any(place.finished for place in world.places)
-        patience = STANDS_STILL + (2 * world.pace.join_timeout if ending or observer.void else 0.0)
+        # A host may wait for a rank that has finished, and after a loss at will the crew may be founded anew.
+        founds = observer.void or (ending and world.setup.hosts)
+        patience = STANDS_STILL + (2 * world.pace.join_timeout if founds else 0.0)
         if scheduler.now > max(observer.committed_at, world.calm) + patience:
             return [f"L1: no update has counted since {observer.committed_at:.0f} s, at iteration {observer.last}"]
         for place in world.places:
