@@ -52,6 +52,10 @@ FAULTS: tuple[Fault, ...] = (
         "when the first rank dies with its disk, nothing is saved for a long time",
         (f"{RESTART}test_whoever_becomes_the_first_rank_saves_at_once",)),
     # --- training.restart.termination
+    Fault("training.restart.termination:Termination.watch",
+        "isinstance(earlier, Termination)", "False",
+        "after a loop that was left, the next training ignores SIGTERM",
+        (f"{TERMINATION}test_a_loop_that_was_left_does_not_keep_sigterm_from_the_next_one",)),
     Fault("training.restart.termination:Termination._note",
         "os.getpid() != self._process", "False",
         "a process that the training has forked does not end when it gets SIGTERM",

@@ -403,7 +403,8 @@ class DataParallel:
                 self._save(self.crew.iteration)  # the others may leave, too; it is written while the process ends
             raise
         finally:
-            self._termination.ignore()
+            if self._turn is turn:
+                self._termination.ignore()
             # An advance that was stopped leaves the group as it was: the others go on with theirs.
             last: IterationLike | None = self.crew.iteration or iteration
             if last is not None and self._turn is turn and self._voted != last.number:

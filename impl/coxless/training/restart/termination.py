@@ -43,15 +43,24 @@ class Termination:
 
     def watch(self) -> None:
         """Begin to note it. Only the main thread can, and a handler of the user's own stays."""
-        if threading.current_thread() is threading.main_thread() and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
-            self._process = os.getpid()
-            signal.signal(signal.SIGTERM, self._note)
+        if threading.current_thread() is not threading.main_thread():
+            return
+        handler = signal.getsignal(signal.SIGTERM)
+        earlier = getattr(handler, "__self__", None)
+        if isinstance(earlier, Termination):  # of a loop that was left, and whose iterator somebody still holds
+            self._asked = earlier._asked
+        elif handler is not signal.SIG_DFL:
+            return
+        self._process = os.getpid()
+        signal.signal(signal.SIGTERM, self._note)
 
     def ignore(self) -> None:
-        """Leave SIGTERM to the system again, unless this process is about to end."""
-        if self._process and not self.asked and threading.current_thread() is threading.main_thread():
+        """Leave SIGTERM to the system again, unless this process is about to end or has another handler by now."""
+        if not self._process or self.asked:
+            return
+        self._process = 0  # another thread cannot remove the handler, which then ends the process itself
+        if threading.current_thread() is threading.main_thread() and signal.getsignal(signal.SIGTERM) == self._note:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
-            self._process = 0
 
     def or_trouble(self, trouble: Callable[[], str | None]) -> Callable[[], str | None]:
         """Extends the reasons for which a collective is given up: the others may take longer than this rank has."""
@@ -77,7 +86,7 @@ class Termination:
     def _note(self, *_: object) -> None:
         now = time.monotonic()
         if os.getpid() != self._process or (self._asked is not None and now - self._asked > REPEATED):
-            # A process that this one has forked, or a second SIGTERM.
+            # A process that this one has forked, a training that is over, or a second SIGTERM.
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
             os.kill(os.getpid(), signal.SIGTERM)
         if self._asked is None:

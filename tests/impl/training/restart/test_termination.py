@@ -91,6 +91,38 @@ def watching() -> Termination:
     return asked
 
 
+def test_a_loop_that_was_left_does_not_keep_sigterm_from_the_next_one() -> None:
+    left, following = watching(), watching()
+    ask()
+    assert (left.asked, following.asked) == (False, True)
+
+
+def test_a_handler_that_the_user_sets_in_the_loop_stays_after_it() -> None:
+    loop = watching()
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    loop.ignore()
+    assert signal.getsignal(signal.SIGTERM) is signal.SIG_IGN
+
+
+def test_sigterm_ends_the_process_after_a_loop_that_another_thread_has_collected() -> None:
+    def process() -> None:
+        collector = threading.Thread(target=watching().ignore)
+        collector.start()
+        collector.join()
+        ask()
+
+    assert in_child(process) == -signal.SIGTERM
+
+
+def test_the_end_of_an_older_loop_leaves_the_handler_of_the_present_one(store: Any) -> None:
+    trainer = DataParallel(Crew(Harbour(store, 1), 0), *build(0))
+    older, present = trainer.steps(TOTAL), trainer.steps(TOTAL)
+    next(older)
+    next(present)
+    del older
+    assert signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL
+
+
 def test_a_rank_that_was_asked_to_end_does_not_begin_to_wait() -> None:
     asked = watching()
     ask()
