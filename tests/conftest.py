@@ -5,6 +5,7 @@ Without the program, a test that needs one is skipped with the reason.
 Hypothesis tries the same examples in every run, unless `--hypothesis-profile long` asks for more.
 """
 
+import gc
 import os
 import signal
 import subprocess
@@ -45,6 +46,17 @@ settings.load_profile("ci")
 NewRun = Callable[..., str]
 NO_ETCD = "etcd is not installed: apt-get install etcd-server, or name the program in COXLESS_ETCD"
 _runs = count()
+
+
+def pytest_collection() -> None:
+    """What is imported stays to the end, so nobody needs to look for garbage in it: neither now nor later."""
+    gc.disable()
+
+
+def pytest_collection_finish() -> None:
+    gc.freeze()
+    gc.set_threshold(10_000)  # the model makes millions of tuples, and no circles
+    gc.enable()
 
 
 def running_etcd(members: int) -> "Iterator[LocalEtcd]":

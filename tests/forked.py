@@ -8,6 +8,7 @@ tests/impl/stores/test_server.py, tests/impl/launcher and tests/docs/test_quicks
 """
 
 import ctypes
+import gc
 import os
 import pickle
 import runpy
@@ -145,6 +146,7 @@ def serve(descriptor: int) -> None:
         wanted = pickle.loads(question)
         if wanted.others:
             _import_for_examples()
+        gc.freeze()  # or each fork would go through all objects of torch when it ends, for most of a second
         reading, writing = os.pipe()
         between = os.fork()
         if not between:
@@ -165,6 +167,7 @@ def serve(descriptor: int) -> None:
 
 def _import_for_examples() -> None:
     import sklearn.datasets  # noqa: F401
+    import torch._dynamo  # noqa: F401  (the first optimizer would import it, on each rank)
 
 
 def _run(wanted: _Wanted, streams: Sequence[int], between: int) -> None:

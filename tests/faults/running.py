@@ -3,6 +3,7 @@
 The import would take longer than most tests.
 """
 
+import gc
 import multiprocessing
 import os
 import sys
@@ -22,7 +23,7 @@ NOT_RUN = 70
 _OURS = ("coxless", "coxless_model", "coxless_traces", "tests")
 
 _processes = multiprocessing.get_context("forkserver")
-_processes.set_forkserver_preload(["torch.distributed", "pytest", "hypothesis"])
+_processes.set_forkserver_preload(["torch.distributed", "torch._dynamo", "pytest", "hypothesis"])
 
 
 def run(tests: Sequence[str], folder: str) -> tuple[int, str]:
@@ -50,6 +51,7 @@ def _pytest(tests: Sequence[str], folder: str, output: str) -> None:
     """
     code = NOT_RUN
     try:
+        gc.freeze()
         os.setsid()
         os.chdir(TESTS.parent)
         for descriptor, path in ((0, os.devnull), (1, output), (2, output)):
