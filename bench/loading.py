@@ -7,9 +7,10 @@ what the time is spent on. The ratio of two neighbouring blocks is what counts.
 import datetime
 import statistics
 import time
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import click
@@ -18,7 +19,7 @@ from torch.utils.data import DataLoader, Dataset, TensorDataset
 
 from bench.advance import machine, numbers
 from bench.barriers.report import spread
-from coxless.training import Batches
+from coxless.training import Batches, Step
 
 BATCH = 64
 WARM_UP = 8
@@ -40,27 +41,16 @@ class Images(Dataset[Any]):  # type: ignore[misc]  # torch's types are not follo
         return image.flip(2) if mirrored % 2 else image, number % 10
 
 
-def rows() -> Dataset[Any]:
-    """Rows of eight numbers, which cost next to nothing: here everything else shows."""
-    return TensorDataset(torch.randn(1_000_000, 8), torch.zeros(1_000_000))
+class Rows(TensorDataset):  # type: ignore[misc]  # torch's types are not followed
+    """As `tensors`, but the user's own class: its samples are loaded one by one. Here everything else shows."""
 
 
-DATASETS = {"images": Images, "rows": rows}
+def tensors(kind: type[TensorDataset] = TensorDataset) -> Dataset[Any]:
+    """Rows of eight numbers, which cost next to nothing."""
+    return kind(torch.randn(1_000_000, 8), torch.zeros(1_000_000))
 
 
-@dataclass(frozen=True)
-class Alone:
-    """A step of a rank that trains alone."""
-
-    position: int
-    index: int = 0
-    size: int = 1
-
-    def shard(self, batch: torch.Tensor) -> torch.Tensor:
-        return batch
-
-    def loads(self, samples: str, length: int) -> None:
-        """There is nobody to compare it with."""
+DATASETS: dict[str, Callable[[], Dataset[Any]]] = {"images": Images, "tensors": tensors, "rows": partial(tensors, Rows)}
 
 
 def plain(dataset: Dataset[Any], workers: int) -> Iterator[object]:
@@ -71,8 +61,9 @@ def plain(dataset: Dataset[Any], workers: int) -> Iterator[object]:
 
 def by_position(dataset: Dataset[Any], workers: int) -> Iterator[object]:
     batches, position = Batches(dataset, batch_size=BATCH, num_workers=workers), 0
+    alone: Any = SimpleNamespace(index=0, participants=[0])
     while True:
-        yield batches(Alone(position))
+        yield batches(Step(position, alone))
         position += 1
 
 

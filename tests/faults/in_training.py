@@ -142,7 +142,7 @@ FAULTS: tuple[Fault, ...] = (
         "repr((seed, *parts)).encode()", "''.join(map(str, (seed, *parts))).encode()",
         "position 2 of rank 0 and position 20 draw the same random numbers",
         (f"{TRAINING_PARTS}test_generator_depends_only_on_its_arguments",)),
-    Fault("training.data.sharding:batch_at",
+    Fault("training.data.sharding:numbers_in",
         "_order(seed, number, samples)", "_order(0, number, samples)",
         "another seed gives the same order of the samples",
         (f"{TRAINING_PARTS}test_the_order_is_another_one_for_each_seed_and_each_pass",)),

@@ -80,11 +80,13 @@ class Ahead:
             except Exception as error:  # noqa: BLE001  (raised again)
                 # Its traceback holds this object in a circle. Workers that the garbage collector finds end after 5 s.
                 raise error.with_traceback(None) from None
-        self._expected = part._replace(position=part.position + 1)
+        self._expected = part.following()
         self.length = loaded.length
         return loaded.batch
 
     def _start(self) -> Iterator[Loaded]:
+        if not self._loader.num_workers and not self._loader.pin_memory:  # the DataLoader would only take time
+            return map(self._loading.__getitem__, self._tasks)
         context = self._loader.multiprocessing_context or multiprocessing
         forked = self._loader.num_workers > 0 and context.get_start_method() == "fork"
         self._loader.worker_init_fn = partial(begin_worker, self._begin, forked)
@@ -110,7 +112,7 @@ class _Tasks:
             if part is None:  # nobody has asked for anything
                 yield Task(self.series, Part(0, 0, 1), [])
                 continue
-            self._next = part._replace(position=part.position + 1)
+            self._next = part.following()
             yield Task(self.series, part, self._numbers(part))
 
 

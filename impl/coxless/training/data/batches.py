@@ -6,14 +6,12 @@ from collections.abc import Callable, Sized
 from functools import partial
 from typing import Any, Protocol
 
-import torch
-from torch import Tensor
 from torch.utils.data import Dataset, IterableDataset
 
 from coxless.training.data.ahead import Ahead
 from coxless.training.data.loading import Part
 from coxless.training.data.repeatable import Repeatable
-from coxless.training.data.sharding import batch_at, shard
+from coxless.training.data.sharding import numbers_in, places_of
 from coxless.training.data.streams import NumberedStream
 
 
@@ -32,8 +30,8 @@ class StepLike(Protocol):
     def size(self) -> int:
         """The number of participants."""
 
-    def shard(self, batch: Tensor) -> Tensor:
-        """Returns this rank's part of a batch, and notes its length."""
+    def weigh(self, own: int, whole: int) -> None:
+        """Notes the lengths of this rank's part and of the batch."""
 
     def loads(self, samples: str, length: int) -> None:
         """Notes what the batch is taken from."""
@@ -78,7 +76,7 @@ class Batches:
             raise ValueError(f"batch_size is {batch_size}: a batch has at least 1 sample, of all ranks together")
         self._batch_size = batch_size
         self._samples: int | None = None
-        self._batch: Callable[[int], Tensor]
+        numbers: Callable[[range], list[int]]
         if isinstance(dataset, IterableDataset):
             if options.get("num_workers", 0) > 1:
                 raise ValueError(
@@ -88,23 +86,21 @@ class Batches:
             # When the participants change, the worker goes back from what it has loaded in advance.
             ahead = (options.get("prefetch_factor") or 2) + 2
             dataset = NumberedStream(dataset, keep=ahead * batch_size)
-            self._batch = partial(_next_numbers, batch_size=batch_size)
+            numbers = list
             self._source = f"a stream in batches of {batch_size}"
         elif isinstance(dataset, Sized):
             self._samples = len(dataset)
             if not self._samples:
                 raise ValueError(f"the {type(dataset).__name__} has no samples")
-            self._batch = partial(batch_at, samples=self._samples, batch_size=batch_size, seed=seed)
+            numbers = partial(numbers_in, samples=self._samples, seed=seed)
             self._source = f"{self._samples} samples in batches of {batch_size} with seed {seed}"
         else:
             raise TypeError(
                 f"{type(dataset).__name__} has no length, so nobody knows which samples there are: take a dataset "
                 "with __len__ and __getitem__, or an IterableDataset"
             )
-        self._ahead = Ahead(dataset, partial(_numbers_of, self._batch), seed=seed, **options)
+        self._ahead = Ahead(dataset, partial(_numbers_of, numbers, batch_size), seed=seed, **options)
         self._last: tuple[Part, Repeatable] | None = None
-        self._places = torch.empty(batch_size)
-        """Stands for any batch: all are as long, and only that matters to the weight of a step."""
 
     def steps(self, epochs: float) -> int:
         """The number of updates in which so many passes over the dataset are complete."""
@@ -129,9 +125,11 @@ class Batches:
                 loads the same part again, if need be with new workers.
         """
         step.loads(self._source, self._ahead.length)
-        if not len(step.shard(self._places)):
-            return None
         part = Part(step.position, step.index, step.size)
+        own = len(places_of(self._batch_size, part.participant, part.size))
+        step.weigh(own, self._batch_size)
+        if not own:
+            return None
         if self._last is not None and self._last[0] == part:  # the attempt before has failed
             batch = self._last[1].again()
             if batch is not None:
@@ -142,10 +140,5 @@ class Batches:
         return batch
 
 
-def _numbers_of(batch: Callable[[int], Tensor], part: Part) -> list[int]:
-    numbers: list[int] = shard(batch(part.position), part.participant, part.size).tolist()
-    return numbers
-
-
-def _next_numbers(position: int, *, batch_size: int) -> Tensor:
-    return torch.arange(position * batch_size, (position + 1) * batch_size)
+def _numbers_of(numbers: Callable[[range], list[int]], batch_size: int, part: Part) -> list[int]:
+    return numbers(places_of(batch_size, part.participant, part.size, first=part.position * batch_size))

@@ -6,8 +6,9 @@ from collections.abc import Callable
 from multiprocessing.sharedctypes import RawValue
 from typing import Any, NamedTuple
 
+import torch
 from torch._utils import ExceptionWrapper
-from torch.utils.data import Dataset, get_worker_info
+from torch.utils.data import Dataset, TensorDataset, default_collate, get_worker_info
 
 from coxless.training.data.generators import generators_kept, seed_generators
 from coxless.training.data.sharding import seed_of
@@ -20,6 +21,10 @@ class Part(NamedTuple):
     position: int
     participant: int
     size: int
+
+    def following(self) -> Part:
+        """The same participant's part at the next position."""
+        return Part(self.position + 1, self.participant, self.size)
 
 
 class Task(NamedTuple):
@@ -64,6 +69,10 @@ class Loading(Dataset[Any]):  # type: ignore[misc]  # torch's types are not foll
     def __getitem__(self, task: Task) -> Loaded:
         if not task.numbers:
             return Loaded(task.series)
+        if type(self.dataset) is TensorDataset and self._collate is default_collate:
+            # No code of the user's runs, so nothing has to be seeded, and all rows can be taken at once.
+            rows = torch.tensor(task.numbers, device="cpu")
+            return Loaded(task.series, [tensor[rows].contiguous() for tensor in self.dataset.tensors])
         worker = get_worker_info()
         if worker is None:
             with generators_kept():

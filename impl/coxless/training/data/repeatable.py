@@ -7,6 +7,8 @@ from typing import Any
 from torch import Tensor
 from torch.utils._pytree import tree_flatten, tree_unflatten
 
+_CONSTANT = (str, bytes, int, float, type(None))
+
 
 class Repeatable:
     """Gives a batch again, unless the loop body has written into it.
@@ -15,20 +17,22 @@ class Repeatable:
     """
 
     def __init__(self, batch: Any) -> None:
-        leaves, self._structure = tree_flatten(batch)
+        # Most batches are a list of tensors, and for a small one `tree_flatten` is a good part of the loading.
+        flat = type(batch) is list and set(map(type, batch)) == {Tensor}
+        self._structure: Any
+        leaves, self._structure = (batch, None) if flat else tree_flatten(batch)
         # A detached tensor has the same memory, and the same count of writes to it.
         self._leaves = [leaf.detach() if isinstance(leaf, Tensor) else leaf for leaf in leaves]
-        self._writes = self._count()
+        countable = flat or all(isinstance(leaf, (Tensor, *_CONSTANT)) for leaf in leaves)
+        self._writes = self._count() if countable else None
 
     def again(self) -> Any:
         """Returns the batch; None if it may have changed."""
         if self._writes is None or self._writes != self._count():
             return None
         leaves = [leaf.detach() if isinstance(leaf, Tensor) else leaf for leaf in self._leaves]
-        return tree_unflatten(leaves, self._structure)
+        return leaves if self._structure is None else tree_unflatten(leaves, self._structure)
 
-    def _count(self) -> list[int] | None:
-        """How often each tensor was written to; None if there is something else that can change."""
-        if any(not isinstance(leaf, Tensor | str | bytes | int | float | None) for leaf in self._leaves):
-            return None
+    def _count(self) -> list[int]:
+        """How often each tensor was written to."""
         return [leaf._version for leaf in self._leaves if isinstance(leaf, Tensor)]

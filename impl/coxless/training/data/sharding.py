@@ -31,14 +31,24 @@ def batch_at(position: int, *, samples: int, batch_size: int, seed: int = 0) -> 
     """
     if position < 0 or samples < 1 or batch_size < 1:
         raise ValueError(f"position {position}, samples {samples} and batch_size {batch_size} do not describe a batch")
-    first, end = position * batch_size, (position + 1) * batch_size
-    parts = []
-    while first < end:
-        number, offset = divmod(first, samples)
-        part = _order(seed, number, samples)[offset : offset + end - first]
-        parts.append(part)
-        first += len(part)
-    return torch.cat(parts)
+    numbers = numbers_in(range(position * batch_size, (position + 1) * batch_size), samples=samples, seed=seed)
+    return torch.tensor(numbers)
+
+
+def numbers_in(places: range, *, samples: int, seed: int) -> list[int]:
+    """The sample numbers at these places of the endless stream that `batch_at` cuts."""
+    numbers: list[int] = []
+    while missing := len(places) - len(numbers):
+        number, offset = divmod(places.stop - missing, samples)
+        numbers += _order(seed, number, samples)[offset : offset + missing].tolist()
+    return numbers
+
+
+def places_of(length: int, index: int, size: int, *, first: int = 0) -> range:
+    """Where the part lies that `shard` takes of a batch. first: the place at which the batch begins."""
+    each, longer = divmod(length, size)
+    first += index * each + min(index, longer)
+    return range(first, first + each + (index < longer))
 
 
 def shard(batch: Tensor, index: int, size: int) -> Tensor:

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 import torch
-from torch.utils.data import Dataset
+from torch.utils.data import Dataset, TensorDataset
 
 from coxless.training import Batches, batch_at
 from tests.impl.training.loops.datasets import BATCH, SAMPLES, Numbers, Stream, step_at
@@ -25,6 +25,30 @@ def test_workers_load_the_next_batches_and_begin_anew_where_the_participants_cha
     for position, index, size in [(0, 0, 2), (1, 0, 2), (2, 0, 1), (3, 0, 1), (3, 2, 3)]:
         whole = batch_at(position, samples=SAMPLES, batch_size=BATCH)
         assert torch.equal(batches(step_at(position, index, size)), whole.tensor_split(size)[index])
+
+
+@pytest.mark.parametrize("size", range(1, BATCH + 1))
+def test_the_parts_are_those_that_shard_takes_also_where_a_pass_ends(size: int) -> None:
+    batches, position = Batches(Numbers(), batch_size=BATCH), SAMPLES // BATCH
+    for index in range(size):
+        loading, cutting = step_at(position, index, size), step_at(position, index, size)
+        assert torch.equal(batches(loading), cutting.shard(batch_at(position, samples=SAMPLES, batch_size=BATCH)))
+        assert (loading.weight, loading.whole()) == (cutting.weight, cutting.whole())
+
+
+@pytest.mark.parametrize("workers", [0, 1])
+def test_rows_that_are_taken_at_once_are_those_that_come_one_by_one(workers: int) -> None:
+    class Doubled(TensorDataset):  # type: ignore[misc]  # torch's types are not followed
+        def __getitem__(self, number: int) -> Any:
+            return tuple(2 * each for each in super().__getitem__(number))
+
+    tensors = torch.randn(3, SAMPLES).T, torch.arange(SAMPLES)
+    at_once, doubled = (
+        Batches(kind(*tensors), batch_size=BATCH, num_workers=workers)(step_at(1, 1, 2))
+        for kind in (TensorDataset, Doubled)
+    )
+    torch.testing.assert_close([2 * each for each in at_once], doubled, check_stride=True)
+    assert Batches(TensorDataset(*tensors), batch_size=BATCH, collate_fn=len)(step_at(0, 0, 1)) == BATCH
 
 
 def test_a_rank_without_samples_gets_none_and_does_not_count() -> None:
