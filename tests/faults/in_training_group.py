@@ -171,4 +171,13 @@ FAULTS: tuple[Fault, ...] = (
         "unseal(self._prefix + key, sealed)", "unseal(key, sealed)",
         "the error about a foreign value names a key that is not in the store",
         (f"{TRAINING_STATE}test_an_address_that_was_damaged_never_gets_to_gloo",)),
+    # --- training.group.direct_sum
+    Fault("training.group.direct_sum:DirectSum.add",
+        "self._others", "self._others[:1]",
+        "the gradients of the third rank are lost",
+        ("impl/training/group/test_direct_sum.py",)),
+    Fault("training.group.epoch_group:EpochGroup.finish",
+        "self._pending.popleft().then()", "self._pending.popleft()",
+        "each rank of a small model keeps its own gradients",
+        ("impl/training/group/test_direct_sum.py",)),
 )

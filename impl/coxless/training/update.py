@@ -190,6 +190,7 @@ class Averager:
         self._buckets = [Bucket(part, like=part[0], dtype=self._reduce_dtype) for part in parts[:-1]]
         end, extra = parts[-1], Attachment.length(**said)
         self._buckets.append(Bucket(end, like=end[0] if end else plain, dtype=self._reduce_dtype, extra=extra))
+        self._buckets[-1].hurry(self._group)  # nothing is left to compute while this one is on its way
         self._attachment = Attachment(self._buckets[-1].extra, index=self._group.index, **said)
         self._passes = [0] * len(parts)
 
@@ -280,7 +281,7 @@ class Averager:
             self._take(flags, total, wholes)
         else:
             self._reduce(flags, weights[self._group.index], total)
-        if total > 0:
+        if total > 0 and self._buffer_names:
             source = next(index for index in everybody if weights[index] > 0)
             self._share_buffers(source, flags[len(self._trained) :])
         if skipping:
@@ -314,7 +315,7 @@ class Averager:
         same = self._as_agreed(now)
         (fixed, fixed_), (carried, carried_), (high, low) = halves(now[0]), halves(now[1]), halves(digest or 0)
         row = row._replace(fixed=fixed, fixed_=fixed_, carried=carried, carried_=carried_, digest=high, digest_=low)
-        changed = self._before.changed() if same and self._before is not None else set()
+        changed = self._before.changed() if same and self._buffer_names and self._before is not None else set()
         moved = [name in changed for name in self._buffer_names]
         if self._together:
             rows, flags = self._send_all(row, moved, same=same)
@@ -324,10 +325,10 @@ class Averager:
             row = row._replace(has_gradient=any(present), again=not same)
             table, counts = exchange_rows(self._group, row, [*present, *moved], device=self._device)
             rows, flags = [_Row(*each) for each in table], [count > 0 for count in counts]
-        reference, odd = odd_ones(
-            [(each.fixed, each.fixed_, each.carried, each.carried_) for each in rows], range(self._group.size)
-        )
-        refuse_odd_ones(self._group, self._state, iteration, reference, odd, device=self._device)
+        trained = [(each.fixed, each.fixed_, each.carried, each.carried_) for each in rows]
+        if len(set(trained)) > 1:
+            reference, odd = odd_ones(trained, range(self._group.size))
+            refuse_odd_ones(self._group, self._state, iteration, reference, odd, device=self._device)
         if same and not any(each.again for each in rows):
             return rows, flags
         for bucket in self._buckets:

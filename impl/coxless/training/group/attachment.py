@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import struct
+import sys
 from collections.abc import Sequence
 
 import torch
 from torch import Tensor
 
 _DOUBLE = 8  # bytes
+_LOWEST = 0 if sys.byteorder == "little" else 3
+"""Which of the four bytes of an integer holds a number below 256."""
 
 
 class Attachment:
@@ -52,6 +55,5 @@ class Attachment:
     def read(self) -> tuple[list[tuple[float, ...]], list[bool]]:
         """Returns the rows of all participants, and for each flag whether anybody has it."""
         self._came.copy_(self._room)
-        numbers = memoryview(self._read).cast("i").tolist()
-        rows = list(self._row.iter_unpack(bytes(numbers[: self._rows])))
-        return rows, [number > 0 for number in numbers[self._rows :]]
+        rows = list(self._row.iter_unpack(self._read[_LOWEST : 4 * self._rows : 4]))
+        return rows, [number > 0 for number in memoryview(self._read).cast("i")[self._rows :]]

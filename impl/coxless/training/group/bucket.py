@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 import torch
 from torch import Tensor
 
+from coxless.training.group.direct_sum import DirectSum
 from coxless.training.group.epoch_group import EpochGroup
 
 BUCKET_BYTES = 8 << 20
@@ -45,6 +46,7 @@ class Bucket:
         self._views = [part.view(p.shape) for part, p in zip(parts, parameters, strict=True)]
         self._present: list[bool] = []
         self._sent: list[tuple[Tensor | None, int]] = []  # each gradient that `watch` has seen, and its version
+        self._direct: DirectSum | None = None
         self.started = False
 
     def __len__(self) -> int:
@@ -76,14 +78,24 @@ class Bucket:
                 else:
                     view.zero_()
         self.started = True
-        group.start_all_reduce(self._room)
+        self._send(group)
 
     @torch.no_grad()  # type: ignore[untyped-decorator]  # torch's types are not followed
     def start_without(self, group: EpochGroup) -> None:
         """Takes part with nothing, and leaves the gradients alone."""
         for view in self._views:
             view.zero_()
-        group.start_all_reduce(self._room)
+        self._send(group)
+
+    def hurry(self, group: EpochGroup) -> None:
+        """Takes the quickest way from now on, which needs more memory. All participants have to call this."""
+        self._direct = group.direct_sum(self._room)
+
+    def _send(self, group: EpochGroup) -> None:
+        if self._direct is None:
+            group.start_all_reduce(self._room)
+        else:
+            group.start_direct(self._direct)
 
     def watch(self) -> None:
         """Notes the gradients as they are now: backward passes go on."""

@@ -30,6 +30,7 @@ from coxless.stores.blocking_calls import start_in_torch
 from coxless.stores.connection import Connection
 from coxless.stores.outage import Outage
 from coxless.stores.torch_stores import close_store, fresh_clone
+from coxless.training.group.direct_sum import DirectSum, suits
 from coxless.training.group.pending_work import Background
 from coxless.training.group.sealed_store import NamedPrefix, SealedStore
 
@@ -106,6 +107,16 @@ class EpochGroup:
         """Begins what `all_reduce` does. Nobody may touch `tensor` until `finish` returns."""
         self._start(lambda backend: backend.allreduce([tensor]), tensor)
 
+    def direct_sum(self, tensor: torch.Tensor) -> DirectSum | None:
+        """Returns a quicker way than `start_all_reduce` to sum this flat tensor, if there is one."""
+        gloo = isinstance(self._backend, dist.ProcessGroupGloo)
+        return DirectSum(tensor, self.size) if gloo and suits(tensor, self.size) else None
+
+    def start_direct(self, direct: DirectSum) -> None:
+        """As `start_all_reduce`, for the tensor that `direct_sum` was given."""
+        direct.fill()
+        self._start(lambda backend: backend.alltoall_base(direct.came, direct.sent, [], []), direct.came, direct.add)
+
     def broadcast(self, tensor: torch.Tensor, source: int) -> None:
         """Replaces `tensor` by that of participant `source`."""
         self.start_broadcast(tensor, source)
@@ -128,7 +139,7 @@ class EpochGroup:
             if trouble is not None:
                 self.close()
                 raise CollectiveError(trouble)
-            self._pending.popleft()
+            self._pending.popleft().then()
 
     def close(self) -> None:
         """Drops the group. What is still pending goes on in the background."""
@@ -136,7 +147,9 @@ class EpochGroup:
         self._park()
         self._backend = None
 
-    def _start(self, launch: Callable[[Any], Any], tensor: torch.Tensor) -> None:
+    def _start(
+        self, launch: Callable[[Any], Any], tensor: torch.Tensor, then: Callable[[], None] = lambda: None
+    ) -> None:
         if self._closed:
             raise CollectiveError("the process group of this epoch is closed")
         if self.size == 1:
@@ -146,7 +159,7 @@ class EpochGroup:
         except RuntimeError as error:
             reason = _reason(error)
         else:
-            self._pending.append(_Pending(work, self._backend, tensor))
+            self._pending.append(_Pending(work, self._backend, tensor, then))
             return
         self.close()
         raise CollectiveError(reason)
@@ -175,6 +188,8 @@ class _Pending(NamedTuple):
     work: Any
     backend: Any
     tensor: torch.Tensor
+    then: Callable[[], None]
+    """What is left to do when it has completed."""
 
 
 def _park(pending: deque[_Pending], background: Background) -> None:

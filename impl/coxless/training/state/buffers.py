@@ -119,6 +119,8 @@ class Snapshot:
     def take(self) -> None:
         """Keeps them as they are now, and forgets how they were before."""
         held = self._contents.buffers()
+        if not held and self._looks == {}:
+            return
         looks = dict(zip(held, map(_LOOK, held.values()), strict=True))
         if looks != self._looks:
             self._make_room(held, looks)

@@ -35,6 +35,8 @@ class Contents:
         """Returns what the modules have in their dictionaries `kind`, without what is None."""
         self._find_modules()
         held = _dictionaries(self._modules, kind)
+        if not any(held):
+            return {}
         own = list(map(tuple, held))
         if kind not in self._names or self._names[kind][0] != own:
             names = [prefix + name for prefix, names in zip(self._prefixes, own, strict=True) for name in names]

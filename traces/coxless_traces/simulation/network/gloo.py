@@ -6,8 +6,8 @@ A collective may complete for some and fail for others, and leaves rubbish in th
 
 import weakref
 from datetime import timedelta
-from functools import partial
-from typing import Any
+from functools import partial, reduce
+from typing import Any, Literal
 
 import torch
 import torch.distributed as dist
@@ -16,6 +16,9 @@ from coxless.training.group.sealed_store import NamedPrefix
 from coxless_traces.simulation.machine.standins import Overlay
 from coxless_traces.simulation.machine.threads import Event
 from coxless_traces.simulation.network.links import Network
+
+Source = int | Literal["sum", "each"]
+"""What a peer gets: the tensor of that peer, the sum of all, or a row of each."""
 
 
 class Gloo:
@@ -53,9 +56,8 @@ class Prefixed:
 class Work:
     """One peer's part in one collective."""
 
-    def __init__(self, peer: "Peer", tensor: torch.Tensor, source: int | None) -> None:
-        """source: of a broadcast; None: a sum."""
-        self.tensor, self.source = tensor.detach(), source
+    def __init__(self, peer: "Peer", tensor: torch.Tensor, source: Source, into: torch.Tensor) -> None:
+        self.tensor, self.source, self._into = tensor.detach(), source, into.detach()
         self._peer, self._scheduler = peer, peer.network.scheduler
         self._until = self._scheduler.now + peer.timeout
         self._ended, self._error = Event(self._scheduler), ""
@@ -67,7 +69,7 @@ class Work:
         self._ended.set()
         self._error = result if isinstance(result, str) else ""
         if self.source != self._peer.index:
-            self.tensor.data.copy_(torch.full_like(self.tensor, 77) if isinstance(result, str) else result)
+            self._into.data.copy_(torch.full_like(self.tensor, 77) if isinstance(result, str) else result)
 
     def is_completed(self) -> bool:
         if self._scheduler.now > self._until:
@@ -92,19 +94,19 @@ class Peer:
         self._last = 0.0
         self.owner.at_end.append(self.close)
 
-    def start(self, tensor: torch.Tensor, source: int | None) -> Work:
+    def start(self, tensor: torch.Tensor, source: Source, into: torch.Tensor) -> Work:
         number, self.started = self.started, self.started + 1
-        work = self.pending[number] = Work(self, tensor, source)
+        work = self.pending[number] = Work(self, tensor, source, into)
         self.notice()
         parts = [peer.pending[number] for peer in self.ring if number in peer.pending and not peer.closed]
         if len(parts) == len(self.ring):
             forms = {(each.source, each.tensor.dtype, each.tensor.numel()) for each in parts}
             assert len(forms) == 1, f"the participants started different collectives: {forms}"
-            result = parts[source or 0].tensor.clone()
-            for each in parts[1:] if source is None else ():
-                result += each.tensor
+            every = torch.stack([each.tensor for each in parts])
+            common = every[source] if isinstance(source, int) else reduce(torch.add, every)
             sent = max(self.network.scheduler.now, *(self.network.cut_off.get(peer.owner, 0.0) for peer in self.ring))
             for peer in self.ring:
+                result = every[:, peer.index] if source == "each" else common
                 peer._last = max(peer._last, sent + self.network.latency())
                 self.network.scheduler.call_at(peer._last, partial(peer._receive, number, result))
         return work
@@ -146,7 +148,10 @@ class ProcessGroup:
         self._peer.ring = ring
 
     def allreduce(self, tensors: list[torch.Tensor]) -> Work:
-        return self._peer.start(tensors[0], None)
+        return self._peer.start(tensors[0], "sum", tensors[0])
+
+    def alltoall_base(self, came: torch.Tensor, sent: torch.Tensor, *lengths: list[int]) -> Work:
+        return self._peer.start(sent, "each", came)
 
     def broadcast(self, tensors: list[torch.Tensor], options: Any) -> Work:
-        return self._peer.start(tensors[0], options.rootRank)
+        return self._peer.start(tensors[0], options.rootRank, tensors[0])
