@@ -2,7 +2,8 @@
 
 All train the same model in the same processes, in blocks that take turns. The ratio of two neighbouring blocks is
 what counts: a shared machine is slow at times, and it is then slow for all. For the peak memory each method has
-processes of its own. It is how much the resident memory of a rank grows from the moment when everything is imported.
+processes of its own. It is the highest resident memory of a rank. In brackets is the part of it that comes after the
+imports, which take most of the memory of a small model's rank.
 """
 
 import contextlib
@@ -146,14 +147,14 @@ def time_blocks(rank: int, case: Case, address: str, blocks: int, seconds: float
     return taken
 
 
-def peak_memory(rank: int, case: Case, address: str, method: str) -> int:
-    """Bytes that the resident memory of this rank has grown by, at its highest."""
+def peak_memory(rank: int, case: Case, address: str, method: str) -> tuple[int, int]:
+    """The highest resident memory of this rank, and how much of it has come after the imports, in bytes."""
     Path("/proc/self/clear_refs").write_text("5")  # the highest so far is forgotten
     before = resident()
     steps = begin(case, method, rank, address)
     for _ in range(2 * WARM_UP):
         next(steps)
-    return resident() - before
+    return resident(), resident() - before
 
 
 def resident() -> int:
@@ -205,14 +206,21 @@ def compare(case: Case, blocks: int, seconds: float) -> str:
         for method in METHODS
         if method != "DDP"
     ]
-    memory = {method: statistics.mean(on_ranks(case.size, peak_memory, case, method)) for method in METHODS}
+    peak, grown = {}, {}
+    for method in METHODS:
+        of_ranks = on_ranks(case.size, peak_memory, case, method)
+        peak[method], grown[method] = map(statistics.mean, zip(*of_ranks, strict=True))
     cells = [
         case.model + (", BatchNorm" if case.batch_norm else ""),
         case.size,
         *(f"{statistics.median(slowest[method]) * 1e3:.2f}" for method in METHODS),
         *times_as_long,
-        *(f"{memory[method] / 2**20:.0f}" for method in METHODS),
-        *(f"{memory[method] / memory['DDP']:.2f}" for method in METHODS if method != "DDP"),
+        *(f"{peak[method] / 2**20:.0f} ({grown[method] / 2**20:.0f})" for method in METHODS),
+        *(
+            f"{peak[method] / peak['DDP']:.2f} ({grown[method] / grown['DDP']:.2f})"
+            for method in METHODS
+            if method != "DDP"
+        ),
     ]
     return "| " + " | ".join(map(str, cells)) + " |"
 
