@@ -379,4 +379,9 @@ FAULTS: tuple[Fault, ...] = (
         "self._pid == os.getpid()",
         "join raises ValueError in a thread",
         (f"{ENDS}test_a_crew_can_be_joined_and_left_in_any_thread",)),
+    # --- stores.etcd.cluster: keepalive
+    Fault("stores.etcd.cluster",
+        "'grpc.keepalive_time_ms'", "'nothing'",
+        "a connection that a firewall has forgotten is used for a quarter of an hour",
+        ("impl/stores/etcd/test_etcd_silence.py",)),
 )

@@ -168,6 +168,17 @@ class Multiplexed(Link):
         for call in list(self.calls):
             call.tell(("UNAVAILABLE", "Connection reset by peer"))
 
+    def keep_alive(self, every: float, limit: float) -> None:
+        """Ping while a call is under way, and close the connection if no answer comes within the limit (s)."""
+        scheduler = self.network.scheduler
+        if self.reset or self.owner.code is not None:
+            return
+        lost = self.silent or self.network.cut_off.get(self.owner, 0.0) > scheduler.now + limit
+        if self.calls and lost:
+            scheduler.call_at(scheduler.now + limit, self.close)
+        else:
+            scheduler.call_at(scheduler.now + every, partial(self.keep_alive, every, limit))
+
     def _arrived(self, value: Any) -> None:
         call, answer = value
         call.tell(answer)
@@ -206,7 +217,8 @@ class Call:
 class Channel:
     """`grpc.Channel`, to one member. It connects when it is used."""
 
-    def __init__(self, server: Etcd, network: Network, member: str, options: object) -> None:
+    def __init__(self, server: Etcd, network: Network, member: str, options: list[tuple[str, int]]) -> None:
+        self._options = dict(options)
         self._server, self._network, self._member = server, network, member
         self._link: Multiplexed | None = None
         self._closed = False
@@ -227,6 +239,8 @@ class Channel:
             raise ValueError("Cannot invoke RPC on closed channel!")
         if self._link is None or self._link.reset:
             self._link = Multiplexed(self._server, self._network)
+            if every := self._options.get("grpc.keepalive_time_ms"):
+                self._link.keep_alive(every / 1000, self._options["grpc.keepalive_timeout_ms"] / 1000)
         call = Call(self._link, self._member, request, timeout)
         self._link.send("call", method, call)
         return call
