@@ -233,7 +233,7 @@ FAULTS: tuple[Fault, ...] = (
         "(now, False)", "(now, seen.paused)",
         "after an outage of the store, a dead rank is never suspected",
         (f"{SMALL_PARTS}test_the_time_in_which_the_connection_was_lost_is_nobodys_silence",)),
-    Fault("runtime.failure_detector:is_monitor",
+    Fault("runtime.failure_detector:no_monitors",
         "len(present) // _MONITORS", "len(present)",
         "in a large crew only one rank looks for dead ranks, and nobody does after it has died",
         (f"{LARGE_CREWS}test_a_few_of_those_who_are_present_look_who_else_is_alive",)),

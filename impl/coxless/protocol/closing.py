@@ -14,13 +14,14 @@ def close(state: RankState) -> Steps[Phase]:
     current, k = state.record, state.record.iteration
     text = yield from read("read_arrived", keys.arrived(k))
     signatures = state.signatures_in(text or "")
-    newer = max((s.member for s in signatures if s.member.replaces(state.me)), default=None)
+    of_my_rank = signers_of(signatures).get(state.rank, [])
+    newer = max((member for member in of_my_rank if member.replaces(state.me)), default=None)
     if newer is not None and state.is_member:
         raise superseded(state.me, newer)
     if newer is not None:  # as in joining.join: another process, or one from before the store lost its counters
         yield from renew(state, newer)
         return Phase.SIGN_AS_JOINER
-    if not state.full and all(s.member != state.me for s in signatures):
+    if not state.full and state.me not in of_my_rank:
         state.signed = False  # a late deletion removed it: sign again, or the others would wait for us without end
         return Phase.SIGN
 
@@ -28,7 +29,7 @@ def close(state: RankState) -> Steps[Phase]:
     if not candidates:
         return Phase.AWAIT_FULL
 
-    listed = tuple(Listed(member, flag != "j") for member, flag in candidates)
+    listed = list_of(candidates)
     encoded = encode_members(listed)
     epoch = epoch_of(k + 1, encoded)
     proposal = Record(
@@ -47,6 +48,31 @@ def close(state: RankState) -> Steps[Phase]:
         state.record = record
         return Phase.CLOSE
     return parse_register(state, text)
+
+
+def signers_of(signatures: tuple[Signature, ...]) -> dict[int, list[Member]]:
+    """For each rank the members that have signed."""
+    signers: dict[int, list[Member]] = {}
+    for member, _ in signatures:
+        signers.setdefault(member.rank, []).append(member)
+    return signers
+
+
+def members_of(signatures: tuple[Signature, ...]) -> tuple[Member, ...]:
+    """Who has signed, in that order."""
+    return tuple(member for member, _ in signatures)
+
+
+def list_of(candidates: tuple[Signature, ...]) -> tuple[Listed, ...]:
+    """The membership list of these candidates."""
+    return tuple(Listed(member, flag != "j") for member, flag in candidates)
+
+
+def absent_of(members: tuple[Listed, ...], candidates: tuple[Signature, ...]) -> tuple[Member, ...]:
+    """The members that have neither signed, nor been replaced by a newer incarnation."""
+    # Every rank runs this, so with a thousand ranks nothing here may compare all with all.
+    newest = {member.rank: member for member, _ in candidates}
+    return tuple(member for member, _ in members if member.rank not in newest or newest[member.rank] < member)
 
 
 def candidates_of(signatures: tuple[Signature, ...], counted: tuple[Listed, ...]) -> tuple[Signature, ...]:
@@ -84,22 +110,23 @@ def _enough(state: RankState, signatures: tuple[Signature, ...]) -> Steps[tuple[
     if state.record.iteration == 0:
         return (yield from _founders(state, signatures))
     candidates = candidates_of(signatures, state.listed if state.full else ())
-    state.seen = tuple(c.member for c in candidates)
+    state.seen = members_of(candidates)
     enough = candidates if len(candidates) >= state.min_ranks else ()
     if state.full:
         state.missing = ()
         return enough
-    # Every rank runs this, so with a thousand ranks nothing here may compare all with all.
-    newest = {c.member.rank: c.member for c in candidates}
-    present = []  # neither signed nor replaced by a newer incarnation, nor suspected
-    for member, _ in state.listed:
-        if member.rank in newest and newest[member.rank] >= member:
-            continue
+    state.missing = yield from unsuspected(absent_of(state.listed, candidates))
+    return () if state.missing else enough
+
+
+def unsuspected(absent: tuple[Member, ...]) -> Steps[tuple[Member, ...]]:
+    """Those of the absent members that this rank still has to wait for."""
+    alive = []
+    for member in absent:
         suspected = yield from read_heartbeat("read_heartbeat", member)
         if not suspected:
-            present.append(member)
-    state.missing = tuple(present)
-    return () if present else enough
+            alive.append(member)
+    return tuple(alive)
 
 
 def _founders(state: RankState, signatures: tuple[Signature, ...]) -> Steps[tuple[Signature, ...]]:
@@ -109,7 +136,7 @@ def _founders(state: RankState, signatures: tuple[Signature, ...]) -> Steps[tupl
     candidates = candidates_of(signatures, ()) if len(signatures) >= state.world_size else ()
     if len(candidates) >= state.world_size:
         return candidates
-    state.seen = tuple(s.member for s in signatures)
+    state.seen = members_of(signatures)
     timed_out = yield from join_timed_out("read_arrived")
     if not timed_out:
         return ()

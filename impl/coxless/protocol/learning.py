@@ -4,7 +4,7 @@ from coxless.errors import CorruptStoreError
 from coxless.protocol import keys
 from coxless.protocol.operations import Steps, read
 from coxless.protocol.state import Phase, RankState
-from coxless.protocol.values import parse_members, parse_record
+from coxless.protocol.values import Listed, Member, parse_members, parse_record
 
 
 def learn(state: RankState) -> Steps[Phase]:
@@ -20,11 +20,16 @@ def learn(state: RankState) -> Steps[Phase]:
             return (yield from _newer_still(state))
         members = parse_members(news.epoch, text)
     # A list of k+2 or later cannot rightly name us: nobody enters k+2 without having arrived at k+1 (property S4).
-    if news.iteration == record.iteration + 1 and any(member == state.me for member, _ in members):
+    if news.iteration == record.iteration + 1 and state.me in named_in(members):
         if not state.is_member and news.epoch == record.epoch:  # a joiner is only in lists that it has signed for
             return state.leave_behind(news, members)
         return state.decide(news, members)
     return state.leave_behind(news, members)
+
+
+def named_in(members: tuple[Listed, ...]) -> frozenset[Member]:
+    """The members of a list."""
+    return frozenset(member for member, _ in members)
 
 
 def _newer_still(state: RankState) -> Steps[Phase]:

@@ -33,7 +33,12 @@ def is_monitor(member: Member, present: Sequence[Member]) -> bool:
         member: The one to ask about. One that is not in `present` does not know better, and is a monitor.
         present: The members that are known to be at the barrier.
     """
-    return member not in present or present.index(member) % max(1, len(present) // _MONITORS) == 0
+    return member not in no_monitors(present)
+
+
+def no_monitors(present: Sequence[Member]) -> set[Member]:
+    """The members at the barrier that leave the heartbeats to others."""
+    return set(present).difference(present[:: max(1, len(present) // _MONITORS)])
 
 
 class FailureDetector:

@@ -35,7 +35,7 @@ def mutant(guard: str, *edits: tuple[str, str, str]) -> Mutant:
 
 ARRIVE, AWAIT_FULL, SIGN = ".barrier:arrive", ".barrier:await_full", ".barrier:sign"
 PROPOSE_SAME_EPOCH, CLOSE, ENOUGH = ".barrier:propose_same_epoch", ".closing:close", ".closing:_enough"
-FOUNDERS, COMMITTED_BY = ".closing:_founders", ".closing:committed_by"
+FOUNDERS, UNSUSPECTED, COMMITTED_BY = ".closing:_founders", ".closing:unsuspected", ".closing:committed_by"
 TAKE, JOIN, RENEW = ".joining:take_incarnation", ".joining:join", ".joining:renew"
 SIGN_AS_JOINER, RAISE = ".joining:sign_as_joiner", ".joining:raise_attention"
 RECOVER, REJOIN, LEARN, RUN = ".recovery:recover", ".recovery:_rejoin_barrier", ".learning:learn", ":_run"
@@ -52,7 +52,7 @@ COUNT = 'state.full = yield from barrier("arrive", keys.count(k), len(state.list
 COUNTED = "return Phase.PROPOSE_SAME_EPOCH if state.full else Phase.SIGN"
 COUNT_IN = f"{COUNT}\n{COUNTED}"
 WOKEN = "return Phase.READ_REGISTER if woken else Phase.SIGN"
-LISTED = 'listed = tuple(Listed(member, flag != "j") for member, flag in candidates)'
+LISTED = "listed = list_of(candidates)"
 EPOCH = "epoch = epoch_of(k + 1, encoded)"
 MIN_RANKS = "len(candidates) >= state.min_ranks"
 NAMED = "Member(state.rank, number, state.nonce)"
@@ -64,7 +64,7 @@ CLEAN_BARRIER = """
 if before.iteration >= 1:
     self.deletions += keys.barrier(before.iteration - 1)
 """
-SEEN = "state.seen = tuple(s.member for s in signatures)"
+SEEN = "state.seen = members_of(signatures)"
 TIMED_OUT = 'timed_out = yield from join_timed_out("read_arrived")'
 LISTED_AS = "next((m for m, _ in state.members or () if m.rank == state.rank and not state.is_member), state.me)"
 JOIN_THERE = "self.start_barrier(record, members, member=False)"
@@ -268,15 +268,16 @@ if text != desired and parse_record(text).same_decision(current) and text != exp
         (AWAIT_FULL, WOKEN, "return Phase.READ_REGISTER if woken else Phase.AWAIT_FULL"),
         (ARRIVE, COUNTED, "return Phase.PROPOSE_SAME_EPOCH if state.full else Phase.AWAIT_FULL"),
     ),
-    mutant("suspicion", (ENOUGH, "not suspected", "True")),
+    mutant("suspicion", (UNSUSPECTED, "not suspected", "True")),
     mutant(
         "persist",
         (AWAIT_FULL, WOKEN, f"if woken:\n    return Phase.READ_REGISTER\n{END}"),
         (ARRIVE, COUNTED, f"if state.full:\n    return Phase.PROPOSE_SAME_EPOCH\n{END}"),
     ),
-    mutant("listen", (ENOUGH, "not suspected", "False")),
+    mutant("listen", (UNSUSPECTED, "not suspected", "False")),
     mutant(
-        "heartbeats", (ENOUGH, 'suspected = yield from read_heartbeat("read_heartbeat", member)', "suspected = True")
+        "heartbeats",
+        (UNSUSPECTED, 'suspected = yield from read_heartbeat("read_heartbeat", member)', "suspected = True"),
     ),
     mutant(
         "sign_again",
@@ -285,7 +286,7 @@ if text != desired and parse_record(text).same_decision(current) and text != exp
             "state.full, state.signed, state.news = False, False, NOTHING",
             "state.full, state.news = False, NOTHING",
         ),
-        (CLOSE, "not state.full and all(s.member != state.me for s in signatures)", "False"),
+        (CLOSE, "not state.full and state.me not in of_my_rank", "False"),
     ),
     mutant(
         "fresh_arrived",
@@ -324,7 +325,7 @@ if [member for member, _ in candidates] == [member for member, _ in state.listed
     mutant("drop_state", *HOLDING_ON),
     # What the library believes of its state is what it tells the others, so this is the same as `drop_state`.
     mutant("outdated_state", *HOLDING_ON),
-    mutant("membership", (LEARN, "any(member == state.me for member, _ in members)", "True")),
+    mutant("membership", (LEARN, "state.me in named_in(members)", "True")),
     mutant(
         "commit",
         (".state:RankState.epoch_text", 'f" {name} 1 0 "', 'f" {name} 0 0 "'),
@@ -378,7 +379,7 @@ if [member for member, _ in candidates] == [member for member, _ in state.listed
     mutant("clean_up_restored", (RECOVER, "state.written[decided.epoch] = state.listed", "pass")),
     # --- Equivalent in the model: they break no property. Replay finds the difference nevertheless ---
     mutant("wake", (RUN, "state.record.winner == state.me", "False")),
-    mutant("replaced", (ENOUGH, "newest[member.rank] >= member", "newest[member.rank] == member")),
+    mutant("replaced", (".closing:absent_of", "newest[member.rank] < member", "newest[member.rank] != member")),
 )
 
 NONE_IN_THE_LIBRARY = {
