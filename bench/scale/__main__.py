@@ -5,6 +5,7 @@ Each rank has a processor of its own, and so has the store.
 """
 
 import datetime
+import gc
 import math
 import time
 from collections.abc import Callable
@@ -23,7 +24,6 @@ COSTS = Path("bench/results/costs.md")
 STEP = 1.0
 """The time (s) of a training step while ranks rejoin."""
 HUNDREDTH = 100
-NOT_SIMULATED = "not simulated"
 AS_LONG_AS_IT_TAKES = timedelta(minutes=10)
 
 
@@ -39,41 +39,37 @@ def some(size: int) -> range:
 class Predictions:
     """The rows of the table, for one size."""
 
-    def __init__(self, size: int, costs: Costs, most_with_lists: int) -> None:
-        self._size = size
-        self._costs = costs
-        self._with_lists = size <= most_with_lists
+    def __init__(self, size: int, costs: Costs, events: int) -> None:
+        """events: after so many the simulation of a row is given up."""
+        self._size, self._costs, self._events = size, costs, events
 
-    def _crew(self, *, settled: bool = True, patience: timedelta | None = None) -> Crew:
-        crew = Crew(self._size, self._costs) if patience is None else Crew(self._size, self._costs, patience=patience)
+    def _crew(self, *, settled: bool = True, patience: timedelta = PATIENCE) -> Crew:
+        crew = Crew(self._size, self._costs, patience=patience)
+        crew.events.most = self._events
         if settled:
             crew.settle()
         return crew
 
     def advance(self) -> str:
-        if not self._with_lists and not self._crew().is_patient_enough():
-            return "the patience runs out"
         return told(self._crew().advance())
 
     def patient_advance(self) -> str:
         return told(self._crew(patience=AS_LONG_AS_IT_TAKES).advance())
 
     def founding(self) -> str:
-        return told(self._crew(settled=False).found()) if self._with_lists else NOT_SIMULATED
+        return told(self._crew(settled=False).found())
 
     def loss_of_one(self) -> str:
-        return told(self._crew().lose([self._size // 2])) if self._with_lists else NOT_SIMULATED
+        return told(self._crew().lose([self._size // 2]))
 
     def loss_of_many(self) -> str:
-        return told(self._crew().lose(some(self._size))) if self._with_lists else NOT_SIMULATED
+        return told(self._crew().lose(some(self._size)))
 
     def rejoining(self) -> str:
-        if not self._with_lists:
-            return NOT_SIMULATED
-        crew = self._crew()
-        crew.lose(some(self._size))
+        crew = self._crew(settled=False)
+        crew.settle(without=some(self._size))
         spent, longest = crew.rejoin(some(self._size), step=STEP)
-        return f"{told(spent)}; longest advance {seconds(longest)}"
+        return told(spent) + (f"; longest advance {seconds(longest)}" if spent.over else "")
 
     def connecting(self) -> str:
         """Each rank has three connections, and tries each with a plain socket first."""
@@ -81,6 +77,7 @@ class Predictions:
 
     def heartbeats(self) -> str:
         crew = self._crew()
+        crew.events.most = math.inf
         crew.events.run(lambda: crew.events.now > heartbeat.INTERVAL)
         each = heartbeat.INTERVAL
         store = crew.store
@@ -118,7 +115,8 @@ def largest(costs: Costs, patience: timedelta) -> int:
 
 def told(spent: Spent) -> str:
     vain = f", {spaced(spent.ran_out)} waits in vain" if spent.ran_out else ""
-    return f"{seconds(spent.seconds)} (store {seconds(spent.busy)}, {size_of(spent.bytes)}{vain})"
+    end = "" if spent.over else "not over after "
+    return f"{end}{seconds(spent.seconds)} (store {seconds(spent.busy)}, {size_of(spent.bytes)}{vain})"
 
 
 def seconds(value: float) -> str:
@@ -140,23 +138,24 @@ def rounded(value: float) -> str:
 
 
 @click.command(help=__doc__)
-@click.option("--ranks", default="1000,10000,100000", show_default=True, help="Sizes of the crew.")
+@click.option("--ranks", default="1000,3125,10000,100000", show_default=True, help="Sizes of the crew.")
 @click.option(
-    "--lists",
-    default=1000,
+    "--events",
+    default=12_000_000,
     show_default=True,
-    help="The largest crew for what makes every rank read the list of all. Its time grows with the square.",
+    help="After so many events the simulation of a cell is given up. A command is two to four events.",
 )
 @click.option("--costs", type=click.Path(path_type=Path, exists=True), default=COSTS, show_default=True)
 @click.option("--out", type=click.Path(path_type=Path, file_okay=False), default=Path("out/bench"), show_default=True)
-def main(ranks: str, lists: int, costs: Path, out: Path) -> None:
+def main(ranks: str, events: int, costs: Path, out: Path) -> None:
     out.mkdir(parents=True, exist_ok=True)
     known, sizes = Costs.parse(costs.read_text(encoding="utf-8")), numbers(ranks)
     table: dict[str, list[str]] = {title: [] for title in ROWS}
     for size in sizes:
         for title, row in ROWS.items():
+            gc.collect()
             began = time.monotonic()
-            cell = row(Predictions(size, known, lists))
+            cell = row(Predictions(size, known, events))
             table[title].append(cell)
             click.echo(f"{size} ranks, {title}: {cell} [{time.monotonic() - began:.0f} s]")
     lines = [
@@ -177,4 +176,5 @@ def main(ranks: str, lists: int, costs: Path, out: Path) -> None:
 
 
 if __name__ == "__main__":
+    gc.disable()  # only between the cells: millions of objects live as long as one
     main()

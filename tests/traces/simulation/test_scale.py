@@ -9,6 +9,7 @@ from bench.scale.__main__ import ROWS, SMALLEST, main
 from click.testing import CliRunner
 
 import coxless
+from coxless.protocol.closing import unsuspected
 from coxless.protocol.state import RankState
 from coxless.runtime.run_identity import without_run
 from coxless.stores.server import StoreServer
@@ -113,6 +114,7 @@ def test_shared_answers_change_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sharing, "_remembered", lambda function: function)
     monkeypatch.setattr(sharing.SharingState, "signatures_in", RankState.signatures_in)
     monkeypatch.setattr(sharing.SharingState, "epoch_text", RankState.epoch_text)
+    monkeypatch.setattr(sharing, "_unsuspected", unsuspected)
     assert run() == expected
 
 
@@ -147,10 +149,11 @@ def test_a_patience_that_is_shorter_than_an_iteration_runs_out() -> None:
 def test_the_predictions_are_a_table(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("bench.scale.__main__.LARGEST", SMALLEST)
     (tmp_path / "costs.md").write_text(COSTS.table())
-    arguments = ["--ranks", "12,40", "--lists", "12", "--costs", str(tmp_path / "costs.md"), "--out", str(tmp_path)]
+    arguments = ["--ranks", "12,40", "--events", "300", "--costs", str(tmp_path / "costs.md"), "--out", str(tmp_path)]
     result = CliRunner().invoke(main, arguments, catch_exceptions=False)
     assert result.exit_code == 0
     rows = [line for line in (tmp_path / "scale.md").read_text().splitlines() if line.startswith("|")]
     assert rows[0] == "| | 12 ranks | 40 ranks |"
     assert len(rows) == 2 + len(ROWS)
-    assert [row.count("not simulated") for row in rows[2:]] == [0, 0, 1, 1, 1, 1, 0, 0]
+    _, _, small, large, _ = rows[2].split("|")
+    assert "not over after" in large and "not over after" not in small

@@ -1,8 +1,9 @@
 """A crew of any size on one store, and how long it needs for what."""
 
 import statistics
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from collections import deque
+from collections.abc import Callable, Container, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from typing import NamedTuple
 
@@ -11,7 +12,7 @@ from coxless.protocol.state import NOBODY
 from coxless.protocol.values import DEAD, Beat, Flag, Listed, Member, Record, encode_members, epoch_of
 from coxless_traces.simulation.scale import heartbeat
 from coxless_traces.simulation.scale.costs import Costs
-from coxless_traces.simulation.scale.events import Events, OwnProcessors, Processors
+from coxless_traces.simulation.scale.events import Events, NotOver, OwnProcessors, Processors
 from coxless_traces.simulation.scale.rank import RUN, Rank
 from coxless_traces.simulation.scale.sharing import Shared, shared_answers
 from coxless_traces.simulation.scale.store import Client, Store, Works
@@ -31,6 +32,8 @@ class Spent(NamedTuple):
     commands: int
     ran_out: int
     """How many waits have ended in vain."""
+    over: bool = True
+    """False: the simulation has used up its events before the end."""
 
     def since(self, before: "Spent") -> "Spent":
         """What has come in addition."""
@@ -74,6 +77,8 @@ class Crew:
         self.store = Store(self.events, costs, self._processors, size)
         self._shared = Shared()
         self._background = Client(self.store, id)
+        self._housekeepers = Client(self.store, self._beat_answered)
+        self._unanswered: deque[tuple[Rank, float]] = deque()
         self.ranks = [self._rank(number) for number in range(size)]
         self._sends_beats = beats
         if beats:
@@ -97,13 +102,20 @@ class Crew:
     def _beat(self, rank: Rank) -> None:
         if not rank.alive:
             return
-        if rank.state.me is not NOBODY:
-            _, (_, _, note), claim = self._beats
-            beat = Beat(int(self.events.now), rank.state.record.iteration, self.events.now)
-            self.store.send(self._background, "set", keys.heartbeat(rank.state.me), str(beat).encode())
-            self.store.send(self._background, "set", keys.process_note(rank.state.rank), note)
-            self.store.send(self._background, *claim)
-        self.events.after(heartbeat.INTERVAL, self._beat, rank)
+        if rank.state.me is NOBODY:
+            self.events.after(heartbeat.INTERVAL, self._beat, rank)
+            return
+        _, (_, _, note), claim = self._beats
+        beat = Beat(int(self.events.now), rank.state.record.iteration, self.events.now)
+        self.store.send(self._background, "set", keys.heartbeat(rank.state.me), str(beat).encode())
+        self.store.send(self._background, "set", keys.process_note(rank.state.rank), note)
+        self.store.send(self._housekeepers, *claim)
+        self._unanswered.append((rank, self.events.now + heartbeat.INTERVAL))
+
+    def _beat_answered(self, _: object) -> None:
+        """A housekeeper waits for the reply, so a store that is behind gets fewer heartbeats."""
+        rank, due = self._unanswered.popleft()
+        self.events.after(max(0.0, due - self.events.now), self._beat, rank)
 
     # --- what a crew does
 
@@ -111,18 +123,22 @@ class Crew:
         """All ranks join a store without a crew at the same time. They are connected already."""
         return self._all(self.ranks, lambda rank: lambda: enter(rank.state))
 
-    def settle(self) -> None:
-        """Let the crew have been founded, without the time for that."""
-        members = tuple(Listed(Member(rank.state.rank, 1, rank.state.nonce), True) for rank in self.ranks)
+    def settle(self, without: Container[int] = ()) -> None:
+        """Let the crew have been founded, and these ranks have been left behind, without the time for that."""
+        for rank in self.ranks:
+            self.store.server.data[keys.incarnation(rank.state.rank)] = b"1"
+            if rank.state.rank in without:
+                rank.kill()
+        alive = [rank for rank in self.ranks if rank.alive]
+        members = tuple(Listed(Member(rank.state.rank, 1, rank.state.nonce), True) for rank in alive)
         encoded = encode_members(members)
         epoch = epoch_of(1, encoded)
         record = Record("0123456789abcdef", 1, epoch, committed=True, attention=False, winner=members[0].member)
         self.store.server.data |= {keys.REGISTER: str(record).encode(), keys.members(epoch): encoded.encode()}
-        for rank, (member, _) in zip(self.ranks, members, strict=True):
+        for rank, (member, _) in zip(alive, members, strict=True):
             rank.state.me = member
             rank.state.start_barrier(record, members, member=True)
-            rank.waits.begin_epoch(epoch, self.size, 1)
-            self.store.server.data[keys.incarnation(member.rank)] = b"1"
+            rank.waits.begin_epoch(epoch, len(alive), 1)
 
     def advance(self, flag: Flag = "o") -> Spent:
         """All ranks that are alive come to the barrier at the same time."""
@@ -235,5 +251,7 @@ class Crew:
             return Spent(self.events.now, store.busy, store.bytes, store.commands.total(), ran_out)
 
         before = total()
-        with shared_answers(self.events):
-            yield lambda: total().since(before)
+        over = False
+        with shared_answers(self.events), suppress(NotOver):
+            yield lambda: total().since(before)._replace(over=over)
+            over = True

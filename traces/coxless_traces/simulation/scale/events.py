@@ -1,9 +1,14 @@
 """What happens next, and which processor is free for it."""
 
 import heapq
+import math
 from collections import deque
 from collections.abc import Callable
 from typing import Any
+
+
+class NotOver(Exception):
+    """The simulation has used up its events."""
 
 
 class Events:
@@ -11,6 +16,8 @@ class Events:
 
     def __init__(self) -> None:
         self.now = 0.0
+        self.most = math.inf
+        """After so many events `run` raises NotOver."""
         self._due: list[tuple[float, int, Callable[..., object], tuple[Any, ...]]] = []
         self._number = 0
 
@@ -25,6 +32,8 @@ class Events:
         while not until():
             if not due:
                 raise RuntimeError("everybody waits, and nothing is due")
+            if self._number > self.most:
+                raise NotOver
             self.now, _, action, arguments = pop(due)
             action(*arguments)
 

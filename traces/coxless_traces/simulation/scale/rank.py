@@ -29,7 +29,7 @@ from coxless.runtime.peers import Peers
 from coxless_traces.simulation.network.tcp_store import CANCELED, STOP_WAITING
 from coxless_traces.simulation.scale.costs import Costs
 from coxless_traces.simulation.scale.events import Events
-from coxless_traces.simulation.scale.sharing import Shared, SharingState
+from coxless_traces.simulation.scale.sharing import IsMonitor, Shared, SharingState
 from coxless_traces.simulation.scale.store import LONG, Client, Store, Works
 
 HEARTBEAT_TIMEOUT, JOIN_TIMEOUT = 30.0, 300.0
@@ -135,7 +135,7 @@ class Rank:
                 self._store.send(self._background, "delete", key)
         state.deletions = []
 
-    def _perform(self, operation: Operation) -> Asked:
+    def _perform(self, operation: Operation | IsMonitor) -> Asked:
         """One operation, as the commands that the library's `Driver` and `Connection` make of it."""
         match operation:
             case Barrier(_, key, size):
@@ -158,13 +158,15 @@ class Rank:
             case Set("wake") if self._quiet and self._events.now - self._entered < self.waits.unwoken:
                 return None  # as in coxless.runtime.fast_path: nobody can be waiting for it
             case Set(_, key, value):
-                yield None, "set", key, value.encode()
+                yield None, "set", key, value.encode() if len(value) < LONG else self.state.shared.encoded(value)
             case Append(_, key, value):
                 yield None, "append", key, value.encode()
             case Add(_, key, amount):
                 if (yield from self._read(key)) is None:
                     yield None, "check", [key]
                 return (yield None, "add", key, amount)
+            case IsMonitor():
+                return self._peers.monitors()
             case ReadHeartbeat(_, member):
                 suspected = self._peers.monitors() and self._peers.suspects(member)
                 yield from self._spend_looks()

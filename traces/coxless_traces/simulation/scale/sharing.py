@@ -6,19 +6,22 @@ the time that a real rank needs for them is in `Costs.rank_byte`.
 """
 
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
 from coxless.protocol import closing, joining, learning, recovery
+from coxless.protocol.closing import unsuspected
 from coxless.protocol.state import EpochText, RankState
-from coxless.protocol.values import Signature
-from coxless.runtime import patience, peers
+from coxless.protocol.values import Member, Signature
+from coxless.runtime import failure_detector, patience, peers
 from coxless_traces.simulation.scale.events import Events
 
 KEPT = 4
 """So many answers are remembered. Ranks that do the same do it at the same time."""
+ENTRIES = 40
+"""So many entries of a list count as one event."""
 
 
 class Shared:
@@ -28,6 +31,7 @@ class Shared:
         self.reader = RankState(0, 1, 1, "0", "0")
         self.signatures: dict[str, tuple[Signature, ...]] = {}
         self.epochs: dict[str, EpochText] = {}
+        self.encoded = _remembered(str.encode)
         self._texts: dict[bytes, str] = {}
 
     def text(self, value: bytes) -> str:
@@ -82,6 +86,27 @@ def _remembered(function: Callable[..., Any]) -> Callable[..., Any]:
     return answer
 
 
+def _counted(function: Callable[..., Any], events: Events) -> Callable[..., Any]:
+    """The function, whose work on long lists uses up events: ranks that read different lists share nothing."""
+
+    def counted(*arguments: Any) -> Any:
+        events.most -= sum(len(each) for each in arguments if isinstance(each, tuple)) // ENTRIES
+        return function(*arguments)
+
+    return counted
+
+
+class IsMonitor:
+    """Asks a rank whether it reads heartbeats."""
+
+    step = "read_heartbeat"
+
+
+def _unsuspected(absent: tuple[Member, ...]) -> Generator[Any, Any, tuple[Member, ...]]:
+    """A rank that is no monitor suspects nobody. It is asked once, and not for each absent member."""
+    return (yield from unsuspected(absent)) if absent and (yield IsMonitor()) else absent
+
+
 @contextlib.contextmanager
 def shared_answers(events: Events) -> Iterator[None]:
     """During the block, the protocol remembers answers, and the library's clock is that of the events."""
@@ -89,12 +114,17 @@ def shared_answers(events: Events) -> Iterator[None]:
     with contextlib.ExitStack() as stack:
         for module in (patience, peers):
             stack.enter_context(mock.patch.object(module, "time", clock))
+        stack.enter_context(mock.patch.object(closing, "unsuspected", _unsuspected))
         for module, names in (
             (closing, ("candidates_of", "committed_by", "encode_members", "epoch_of", "parse_record")),
+            (closing, ("absent_of", "list_of", "members_of", "signers_of")),
+            (failure_detector, ("no_monitors",)),
             (joining, ("parse_members", "parse_record")),
-            (learning, ("parse_members", "parse_record")),
+            (learning, ("named_in", "parse_members", "parse_record")),
             (recovery, ("encode_members", "parse_record")),
         ):
             for name in names:
-                stack.enter_context(mock.patch.object(module, name, _remembered(getattr(module, name))))
+                stack.enter_context(
+                    mock.patch.object(module, name, _remembered(_counted(getattr(module, name), events)))
+                )
         yield
