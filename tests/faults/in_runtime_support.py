@@ -10,6 +10,7 @@ RECORDED_TROUBLE = "traces/validate/test_recorded_trouble.py::"
 RECORDING = "impl/runtime/test_recording.py::"
 RUN_IDENTITY = "impl/failures/test_run_identity.py::"
 SMALL_PARTS = "impl/runtime/test_small_parts.py::"
+HOSTS = "impl/hosts/test_crew.py::"
 
 # The formatter would need twice as many lines.
 # fmt: off
@@ -221,4 +222,29 @@ FAULTS: tuple[Fault, ...] = (
         "digest_of(run) if run else ''", "''",
         "no run can found a crew, or two runs use each other's records",
         (f"{RUN_IDENTITY}test_a_key_carries_its_run_and_the_genesis_too",)),
+    # --- hosts
+    Fault("hosts.steps:advance",
+        "_decide(ok=all_ok, holds=all_hold)", "_decide(ok=ok, holds=all_hold)",
+        "an update counts although it has failed on a rank that is no leader",
+        (f"{HOSTS}test_all_ranks_are_told_the_same_and_the_vote_of_each_counts",)),
+    Fault("hosts.steps:advance",
+        "_decide(ok=all_ok, holds=all_hold)", "_decide(ok=all_ok, holds=holds)",
+        "a rank that has lost the state does not get it again",
+        (f"{HOSTS}test_all_ranks_are_told_the_same_and_the_vote_of_each_counts",)),
+    Fault("hosts.steps:_decide",
+        "Round(decision is not None)", "Round(True)",
+        "a host goes on without a rank that has missed the decision",
+        ("impl/hosts/test_steps.py::test_the_library_takes_the_steps_of_the_model",)),
+    Fault("hosts.crew:CrewOfHosts._perform",
+        "decided.world_size == self._size and all(decided.holders)", "True",
+        "a host that has lost a rank is listed with all its ranks",
+        ("traces/simulation/test_runs.py::test_a_host_that_loses_a_rank_joins_anew",)),
+    Fault("hosts.crew:CrewOfHosts.advance",
+        "self.iteration.me.rank != self.rank", "False",
+        "two hosts on one local store train as one, and say nothing",
+        (f"{HOSTS}test_ranks_of_two_hosts_on_one_local_store_are_told",)),
+    Fault("hosts.membership:Membership._join",
+        "theirs != str(self._size)", "False",
+        "hosts of different sizes count the ranks differently",
+        (f"{HOSTS}test_each_rank_of_a_host_of_another_size_is_told",)),
 )

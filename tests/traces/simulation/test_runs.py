@@ -8,7 +8,10 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
+from coxless.cli import main
+from coxless.protocol.closing import committed_by
 from coxless.runtime.crew import Crew
 from coxless.training.group.bucket import Bucket
 from coxless.training.group.pending_work import Background
@@ -50,6 +53,23 @@ def test_nothing_goes_wrong(setup: Setup) -> None:
 def test_an_attempt_to_connect_that_has_vanished_does_not_hold_up_the_housekeeper() -> None:
     """With this seed, a rank once sent no heartbeats and deleted nothing for half a minute."""
     assert apart(Task(111, Setup(3), 60.0).run).wrong == []
+
+
+def test_a_host_that_loses_a_rank_joins_anew() -> None:
+    outcome = apart(Task(QUICK, Setup(4, hosts=2), 10.0, (Fault(2.0, "kill", 3, 0.5),)).run)
+    assert outcome.wrong == [] and outcome.faults == {"kill": 1}
+
+
+def test_a_run_that_the_model_rejects_becomes_a_trace(tmp_path: Path) -> None:
+    assert "S8" in apart(with_a_wrong_commit, tmp_path)
+    assert CliRunner().invoke(main, ["validate", str(tmp_path)]).exit_code == 1
+    assert CliRunner().invoke(main, ["replay", str(tmp_path / "prefix.itf.json")]).exit_code == 0
+
+
+def with_a_wrong_commit(folder: Path) -> str:
+    task = Task(QUICK, Setup(2), 3.0, (Fault(1.0, "fail", 1, 2.0),))
+    with Bug(committed_by, "all", "any", lambda seed: task).put_back():
+        return " ".join(task.run(folder).wrong)
 
 
 def recorded(folder: Path) -> dict[str, str]:

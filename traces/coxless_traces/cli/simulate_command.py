@@ -108,7 +108,7 @@ def simulate(
     total = Total(seeds, guide)
     failed, interrupted = [], False
     try:
-        for task, outcome in sweep(chosen, workers=min(os.cpu_count() or 1, seeds)):
+        for task, outcome in sweep(chosen, workers=min(_cores(), seeds)):
             guide.learn(task, outcome)
             total.add(outcome)
             if outcome.wrong:
@@ -124,6 +124,11 @@ def simulate(
         for line in _reported(first, out):
             click.echo(line)
     context.exit(1 if failed else 3 if interrupted else 0)
+
+
+def _cores() -> int:
+    """Those that this process may use: `taskset` and batch systems allow fewer than the machine has."""
+    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 
 
 class Total:

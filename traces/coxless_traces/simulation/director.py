@@ -5,6 +5,7 @@ must stay, and a store that comes back empty must find the ranks that know its d
 docs/explanation/protocol.md).
 """
 
+import math
 import signal
 from collections import Counter, deque
 from collections.abc import Callable, Iterator, Sequence
@@ -28,6 +29,9 @@ class Director:
         self.done: Counter[str] = Counter()
         self._acting: list[tuple[str, float]] = []
         """The kinds of the latest faults, and when each is over."""
+        self._situation: tuple[str, ...] = ()
+        self._changes = 0.0
+        """When the situation is another one."""
         self._world = world
         self._waiting = deque(faults)
         self._tell = tell
@@ -39,8 +43,12 @@ class Director:
 
     def situation(self) -> tuple[str, ...]:
         """The kinds of the last two faults that are not over, or only just."""
-        self._acting = [each for each in self._acting if self._world.scheduler.now < each[1] + 1.0]
-        return tuple(sorted({kind for kind, _ in self._acting[-2:]}))
+        now = self._world.scheduler.now
+        if now >= self._changes:
+            self._acting = [(kind, over) for kind, over in self._acting if now < over + 1.0]
+            self._situation = tuple(sorted({kind for kind, _ in self._acting[-2:]}))
+            self._changes = min((over + 1.0 for _, over in self._acting), default=math.inf)
+        return self._situation
 
     def _look(self) -> None:
         world, waiting = self._world, self._waiting
@@ -107,6 +115,7 @@ class Director:
         over = world.scheduler.now + fault.lasts
         world.calm = max(world.calm, over)
         self._acting.append((fault.kind, over))
+        self._changes = 0.0
         do = self._to_the_store if fault.kind in (*NOBODYS, "lose local store") else self._to_a_rank
         for undo in do(fault, over):
             world.scheduler.call_at(over, undo)
@@ -180,6 +189,6 @@ class Director:
             case "vanish":
                 for link in world.links_of(process):
                     link.silent = True
-                    # A host that is back resets the connection. Nothing else ends one of gRPC, or a group's meeting.
-                    if world.setup.store == "etcd" or world.setup.loop == "training":
+                    # A host that is back resets the connection. Nothing else ends that of a group's meeting.
+                    if world.setup.store == "tcp" and world.setup.loop == "training":
                         yield link.close

@@ -11,6 +11,7 @@ import coxless.hosts
 from coxless import CrewEndedError, Iteration, IterationTimeoutError, StoreUnreachableError
 from coxless.runtime.crew import LEAVE_PATIENCE
 from coxless.stores.torch_stores import CONNECT_TIMEOUT, close_store
+from coxless_traces.simulation.machine.scheduler import Process
 from coxless_traces.simulation.world import RUN, Place, World
 
 LEFT_ALONE = 3
@@ -40,12 +41,16 @@ class WatchedCrew:
         if self._crew.iteration is not None:
             world.observer.voted(self._crew.iteration, ok)
         while True:
-            with contextlib.suppress(IterationTimeoutError, StoreUnreachableError):
-                with _within(world, "advance", world.pace.timeout):
-                    iteration: Iteration = self._crew.advance(ok, holds=holds)
-                world.observer.entered(world.scheduler.now, world.scheduler.running(), iteration)
-                self._place.iteration, self._place.entered = iteration, world.scheduler.now
-                return iteration
+            began, process = world.scheduler.now, world.scheduler.running()
+            try:
+                iteration: Iteration = self._crew.advance(ok, holds=holds)
+            except (IterationTimeoutError, StoreUnreachableError):
+                continue
+            finally:
+                _check_time(world, process, "advance", began, world.pace.timeout)
+            world.observer.entered(world.scheduler.now, process, iteration)
+            self._place.iteration, self._place.entered = iteration, world.scheduler.now
+            return iteration
 
     def trouble(self) -> str | None:
         with _within(self._world, "trouble", A_FEW_SECONDS):
@@ -93,14 +98,18 @@ def _join(world: World, place: Place) -> Any:
 
 @contextlib.contextmanager
 def _within(world: World, call: str, seconds: float) -> Iterator[None]:
-    scheduler, began = world.scheduler, world.scheduler.now
-    process = scheduler.running()
+    began, process = world.scheduler.now, world.scheduler.running()
     try:
         yield
     finally:
-        took = scheduler.now - max(began, process.thawed)
-        if took > seconds + LATE * (2 if world.setup.hosts else 1):  # a leader has two crews
-            world.observer.say(scheduler.now, f"{call} of {process.name} took {took:.1f} s, and may take {seconds:g} s")
+        _check_time(world, process, call, began, seconds)
+
+
+def _check_time(world: World, process: Process, call: str, began: float, seconds: float) -> None:
+    now = world.scheduler.now
+    took = now - max(began, process.thawed)
+    if took > seconds + LATE * (2 if world.setup.hosts else 1):  # a leader has two crews
+        world.observer.say(now, f"{call} of {process.name} took {took:.1f} s, and may take {seconds:g} s")
 
 
 def _leaves_nothing(world: World) -> None:

@@ -71,11 +71,12 @@ def run(seed: int, folder: Path, setup: Setup, seconds: float, faults: Sequence[
     pace = scheduler.random.choice(PACES)
     world = World(scheduler, partial(main, LOOPS[setup.loop]), setup, pace=pace, ends=seconds, folder=folder)
     director = Director(world, faults, lambda what, fault: outcome.log.append(f"{scheduler.now:9.3f} {what}: {fault}"))
-    recorder = noting(
-        scheduler,
-        lambda step, broken: outcome.covered.setdefault(Point(step, broken, director.situation()), scheduler.now),
-        writes=recorded,
-    )
+
+    def cover(step: str, broken: bool) -> None:
+        if (point := (step, broken, director.situation())) not in outcome.covered:
+            outcome.covered[Point(*point)] = scheduler.now
+
+    recorder = noting(scheduler, cover, writes=recorded)
 
     def record(name: str, environment: object = None, *, below: str = "") -> Recorder | None:
         """Of a crew of hosts only that crew is recorded, and not the one inside each host."""

@@ -203,9 +203,10 @@ class Scheduler:
             raise Killed
         if seconds is not None:
             self._number += 1
-            heapq.heappush(self._queue, (self.now + max(0.0, seconds), self._number, task, task.turn, False))
+            at = self.now + seconds if seconds > 0.0 else self.now
+            heapq.heappush(self._queue, (at, self._number, task, task.turn, False))
         woken: bool = self._hub.switch()
-        if not task.deaf:
+        if task.process.signals and not task.deaf:
             self.handle_signal()
         return woken
 

@@ -1,6 +1,6 @@
 """Connections between simulated processes and servers, and the moments at which a fault can strike on them."""
 
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -13,8 +13,8 @@ LATENCY = 20e-6
 """The average time (s) that a message takes, on top of `Network.delay`."""
 RARE = -1
 """In place of the number of a message: the next one of a sort that has seldom been seen."""
-_NAMES = str.maketrans("", "", "0123456789abcdef")
-"""Takes iterations, members and epochs out of a key."""
+_NAMES = b"0123456789abcdef"
+"""Without these, a key no longer names iterations, members and epochs."""
 
 
 class Network:
@@ -27,7 +27,7 @@ class Network:
         self.cut_off: dict[Process, float] = {}
         """Until when the messages of a process wait."""
         self._at_message: dict[Process, list[tuple[int, Callable[[], object]]]] = {}
-        self._seen: Counter[tuple[Any, ...]] = Counter()
+        self._seen: dict[tuple[Any, ...], int] = {}
 
     def at_message(self, process: Process, count: int, action: Callable[[], object]) -> None:
         """Call the action when the next so many-th message of the process arrives, at the server or from there."""
@@ -35,9 +35,9 @@ class Network:
 
     def arrives(self, process: Process, message: tuple[Any, ...]) -> None:
         """Note that a message of this sort arrives."""
-        self._seen[message] += 1
+        seen = self._seen[message] = self._seen.get(message, 0) + 1
         for count, action in self._at_message.pop(process, ()):
-            if count == 1 or (count == RARE and self.scheduler.random.random() < 4 / (self._seen[message] + 3) ** 2):
+            if count == 1 or (count == RARE and self.scheduler.random.random() < 4 / (seen + 3) ** 2):
                 action()
             else:
                 self.at_message(process, max(count - 1, RARE), action)
@@ -70,7 +70,7 @@ class Link:
         """Send a command to the server. Raises DistNetworkError on a closed connection."""
         if self.reset:
             raise DistNetworkError("Broken pipe")
-        self._asked = (command, str(arguments[:1]).translate(_NAMES))
+        self._asked = (command, str(arguments[0]).encode().translate(None, _NAMES) if arguments else b"")
         self._carry(0, partial(self.server.receive, self, command, arguments))
 
     def reply(self, value: object) -> None:
@@ -90,11 +90,12 @@ class Link:
             self._carry(0, lambda: self.server.forget(self))
 
     def _carry(self, direction: int, arrive: Callable[[], object]) -> None:
-        scheduler = self.network.scheduler
-        sent = max(scheduler.now, self.network.cut_off.get(self.owner, 0.0))
-        at = max(self._arrives[direction], sent + self.network.latency())
-        self._arrives[direction] = at
-        scheduler.call_at(at, partial(self._deliver, arrive, (bool(direction), *self._asked)))
+        network, arrives = self.network, self._arrives
+        now, back = network.scheduler.now, network.cut_off.get(self.owner, 0.0)
+        at = (now if now > back else back) + network.latency()
+        if at > arrives[direction]:
+            arrives[direction] = at
+        network.scheduler.call_at(arrives[direction], partial(self._deliver, arrive, (direction, self._asked)))
 
     def _deliver(self, arrive: Callable[[], object], message: tuple[Any, ...]) -> None:
         self.network.arrives(self.owner, message)

@@ -277,6 +277,8 @@ def _bytes(value: str | bytes) -> bytes:
 
 def _number(text: bytes) -> int | None:
     """Read a number as the server does: "12abc" is 12."""
+    if text.isdigit():
+        return int(text)
     digits = text.decode("latin-1").strip()
     end = 1 if digits[:1] in "+-" else 0
     while end < len(digits) and digits[end].isdigit():
