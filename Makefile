@@ -64,6 +64,8 @@ bench: $(STAMP)
 	$(BIN)/python -m bench.startup
 	$(BIN)/python -m bench.training
 	$(BIN)/python -m bench.loading
+	$(BIN)/python -m bench.scale.service
+	$(BIN)/python -m bench.scale.calibration --costs out/bench/costs.md
 
 bench-model: $(STAMP)
 	$(BIN)/python -m bench.model

@@ -1,4 +1,4 @@
-"""Measures what each command costs a TCPStore server, and a rank: `python -m bench.scale.service`.
+"""Measures what each command costs a TCPStore server, etcd, and a rank: `python -m bench.scale.service`.
 
 This process speaks the store's protocol over plain sockets. So it can hold thousands of connections, and costs little.
 The cost is the processor time of the server, as the kernel counts it. The server is single-threaded, so a busy one
@@ -16,9 +16,11 @@ import statistics
 import sys
 import time
 from collections.abc import Callable
+from contextlib import closing
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import click
 
@@ -27,7 +29,8 @@ from bench.advance import machine, numbers, put_first
 from coxless.protocol.closing import candidates_of
 from coxless.protocol.values import Member, Signature, parse_signatures
 from coxless.stores.server import StoreServer, start_server
-from coxless_traces.simulation.scale.costs import Costs, Service
+from coxless_traces.simulation.scale.costs import PERCENTILES, Costs, Service
+from coxless_traces.testkit.local_etcd import LocalEtcd, find_etcd
 
 SET, COMPARE_SET, CHECK, WAIT, CANCEL, PING, BARRIER = b"\1", b"\2", b"\5", b"\6", b"\x0c", b"\x0d", b"\x12"
 """The first byte of each request: see coxless_traces/testkit/wire.py."""
@@ -51,12 +54,15 @@ def text(value: bytes) -> bytes:
     return number(len(value)) + value
 
 
+def used_by(pid: int) -> float:
+    """The processor time (s) of another process, on the clock that clock_getcpuclockid(3) makes on Linux."""
+    return time.clock_gettime((~pid << 3) | 2)
+
+
 class Clients:
     """Many connections to one server."""
 
     def __init__(self, server: StoreServer, count: int) -> None:
-        # The clock of another process, as clock_getcpuclockid(3) makes it on Linux.
-        self._clock = (~server.pid << 3) | 2
         self._server = server.pid
         host, _, port = server.address.rpartition(":")
         self._sockets: list[socket.socket] = []
@@ -73,7 +79,7 @@ class Clients:
 
     def used(self) -> float:
         """The processor time (s) of the server so far."""
-        return time.clock_gettime(self._clock)
+        return used_by(self._server)
 
     def idle(self) -> float:
         """Wait until the server has done everything. Returns its processor time."""
@@ -164,8 +170,8 @@ def each_byte(server: StoreServer) -> float:
     return statistics.median(costs)
 
 
-def round_trip(server: StoreServer) -> float:
-    """How long (s) one client waits for the reply of an idle server."""
+def round_trips(server: StoreServer) -> list[float]:
+    """How long (s) one client waits for the reply of an idle server, at each of the `PERCENTILES`."""
     clients, taken = Clients(server, 1), []
     for _ in range(5000):
         began = time.perf_counter()
@@ -173,7 +179,7 @@ def round_trip(server: StoreServer) -> float:
         clients.receive(1)
         taken.append(time.perf_counter() - began)
     clients.close()
-    return statistics.median(taken)
+    return [statistics.quantiles(taken, n=100)[each - 1] for each in PERCENTILES]
 
 
 def of_a_rank(server: StoreServer) -> float:
@@ -204,15 +210,45 @@ def typical(action: Callable[[], object]) -> float:
     return statistics.median(taken)
 
 
+ON_ETCD: dict[str, Callable[[Any, int], object]] = {
+    "set": lambda store, turn: store.set("heartbeat", str(turn)),
+    "check": lambda store, turn: store.check(["heartbeat"]),
+    "compare_set that loses": lambda store, turn: store.compare_set("heartbeat", "old", "new"),
+    "add": lambda store, turn: store.add("count", 1),
+    "barrier of one": lambda store, turn: store.barrier(f"barrier{turn}", 1),
+}
+
+
+def of_etcd() -> str:
+    """A table of what the calls of one client cost a cluster of three members that writes to disk."""
+    if find_etcd() is None:
+        return "etcd is not installed, and was not measured.\n"
+    lines = [
+        "| etcd, µs | processor time of the busiest member | latency, median | percentile 99 |",
+        "|---|---:|---:|---:|",
+    ]
+    with LocalEtcd(3, in_memory=False) as cluster, closing(coxless.connect(cluster.address("costs"))) as store:
+        for name, call in ON_ETCD.items():
+            before, taken = {pid: used_by(pid) for pid in map(cluster.pid, range(3))}, []
+            for turn in range(500):
+                began = time.perf_counter()
+                call(store, turn)
+                taken.append(time.perf_counter() - began)
+            busiest = max(used_by(pid) - then for pid, then in before.items()) / len(taken)
+            cells = busiest, statistics.median(taken), statistics.quantiles(taken, n=100)[98]
+            lines.append(f"| {name} | " + " | ".join(f"{each * 1e6:.0f}" for each in cells) + " |")
+    return "\n".join(lines) + "\n"
+
+
 def measure(sizes: list[int]) -> Costs:
     with start_server() as server:
         put_first(server.pid)
-        rank, trip = of_a_rank(server), round_trip(server)
+        rank, trips = of_a_rank(server), round_trips(server)
         rows = {size: service(server, size) for size in sizes}
         return Costs(
             service=rows,
             byte=each_byte(server),
-            network=max(0.0, trip - rows[sizes[0]].answered) / 2,
+            network=tuple(max(0.0, trip - rows[sizes[0]].answered) / 2 for trip in trips),
             rank=rank,
             client=of_a_client(server),
             rank_byte=of_a_signature(),
@@ -227,7 +263,7 @@ def main(connections: str, out: Path) -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
     out.mkdir(parents=True, exist_ok=True)
     costs = measure(numbers(connections))
-    text = f"Measured on {datetime.date.today().isoformat()} on {machine()}.\n\n{costs.table()}"
+    text = f"Measured on {datetime.date.today().isoformat()} on {machine()}.\n\n{costs.table()}\n{of_etcd()}"
     (out / "costs.md").write_text(text, encoding="utf-8")
     click.echo(text)
 

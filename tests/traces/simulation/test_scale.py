@@ -1,6 +1,7 @@
 """The simulation of large crews: it sends what the library sends, and all ranks agree."""
 
 import re
+from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 
@@ -17,6 +18,7 @@ from coxless_traces.simulation.scale import sharing
 from coxless_traces.simulation.scale.costs import Costs, Service
 from coxless_traces.simulation.scale.crew import Crew, Spent
 from coxless_traces.simulation.scale.events import Events, Processors
+from coxless_traces.simulation.scale.store import Client
 from coxless_traces.testkit.proxy import Proxy
 
 MICRO = 1e-6
@@ -26,7 +28,7 @@ COSTS = Costs(
         16: Service(6 * MICRO, 10 * MICRO, 7 * MICRO, 5 * MICRO, 11 * MICRO, 70 * MICRO),
     },
     byte=1e-9,
-    network=15 * MICRO,
+    network=(15 * MICRO,) * 5,
     rank=20 * MICRO,
     client=15 * MICRO,
     rank_byte=60e-9,
@@ -125,6 +127,17 @@ def test_costs_are_read_from_the_table_that_is_published() -> None:
     assert COSTS.at(5000) == COSTS.service[16]
     with pytest.raises(ValueError, match="not a table of costs"):
         Costs.parse("| 1 |")
+
+
+def test_messages_take_the_measured_times_and_keep_their_order() -> None:
+    costs = replace(COSTS, network=(1.0, 2.0, 3.0, 4.0, 50.0))
+    assert [costs.latencies()[each - 1] for each in (1, 30, 50, 99)] == [1.0, 2.5, 3.0, 50.0]
+    crew, told = Crew(1, costs, beats=False), list[int]()
+    client = Client(crew.store, told.append)
+    for amount in (1, 10, 100, 1000):
+        crew.store.send(client, "add", "count", amount)
+    crew.events.run(lambda: len(told) == 4)
+    assert told == [1, 11, 111, 1111]
 
 
 def test_the_store_comes_before_the_ranks_on_shared_processors() -> None:

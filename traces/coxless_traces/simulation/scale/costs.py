@@ -3,6 +3,7 @@
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from itertools import pairwise
 from typing import NamedTuple, Self
 
 
@@ -31,6 +32,8 @@ ROWS = {
     "cancel": "the end of a wait in vain",
     "connect": "a new connection",
 }
+PERCENTILES = (1, 10, 50, 90, 99)
+_NETWORK = "network: one way, percentile {}"
 
 
 @dataclass(frozen=True)
@@ -41,8 +44,8 @@ class Costs:
     """By number of connections."""
     byte: float
     """For the store: each byte of a value, in a request or in a reply."""
-    network: float
-    """The way of a message, in one direction."""
+    network: tuple[float, ...]
+    """How long a message takes in one direction, at each of the `PERCENTILES`."""
     rank: float
     """For a rank: one command of an advance."""
     client: float
@@ -61,6 +64,13 @@ class Costs:
         pairs = zip(self.service[below], self.service[above], strict=True)
         return Service(*(low + share * (high - low) for low, high in pairs))
 
+    def latencies(self) -> list[float]:
+        """Times of a message that are equally likely: one for each percentile, on straight lines between the known."""
+        found = [self.network[0]]
+        for (below, low), (above, high) in pairwise(zip(PERCENTILES, self.network, strict=True)):
+            found += [low + (high - low) * step / (above - below) for step in range(1, above - below + 1)]
+        return found
+
     def slower(self, store: float, rank: float) -> Self:
         """The costs on a busier machine, where the store and the ranks need so many times as long."""
         rows = {size: Service(*(store * value for value in row)) for size, row in self.service.items()}
@@ -78,10 +88,12 @@ class Costs:
         for name, title in ROWS.items():
             cells = (f"{getattr(self.service[size], name) * 1e6:.2f}" for size in sizes)
             lines.append(f"| {title} | " + " | ".join(cells) + " |")
+        ways = zip(PERCENTILES, self.network, strict=True)
+        network = "".join(f"| {_NETWORK.format(each)} | {way * 1e6:.2f} µs |\n" for each, way in ways)
         return "\n".join(lines) + (
             "\n\n| | |\n|---|---:|\n"
             f"| store: each byte of a long value | {self.byte * 1e9:.3f} ns |\n"
-            f"| network: one way | {self.network * 1e6:.2f} µs |\n"
+            f"{network}"
             f"| rank: one command of an advance | {self.rank * 1e6:.2f} µs |\n"
             f"| rank: one command without the library | {self.client * 1e6:.2f} µs |\n"
             f"| rank: each byte of a list | {self.rank_byte * 1e9:.3f} ns |\n"
@@ -102,7 +114,7 @@ class Costs:
                     for size, column in zip(sizes, columns, strict=True)
                 },
                 byte=values["store: each byte of a long value"] / 1e9,
-                network=values["network: one way"] / 1e6,
+                network=tuple(values[_NETWORK.format(each)] / 1e6 for each in PERCENTILES),
                 rank=values["rank: one command of an advance"] / 1e6,
                 client=values["rank: one command without the library"] / 1e6,
                 rank_byte=values["rank: each byte of a list"] / 1e9,

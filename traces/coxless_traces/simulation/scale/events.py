@@ -26,6 +26,11 @@ class Events:
         self._number += 1
         heapq.heappush(self._due, (self.now + seconds, self._number, action, arguments))
 
+    def at(self, when: float, action: Callable[..., object], *arguments: Any) -> None:
+        """As `after`, at this time."""
+        self._number += 1
+        heapq.heappush(self._due, (when, self._number, action, arguments))
+
     def run(self, until: Callable[[], bool]) -> None:
         """Go on until this holds. Raises RuntimeError if nothing is due before that."""
         due, pop = self._due, heapq.heappop

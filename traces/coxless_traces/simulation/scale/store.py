@@ -1,7 +1,9 @@
 """The simulated TCPStore with a queue: one command after another, and each takes its time."""
 
+import random
 from collections import Counter, deque
 from collections.abc import Callable
+from itertools import cycle
 from typing import Any, Protocol
 
 from coxless_traces.simulation.network.tcp_store import Server
@@ -25,12 +27,14 @@ class Works(Protocol):
 class Client:
     """A connection of a rank, as the server sees it."""
 
-    __slots__ = ("_replies", "receive")
+    __slots__ = ("_replies", "arrives", "receive")
 
     def __init__(self, store: "Store", receive: Callable[[Any], object]) -> None:
         """receive: called with each reply, when it arrives."""
         self._replies = store.replies
         self.receive = receive
+        self.arrives = [0.0, 0.0]
+        """When its last request, and its last reply, arrive."""
         store.server.links[self] = None  # type: ignore[index]  # the server only calls the two methods below
 
     def reply(self, value: object) -> None:
@@ -54,7 +58,7 @@ class Store:
         self.commands: Counter[str] = Counter()
         self._events = events
         self._processors = processors
-        self._network = costs.network
+        self._latencies = cycle(random.Random(0).choices(costs.latencies(), k=10_007))
         self._byte = costs.byte
         service = costs.at(connections)
         self._costs = {command: getattr(service, kind) for command, kind in KINDS.items()}
@@ -64,7 +68,12 @@ class Store:
 
     def send(self, client: Client, command: str, *arguments: Any) -> None:
         """Send a command, which arrives a little later."""
-        self._events.after(self._network, self._arrives, client, command, arguments)
+        self._events.at(self._arrival(client, 0), self._arrives, client, command, arguments)
+
+    def _arrival(self, client: Client, direction: int) -> float:
+        """When a message arrives that is sent now. It overtakes none of its connection."""
+        at = client.arrives[direction] = max(client.arrives[direction], self._events.now + next(self._latencies))
+        return at
 
     def _arrives(self, client: Client, command: str, arguments: tuple[Any, ...]) -> None:
         self._queue.append((client, command, arguments))
@@ -104,7 +113,7 @@ class Store:
 
     def _sends(self, client: Client, value: object) -> None:
         self.bytes += 8 + len(value) if isinstance(value, bytes) else 8 if type(value) is int else 1
-        self._events.after(self._network, client.receive, value)
+        self._events.at(self._arrival(client, 1), client.receive, value)
         self._next()
 
 
