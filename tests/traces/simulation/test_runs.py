@@ -17,7 +17,7 @@ from coxless.training.group.bucket import Bucket
 from coxless.training.group.pending_work import Background
 from coxless.training.state.buffers import Snapshot
 from coxless_traces.shrink import smallest
-from coxless_traces.simulation.coverage import Point
+from coxless_traces.simulation.coverage import Line, Point
 from coxless_traces.simulation.faults import KINDS, Fault, plan, read, write
 from coxless_traces.simulation.run import Outcome
 from coxless_traces.simulation.sweep import Guide, Task
@@ -128,8 +128,16 @@ def test_each_check_can_fail() -> None:
     assert {words: said for words, said in apart(complaints).items() if words not in said} == {}
 
 
+def test_lines_outside_the_protocol_are_covered_and_the_run_stays_the_same() -> None:
+    plain, noted = apart(outcomes, [training(QUICK), replace(training(QUICK), lines=True)])
+    assert (plain.log, plain.turns) == (noted.log, noted.turns)
+    lines = {(each.module, each.situation) for each in noted.covered if isinstance(each, Line)}
+    assert {("coxless.runtime.housekeeping", ("hang store",)), ("coxless.training.state.transfer", ())} <= lines
+
+
 def test_only_a_run_that_has_covered_something_new_is_varied() -> None:
-    guide, covered = Guide(), {Point("sign", False, ("kill",)): 30.0}
+    guide = Guide()
+    covered: dict[Point | Line, float] = {Point("sign", False, ("kill",)): 30.0}
     first, second, following = (Task(seed, Setup(), 60.0) for seed in (1, 2, 4))
     assert guide.instead_of(following) == following
     for task in (first, second):

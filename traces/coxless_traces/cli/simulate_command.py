@@ -20,6 +20,7 @@ from pathlib import Path
 import click
 
 from coxless_traces.simulation import faults as schedules
+from coxless_traces.simulation.coverage import Line, Point
 from coxless_traces.simulation.loops import BATCH, LOOPS
 from coxless_traces.simulation.run import Outcome
 from coxless_traces.simulation.sweep import Guide, Task, shrink, sweep
@@ -102,7 +103,7 @@ def simulate(
         faults = None if schedule is None else schedules.read(schedule, setup)
     except ValueError as error:
         raise click.UsageError(str(error)) from None
-    tasks = (Task(number, setup, minutes * 60, faults, validated) for number in range(seed, seed + seeds))
+    tasks = (Task(number, setup, minutes * 60, faults, validated, guided) for number in range(seed, seed + seeds))
     guide = Guide()
     chosen = map(guide.instead_of, tasks) if guided else tasks
     total = Total(seeds, guide)
@@ -155,8 +156,8 @@ class Total:
         return (
             f"{self._runs} of {self._seeds} seeds: {self._hours:.1f} simulated hours ({each:.0f} in an hour), "
             f"{self._iterations} iterations, {self._faults.total()} faults of {len(self._faults)} kinds, "
-            f"{len(self._guide.covered)} pairs of step and situation"
-        )
+            f"{self._guide.count(Point)} pairs of step and situation"
+        ) + (f", {lines} of line and situation" if (lines := self._guide.count(Line)) else "")
 
 
 def _reported(failed: Task, out: Path) -> Iterator[str]:

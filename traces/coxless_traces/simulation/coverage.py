@@ -1,6 +1,7 @@
-"""What a run has covered: which step of the protocol a rank took, and under which faults."""
+"""What a run has covered: which steps of the protocol and which lines of the library, and under which faults."""
 
-from collections.abc import Callable
+import inspect
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 from coxless.protocol import Operation
@@ -15,6 +16,22 @@ class Point(NamedTuple):
     """The connection broke in it."""
     situation: tuple[str, ...]
     """The kinds of the last two faults that were not over yet."""
+
+
+class Line(NamedTuple):
+    """A line of the library in which a thread let others run. Only in such a line can a fault strike."""
+
+    module: str
+    number: int
+    situation: tuple[str, ...]
+
+
+def lines_of_this_thread(situation: tuple[str, ...]) -> Iterator[Line]:
+    """The lines of the library that this thread is in, from the innermost call outwards."""
+    frame = inspect.currentframe()
+    while frame := frame and frame.f_back:
+        if (module := frame.f_globals.get("__name__", "")).startswith("coxless."):
+            yield Line(module, frame.f_lineno, situation)
 
 
 def noting(scheduler: Scheduler, note: Callable[[str, bool], object], *, writes: bool) -> type[Recorder]:

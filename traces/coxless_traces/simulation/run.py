@@ -10,7 +10,7 @@ from pathlib import Path
 
 from coxless.runtime.recording import Recorder, recorder_from_env
 from coxless.runtime.run_identity import wanted_run
-from coxless_traces.simulation.coverage import Point, noting
+from coxless_traces.simulation.coverage import Line, Point, lines_of_this_thread, noting
 from coxless_traces.simulation.director import Director
 from coxless_traces.simulation.faults import Fault
 from coxless_traces.simulation.loops import LOOPS
@@ -48,7 +48,7 @@ class Outcome:
     rejoined: int = 0
     turns: int = 0
     faults: dict[str, int] = field(default_factory=dict)
-    covered: dict[Point, float] = field(default_factory=dict)
+    covered: dict[Point | Line, float] = field(default_factory=dict)
     """Each with the time (s) at which it first was."""
     void: bool = False
     """The store was lost beyond the clause."""
@@ -56,7 +56,9 @@ class Outcome:
     log: list[str] = field(default_factory=list)
 
 
-def run(seed: int, folder: Path, setup: Setup, seconds: float, faults: Sequence[Fault], *, recorded: bool) -> Outcome:
+def run(
+    seed: int, folder: Path, setup: Setup, seconds: float, faults: Sequence[Fault], *, recorded: bool, lines: bool
+) -> Outcome:
     """Run one seed.
 
     Args:
@@ -66,6 +68,7 @@ def run(seed: int, folder: Path, setup: Setup, seconds: float, faults: Sequence[
         seconds: How long faults happen, on the simulated clock.
         faults: What goes wrong.
         recorded: Whether anybody will read the recordings.
+        lines: Whether to note the lines of the library that are covered, too.
     """
     scheduler, outcome = Scheduler(seed), Outcome(seed)
     pace = scheduler.random.choice(PACES)
@@ -76,6 +79,11 @@ def run(seed: int, folder: Path, setup: Setup, seconds: float, faults: Sequence[
         if (point := (step, broken, director.situation())) not in outcome.covered:
             outcome.covered[Point(*point)] = scheduler.now
 
+    def cover_lines() -> None:
+        for line in lines_of_this_thread(director.situation()):
+            outcome.covered.setdefault(line, scheduler.now)
+
+    scheduler.on_block = cover_lines if lines else None
     recorder = noting(scheduler, cover, writes=recorded)
 
     def record(name: str, environment: object = None, *, below: str = "") -> Recorder | None:

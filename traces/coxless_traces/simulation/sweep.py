@@ -13,7 +13,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from coxless_traces.shrink import smallest
-from coxless_traces.simulation.coverage import Point
+from coxless_traces.simulation.coverage import Line, Point
 from coxless_traces.simulation.faults import Fault, mutated, plan
 from coxless_traces.simulation.run import Outcome, run
 from coxless_traces.simulation.world import Setup
@@ -37,6 +37,8 @@ class Task:
     """What goes wrong; None: as the seed decides."""
     validated: bool = False
     """Whether the model judges the recording. It takes many times as long as the run."""
+    lines: bool = False
+    """Whether the lines of the library count as covered, too. The run is the same, and slower."""
 
     @property
     def schedule(self) -> tuple[Fault, ...]:
@@ -51,7 +53,7 @@ class Task:
         return self._run(folder, recorded=True)
 
     def _run(self, folder: Path, *, recorded: bool) -> Outcome:
-        outcome = run(self.seed, folder, self.setup, self.seconds, self.schedule, recorded=recorded)
+        outcome = run(self.seed, folder, self.setup, self.seconds, self.schedule, recorded=recorded, lines=self.lines)
         if self.validated and not outcome.wrong and not outcome.void:
             verdict = validate(folder)
             if not verdict.holds:
@@ -65,7 +67,7 @@ class Guide:
     """Puts variants of the runs that have covered something new in the place of two in three seeds."""
 
     def __init__(self) -> None:
-        self.covered: set[Point] = set()
+        self.covered: set[Point | Line] = set()
         self._promising: list[tuple[Task, list[float]]] = []
 
     def learn(self, task: Task, outcome: Outcome) -> None:
@@ -73,6 +75,10 @@ class Guide:
         if times := [at for point, at in outcome.covered.items() if point not in self.covered]:
             self._promising = [*self._promising[-15:], (task, times)]
         self.covered.update(outcome.covered)
+
+    def count(self, kind: type[Point | Line]) -> int:
+        """How many of these are covered."""
+        return sum(isinstance(each, kind) for each in self.covered)
 
     def instead_of(self, task: Task) -> Task:
         """What to run next."""

@@ -92,6 +92,8 @@ class Scheduler:
         """False while a thread is inside of torch, whose state belongs to the one real thread."""
         self.turns = 0
         """How many times a thread ran."""
+        self.on_block: Callable[[], object] | None = None
+        """Called in each thread that is about to let others run."""
         self._queue: list[tuple[float, int, Task | None, int | Callable[[], object], bool]] = []
         self._number = 0
         self._hub = getcurrent()
@@ -205,6 +207,8 @@ class Scheduler:
             self._number += 1
             at = self.now + seconds if seconds > 0.0 else self.now
             heapq.heappush(self._queue, (at, self._number, task, task.turn, False))
+        if self.on_block is not None:
+            self.on_block()
         woken: bool = self._hub.switch()
         if task.process.signals and not task.deaf:
             self.handle_signal()
