@@ -36,6 +36,7 @@ class Attempt(Generic[T]):
         self._result: T
         self._error: BaseException | None = None
         self._ended = threading.Event()
+        self._close: list[Callable[[T], object]] = []
         start_in_torch(self._run, "coxless-connect")
 
     def _run(self) -> None:
@@ -45,6 +46,21 @@ class Attempt(Generic[T]):
             self._error = error
         finally:
             self._ended.set()
+        self._close_if_abandoned()
+
+    def abandon(self, close: Callable[[T], object]) -> None:
+        """Nobody will take the result. `close` gets it, now or when it comes."""
+        self._close.append(close)
+        self._close_if_abandoned()
+
+    def _close_if_abandoned(self) -> None:
+        if not self._ended.is_set() or self._error is not None:
+            return
+        try:
+            close = self._close.pop()  # both threads may come here at once, and only one gets it
+        except IndexError:
+            return
+        close(self._result)
 
     def ended(self, limit: float) -> bool:
         """Wait for the end of the action for at most `limit` seconds. Returns whether it has ended."""

@@ -103,7 +103,11 @@ class Connection:
         self._attempt_limit = ATTEMPT_LIMIT
         self._outage = Outage() if outage is None else outage
         watchdog.watch(self)
-        self.reconnect(time.monotonic() + limit.total_seconds())
+        try:
+            self.reconnect(time.monotonic() + limit.total_seconds())
+        except BaseException:
+            self.close()
+            raise
 
     def _adopt(self, store: Store) -> None:
         # The next clone of the store inherits this time limit. `wait` is given its own.
@@ -334,6 +338,7 @@ class Connection:
             attempt = self._attempt
             if attempt is None or time.monotonic() - attempt.began > self._attempt_limit:
                 self._attempt_limit = min(ATTEMPT_LIMIT, 2 * (self._attempt_limit if attempt else self.reply_limit))
+                self._abandon_attempt()
                 self._attempt = attempt = Attempt(partial(fresh_clone, self.store))
             if attempt.ended(min(0.1, max(0.0, deadline - time.monotonic()))):
                 self._attempt = None
@@ -373,6 +378,13 @@ class Connection:
         self.broken = True
         self._close_socket()
         self._close_store()
+        self._abandon_attempt()
+
+    def _abandon_attempt(self) -> None:
+        """It may still succeed. An EtcdStore that nobody closes would keep the keys of the run alive."""
+        attempt, self._attempt = self._attempt, None
+        if attempt is not None:
+            attempt.abandon(close_store)
 
     def _close_store(self) -> None:
         if self._owned:

@@ -1,5 +1,6 @@
 """Calls that block: how long the caller waits, and how a process ends while its threads wait for the store."""
 
+import queue
 import subprocess
 import sys
 import threading
@@ -124,3 +125,15 @@ def test_a_thread_that_comes_back_from_torch_too_late_aborts_the_process(server:
 @pytest.mark.parametrize("how", [CONNECTION, ATTEMPT], ids=["an operation", "a connection that is being made"])
 def test_the_process_ends_well_while_the_library_waits(server: StoreServer, how: str) -> None:
     assert end_of(server, how) == 0
+
+
+@pytest.mark.parametrize("ended_before", [True, False])
+def test_the_result_of_an_abandoned_attempt_is_closed(ended_before: bool) -> None:
+    answers, closed = queue.SimpleQueue[str](), queue.SimpleQueue[str]()
+    attempt = Attempt(answers.get)
+    if ended_before:
+        answers.put("a store")
+        assert attempt.ended(10)
+    attempt.abandon(closed.put)
+    answers.put("a store")
+    assert closed.get(timeout=10) == "a store" and closed.empty()

@@ -55,6 +55,11 @@ def test_an_attempt_to_connect_that_has_vanished_does_not_hold_up_the_housekeepe
     assert apart(Task(111, Setup(3), 60.0).run).wrong == []
 
 
+def test_an_attempt_to_connect_that_succeeds_too_late_is_closed() -> None:
+    """With this seed, a rank that had left once went on renewing its lease in etcd."""
+    assert apart(Task(13, EVERYTHING, 120.0).run).wrong == []
+
+
 def test_a_host_that_loses_a_rank_joins_anew() -> None:
     outcome = apart(Task(QUICK, Setup(4, hosts=2), 10.0, (Fault(2.0, "kill", 3, 0.5),)).run)
     assert outcome.wrong == [] and outcome.faults == {"kill": 1}
