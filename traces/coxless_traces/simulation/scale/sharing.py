@@ -75,8 +75,9 @@ def _remembered(function: Callable[..., Any]) -> Callable[..., Any]:
     answers: list[tuple[tuple[Any, ...], Any]] = []
 
     def answer(*arguments: Any) -> Any:
-        for known, value in answers:
+        for place, (known, value) in enumerate(answers):
             if known == arguments:
+                answers[place] = arguments, value  # the next rank brings these very objects, which compare at once
                 return value
         value = function(*arguments)
         answers.insert(0, (arguments, value))
