@@ -66,8 +66,8 @@ class Housekeeper:
         self._interval = interval
         self._member: Member | None = None
         self._beats = 0
-        self._beats_sent = ("", "")
-        """The last two. The last one may not have arrived."""
+        self._beats_sent = [""]
+        """The last one that is known to have arrived, and all after it."""
         self._deletions: deque[str] = deque()
         self._rare: deque[str] = deque()
         """Keys to delete of which most do not exist."""
@@ -313,7 +313,7 @@ class Housekeeper:
         self._beat_due = now + self._interval
         self._beats += 1
         beat = str(Beat(self._beats, self.iteration, time.time()))
-        self._beats_sent = (self._beats_sent[1], beat)
+        self._beats_sent.append(beat)
         self._connection.set(keys.heartbeat(self._member), beat)
         self._write_note(now)
         # `set` has no reply. This call has one: it tells whether the store answers, and whether it still belongs to our
@@ -322,6 +322,7 @@ class Housekeeper:
             self.other_run = claimed
         elif not self._run_id:
             self._connection.ping()
+        self._beats_sent = [beat]
 
     def _is_stalled(self, now: float) -> bool:
         silent = now - self.alive_at

@@ -60,6 +60,11 @@ def test_an_attempt_to_connect_that_succeeds_too_late_is_closed() -> None:
     assert apart(Task(13, EVERYTHING, 120.0).run).wrong == []
 
 
+def test_heartbeats_that_are_lost_in_a_row_are_not_taken_for_a_loss_of_the_store() -> None:
+    """With this seed, a rank once forgot its deletions, and more than a hundred keys stayed."""
+    assert apart(Task(72, Setup(), 600.0).run).wrong == []
+
+
 def test_a_host_that_loses_a_rank_joins_anew() -> None:
     outcome = apart(Task(QUICK, Setup(4, hosts=2), 10.0, (Fault(2.0, "kill", 3, 0.5),)).run)
     assert outcome.wrong == [] and outcome.faults == {"kill": 1}
