@@ -27,6 +27,10 @@ FAULTS: tuple[Fault, ...] = (
         "Ctrl-C ends `coxless run` with a traceback, and with the wrong exit code",
         (f"{CLI}test_what_is_given_to_run_is_handed_on",)),
     # --- launcher.dead_marks
+    Fault("launcher.dead_marks:expect_ranks",
+        "RuntimeError", "OSError",
+        "`coxless run` ends with a traceback if the store dies at its start",
+        ("traces/simulation/test_runs.py::test_a_store_that_dies_while_a_supervisor_starts_is_a_clear_error",)),
     Fault("launcher.dead_marks:_mark",
         "(keys.PROBE, keys.PROBE) if again else ('', DEAD)", "('', DEAD)",
         "each restart leaves a heartbeat in the store, which is never deleted",

@@ -12,11 +12,11 @@ from datetime import timedelta
 from functools import partial
 from typing import NamedTuple, Protocol
 
-from coxless.errors import CorruptStoreError, CoxlessError
+from coxless.errors import CorruptStoreError, CoxlessError, StoreUnreachableError
 from coxless.protocol import keys
 from coxless.protocol.operations import ConnectionBroken
 from coxless.protocol.values import DEAD, LEFT
-from coxless.runtime.abandoned_ranks import mark_abandoned
+from coxless.runtime.abandoned_ranks import mark_abandoned, unmark_abandoned
 from coxless.runtime.run_identity import parse_run, prefix_of, without_run
 from coxless.stores.address import redacted
 from coxless.stores.connect import connect
@@ -56,6 +56,24 @@ def mark_dead(store: _Marks, tokens: Iterable[str], *, again: bool = False) -> t
     named = list(tokens)
     prefix = present_run(store) if any(without_run(token) == token for token in named) else ""
     return tuple(token for token in named if _mark(store, _heartbeat(token, prefix), again=again))
+
+
+def expect_ranks(address: str, run_id: str, ranks: Iterable[int]) -> None:
+    """Take back the marks that an earlier supervisor has left for these ranks. run_id "": of the store's present run.
+
+    Raises:
+        StoreUnreachableError: So there is one clear error, instead of one from each rank.
+    """
+    store = connect(address)
+    try:
+        unmark_abandoned(store, prefix_of(run_id) if run_id else present_run(store), ranks)
+    except RuntimeError as error:  # all errors of torch's stores
+        reason = str(error).partition("\n")[0]
+        raise StoreUnreachableError(
+            f"the store at {redacted(address)} failed before any rank was started, so start again: {reason}"
+        ) from None
+    finally:
+        close_store(store)
 
 
 def present_run(store: _Marks) -> str:
@@ -213,8 +231,10 @@ class DeadMarker:
         try:
             if self._connection is None:
                 store = connect(self._address, timeout=timedelta(seconds=5))
-                self._connection = Connection(store)  # it makes a client of its own
-                close_store(store)
+                try:
+                    self._connection = Connection(store)  # it makes a client of its own
+                finally:
+                    close_store(store)
             elif self._connection.broken:
                 self._connection.reconnect(time.monotonic() + 1.0)
         except (CoxlessError, RuntimeError, ValueError) as error:

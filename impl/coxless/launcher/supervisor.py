@@ -21,18 +21,15 @@ from types import TracebackType
 from typing import Self
 
 from coxless.events import happened
-from coxless.launcher.dead_marks import DeadMarker, mark_dead, present_run
+from coxless.launcher.dead_marks import DeadMarker, expect_ranks, mark_dead
 from coxless.launcher.events import NEVER_JOINED, Event, Exited, Kind, RestartPolicy, backoff
 from coxless.launcher.output import OnLine, OutputForwarder, print_line
 from coxless.launcher.rank_process import RankProcess, rank_environment
 from coxless.launcher.signals import handling
 from coxless.launcher.store_server import SupervisedServer
-from coxless.runtime.abandoned_ranks import unmark_abandoned
 from coxless.runtime.recording import Recorder, recorder_from_env
-from coxless.runtime.run_identity import prefix_of, wanted_run, without_run
+from coxless.runtime.run_identity import wanted_run, without_run
 from coxless.stores.address import parse
-from coxless.stores.connect import connect
-from coxless.stores.torch_stores import close_store
 
 __all__ = ["INTERRUPTED", "Event", "Exited", "Kind", "RestartPolicy", "Supervisor", "backoff", "mark_dead"]
 
@@ -169,9 +166,7 @@ class Supervisor:
                 self._server = SupervisedServer(*self._serve_at, self._report)
                 self._server.start()
             else:
-                store = connect(self._given_store)  # now, for one clear error instead of one from each rank
-                unmark_abandoned(store, prefix_of(self.run_id) if self.run_id else present_run(store), self._ranks)
-                close_store(store)
+                expect_ranks(self._given_store, self.run_id, self._ranks)
             self._forwarder = OutputForwarder(self._on_line)
             self._folder = Path(tempfile.mkdtemp(prefix="coxless-run-"))
             for rank in self._ranks:

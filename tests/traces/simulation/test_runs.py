@@ -65,6 +65,11 @@ def test_heartbeats_that_are_lost_in_a_row_are_not_taken_for_a_loss_of_the_store
     assert apart(Task(72, Setup(), 600.0).run).wrong == []
 
 
+def test_a_store_that_dies_while_a_supervisor_starts_is_a_clear_error() -> None:
+    """With this seed, a supervisor once ended with a traceback of torch."""
+    assert apart(Task(178, Setup(), 600.0).run).wrong == []
+
+
 def test_a_host_that_loses_a_rank_joins_anew() -> None:
     outcome = apart(Task(QUICK, Setup(4, hosts=2), 10.0, (Fault(2.0, "kill", 3, 0.5),)).run)
     assert outcome.wrong == [] and outcome.faults == {"kill": 1}
