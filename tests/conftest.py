@@ -85,14 +85,16 @@ The library also works without it (tests/traces/validate/test_without_native_bar
 
 @pytest.fixture(scope="session", autouse=True)
 def quick_store_servers() -> Iterator[None]:
-    """The store servers that the tests start need no time for the import of torch.
+    """The store servers and proxies that the tests start need no time for the import of torch.
 
     tests/impl/stores/test_server.py starts them as users do.
     """
     from coxless.stores import server
+    from coxless_traces.testkit import proxy
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(server, "subprocess", SimpleNamespace(**{**vars(subprocess), "Popen": Forked}))
+        for module in (server, proxy):
+            patch.setattr(module, "subprocess", SimpleNamespace(**{**vars(subprocess), "Popen": Forked}))
         yield
 
 

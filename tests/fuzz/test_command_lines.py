@@ -90,6 +90,7 @@ def test_any_arguments_end_in_a_result_or_a_sentence(name: str, data: st.DataObj
         assert "Error: " in result.output
 
 
+@pytest.mark.slow
 @settings(settings.get_profile("ci"), max_examples=40)
 @given(st.lists(words, max_size=3))
 @example([])

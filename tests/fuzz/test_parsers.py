@@ -238,6 +238,7 @@ def test_no_message_repeats_a_password(secret: str, form: str) -> None:
         assert secret not in str(address) + repr(address)
 
 
+@pytest.mark.slow
 @MANY
 @given(st.one_of(anything, st.integers().map(str)), st.one_of(anything, st.integers().map(str)))
 @example("٣", "4")
@@ -312,6 +313,7 @@ def test_a_state_comes_back(tree: object) -> None:
     assert unpack(shape, tensors)["state"] == tree
 
 
+@pytest.mark.slow
 @MANY
 @given(st.one_of(json_values.map(json.dumps), st.text(max_size=20)))
 @example('{"tensor": ["float32", -1]}')

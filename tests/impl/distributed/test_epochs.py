@@ -179,6 +179,7 @@ def test_a_rank_that_comes_back_goes_on_in_the_middle_of_the_epoch(store: Any, p
     assert back.scheduler.last_epoch == scripts[0].made == EPOCHS * SAMPLES // BATCH // ACCUMULATE
 
 
+@pytest.mark.slow
 def test_more_ranks_than_samples_in_a_batch(store: Any) -> None:
     harbour = Harbour(store, BATCH + 1)
     scripts = together([Script(harbour, rank).run for rank in range(BATCH + 1)])

@@ -105,6 +105,7 @@ def test_durations_and_the_monotonic_clock_are_no_time_of_day() -> None:
     )
 
 
+@pytest.mark.slow
 def test_every_place_that_reads_the_time_of_day_has_a_harmless_reason() -> None:
     found = {
         (str(path.relative_to(IMPL)), function)

@@ -121,6 +121,7 @@ def test_a_store_that_is_not_asked_again_at_once_says_so_at_the_deadline(address
     connection.close()
 
 
+@pytest.mark.slow
 def test_an_attempt_that_took_long_is_not_repeated_at_once_one_that_was_refused_is(
     server: StoreServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -44,6 +44,7 @@ def test_all_ranks_are_told_the_same_and_the_vote_of_each_counts() -> None:
         assert crews[0].published("word") == "of rank 3"
 
 
+@pytest.mark.slow
 def test_each_rank_of_a_host_of_another_size_is_told() -> None:
     store = HashStore()
     with ExitStack() as stack, ThreadPoolExecutor(2) as pool:

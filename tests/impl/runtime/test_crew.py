@@ -66,6 +66,7 @@ COMMANDS = {
 }
 
 
+@pytest.mark.slow
 @needs_native_barrier
 def test_the_fast_path_costs_two_commands_a_rank_whose_size_does_not_grow(address: str) -> None:
     def run(size: int, iterations: int) -> tuple[Counter[str], Counter[str]]:
@@ -134,6 +135,7 @@ def test_twenty_thousand_iterations_leave_few_keys(address: str) -> None:
     assert len(left) <= 12, left
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["tcp", "prefix", "hash"])
 def test_restarts_leave_few_keys(address: str, kind: str) -> None:
     """Rank 1 dies and is restarted many times, sometimes before it takes part. Each process has a heartbeat."""

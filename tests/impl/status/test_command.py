@@ -85,6 +85,7 @@ def test_a_process_says_where_it_runs_and_how_many_updates_have_failed(address: 
     assert (note.member, note.world_size, note.first, note.failed) == (str(crew.member), 1, 1, 1)
 
 
+@pytest.mark.slow
 def test_a_loop_that_hangs_is_found_at_its_line(address: str) -> None:
     """Two ranks: one has arrived, and the loop of the other hangs, while its process sends heartbeats."""
     end = threading.Event()

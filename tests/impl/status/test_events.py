@@ -74,6 +74,7 @@ def test_a_crew_tells_who_comes_and_goes_and_which_update_has_failed(
     assert {record.funcName for record in logged} == {"_advance"}
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("loopback")
 def test_a_recovery_is_told_with_the_time_of_each_part(store: Any, events: Any) -> None:
     harbour = Harbour(store, 3)
@@ -155,6 +156,7 @@ def test_a_file_that_cannot_be_written_is_said_once(
     ]
 
 
+@pytest.mark.slow
 def test_the_documentation_has_every_event_and_the_code_tells_no_other() -> None:
     page = (ROOT / "docs" / "reference" / "formats.md").read_text(encoding="utf-8")
     assert dict(re.findall(r"^\| `(\w+)` \| (.*) \|$", page.partition("## Events")[2], re.MULTILINE)) == EVENTS

@@ -99,6 +99,7 @@ def test_an_advance_that_was_interrupted_at_its_end_counts_once() -> None:
     assert (totals[Key("coxless_iterations", 0)], totals[Key("coxless_updates", 0, "committed")]) == (3, 2)
 
 
+@pytest.mark.slow
 def test_an_advance_that_ended_with_a_timeout_was_waiting_too() -> None:
     """Rank 1 never comes, so founding takes the `join_timeout`, and several calls."""
     limits: Any = {"patience": timedelta(seconds=0.05), "timeout": timedelta(seconds=0.1)}

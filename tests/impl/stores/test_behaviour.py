@@ -261,6 +261,7 @@ def test_what_was_appended_before_a_flag_is_there_when_the_flag_is(store: Store)
 # -- many at once
 
 
+@pytest.mark.slow
 def test_of_many_threads_nothing_is_lost(store: Store) -> None:
     """Those of a HashStore have no other way to share it; between processes: test_of_many_processes_nothing_is_lost."""
     numbers: list[int] = []

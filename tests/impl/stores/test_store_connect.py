@@ -97,6 +97,7 @@ def test_a_server_that_comes_late_is_waited_for(free_port: int) -> None:
     assert found[0].get("k") == b"v"
 
 
+@pytest.mark.slow
 def test_another_kind_of_server_is_told_apart() -> None:
     """It accepts and says nothing, as a stopped store does."""
     with socket.create_server(("127.0.0.1", 0)) as silent:

@@ -35,6 +35,7 @@ from tests.impl.training.ranks import (
 pytestmark = pytest.mark.usefixtures("loopback")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 2, 5])
 def test_a_crew_trains_like_one_process(store: Any, size: int) -> None:
     harbour = Harbour(store, size)

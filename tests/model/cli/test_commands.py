@@ -50,6 +50,7 @@ def test_one_property_alone() -> None:
     assert "S1 is violated" not in result.output
 
 
+@pytest.mark.slow
 def test_a_store_that_answers_with_the_past_is_a_budget_as_others_are() -> None:
     bounds = ("hardened", "--failed-votes", "1", "--lag", "0", "--join-timeouts", "0")
     broken = run_check(*bounds, "--stale-reads", "1")

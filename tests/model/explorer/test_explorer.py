@@ -158,6 +158,7 @@ def test_a_request_that_makes_no_sense_changes_nothing(wanted: Any) -> None:
     assert len(tree.nodes) == 1
 
 
+@pytest.mark.slow
 def test_the_page_is_served_on_this_machine_only() -> None:
     explorer = exploring(drawn(2, 1))
     with server(explorer) as serving:
@@ -194,6 +195,7 @@ def test_the_real_store_is_asked_only_when_somebody_wants_it() -> None:
 # --- tours
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [each.name for each in entries()])
 def test_a_tour_says_something_at_every_step_and_leads_to_its_end(name: str) -> None:
     explorer = exploring(hardened(2, 1))

@@ -85,6 +85,7 @@ def test_other_hash_seeds_give_the_same_bytes() -> None:
     assert len(texts) == 1
 
 
+@pytest.mark.slow
 def test_differences_are_told(tmp_path: Path) -> None:
     flaws = [corpus.Entry(f"{flaw.name}.itf.json", corpus.shortest(flaw)) for flaw in FLAWS[:3]]
     written = list(corpus.regenerate(tmp_path, iter(flaws)))

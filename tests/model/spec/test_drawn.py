@@ -22,6 +22,7 @@ def test_the_first_rank_to_start_trains_alone() -> None:
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["S1", "S2", "S3", "S4", "S5", "L1"])
 def test_it_breaks_every_promise(name: str) -> None:
     assert explore(drawn(2, 2), properties=[name]).counterexamples

@@ -35,6 +35,7 @@ def named(case: Case) -> str:
     return f"{ranks}x{iterations} {' '.join(f'{name}={budget}' for name, budget in budgets.items())}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", HOLDS, ids=named)
 def test_safety_holds_and_everything_interesting_was_met(case: Case) -> None:
     ranks, iterations, budgets = case
@@ -92,9 +93,11 @@ class TestStoreLossNeedsItsClause:
     def test_a_crash_of_the_only_rank_that_knew_repeats_an_iteration(self) -> None:
         self.assert_decided_again(crashes=1, join_timeouts=0)
 
+    @pytest.mark.slow
     def test_so_does_a_wrong_suspicion(self) -> None:
         self.assert_decided_again(suspicions=1, join_timeouts=0)
 
+    @pytest.mark.slow
     def test_so_does_a_join_timeout_that_is_shorter_than_the_recovery_of_a_live_rank(self) -> None:
         self.assert_decided_again(join_timeouts=1)
 

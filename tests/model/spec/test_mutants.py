@@ -20,6 +20,7 @@ SAFETY = [each for each in MUTANTS if not each.liveness]
 LIVENESS = [each for each in MUTANTS if each.liveness]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("which", SAFETY, ids=lambda which: which.name)
 def test_safety_is_lost_without_it(which: Mutant) -> None:
     result = explore(mutant(which), symmetry=True, properties=[which.killed_by])
@@ -69,6 +70,7 @@ def test_every_property_is_broken_by_some_mutant() -> None:
     assert set(broken) >= {"S1", "S2", "S3", "S4", "S5", "S6", "S7", "S8", "L1", "L2", "L3"}, broken
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("which", EQUIVALENT, ids=lambda which: which.name)
 def test_an_equivalent_mutant_survives(which: Mutant) -> None:
     assert explore(mutant(which), symmetry=True).verdict is Verdict.HOLDS

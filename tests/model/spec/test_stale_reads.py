@@ -26,6 +26,7 @@ LENGTHS = {
 Step = tuple[State, Action, State]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("each", stale.BROKEN, ids=lambda each: each.name)
 def test_one_stale_read_breaks_the_promise(each: stale.Broken) -> None:
     trace = corpus.broken(each)
@@ -43,6 +44,7 @@ def test_without_it_the_same_bounds_hold(each: stale.Broken) -> None:
     assert result.verdict is Verdict.HOLDS, result.counterexamples
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("ranks", "iterations", "budgets", "states"),
     [
@@ -71,6 +73,7 @@ def test_it_is_the_last_reply_that_keeps_them_from_breaking_anything(monkeypatch
     assert [(found.property, len(found.trace.actions)) for found in result.counterexamples] == [("S7", 21)]
 
 
+@pytest.mark.slow
 def test_a_reader_that_is_told_what_its_own_set_has_overtaken_breaks_L3(monkeypatch: pytest.MonkeyPatch) -> None:
     """A store with stale reads must confirm `set`, and the confirmation must count as a reply.
 
@@ -92,6 +95,7 @@ def test_a_reader_that_is_told_what_its_own_set_has_overtaken_breaks_L3(monkeypa
     assert [(found.property, len(found.trace.actions)) for found in result.counterexamples] == [("L3", 30)]
 
 
+@pytest.mark.slow
 def test_a_store_that_tells_the_truth_remembers_nothing() -> None:
     system = hardened(2, 2, missing=(), crashes=1, restarts=1, lost_replies=1)
     for seed in range(20):

@@ -89,6 +89,7 @@ def test_a_clock_that_is_a_minute_ahead_excludes_everybody_else(store: dist.Stor
     assert ahead.result == 1
 
 
+@pytest.mark.slow
 def test_a_winner_that_dies_before_it_signals_leaves_the_others_waiting_for_ever(store: dist.Store) -> None:
     a, b = about_to_compete(store)
     a.step()

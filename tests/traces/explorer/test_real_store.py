@@ -93,6 +93,7 @@ def test_a_fault_of_the_library_is_seen(store: RealStore, monkeypatch: pytest.Mo
     assert different(found)
 
 
+@pytest.mark.slow
 def test_a_store_that_has_died_is_replaced_by_another_one() -> None:
     system = drawn(2, 1)
     run = run_of(system, "0 send_heartbeat", "0 signal_arrival")

@@ -173,6 +173,7 @@ def test_compare_set_creates_once(store: EtcdStore, other: EtcdStore, wire: Wire
     assert not store.check(["k"])
 
 
+@pytest.mark.slow
 @each_fault
 def test_a_barrier_counts_once(store: EtcdStore, wire: Wire, faults: list[str]) -> None:
     wire.faults = list(faults)
@@ -417,6 +418,7 @@ def test_a_barrier_does_not_depend_on_the_watch(
         assert meet(store, other, "c") < 1
 
 
+@pytest.mark.slow
 def test_a_watch_that_breaks_while_somebody_waits_is_replaced(store: EtcdStore, other: EtcdStore) -> None:
     store.barrier("first", 1)
     openings = store._session.openings

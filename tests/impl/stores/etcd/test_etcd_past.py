@@ -179,6 +179,7 @@ def test_an_answer_that_another_thread_has_outrun_is_good(store: EtcdStore, gate
     assert answers == [b"1"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "call",
     [
@@ -245,6 +246,7 @@ def test_threads_that_connect_at_once_share_what_they_see(new_run: NewRun, monke
 # -- another etcd than before
 
 
+@pytest.mark.slow
 def test_another_cluster_at_the_address_is_a_lost_store(store: EtcdStore, gateways: list[Gateway]) -> None:
     store.set("k", "1")
     with LocalEtcd(1) as another:

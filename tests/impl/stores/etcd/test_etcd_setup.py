@@ -178,6 +178,7 @@ def test_who_may_not_is_told_at_once(guarded: LocalEtcd, run: str, login: str, s
     assert ESCAPED not in str(caught.value)
 
 
+@pytest.mark.slow
 def test_no_secret_is_ever_printed(guarded: LocalEtcd, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.DEBUG)
     where = guarded.address("job", login=f"job:{ESCAPED}")

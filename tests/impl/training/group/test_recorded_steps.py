@@ -13,6 +13,7 @@ from tests.impl.training.ranks import Crew, Harbour, Killed, together, train
 SCHEMA = Path(__file__).parents[4] / "docs" / "reference" / "schemas" / "recording.schema.json"
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("loopback")
 def test_the_wait_for_a_rank_that_dies_is_recorded(store: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COXLESS_TRACE", str(tmp_path))

@@ -39,6 +39,7 @@ def deeper(model: nn.Module) -> nn.Module:
     return nn.Sequential(*model, nn.Linear(2, 2))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "told"),
     [
