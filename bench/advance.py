@@ -23,6 +23,7 @@ import random
 import re
 import shutil
 import statistics
+import sys
 import tempfile
 import time
 import traceback
@@ -210,6 +211,9 @@ def in_processes(arguments: list[tuple[Any, ...]], processes: int) -> list[dict[
 
     def work(mine: list[tuple[Any, ...]]) -> None:
         torch.set_num_threads(1)
+        # A thread that waits for the GIL wakes once in this time. At the usual 5 ms, a thousand of them keep two cores
+        # busy with that alone, and their crew is never founded.
+        sys.setswitchinterval(0.5)
         with ThreadPoolExecutor(len(mine)) as pool:
             for _ in pool.map(one, mine):
                 pass
