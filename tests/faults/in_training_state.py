@@ -232,12 +232,12 @@ FAULTS: tuple[Fault, ...] = (
         "a rank is refused because a forward pass has created a buffer during the training",
         (f"{BUFFERS}test_a_table_that_two_layers_share_and_that_came_on_the_way_is_shared_in_a_rank_that_joins",)),
     # --- training.state.transfer
-    Fault("training.state.transfer:pack",
+    Fault("training.state.transfer:_describe",
         '"counter" if isinstance(node, Counter) else "dict"', '"dict"',
         "the milestones of MultiStepLR arrive as a plain dictionary: the learning rate does not change, or the "
         "scheduler fails",
         (f"{STATE_AS_NUMBERS}test_containers_come_back_as_what_they_were",)),
-    Fault("training.state.transfer:pack",
+    Fault("training.state.transfer:_describe",
         "node.layout is not torch.strided", "False",
         "a sparse tensor fails during the transfer, instead of being refused by an error that says where it is",
         (f"{STATE_AS_NUMBERS}test_a_tensor_without_numbers_of_its_own_is_refused_with_its_place",)),

@@ -59,32 +59,37 @@ def pack(tree: object) -> tuple[str, list[Tensor]]:
     Raises TypeError for anything else in it, and says where it is.
     """
     tensors: list[Tensor] = []
+    return json.dumps(_describe(tensors, tree, "")), tensors
 
-    def describe(node: object, place: str) -> object:
-        match node:
-            case None | bool() | int() | float() | str():
-                return node
-            case Tensor():
-                name = str(node.dtype).removeprefix("torch.")
-                if name not in _DTYPES or node.layout is not torch.strided or node.device.type == "meta":
-                    raise TypeError(f"a {node.layout} tensor of {name} on {node.device} cannot be sent{_at(place)}")
-                tensors.append(node.detach())
-                return {"tensor": [name, *node.shape]}
-            case Mapping():
-                kind = "counter" if isinstance(node, Counter) else "dict"
-                return {
-                    kind: [[describe(key, place), describe(value, f"{place}[{key!r}]")] for key, value in node.items()]
-                }
-            case tuple():
-                return {"tuple": [describe(item, f"{place}[{number}]") for number, item in enumerate(node)]}
-            case list():
-                return [describe(item, f"{place}[{number}]") for number, item in enumerate(node)]
-        raise TypeError(
-            f"a {type(node).__name__} cannot be sent{_at(place)}; state is made of dictionaries, lists, numbers, "
-            "strings and tensors"
-        )
 
-    return json.dumps(describe(tree, "")), tensors
+# This and `_build` are no inner functions. One that calls itself is a reference cycle, and would keep the tensors of a
+# whole state until the garbage collector runs.
+def _describe(tensors: list[Tensor], node: object, place: str) -> object:
+    match node:
+        case None | bool() | int() | float() | str():
+            return node
+        case Tensor():
+            name = str(node.dtype).removeprefix("torch.")
+            if name not in _DTYPES or node.layout is not torch.strided or node.device.type == "meta":
+                raise TypeError(f"a {node.layout} tensor of {name} on {node.device} cannot be sent{_at(place)}")
+            tensors.append(node.detach())
+            return {"tensor": [name, *node.shape]}
+        case Mapping():
+            kind = "counter" if isinstance(node, Counter) else "dict"
+            return {
+                kind: [
+                    [_describe(tensors, key, place), _describe(tensors, value, f"{place}[{key!r}]")]
+                    for key, value in node.items()
+                ]
+            }
+        case tuple():
+            return {"tuple": [_describe(tensors, item, f"{place}[{number}]") for number, item in enumerate(node)]}
+        case list():
+            return [_describe(tensors, item, f"{place}[{number}]") for number, item in enumerate(node)]
+    raise TypeError(
+        f"a {type(node).__name__} cannot be sent{_at(place)}; state is made of dictionaries, lists, numbers, "
+        "strings and tensors"
+    )
 
 
 def _at(place: str) -> str:
@@ -94,25 +99,8 @@ def _at(place: str) -> str:
 def unpack(shape: str, tensors: list[Tensor]) -> Any:
     """Puts a tree together again. Raises CorruptStateError when the shape is none, or does not go with the tensors."""
     left = iter(tensors)
-
-    def build(node: Any) -> Any:
-        match node:
-            case None | bool() | int() | float() | str():
-                return node
-            case list():
-                return [build(item) for item in node]
-            case {"tensor": [_name, *_sizes], **rest} if not rest:
-                return next(left)
-            case {"dict": list(items), **rest} if not rest:
-                return {build(key): build(value) for key, value in map(_pair, items)}
-            case {"counter": list(items), **rest} if not rest:
-                return Counter({build(key): build(value) for key, value in map(_pair, items)})
-            case {"tuple": list(items), **rest} if not rest:
-                return tuple(build(item) for item in items)
-        raise _no_state(node)
-
     try:
-        tree = build(_parsed(shape))
+        tree = _build(left, _parsed(shape))
     except StopIteration:
         raise CorruptStateError("the shape of the state names more tensors than came") from None
     except (RecursionError, TypeError) as error:  # too deep; a key that cannot be one
@@ -120,6 +108,23 @@ def unpack(shape: str, tensors: list[Tensor]) -> Any:
     if next(left, None) is not None:
         raise CorruptStateError("the shape of the state names fewer tensors than came")
     return tree
+
+
+def _build(left: Iterator[Tensor], node: Any) -> Any:
+    match node:
+        case None | bool() | int() | float() | str():
+            return node
+        case list():
+            return [_build(left, item) for item in node]
+        case {"tensor": [_name, *_sizes], **rest} if not rest:
+            return next(left)
+        case {"dict": list(items), **rest} if not rest:
+            return {_build(left, key): _build(left, value) for key, value in map(_pair, items)}
+        case {"counter": list(items), **rest} if not rest:
+            return Counter({_build(left, key): _build(left, value) for key, value in map(_pair, items)})
+        case {"tuple": list(items), **rest} if not rest:
+            return tuple(_build(left, item) for item in items)
+    raise _no_state(node)
 
 
 def digest_of(tree: object) -> str:
@@ -130,7 +135,7 @@ def digest_of(tree: object) -> str:
     Raises TypeError, as `pack`.
     """
     shape, tensors = pack(tree)
-    hashes = map(_hash, tensors)
+    hashes = iter([_hash(tensor) for tensor in tensors])
 
     def canonical(node: Any) -> Any:
         match node:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import gc
+import weakref
 from collections import deque
 from functools import partial
 from typing import Any
@@ -423,3 +425,17 @@ def test_a_group_that_cannot_send_its_state_says_so_in_broadcast_state(store: An
         "numbers, strings and tensors"
     )
     assert not isinstance(second, CollectiveError)
+
+
+def test_a_state_is_freed_without_the_garbage_collector() -> None:
+    """A rank that has joined would else train with a second copy of the state in its memory."""
+    gc.disable()
+    try:
+        shape, tensors = transfer.pack({"weights": [torch.ones(3)]})
+        memory = weakref.ref(tensors[0].untyped_storage())
+        transfer.digest_of(transfer.unpack(shape, tensors))
+        assert memory() is not None
+        del tensors
+        assert memory() is None
+    finally:
+        gc.enable()
