@@ -10,7 +10,8 @@ from torch import Tensor
 from coxless.training.group.direct_sum import DirectSum
 from coxless.training.group.epoch_group import EpochGroup
 
-BUCKET_BYTES = 8 << 20
+BUCKET_BYTES = 25 << 20
+"""As in torch's DistributedDataParallel."""
 _SMALL = 8192
 """Elements: where tensors are smaller on average, one call for all is faster than one pass less over the memory."""
 
