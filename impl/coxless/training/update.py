@@ -190,7 +190,7 @@ class Averager:
         self._buckets = [Bucket(part, like=part[0], dtype=self._reduce_dtype) for part in parts[:-1]]
         end, extra = parts[-1], Attachment.length(**said)
         self._buckets.append(Bucket(end, like=end[0] if end else plain, dtype=self._reduce_dtype, extra=extra))
-        self._buckets[-1].hurry(self._group)  # nothing is left to compute while this one is on its way
+        self._buckets[-1].sum_directly(self._group)  # nothing is left to compute while this one is on its way
         self._attachment = Attachment(self._buckets[-1].extra, index=self._group.index, **said)
         self._passes = [0] * len(parts)
 

@@ -88,7 +88,7 @@ class Bucket:
             view.zero_()
         self._send(group)
 
-    def hurry(self, group: EpochGroup) -> None:
+    def sum_directly(self, group: EpochGroup) -> None:
         """Takes the quickest way from now on, which needs more memory. All participants have to call this."""
         self._direct = group.direct_sum(self._room)
 
