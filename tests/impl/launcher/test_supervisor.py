@@ -471,7 +471,7 @@ def test_a_given_store_that_is_not_there_is_one_error_and_no_rank_is_started(mon
     watch = Watch()
     with start_server() as lost:
         address = lost.address
-    import coxless.launcher.supervisor as module
+    import coxless.launcher.dead_marks as module
 
     monkeypatch.setattr(module, "connect", lambda address: connect(address, timeout=timedelta(milliseconds=200)))
     with pytest.raises(CoxlessError, match=f"no store at {address}"):
