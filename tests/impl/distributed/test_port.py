@@ -81,6 +81,12 @@ def results(told: str) -> list[str]:
 
 BOTH = """
 import os, runpy, sys
+import torch.distributed as dist
+
+# DDP's group stays to the end. Gloo's destructor waits for its threads with the GIL held: right after a collective one
+# of them may still need the GIL, and in a forked worker they do not exist.
+kept, destroy = [], dist.destroy_process_group
+dist.destroy_process_group = lambda: (kept.append(dist.group.WORLD), destroy())
 for name, script in zip("ab", sys.argv[1:]):
     os.makedirs(name, exist_ok=True)
     os.chdir(name)
