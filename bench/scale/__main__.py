@@ -40,7 +40,7 @@ class Predictions:
     """The rows of the table, for one size."""
 
     def __init__(self, size: int, costs: Costs, events: int) -> None:
-        """events: after so many the simulation of a row is given up."""
+        """events: after so many the simulation of a cell is given up."""
         self._size, self._costs, self._events = size, costs, events
 
     def _crew(self, *, settled: bool = True, patience: timedelta = PATIENCE) -> Crew:
@@ -176,5 +176,5 @@ def main(ranks: str, events: int, costs: Path, out: Path) -> None:
 
 
 if __name__ == "__main__":
-    gc.disable()  # only between the cells: millions of objects live as long as one
+    gc.disable()  # `main` collects between the cells: within one, millions of objects stay alive
     main()

@@ -64,8 +64,7 @@ _CHANNEL_OPTIONS = [
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.min_reconnect_backoff_ms", 2000),  # which is the time limit of one attempt to connect
     ("grpc.max_reconnect_backoff_ms", 1000),
-    # A connection whose messages vanish would be used until the kernel gives up on it, which takes a quarter of an
-    # hour. etcd allows a ping every five seconds.
+    # A connection whose messages vanish would be used until the kernel gives up on it.
     ("grpc.keepalive_time_ms", 10_000),
     ("grpc.keepalive_timeout_ms", 10_000),
     ("grpc.http2.ping_timeout_ms", 10_000),

@@ -23,8 +23,7 @@ class Events:
 
     def after(self, seconds: float, action: Callable[..., object], *arguments: Any) -> None:
         """Call the action after so long. Of two that are due at the same time, the first one asked for comes first."""
-        self._number += 1
-        heapq.heappush(self._due, (self.now + seconds, self._number, action, arguments))
+        self.at(self.now + seconds, action, *arguments)
 
     def at(self, when: float, action: Callable[..., object], *arguments: Any) -> None:
         """As `after`, at this time."""
