@@ -20,11 +20,11 @@ Numbers = Callable[[Part], list[int]]
 class Ahead:
     """Loads the part that is asked for, and then those of the next positions for the same participant.
 
-    The workers start at once, and live as long as this object.
+    The workers start with `start`, or else with the first part. They live until `stop`, or as long as this object.
     """
 
     def __init__(self, dataset: Any, numbers: Numbers, *, seed: int, **options: Any) -> None:
-        """Start the workers. Nothing is loaded yet.
+        """Prepare the loading.
 
         Args:
             dataset: Has numbered samples.
@@ -44,15 +44,22 @@ class Ahead:
         """What the workers give next."""
         self.length = 0
         """The number of samples in a stream, as soon as it has ended once."""
-        options.pop("persistent_workers", None)  # they always are
+        options.pop("persistent_workers", None)  # to the DataLoader all is one epoch
         self._begin: Callable[[int], None] | None = options.pop("worker_init_fn", None)
         # A copy: whoever seeds the default one before the model is built gets the same model with and without this.
         options.setdefault("generator", torch.default_generator.clone_state())
         self._loader: DataLoader[Any] = DataLoader(
             self._loading, batch_size=None, sampler=self._tasks, collate_fn=_as_it_is, **options
         )
-        # Now, and not at the first step: the other ranks would wait for it.
-        self._results: Iterator[Loaded] | None = self._start()
+        self._results: Iterator[Loaded] | None = None
+
+    def start(self) -> None:
+        """Starts the workers, each with a copy of the dataset as it is now."""
+        self._results = self._start()
+
+    def stop(self) -> None:
+        """Ends the workers, and drops what they have loaded."""
+        self._results = self._expected = None
 
     def load(self, part: Part) -> Any:
         """Returns the batch of a part.
@@ -86,7 +93,7 @@ class Ahead:
 
     def _start(self) -> Iterator[Loaded]:
         if not self._loader.num_workers and not self._loader.pin_memory:  # the DataLoader would only take time
-            return map(self._loading.__getitem__, self._tasks)
+            return map(self._loading.in_rank, self._tasks)
         context = self._loader.multiprocessing_context or multiprocessing
         forked = self._loader.num_workers > 0 and context.get_start_method() == "fork"
         self._loader.worker_init_fn = partial(begin_worker, self._begin, forked)

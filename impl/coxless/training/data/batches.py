@@ -100,6 +100,7 @@ class Batches:
                 "with __len__ and __getitem__, or an IterableDataset"
             )
         self._ahead = Ahead(dataset, partial(_numbers_of, numbers, batch_size), seed=seed, **options)
+        self._ahead.start()  # now, and not at the first step: the other ranks would wait for it
         self._last: tuple[Part, Repeatable] | None = None
 
     def steps(self, epochs: float) -> int:

@@ -147,10 +147,46 @@ def test_a_worker_that_is_killed_is_replaced_after_an_error() -> None:
 
     with pytest.raises(RuntimeError, match=f"worker .*{worker}.* killed by signal: Killed"):
         kill()
-    assert "exited unexpectedly" in error_of(batches, 1)
-    batch = batches(step_at(1))
-    assert batch["number"].tolist() == numbers_at(1)
+    # It may have sent two more batches before its end.
+    position, told = next((position, told) for position in (1, 2, 3) if (told := error_of(batches, position)))
+    assert "exited unexpectedly" in told
+    batch = batches(step_at(position))
+    assert batch["number"].tolist() == numbers_at(position)
     assert int(batch["worker"][0]) != worker
+
+
+def all_kinds(samples: list[torch.Tensor]) -> dict[str, torch.Tensor]:
+    tokens = torch.stack(samples)
+    kinds = (torch.bool, torch.bfloat16, torch.complex64)
+    return {str(kind): tokens.to(kind) for kind in kinds} | {
+        "inputs": tokens[:-1],
+        "targets": tokens[1:],
+        "turned": tokens.repeat(3, 1).T,
+        "scalar": tokens.sum(),
+        "empty": torch.zeros(0, 3),
+        "sparse": tokens.to_sparse(),
+        "large": tokens.repeat(10_000),
+    }
+
+
+@pytest.mark.filterwarnings("ignore:Sparse invariant checks")
+def test_small_tensors_come_without_shared_memory_and_as_they_were() -> None:
+    here, sent = (Batches(Numbers(), batch_size=BATCH, collate_fn=all_kinds, num_workers=n)(step_at(0)) for n in (0, 1))
+    torch.testing.assert_close(sent, here, rtol=0, atol=0, check_stride=True)
+    assert sent["large"].is_shared()
+    assert not sent["inputs"].is_shared()
+    sent["inputs"][1] = -1
+    assert sent["targets"][0] == -1, "they are views of one tensor"
+
+
+def lazily(samples: list[torch.Tensor]) -> object:
+    return (sample for sample in samples)
+
+
+def test_a_batch_that_cannot_be_pickled_is_an_error_and_no_endless_wait() -> None:
+    batches = Batches(Numbers(), batch_size=BATCH, collate_fn=lazily, num_workers=1, timeout=20)
+    with pytest.raises(TypeError, match=r"the batch cannot be sent .*generator"):
+        batches(step_at(0))
 
 
 def test_a_worker_knows_the_dataset_of_the_user() -> None:
