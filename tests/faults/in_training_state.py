@@ -133,6 +133,10 @@ FAULTS: tuple[Fault, ...] = (
         (f"{HANDOVER}test_a_state_that_is_further_than_that_of_the_crew_is_not_dropped_without_a_word",)),
     # --- training.state.rollback
     Fault("training.state.rollback:Before.restore",
+        "each.restore()", "pass",
+        "a loop body that halves the learning rate does it twice when its step is repeated",
+        ("impl/training/state/test_hyperparameters.py::test_a_step_that_is_repeated_halves_the_rate_once",)),
+    Fault("training.state.rollback:Before.restore",
         "self._things[name].load_state_dict(state)", "pass",
         "a registered random number generator keeps the state that a failed step has left",
         (f"{STATE_TRANSFER}test_what_is_registered_is_put_back_when_a_step_fails",)),

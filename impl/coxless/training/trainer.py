@@ -206,6 +206,7 @@ class DataParallel:
         self._progress = Progress(crew)
         self._attempt: Attempt | None = None  # the latest one
         self._before: Before | None = None  # what the loop body changes, as it was before this step
+        self._tuned_at = -1  # the last position at which a failed attempt had changed a hyperparameter
 
     @property
     def model(self) -> nn.Module:
@@ -456,6 +457,12 @@ class DataParallel:
                 f"iteration {iteration.number - 1} was committed, but this rank has no update of it: was the crew "
                 "advanced outside of steps()?"
             )
+        if self._tuned_at == state.position and self._before is not None and not self._before.tuned():
+            logger.warning(
+                "position %d: a failed attempt had changed a hyperparameter, such as the learning rate. It was put "
+                "back, and the next attempt did not change it again. Set it by the position, not by a variable",
+                state.position,
+            )
         # Before the optimizer: if it is interrupted, this rank does not hold the state any more, and the optimizer
         # must not step again.
         state.held, state.torn, self._before = False, True, None
@@ -508,9 +515,11 @@ class DataParallel:
             happened("checkpoint_loaded", logger, logging.INFO, message, self.position, position=self.position)
 
     def _undo(self) -> None:
-        """Drops the gradients, and what the loop body did to the buffers and to what is registered."""
+        """Drops the gradients, and what the loop body did to buffers, hyperparameters and what is registered."""
         self.optimizer.zero_grad()
         if self._before is not None:
+            if self._before.tuned():
+                self._tuned_at = self.position
             self._before.restore()
         self._before = None
 

@@ -10,6 +10,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from coxless.training.state.hyperparameters import Hyperparameters
+from coxless.training.state.several import Optimizers, optimizers_of
 from coxless.training.state.training_state import Stateful, TrainingState
 
 logger = logging.getLogger(__name__)
@@ -37,7 +39,7 @@ class Frozen:
 
 
 class Before:
-    """The buffers and frozen parameters of a model, and what is registered, as they were when this was made.
+    """Buffers, frozen parameters, hyperparameters and what is registered, as they were when this was made.
 
     The latest one counts: the next one takes its memory.
     """
@@ -45,6 +47,8 @@ class Before:
     def __init__(self, of: TrainingState) -> None:
         registered: Mapping[Any, Stateful] = of.registered
         self.buffers = of.buffers_now()
+        self._hyperparameters = [Hyperparameters(each) for each in optimizers_of(of.optimizer)]
+        self._several = isinstance(of.optimizer, Optimizers)
         self._things: dict[str | None, Stateful] = {None: Frozen(of.contents.parameters()), **registered}
         self._kept: dict[str | None, dict[str, Any]] = {}
         self._large: dict[str | None, object] = {}
@@ -66,10 +70,19 @@ class Before:
         kept = {name: _copied(value) for name, value in self._kept.items()}
         state["model"].update(kept.pop(None, {}))
         state["registered"].update(kept)
+        optimizers = state["optimizer"].values() if self._several else [state["optimizer"]]
+        for each, optimizer in zip(self._hyperparameters, optimizers, strict=True):
+            each.put_into(optimizer)
+
+    def tuned(self) -> bool:
+        """Whether a hyperparameter has changed since."""
+        return any(each.changed() for each in self._hyperparameters)
 
     def restore(self) -> None:
         """Put them back."""
         self.buffers.restore()
+        for each in self._hyperparameters:
+            each.restore()
         for name, state in self._kept.items():
             self._things[name].load_state_dict(state)
         for name, versions in self._large.items():

@@ -1,0 +1,59 @@
+"""A learning rate that the loop body sets, when its step fails or is saved."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+import torch
+from torch import nn
+
+from coxless.training import DataParallel
+from tests.impl.training.ranks import Crew, Harbour
+
+pytestmark = pytest.mark.usefixtures("loopback")
+
+
+def rates(store: Any, first: Any, *, in_each_attempt: bool) -> list[float]:
+    """The rate after each of three updates. The second one halves it, and fails once."""
+    model = nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=first)
+    seen, failed = [], False
+    for step in DataParallel(Crew(Harbour(store, 1), 0), model, optimizer).steps(3):
+        with step:
+            if step.position == 1 and (in_each_attempt or not failed):
+                optimizer.param_groups[0]["lr"] /= 2
+            if step.position == 1 and not failed:
+                failed = True
+                raise MemoryError
+            model(torch.ones(1)).backward()
+            seen.append(float(optimizer.param_groups[0]["lr"]))
+    return seen
+
+
+def test_a_step_that_is_repeated_halves_the_rate_once(store: Any, caplog: pytest.LogCaptureFixture) -> None:
+    assert rates(store, 1.0, in_each_attempt=True) == [1.0, 0.5, 0.5]
+    assert "did not change it again" not in caplog.text
+
+
+def test_a_rate_that_is_a_tensor_stays_that_tensor(store: Any) -> None:
+    rate = torch.tensor(1.0)
+    assert rates(store, rate, in_each_attempt=True) == [1.0, 0.5, 0.5]
+    assert rate == 0.5
+
+
+def test_a_change_that_only_the_failed_attempt_made_is_told(store: Any, caplog: pytest.LogCaptureFixture) -> None:
+    assert rates(store, 1.0, in_each_attempt=False) == [1.0, 1.0, 1.0]
+    assert caplog.text.count("did not change it again") == 1
+
+
+@pytest.mark.parametrize("several", [False, True])
+def test_a_state_that_is_saved_in_the_loop_body_has_the_rate_of_before(store: Any, several: bool) -> None:
+    model = nn.Linear(1, 1)
+    first, last = torch.optim.SGD([model.bias], lr=3.0), torch.optim.SGD([model.weight], lr=1.0)
+    trainer = DataParallel(Crew(Harbour(store, 1), 0), model, [first, last] if several else last)
+    for _ in trainer.steps(1):
+        last.param_groups[0]["lr"] /= 2
+        saved = trainer.state_dict()["optimizer"]
+    assert (saved["1"] if several else saved)["param_groups"][0]["lr"] == 1.0
+    assert last.param_groups[0]["lr"] == 0.5
