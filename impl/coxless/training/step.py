@@ -48,7 +48,7 @@ class Step:
     It gets the mean over the participants that give one, each by its weight. When nobody gives one, the scheduler
     makes no step."""
     positions: int = field(default=1)
-    """By how much this update moves the position. It must be the same on all participants.
+    """By how much this update moves the position. A participant where it differs gets StateMismatchError.
 
     A loop that counts batches sets it to the number of batches in the update."""
     _cut: tuple[float, float] | None = field(default=None, init=False, repr=False)
@@ -58,6 +58,8 @@ class Step:
     """What the batch was taken from, in words: see `loads`."""
     length: int = field(default=0, init=False, repr=False)
     """The number of samples in a stream; 0 if it is not known."""
+    batch: str = field(default="", init=False, repr=False)
+    """Which batch the loop is at, in words, where the position alone does not say it. The ranks compare this."""
 
     @property
     def index(self) -> int:

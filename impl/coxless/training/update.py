@@ -68,10 +68,14 @@ class _Row(NamedTuple):
     """A number for what the samples are taken from; 0: it does not say."""
     length: float = 0.0
     """Of a stream; 0: it does not know."""
+    batch: float = 0.0
+    """A number for the batch that its loop is at."""
 
 
 _EXACT = (torch.float32, torch.float64, torch.float16, torch.bfloat16)
 """Types in which a sum of one byte and zeros is that byte."""
+_SAME_SAMPLES = "Give `Batches` the same dataset, batch size and seed on every rank"
+_SAME_BATCH = "Skip a batch on all ranks or on none, and give `set_epoch` the epoch of the loop"
 
 
 class Averager:
@@ -252,6 +256,7 @@ class Averager:
             raise self._failure
         assert step is not None
         metric = (0.0, 0.0) if step.metric is None else (1.0, float(step.metric))
+        batch = step.batch or f"{step.positions} batches in this update"
         row = _Row(
             weight=checked_weight(step.weight),
             whole=step.whole(),
@@ -259,6 +264,7 @@ class Averager:
             metric=metric[1],
             samples=zlib.crc32(step.samples.encode()),
             length=step.length,
+            batch=zlib.crc32(batch.encode()),
         )
         rows, flags = self._exchange(step.iteration, row, self._digest)
         everybody = range(self._group.size)
@@ -266,8 +272,12 @@ class Averager:
         if ended:
             raise CollectiveError(f"{ranks_of(step.iteration, ended)} made all updates that were asked for, and leaves")
         mine = step.samples + (f", which ends after {step.length}" if step.length else "")
-        for said in ([row.samples for row in rows], [row.length for row in rows]):
-            refuse_other_samples(self._group, step.iteration, mine, said, device=self._device)
+        for words, said, advice in (
+            (mine, [row.samples for row in rows], _SAME_SAMPLES),
+            (mine, [row.length for row in rows], _SAME_SAMPLES),
+            (batch, [row.batch for row in rows], _SAME_BATCH),
+        ):
+            refuse_other_samples(self._group, step.iteration, words, said, advice, device=self._device)
         self._state.takes(step.samples)
         if self._digest is not None:
             compare(step.iteration, everybody, [_state_of(step.position, row) for row in rows])

@@ -97,7 +97,7 @@ def refuse_odd_ones(
 
 
 def refuse_other_samples(
-    group: EpochGroup, iteration: IterationLike, mine: str, said: Sequence[float], *, device: torch.device
+    group: EpochGroup, iteration: IterationLike, mine: str, said: Sequence[float], advice: str, *, device: torch.device
 ) -> None:
     """Tells those that load other samples than most in what they differ.
 
@@ -106,6 +106,7 @@ def refuse_other_samples(
         iteration: Its number is that of the step.
         mine: What this one loads, in words.
         said: A number of each participant for what it loads; 0 where it does not know.
+        advice: What the user can do about it.
         device: Where tensors must lie to be sent.
 
     Raises:
@@ -121,8 +122,7 @@ def refuse_other_samples(
         raise CollectiveError(f"{ranks_of(iteration, odd)} loads other samples than rank {other}, and was told so")
     raise StateMismatchError(
         f"rank {rank_of(iteration, group.index)} loads other samples than rank {other}, so some would be lost, "
-        f"and others would count twice. Here: {mine}. There: {theirs}. Give `Batches` the same dataset, batch size and "
-        "seed on every rank"
+        f"and others would count twice. Here: {mine}. There: {theirs}. {advice}"
     )
 
 
