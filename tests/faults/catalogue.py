@@ -1,6 +1,7 @@
 """All faults."""
 
 from tests.faults import (
+    in_distributed,
     in_launcher,
     in_protocol,
     in_runtime,
@@ -23,4 +24,5 @@ FAULTS: tuple[Fault, ...] = (
     *in_training_group.FAULTS,
     *in_training_state.FAULTS,
     *in_training_restart.FAULTS,
+    *in_distributed.FAULTS,
 )

@@ -4,6 +4,8 @@ The functions have the names that they have in torch.distributed. They speak of 
 docs/how-to/port-a-loop.md shows a script before and after.
 """
 
+from torch.distributed import ReduceOp
+
 from coxless.distributed.data_parallel import DistributedDataParallel
 from coxless.distributed.loader import DistributedSampler, TrainingLoader
 from coxless.distributed.process_group import (
@@ -17,6 +19,7 @@ from coxless.distributed.process_group import (
 __all__ = [
     "DistributedDataParallel",
     "DistributedSampler",
+    "ReduceOp",
     "TrainingLoader",
     "all_reduce",
     "destroy_process_group",

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import weakref
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -50,12 +51,17 @@ class DistributedDataParallel(nn.Module):  # type: ignore[misc]  # torch's types
         """
         super().__init__()
         self.module = module
-        self._training = optimizer, others, scaler
+        self._training: tuple[Optimizer, tuple[Stateful, ...], GradScaler | None] | None = optimizer, others, scaler
         self._epochs: Epochs | None = None
-        self._averages, self._waits = True, False
+        self._averages = True
+        self._queued: weakref.ref[Callable[[], None]] | None = None
         for parameter in module.parameters():
             if parameter.requires_grad:
                 parameter.register_post_accumulate_grad_hook(self._has_gradient)
+
+    def __getstate__(self) -> dict[str, Any]:
+        """A copy, such as the best model so far, has the weights. It takes no part in the training."""
+        return {**super().__getstate__(), "_training": None, "_epochs": None, "_queued": None}
 
     def forward(self, *arguments: Any, **named: Any) -> Any:
         """Calls the model."""
@@ -82,6 +88,8 @@ class DistributedDataParallel(nn.Module):  # type: ignore[misc]  # torch's types
             stop: The epoch after the last one.
             loader: Gives the batches of the training.
         """
+        if self._training is None:
+            raise RuntimeError("this is a copy, without an optimizer: give its module to a new DistributedDataParallel")
         group = process_group.current()
         optimizer, others, scaler = self._training
         positions = len(loader) + 1
@@ -126,12 +134,14 @@ class DistributedDataParallel(nn.Module):  # type: ignore[misc]  # torch's types
         return self._epochs.update()
 
     def _has_gradient(self, _: Tensor) -> None:
-        if self._averages and not self._waits and self._epochs is not None:
-            self._waits = True
-            Variable._execution_engine.queue_callback(self._backward_ends)
+        if self._averages and self._epochs is not None and (self._queued is None or self._queued() is None):
+            # A backward pass that raises drops its callback without a call. A flag would stay set for ever.
+            callback = self._backward_ends
+            self._queued = weakref.ref(callback)
+            Variable._execution_engine.queue_callback(callback)
 
     def _backward_ends(self) -> None:
-        self._waits = False
+        self._queued = None
         if self._epochs is not None:
             self._epochs.average()
 

@@ -10,6 +10,7 @@ from torch import Tensor
 
 from coxless.training import DataParallel, Step
 from coxless.training.data.loading import Part
+from coxless.training.state.hyperparameters import Hyperparameters
 
 logger = logging.getLogger(__name__)
 
@@ -35,6 +36,8 @@ class Epochs:
         self._trainer = trainer
         self._batches, self._scheduled = batches, scheduled
         self._begun: tuple[int, object] = 0, None  # the epoch of the loop, and the schedulers before it
+        self._found: Hyperparameters | None = None  # before the code at the top of the epoch, until the first batch
+        self._opening: Hyperparameters | None = None  # after that code
         self._turns = trainer.turns(stop * (batches + 1))
         self._step: Step | None = None
         self._taken = 0  # batches, in this attempt
@@ -51,10 +54,23 @@ class Epochs:
         if self._next_step() is None:
             return None
         self._begun = self._epoch(), self._scheduled()
+        self._found, self._opening = Hyperparameters(self._trainer.optimizer), None
         return self._begun[0]
 
-    def take(self) -> Part | None:
-        """Returns which part of which batch comes next, or None when all of the epoch are in the model."""
+    def begin_loop(self) -> None:
+        """A loop over the batches begins."""
+        if self._taken:
+            raise RuntimeError(
+                "a loop over the loader begins, and an earlier one has taken a batch that is in no update and would be "
+                "lost: to look at a sample, take loader.dataset[0] instead of next(iter(loader))"
+            )
+
+    def take(self, shuffled: int = 0) -> Part | None:
+        """Returns which part of which batch comes next, or None when all of the epoch are in the model.
+
+        Args:
+            shuffled: The epoch that the sampler was given.
+        """
         if self._evaluates:
             raise RuntimeError(
                 "the loader gives each batch of the epoch to one update, and all are done: take a DataLoader of torch "
@@ -67,6 +83,8 @@ class Epochs:
                 self._taken,
                 self._epoch(),
             )
+            assert self._step is not None
+            self._step.batch = "no batch, since the last one was skipped"
             self._trainer.optimizer.zero_grad()
             self.update()
         step, (epoch, scheduled) = self._next_step(), self._begun
@@ -81,11 +99,13 @@ class Epochs:
                 "back in the middle of the epoch would make it again: make this step after the last batch"
             )
         self._begun = epoch, None
+        self._open_once()
         if self.left == 0:
             self._evaluates, step.weight = True, 0
             step.average()
             return None
         part = Part(step.position + self._taken, step.index, step.size)
+        step.batch = f"batch {self._batches - self.left} after set_epoch({shuffled})"
         self._taken += 1
         step.positions = self._taken
         return part
@@ -128,6 +148,17 @@ class Epochs:
             )
         total = self._trainer.all_reduce(tensor)
         return torch.full_like(tensor, torch.nan) if total is None else total
+
+    def _open_once(self) -> None:
+        """Lets the code at the top of an epoch, such as `lr *= 0.1`, count exactly once."""
+        found, self._found = self._found, None
+        if self.left < self._batches:
+            if found is not None:  # this rank has come back, or the evaluation is repeated: the state has it already
+                found.restore()
+        elif self._opening is None:
+            self._opening = Hyperparameters(self._trainer.optimizer)
+        else:  # the first update has failed, and that code was undone with it
+            self._opening.restore()
 
     def _epoch(self) -> int:
         return self._trainer.position // (self._batches + 1)

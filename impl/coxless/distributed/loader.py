@@ -23,24 +23,24 @@ class DistributedSampler:
         Args:
             dataset: Its length is what counts.
             shuffle: Whether each epoch has a random order of its own.
-            seed: Of the random order; the same on all ranks.
+            seed: Of the random order, and of what the dataset of a `TrainingLoader` draws; the same on all ranks.
         """
-        self._samples, self._shuffle, self._seed, self._epoch = len(dataset), shuffle, seed, 0
+        self._samples, self._shuffle, self.seed, self.epoch = len(dataset), shuffle, seed, 0
 
     def set_epoch(self, epoch: int) -> None:
         """Choose the random order of an epoch. Without this call, all epochs have the same one."""
-        self._epoch = epoch
+        self.epoch = epoch
 
     def describe(self) -> str:
         """Say in which order the samples come."""
-        order = f"in random order, seed {self._seed}" if self._shuffle else "in their order"
+        order = f"in random order, seed {self.seed}" if self._shuffle else "in their order"
         return f"{self._samples} samples {order}"
 
     def order(self) -> list[int]:
         """The samples of all ranks together."""
         if not self._shuffle:
             return list(range(self._samples))
-        generator = torch.Generator().manual_seed(self._seed + self._epoch)
+        generator = torch.Generator().manual_seed(self.seed + self.epoch)
         return list(torch.randperm(self._samples, generator=generator).tolist())
 
     def __iter__(self) -> Iterator[int]:
@@ -55,6 +55,8 @@ class TrainingLoader:
 
     A batch has as many samples with any number of ranks. The loader gives only those batches of the epoch that are not
     in the model yet. When an update was dropped because a rank died, its batches come again.
+
+    As in torch's DataLoader, each epoch has new workers, which see the dataset as it is then.
     """
 
     def __init__(
@@ -64,22 +66,35 @@ class TrainingLoader:
         *,
         sampler: DistributedSampler,
         drop_last: bool = False,
+        persistent_workers: bool = False,
         **options: Any,
     ) -> None:
-        """Start the workers. Nothing is loaded yet.
+        """Prepare the loading.
 
         Args:
             dataset: A dataset with a length, whose samples have numbers.
             batch_size: The samples of all ranks together.
             sampler: Gives the order of the samples.
             drop_last: Whether to leave out the last batch of an epoch if it is smaller.
+            persistent_workers: Whether the workers of the first epoch stay, with the dataset as it was then.
             options: For torch's DataLoader, such as `num_workers`, `collate_fn`, `pin_memory`.
 
         Raises:
-            ValueError: There are not enough samples for a batch.
+            TypeError: The sampler is of another kind, or an option says which samples to load.
+            ValueError: There are not enough samples for a batch, or `batch_size` is below 1.
         """
+        if not isinstance(sampler, DistributedSampler):
+            raise TypeError(
+                f"a {type(sampler).__module__}.{type(sampler).__name__} does not know which ranks take part: take "
+                "coxless.distributed.DistributedSampler"
+            )
+        if batch_size < 1:
+            raise ValueError(f"batch_size is {batch_size}: a batch has at least 1 sample, of all ranks together")
+        if not options.get("shuffle"):  # torch allows shuffle=False beside a sampler
+            options.pop("shuffle", None)
         samples = len(sampler.order())
-        self._batch_size, self._sampler = batch_size, sampler
+        self.dataset, self.sampler = dataset, sampler
+        self._batch_size, self._persistent = batch_size, persistent_workers
         self._batches = samples // batch_size if drop_last else -(-samples // batch_size)
         if self._batches < 1:
             raise ValueError(f"{samples} samples are not enough for a batch of {batch_size}")
@@ -87,7 +102,7 @@ class TrainingLoader:
         self._given: int | None = None  # batches, in the present loop
         self._order: list[int] = []
         self._first = 0  # the position of the first batch in this order
-        self._ahead = Ahead(dataset, self._samples_of, seed=0, **options)
+        self._ahead = Ahead(dataset, self._samples_of, seed=sampler.seed, **options)
 
     def __len__(self) -> int:
         """The number of batches of an epoch; in a loop over them, the number that this loop gives.
@@ -98,7 +113,7 @@ class TrainingLoader:
 
     def describe(self) -> str:
         """Say what is loaded. It has to be the same on all ranks, since they count in batches."""
-        return f"{self._batches} batches of {self._batch_size} out of {self._sampler.describe()}"
+        return f"{self._batches} batches of {self._batch_size} out of {self.sampler.describe()}"
 
     def begin(self, epochs: Epochs) -> None:
         """Follow these epochs from now on."""
@@ -108,9 +123,10 @@ class TrainingLoader:
         epochs = self._epochs
         if epochs is None:
             raise RuntimeError("this loader needs a training: `for epoch in model.epochs(start, stop, loader)`")
-        self._order, self._given = self._sampler.order(), 0
+        epochs.begin_loop()
+        self._order, shuffled, self._given = self.sampler.order(), self.sampler.epoch, 0
         try:
-            while (part := epochs.take()) is not None:
+            while (part := epochs.take(shuffled)) is not None:
                 self._first = part.position - part.position % (self._batches + 1)
                 whole = self._batch(part)
                 epochs.weigh(len(whole[part.participant :: part.size]), len(whole))
@@ -118,11 +134,14 @@ class TrainingLoader:
                 yield self._ahead.load(part)
         finally:
             self._given = None
+            if not self._persistent:
+                self._ahead.stop()
 
     def _batch(self, part: Part) -> list[int]:
         """The samples of all ranks; none for what is no batch of this epoch."""
         number = part.position - self._first
-        return self._order[number * self._batch_size :][: self._batch_size] if number < self._batches else []
+        first = number * self._batch_size
+        return self._order[first : first + self._batch_size] if number < self._batches else []
 
     def _samples_of(self, part: Part) -> list[int]:
         whole = self._batch(part)

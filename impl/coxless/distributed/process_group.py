@@ -7,6 +7,7 @@ from datetime import timedelta
 
 import torch
 from torch import Tensor
+from torch.distributed import ReduceOp
 
 from coxless.distributed.epochs import Epochs
 from coxless.runtime.crew import Crew, join_from_env
@@ -71,8 +72,8 @@ def get_world_size() -> int:
     return crew.world.world_size if crew.iteration is None else len(crew.iteration.participants)
 
 
-def all_reduce(tensor: Tensor) -> None:
-    """Replaces a tensor by its sum over the ranks.
+def all_reduce(tensor: Tensor, op: ReduceOp = ReduceOp.SUM) -> None:
+    """Replaces a tensor by its sum over the ranks, or with `ReduceOp.AVG` by its mean.
 
     Call it after a backward pass, or after the loop over the batches. If a rank dies meanwhile, the tensor becomes NaN,
     and this part of the loop is made again.
@@ -80,7 +81,13 @@ def all_reduce(tensor: Tensor) -> None:
     Raises:
         TypeError: The tensor has integers, which cannot be NaN.
         RuntimeError: The ranks exchange nothing at this place of the loop.
+        ValueError: It is another operation.
     """
+    if op not in (ReduceOp.SUM, ReduceOp.AVG):
+        raise ValueError(
+            f"all_reduce knows SUM and AVG, and not {op}: to get the numbers of all ranks, sum a tensor of zeros in "
+            "which each rank has written its own place"
+        )
     if not tensor.is_floating_point():
         raise TypeError(
             f"all_reduce got a tensor of {tensor.dtype}, which cannot become NaN when a rank dies: take torch.float64, "
@@ -91,3 +98,5 @@ def all_reduce(tensor: Tensor) -> None:
         raise RuntimeError("all_reduce works from the first batch on, and the training has not begun")
     with torch.no_grad():
         tensor.copy_(epochs.sum(tensor))
+        if op == ReduceOp.AVG:
+            tensor.div_(get_world_size())

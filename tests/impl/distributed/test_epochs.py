@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import math
-import threading
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from dataclasses import dataclass, field
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -16,11 +16,12 @@ from torch.optim.lr_scheduler import StepLR
 from torch.utils.data import DataLoader, TensorDataset
 
 import coxless.distributed as dist
-from coxless.distributed import DistributedDataParallel, DistributedSampler, TrainingLoader, process_group
+from coxless.distributed import DistributedDataParallel, DistributedSampler, TrainingLoader
 from coxless.distributed.epochs import Epochs
 from coxless.distributed.process_group import ProcessGroup
 from coxless.errors import StateMismatchError
 from coxless.training import Step
+from tests.impl.distributed.conftest import mine
 from tests.impl.training.ranks import (
     SAMPLES,
     TIMEOUT,
@@ -40,13 +41,6 @@ pytestmark = pytest.mark.usefixtures("loopback", "groups")
 
 EPOCHS, BATCH, ACCUMULATE = 3, 5, 2  # four updates in an epoch
 DATA = TensorDataset(X, Y)
-mine = threading.local()
-
-
-@pytest.fixture
-def groups(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A process group for each thread, instead of one for the process."""
-    monkeypatch.setattr(process_group, "current", lambda: mine.group)
 
 
 @dataclass
@@ -179,6 +173,31 @@ def test_a_rank_that_comes_back_goes_on_in_the_middle_of_the_epoch(store: Any, p
     assert back.scheduler.last_epoch == scripts[0].made == EPOCHS * SAMPLES // BATCH // ACCUMULATE
 
 
+@pytest.mark.parametrize(("dies", "times"), [("epoch", 2), ("updated", 6), ("evaluation", 2)])
+@pytest.mark.parametrize("halves", ["epoch", "evaluation"])
+def test_a_rate_that_the_script_changes_in_each_epoch_changes_once(
+    store: Any, halves: str, dies: str, times: int
+) -> None:
+    def script(rank: int, number: int, then: Callable[[str, int, Script], object]) -> Script:
+        def at(place: str, epoch: int, script: Script) -> None:
+            if place == halves:
+                script.scheduler.optimizer.param_groups[0]["lr"] /= 2
+            then(place, epoch, script)
+
+        return Script(harbour, rank, number, at)
+
+    def dies_and_comes_back() -> Script:
+        with pytest.raises(Killed):
+            script(1, 1, Countdown(dies, times)).run()
+        return script(1, 2, lambda *_: None).run()
+
+    harbour = Harbour(store, 1)
+    expected = script(0, 1, lambda *_: None).run().model.module
+    harbour = Harbour(store, 2)
+    scripts = together([script(0, 1, wait_for_the_next_life).run, dies_and_comes_back])
+    same_as(expected, [each.model.module for each in scripts])
+
+
 @pytest.mark.slow
 def test_more_ranks_than_samples_in_a_batch(store: Any) -> None:
     harbour = Harbour(store, BATCH + 1)
@@ -231,6 +250,7 @@ class LeftBehind:
     """The trainer of a rank that hangs in its first update, and gets the state of a later epoch from the others."""
 
     position = 0
+    optimizer = SimpleNamespace(param_groups=[])
 
     def turns(self, total: int) -> Iterator[Step | None]:
         iteration = Iteration(1, "e", (Member(0, 1, "x"),), 0, (True,), committed=False, rejoined=True)

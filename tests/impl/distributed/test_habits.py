@@ -1,0 +1,238 @@
+"""What scripts for torch's DistributedDataParallel do besides the plain loop. It works as there, or it is refused."""
+
+from __future__ import annotations
+
+import copy
+import tracemalloc
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor, nn
+from torch.utils.data import DataLoader, RandomSampler
+
+import coxless.distributed as dist
+from coxless.distributed import DistributedDataParallel, DistributedSampler, TrainingLoader
+from coxless.distributed.process_group import ProcessGroup
+from coxless.errors import StateMismatchError
+from tests.impl.distributed.conftest import mine
+from tests.impl.distributed.test_epochs import BATCH, DATA
+from tests.impl.training.ranks import SAMPLES, TIMEOUT, Crew, Harbour, X, Y, build_with_sgd, same_as, together
+
+pytestmark = pytest.mark.usefixtures("loopback", "groups")
+
+Script = Callable[[int, DistributedDataParallel], Any]
+
+
+def run(store: Any, script: Script, size: int = 1) -> list[Any]:
+    """What the script returns on each rank, or the StateMismatchError that ends it."""
+    harbour = Harbour(store, size)
+
+    def rank(number: int) -> Any:
+        crew = Crew(harbour, number)
+        mine.group = ProcessGroup(crew, "gloo", TIMEOUT)  # type: ignore[arg-type]
+        try:
+            return script(number, DistributedDataParallel(*build_with_sgd(0)))
+        except StateMismatchError as error:
+            harbour.kill(crew.member)
+            return error
+
+    return [rank(0)] if size == 1 else together([partial(rank, number) for number in range(size)])
+
+
+def loader_of(dataset: Any = DATA, seed: int = 0, **options: Any) -> TrainingLoader:
+    return TrainingLoader(dataset, BATCH, sampler=DistributedSampler(dataset, seed=seed), **options)
+
+
+def learn(model: DistributedDataParallel, x: Tensor = X, y: Tensor = Y) -> None:
+    nn.functional.mse_loss(model(x), y).backward()
+    nn.utils.clip_grad_norm_(model.parameters(), 0.5)
+    model.step()
+
+
+def alone(skipped: int | None = None) -> nn.Module:
+    """One process that trains for one epoch."""
+    net, optimizer = build_with_sgd(0)
+    for number, rows in enumerate(torch.randperm(SAMPLES, generator=torch.Generator().manual_seed(0)).split(BATCH)):
+        if number != skipped:
+            optimizer.zero_grad()
+            nn.functional.mse_loss(net(X[rows]), Y[rows]).backward()
+            nn.utils.clip_grad_norm_(net.parameters(), 0.5)
+            optimizer.step()
+    return net
+
+
+class Staged:
+    """Each sample is the stage of a curriculum, and a random number."""
+
+    stage = -1
+
+    def __len__(self) -> int:
+        return BATCH
+
+    def __getitem__(self, number: int) -> tuple[int, Tensor]:
+        return self.stage, torch.rand(())
+
+
+@pytest.mark.parametrize(("persistent", "expected"), [(False, [0, 1]), (True, [0, 0])])
+def test_a_change_of_the_dataset_reaches_the_workers_as_in_torch(store: Any, persistent: bool, expected: Any) -> None:
+    dataset = Staged()
+    options = {"num_workers": 1, "persistent_workers": persistent}
+
+    def script(rank: int, model: DistributedDataParallel) -> list[int]:
+        loader, seen = loader_of(dataset, **options), []
+        for dataset.stage in model.epochs(0, 2, loader):
+            for stages, _ in loader:
+                seen.append(int(stages[0]))
+                learn(model)
+        loader._ahead.stop()  # left to the garbage collector, it takes five seconds
+        return seen
+
+    assert run(store, script) == [expected]
+    plain = DataLoader(dataset, BATCH, **options)
+    assert [int(stages[0]) for dataset.stage in range(2) for stages, _ in plain] == expected
+
+
+def first_batch(loader: TrainingLoader, rank: int, model: DistributedDataParallel) -> Any:
+    next(model.epochs(0, 1, loader))
+    return next(iter(loader))
+
+
+def test_another_seed_gives_another_augmentation(store: Any) -> None:
+    first, again, other = (run(store, partial(first_batch, loader_of(Staged(), seed)))[0][1] for seed in (0, 0, 1))
+    assert torch.equal(first, again)
+    assert not (first == other).any()
+
+
+def test_a_batch_costs_no_more_in_a_large_dataset(store: Any) -> None:
+    samples = 200_000
+
+    def script(rank: int, model: DistributedDataParallel) -> int:
+        loader = loader_of(range(samples))
+        next(model.epochs(0, 1, loader))
+        batches = iter(loader)
+        next(batches)
+        tracemalloc.start()
+        try:
+            next(batches)
+            return tracemalloc.get_traced_memory()[1]
+        finally:
+            tracemalloc.stop()
+
+    assert run(store, script)[0] < samples, "a copy of the order has 8 bytes for each sample"
+
+
+def test_a_look_at_the_first_batch_is_refused_since_nobody_would_learn_from_it(store: Any) -> None:
+    def script(rank: int, model: DistributedDataParallel) -> None:
+        loader = loader_of()
+        first_batch(loader, rank, model)
+        next(iter(loader))
+
+    with pytest.raises(RuntimeError, match=r"would be lost.*loader\.dataset\[0\]"):
+        run(store, script)
+
+
+def skipping(who: set[int], skipped: int, rank: int, model: DistributedDataParallel) -> nn.Module:
+    loader = loader_of()
+    for _ in model.epochs(0, 1, loader):
+        for number, batch in enumerate(loader):
+            if rank not in who or number != skipped:
+                learn(model, *batch)
+    return model.module
+
+
+SKIPPED = pytest.mark.parametrize("skipped", [0, 3, SAMPLES // BATCH - 1])
+
+
+@SKIPPED
+def test_all_ranks_may_skip_a_batch(store: Any, skipped: int) -> None:
+    same_as(alone(skipped), run(store, partial(skipping, {0, 1}, skipped), 2))
+
+
+@SKIPPED
+def test_a_rank_that_skips_a_batch_alone_is_told_and_changes_no_update(store: Any, skipped: int) -> None:
+    error, *others = run(store, partial(skipping, {0}, skipped), 3)
+    assert isinstance(error, StateMismatchError)
+    assert f"There: batch {skipped} after set_epoch(0)" in str(error)
+    same_as(alone(), others)
+
+
+def test_a_rank_whose_sampler_is_in_another_epoch_is_told(store: Any) -> None:
+    """So it is on a rank that comes back, if the script counts the epochs for `set_epoch` itself."""
+
+    def script(rank: int, model: DistributedDataParallel) -> nn.Module:
+        sampler = DistributedSampler(X)
+        loader = TrainingLoader(DATA, BATCH, sampler=sampler)
+        for _ in model.epochs(0, 1, loader):
+            sampler.set_epoch(rank)
+            for batch in loader:
+                learn(model, *batch)
+        return model.module
+
+    net, error = run(store, script, 2)
+    assert "Here: batch 0 after set_epoch(1). There: batch 0 after set_epoch(0)." in str(error)
+    same_as(alone(), [net])
+
+
+def no_memory(gradient: Tensor) -> None:
+    raise MemoryError
+
+
+def test_gradients_are_still_averaged_after_a_backward_pass_that_raised(store: Any) -> None:
+    def script(rank: int, model: DistributedDataParallel) -> nn.Module:
+        loader = loader_of()
+        for _ in model.epochs(0, 1, loader):
+            for number, (x, y) in enumerate(loader):
+                if number == 2:
+                    watched = x.clone().requires_grad_().clone()
+                    watched.register_hook(no_memory)
+                    with pytest.raises(MemoryError):
+                        model(watched).sum().backward()
+                    model.zero_grad()
+                learn(model, x, y)
+        return model.module
+
+    same_as(alone(), run(store, script, 2))
+
+
+def test_the_best_model_may_be_kept_as_a_copy(store: Any) -> None:
+    def script(rank: int, model: DistributedDataParallel) -> nn.Module:
+        loader = loader_of()
+        for _ in model.epochs(0, 1, loader):
+            for batch in loader:
+                learn(model, *batch)
+            best = copy.deepcopy(model)
+        with pytest.raises(RuntimeError, match="this is a copy"):
+            next(best.epochs(0, 1, loader))
+        return best.module
+
+    same_as(alone(), run(store, script))
+
+
+def test_all_reduce_takes_the_operations_of_torch_that_are_sums(store: Any) -> None:
+    def script(rank: int, model: DistributedDataParallel) -> list[float]:
+        loader, (total, mean) = loader_of(), torch.full((2,), rank + 1.0)
+        for _ in model.epochs(0, 1, loader):
+            for batch in loader:
+                learn(model, *batch)
+            dist.all_reduce(total, op=dist.ReduceOp.SUM)
+            dist.all_reduce(mean, dist.ReduceOp.AVG)
+        return [float(total), float(mean)]
+
+    assert run(store, script, 2) == [[3.0, 1.5]] * 2
+    with pytest.raises(ValueError, match="MAX"):
+        dist.all_reduce(torch.zeros(1), dist.ReduceOp.MAX)
+
+
+def test_the_loader_has_the_dataset_and_the_sampler_as_that_of_torch() -> None:
+    sampler = DistributedSampler(X)
+    loader = TrainingLoader(DATA, BATCH, sampler=sampler, shuffle=False)
+    assert (loader.dataset, loader.sampler) == (DATA, sampler)
+    with pytest.raises(TypeError, match=r"RandomSampler.*coxless\.distributed\.DistributedSampler"):
+        TrainingLoader(DATA, BATCH, sampler=RandomSampler(DATA))
+    with pytest.raises(TypeError, match="shuffle cannot be given"):
+        loader_of(shuffle=True)
+    with pytest.raises(ValueError, match="batch_size is 0"):
+        TrainingLoader(DATA, 0, sampler=sampler)
