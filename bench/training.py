@@ -1,9 +1,10 @@
 """What a training step costs beside torch's DistributedDataParallel: time and peak memory.
 
-All train the same model in the same processes, in blocks that take turns. The ratio of two neighbouring blocks is
-what counts: a shared machine is slow at times, and it is then slow for all. For the peak memory each method has
-processes of its own. It is the highest resident memory of a rank. In brackets is the part of it that comes after the
-imports, which take most of the memory of a small model's rank.
+All train the same model, in blocks that take turns. The ratio of two neighbouring blocks is what counts: a shared
+machine is slow at times, and it is then slow for all. The peak memory is the highest resident memory of a rank. In
+brackets is the part of it that comes after the imports, which take most of the memory of a small model's rank.
+
+Each method has processes of its own. In a shared process, the method that began first had a third of the page faults.
 """
 
 import contextlib
@@ -16,8 +17,9 @@ import re
 import statistics
 import time
 from collections.abc import Callable, Iterator
+from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import click
 import torch
@@ -37,7 +39,7 @@ SAMPLES = 32
 WARM_UP = 4
 """Steps before the first block: groups, buckets and the state of the optimizer are made in them."""
 LONGEST = 600.0
-"""Seconds that one run may take."""
+"""Seconds that one block may take."""
 
 Steps = Iterator[None]
 """Each `next` makes one step."""
@@ -120,41 +122,30 @@ def begin(case: Case, method: str, rank: int, address: str) -> Steps:
     return METHODS[method](model, batch, rank, case.size, address)
 
 
-def time_blocks(rank: int, case: Case, address: str, blocks: int, seconds: float) -> dict[str, list[float]]:
-    """Seconds of a step, for each block of each method."""
-    steps = {method: begin(case, method, rank, address) for method in METHODS}
-    for each in steps.values():
-        for _ in range(WARM_UP):
-            next(each)
-    store = coxless.connect(address)
-    if rank == 0:
-        began = time.perf_counter()
-        for _ in range(WARM_UP):
-            next(steps["DDP"])
-        store.set("steps", str(max(2, round(seconds * WARM_UP / (time.perf_counter() - began)))))
-    else:
-        for _ in range(WARM_UP):
-            next(steps["DDP"])
-    count = int(store.get("steps"))
-    taken: dict[str, list[float]] = {method: [] for method in METHODS}
-    for block in range(blocks):
-        for method in METHODS if block % 2 else reversed(METHODS):
-            next(steps[method])
-            began = time.perf_counter()
-            for _ in range(count):
-                next(steps[method])
-            taken[method].append((time.perf_counter() - began) / count)
-    return taken
+class Block(NamedTuple):
+    """What was measured in some steps."""
+
+    seconds: float
+    """Of one step."""
+    peak: float
+    """The highest resident memory so far, in bytes."""
+    grown: float
+    """The part of it that has come after the imports."""
 
 
-def peak_memory(rank: int, case: Case, address: str, method: str) -> tuple[int, int]:
-    """The highest resident memory of this rank, and how much of it has come after the imports, in bytes."""
-    Path("/proc/self/clear_refs").write_text("5")  # the highest so far is forgotten
+def serve(orders: Connection, case: Case, method: str, rank: int, address: str) -> None:
+    """One rank: it makes as many steps as it is told, again and again."""
+    torch.set_num_threads(1)
+    Path("/proc/self/clear_refs").write_text("5")  # the highest memory so far is forgotten
     before = resident()
     steps = begin(case, method, rank, address)
-    for _ in range(2 * WARM_UP):
-        next(steps)
-    return resident(), resident() - before
+    while orders.poll(LONGEST):
+        count = orders.recv()
+        next(steps)  # brings the ranks together, and the model into the caches
+        began = time.perf_counter()
+        for _ in range(count):
+            next(steps)
+        orders.send(Block((time.perf_counter() - began) / count, resident(), resident() - before))
 
 
 def resident() -> int:
@@ -164,52 +155,64 @@ def resident() -> int:
     return int(found[1]) * 1024
 
 
-def on_ranks(size: int, work: Callable[..., Any], *arguments: object) -> list[Any]:
-    """What `work(rank, ...)` returns on each rank, in processes of their own, which meet on a store of their own."""
+@contextlib.contextmanager
+def ranks_of(case: Case, method: str) -> Iterator[list[Connection]]:
+    """Starts the ranks of one method, on a store of their own."""
     # fork, before anything here trains: torch is imported once for all
     context = multiprocessing.get_context("fork")
     with start_server() as server, contextlib.ExitStack() as stack:
         ends = []
-        for rank in range(size):
-            receiving, sending = context.Pipe(duplex=False)
-
-            def run(rank: int = rank, sending: Any = sending) -> None:
-                torch.set_num_threads(1)
-                sending.send(work(rank, *arguments[:1], server.address, *arguments[1:]))
-                sending.close()
-                os._exit(0)  # without saying farewell: nobody goes on after this
-
-            process = context.Process(target=run)
+        for rank in range(case.size):
+            mine, theirs = context.Pipe()
+            process = context.Process(target=serve, args=(theirs, case, method, rank, server.address))
             process.start()
-            sending.close()
+            theirs.close()
             stack.callback(process.join)
             stack.callback(process.kill)
-            ends.append(receiving)
-        results = []
-        deadline = time.monotonic() + LONGEST
-        for rank, end in enumerate(ends):
-            if not end.poll(max(0.0, deadline - time.monotonic())):
-                raise click.ClickException(f"rank {rank} has not finished within {LONGEST:g} s")
-            try:
-                results.append(end.recv())
-            except EOFError:
-                raise click.ClickException(f"rank {rank} failed; what it printed is above") from None
-        return results
+            ends.append(stack.enter_context(mine))
+        yield ends
+
+
+def block_of(ranks: list[Connection], steps: int) -> Block:
+    """The time of the slowest rank, and the mean of their memory."""
+    for end in ranks:
+        end.send(steps)
+    results = []
+    for rank, end in enumerate(ranks):
+        if not end.poll(LONGEST):
+            raise click.ClickException(f"rank {rank} has not finished within {LONGEST:g} s")
+        try:
+            results.append(end.recv())
+        except EOFError:
+            raise click.ClickException(f"rank {rank} failed; what it printed is above") from None
+    seconds, peak, grown = zip(*results, strict=True)
+    return Block(max(seconds), statistics.mean(peak), statistics.mean(grown))
+
+
+def measure(case: Case, blocks: int, seconds: float) -> dict[str, list[Block]]:
+    """The blocks of each method."""
+    with contextlib.ExitStack() as stack:
+        ranks = {method: stack.enter_context(ranks_of(case, method)) for method in METHODS}
+        first = {method: block_of(ranks[method], WARM_UP) for method in METHODS}
+        steps = max(2, round(seconds / first["DDP"].seconds))
+        taken: dict[str, list[Block]] = {method: [] for method in METHODS}
+        for block in range(blocks):
+            for method in METHODS if block % 2 else reversed(METHODS):
+                taken[method].append(block_of(ranks[method], steps))
+        return taken
 
 
 def compare(case: Case, blocks: int, seconds: float) -> str:
     """One line of the table."""
-    times = on_ranks(case.size, time_blocks, case, blocks, seconds)
-    slowest = {method: [max(row) for row in zip(*(each[method] for each in times), strict=True)] for method in METHODS}
+    taken = measure(case, blocks, seconds)
+    slowest = {method: [block.seconds for block in taken[method]] for method in METHODS}
     times_as_long = [
         spread([mine / theirs for mine, theirs in zip(slowest[method], slowest["DDP"], strict=True)])
         for method in METHODS
         if method != "DDP"
     ]
-    peak, grown = {}, {}
-    for method in METHODS:
-        of_ranks = on_ranks(case.size, peak_memory, case, method)
-        peak[method], grown[method] = map(statistics.mean, zip(*of_ranks, strict=True))
+    peak = {method: taken[method][-1].peak for method in METHODS}
+    grown = {method: taken[method][-1].grown for method in METHODS}
     cells = [
         case.model + (", BatchNorm" if case.batch_norm else ""),
         case.size,
