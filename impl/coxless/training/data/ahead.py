@@ -11,7 +11,7 @@ import torch
 from torch.utils.data import DataLoader, default_collate
 
 from coxless.training.data.loading import Loaded, Loading, Part, Task
-from coxless.training.data.workers import begin_worker
+from coxless.training.data.workers import begin_worker, no_garbage_collection
 
 Numbers = Callable[[Part], list[int]]
 """Returns the samples of a part."""
@@ -97,7 +97,8 @@ class Ahead:
         context = self._loader.multiprocessing_context or multiprocessing
         forked = self._loader.num_workers > 0 and context.get_start_method() == "fork"
         self._loader.worker_init_fn = partial(begin_worker, self._begin, forked)
-        return iter(self._loader)
+        with no_garbage_collection():
+            return iter(self._loader)
 
 
 class _Tasks:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import multiprocessing
 import os
 import signal
@@ -9,7 +10,8 @@ import socket
 import stat
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 
 from torch.utils.data import get_worker_info
 
@@ -31,6 +33,9 @@ def begin_worker(then: Callable[[int], None] | None, forked: bool, number: int) 
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     threading.Thread(target=_end_with_rank, args=(os.getppid(),), name="coxless-parent", daemon=True).start()
     if forked:
+        # The garbage of the rank may have a process group. Its end waits for threads that this process does not have.
+        gc.freeze()
+        gc.enable()
         drop_connections()
     info = get_worker_info()
     assert info is not None
@@ -39,6 +44,18 @@ def begin_worker(then: Callable[[int], None] | None, forked: bool, number: int) 
     object.__setattr__(info, "dataset", dataset.stream if isinstance(dataset, NumberedStream) else dataset)
     if then is not None:
         then(number)
+
+
+@contextmanager
+def no_garbage_collection() -> Iterator[None]:
+    """A worker that is forked within this collects no garbage before `begin_worker`."""
+    enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if enabled:
+            gc.enable()
 
 
 def _end_with_rank(parent: int) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import random
 import signal
@@ -18,6 +19,7 @@ import torch
 from torch.utils.data import get_worker_info
 
 from coxless.training import Batches, batch_at
+from coxless.training.data.workers import no_garbage_collection
 from tests.impl.training.loops.datasets import BATCH, SAMPLES, Images, Numbers, step_at
 
 WORKERS = pytest.mark.parametrize("workers", [0, 1])
@@ -177,6 +179,24 @@ def test_small_tensors_come_without_shared_memory_and_as_they_were() -> None:
     assert not sent["inputs"].is_shared()
     sent["inputs"][1] = -1
     assert sent["targets"][0] == -1, "they are views of one tensor"
+
+
+def collecting(samples: list[torch.Tensor]) -> bool:
+    gc.collect()
+    return gc.isenabled()
+
+
+@pytest.mark.usefixtures("loopback")
+def test_a_worker_leaves_the_garbage_of_its_rank_alone() -> None:
+    with no_garbage_collection():
+        circle = [torch.distributed.ProcessGroupGloo(torch.distributed.HashStore(), 0, 1)]
+        circle.append(circle)
+        del circle
+        options: Any = {"num_workers": 1, "multiprocessing_context": "fork", "timeout": 20}
+        batches = Batches(Numbers(), batch_size=BATCH, collate_fn=collecting, **options)
+    gc.collect()  # the workers of later tests may be those of torch
+    assert gc.isenabled()
+    assert batches(step_at(0)) is True
 
 
 def lazily(samples: list[torch.Tensor]) -> object:
