@@ -173,7 +173,7 @@ FAULTS: tuple[Fault, ...] = (
         (f"{TRAINING_STATE}test_an_address_that_was_damaged_never_gets_to_gloo",)),
     # --- training.group.direct_sum
     Fault("training.group.direct_sum:DirectSum.add",
-        "self._others", "self._others[:1]",
+        "self._between", "[]",
         "the gradients of the third rank are lost",
         ("impl/training/group/test_direct_sum.py",)),
     Fault("training.group.epoch_group:EpochGroup.finish",

@@ -40,7 +40,7 @@ from coxless.training.restart.checkpoints import Checkpoints
 from coxless.training.restart.saver import Saver
 from coxless.training.restart.termination import Terminated, Termination
 from coxless.training.state.rollback import Before
-from coxless.training.state.several import Optimizers, Scaler, Schedulers, optimizers_of, schedulers_of
+from coxless.training.state.several import Optimizers, Scaler, Schedulers, drop_gradients, optimizers_of, schedulers_of
 from coxless.training.state.training_state import Stateful, TrainingState
 from coxless.training.step import Observer, Step
 from coxless.training.update import Update
@@ -537,7 +537,7 @@ class DataParallel:
         participants.share_state(iteration, start_over=self._start_over)
 
     def _begin(self, iteration: IterationLike) -> Step:
-        self.optimizer.zero_grad()
+        drop_gradients(self.optimizer)
         self._before = Before(self._state)
         # Now, since the forward pass changes the buffers, on each rank in its own way.
         digest = None

@@ -20,10 +20,11 @@ SIZE = 3
 def participate(kind: Any, store: Any, index: int) -> list[object]:
     """Three collectives at once. Then the last participant goes, and the others try another one."""
     group = kind(store, index, SIZE, timedelta(seconds=5))
-    summed, copied, sent, came = (torch.arange(6.0).view(SIZE, 2) + 10 * index for _ in range(4))
+    summed, copied, sent, came = (torch.arange(6.0).view(SIZE - 1, 3) + 10 * index for _ in range(4))
     options = dist.BroadcastOptions()
     options.rootRank = 1
-    works = [group.allreduce([summed]), group.broadcast([copied], options), group.alltoall_base(came, sent, [], [])]
+    rows = [int(other != index) for other in range(SIZE)]
+    works = [group.allreduce([summed]), group.broadcast([copied], options), group.alltoall_base(came, sent, rows, rows)]
     while works:
         works.pop(0).wait()
     told = [each.tolist() for each in (summed, copied, sent, came)]

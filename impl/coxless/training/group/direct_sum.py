@@ -21,24 +21,33 @@ def suits(tensor: Tensor, size: int) -> bool:
 class DirectSum:
     """Room for the sum of one flat tensor, step after step."""
 
-    def __init__(self, tensor: Tensor, size: int) -> None:
-        """size: the number of participants."""
+    def __init__(self, tensor: Tensor, index: int, size: int) -> None:
+        """For participant `index` of `size`."""
         self._tensor = tensor
         # On the CPU wherever the tensor lies, so that all round in the same way.
-        self._copies, rows = torch.empty(2, size, len(tensor), dtype=tensor.dtype, device="cpu")
-        self._total, *self._others = rows
-        self.sent, self.came = self._copies.view(torch.uint8), rows.view(torch.uint8)
-        """A row of bytes for each participant, and one from each."""
+        rows = torch.empty(size - 1, len(tensor), dtype=tensor.dtype, device="cpu")
+        self._copies = None if size == 2 and tensor.is_cpu else torch.empty_like(rows)
+        sent = tensor[None] if self._copies is None else self._copies
+        in_order: list[Tensor] = [*rows[:index], sent[0], *rows[index:]]
+        self._first, *self._between, self._last = in_order
+        self.sent, self.came = sent.view(torch.uint8), rows.view(torch.uint8)
+        """A row of bytes for each other participant, and one from each."""
+        self.rows = [int(other != index) for other in range(size)]
+        """How many rows go to each participant, and come from it."""
 
     def fill(self) -> None:
-        """Copies the tensor into each row of `sent`."""
-        self._copies.copy_(self._tensor)
+        """Has the tensor in each row of `sent`."""
+        if self._copies is not None:
+            self._copies.copy_(self._tensor)
 
     def add(self) -> None:
-        """Replaces the tensor by the sum of what came.
+        """Replaces the tensor by the sum over all participants.
 
         It adds one row after the other. The order of `torch.sum` depends on the processor, and so do its last bits.
         """
-        for row in self._others:
-            self._total.add_(row)
-        self._tensor.copy_(self._total)
+        for row in self._between:
+            self._first.add_(row)
+        if self._tensor.is_cpu:
+            torch.add(self._first, self._last, out=self._tensor)
+        else:
+            self._tensor.copy_(self._first.add_(self._last))

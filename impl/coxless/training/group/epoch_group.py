@@ -110,12 +110,13 @@ class EpochGroup:
     def direct_sum(self, tensor: torch.Tensor) -> DirectSum | None:
         """Returns a quicker way than `start_all_reduce` to sum this flat tensor, if there is one."""
         gloo = isinstance(self._backend, dist.ProcessGroupGloo)
-        return DirectSum(tensor, self.size) if gloo and suits(tensor, self.size) else None
+        return DirectSum(tensor, self.index, self.size) if gloo and suits(tensor, self.size) else None
 
     def start_direct(self, direct: DirectSum) -> None:
         """As `start_all_reduce`, for the tensor that `direct_sum` was given."""
         direct.fill()
-        self._start(lambda backend: backend.alltoall_base(direct.came, direct.sent, [], []), direct.came, direct.add)
+        came, rows = direct.came, direct.rows
+        self._start(lambda backend: backend.alltoall_base(came, direct.sent, rows, rows), came, direct.add)
 
     def broadcast(self, tensor: torch.Tensor, source: int) -> None:
         """Replaces `tensor` by that of participant `source`."""

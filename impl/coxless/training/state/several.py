@@ -65,6 +65,17 @@ def optimizers_of(optimizer: Optimizer | Optimizers) -> tuple[Optimizer, ...]:
     return optimizer.each if isinstance(optimizer, Optimizers) else (optimizer,)
 
 
+def drop_gradients(optimizer: Optimizer | Optimizers) -> None:
+    """As `zero_grad`. What torch does around that takes up to 2 % of a small model's step."""
+    for each in optimizers_of(optimizer):
+        if getattr(each.zero_grad, "__func__", None) is not Optimizer.zero_grad:
+            each.zero_grad()  # the user's own may do more
+            continue
+        for group in each.param_groups:
+            for parameter in group["params"]:
+                parameter.grad = None
+
+
 def schedulers_of(scheduler: LRScheduler | Schedulers | None) -> tuple[LRScheduler, ...]:
     """Each scheduler by itself."""
     return scheduler.each if isinstance(scheduler, Schedulers) else () if scheduler is None else (scheduler,)

@@ -13,9 +13,10 @@ from tests.impl.training.ranks import with_groups
 pytestmark = pytest.mark.usefixtures("loopback")
 
 
+@pytest.mark.parametrize("size", [2, 3])
 @pytest.mark.parametrize("dtype", [torch.float64, torch.float32, torch.float16, torch.bfloat16])
-def test_all_get_the_bits_of_a_sum_in_their_order_step_after_step(store: Any, dtype: torch.dtype) -> None:
-    steps = torch.randn(2, 3, 101, dtype=dtype, generator=torch.Generator().manual_seed(0))
+def test_all_get_the_bits_of_a_sum_in_their_order_step_after_step(store: Any, dtype: torch.dtype, size: int) -> None:
+    steps = torch.randn(2, size, 101, dtype=dtype, generator=torch.Generator().manual_seed(0))
 
     def body(group: EpochGroup) -> list[object]:
         tensor, sums = torch.empty(101, dtype=dtype), []
@@ -28,7 +29,7 @@ def test_all_get_the_bits_of_a_sum_in_their_order_step_after_step(store: Any, dt
             sums.append(tensor.tolist())
         return sums
 
-    assert with_groups(store, 3, body) == 3 * [[reduce(torch.add, rows).tolist() for rows in steps]]
+    assert with_groups(store, size, body) == size * [[reduce(torch.add, rows).tolist() for rows in steps]]
 
 
 def test_nobody_gets_a_sum_without_a_participant(store: Any) -> None:

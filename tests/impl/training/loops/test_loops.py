@@ -209,6 +209,21 @@ def test_an_evaluation_over_parts_counts_every_sample_once(store: Any) -> None:
         assert [first for *_, first in counts] == [number == 0] * TOTAL
 
 
+def test_an_optimizer_with_a_zero_grad_of_its_own_gets_the_call(store: Any) -> None:
+    calls = []
+
+    class Own(torch.optim.SGD):  # type: ignore[misc]  # torch's types are not followed
+        def zero_grad(self) -> None:
+            calls.append(trainer.position)
+            super().zero_grad()
+
+    model = nn.Linear(1, 1)
+    trainer = DataParallel(Crew(Harbour(store, 1), 0), model, Own(model.parameters()))
+    for step in trainer.steps(2):
+        assert calls[-1] == step.position
+        model(torch.ones(1)).backward()
+
+
 def test_a_number_is_not_exchanged_while_gradients_are_on_their_way(store: Any) -> None:
     trainer = DataParallel(Crew(Harbour(store, 1), 0), *build_with_sgd(0))
     next(trainer.steps(1))

@@ -18,7 +18,7 @@ from coxless_traces.simulation.machine.threads import Event
 from coxless_traces.simulation.network.links import Network
 
 Source = int | Literal["sum", "each"]
-"""What a peer gets: the tensor of that peer, the sum of all, or a row of each."""
+"""What a peer gets: the tensor of that peer, the sum of all, or a row of each other one."""
 
 
 class Gloo:
@@ -106,7 +106,7 @@ class Peer:
             common = every[source] if isinstance(source, int) else reduce(torch.add, every)
             sent = max(self.network.scheduler.now, *(self.network.cut_off.get(peer.owner, 0.0) for peer in self.ring))
             for peer in self.ring:
-                result = every[:, peer.index] if source == "each" else common
+                result = _rows_for(peer.index, every) if source == "each" else common
                 peer._last = max(peer._last, sent + self.network.latency())
                 self.network.scheduler.call_at(peer._last, partial(peer._receive, number, result))
         return work
@@ -130,6 +130,11 @@ class Peer:
                 self.pending.pop(number).end("Connection closed by peer")
 
 
+def _rows_for(index: int, every: torch.Tensor) -> torch.Tensor:
+    """What the others have for one peer. None of them has a row for itself."""
+    return torch.stack([rows[index - (index > other)] for other, rows in enumerate(every) if other != index])
+
+
 class ProcessGroup:
     """`ProcessGroupGloo`. Its sockets are closed when nothing refers to it any more."""
 
@@ -151,6 +156,7 @@ class ProcessGroup:
         return self._peer.start(tensors[0], "sum", tensors[0])
 
     def alltoall_base(self, came: torch.Tensor, sent: torch.Tensor, *lengths: list[int]) -> Work:
+        assert lengths == 2 * ([int(peer is not self._peer) for peer in self._peer.ring],)
         return self._peer.start(sent, "each", came)
 
     def broadcast(self, tensors: list[torch.Tensor], options: Any) -> Work:
