@@ -38,6 +38,8 @@ SAMPLES = 32
 """In the batch of each rank."""
 WARM_UP = 4
 """Steps before the first block: groups, buckets and the state of the optimizer are made in them."""
+RATE = 0.0
+"""A step does the same work with any learning rate. With a real one, the deepest model soon is all NaN."""
 LONGEST = 600.0
 """Seconds that one block may take."""
 
@@ -71,7 +73,7 @@ def train_ddp(model: nn.Module, batch: Tensor, rank: int, size: int, address: st
     store = dist.PrefixStore("ddp", dist.TCPStore(host, int(port), is_master=False))
     dist.init_process_group("gloo", store=store, rank=rank, world_size=size)
     parallel = nn.parallel.DistributedDataParallel(model)
-    optimizer = torch.optim.SGD(model.parameters(), lr=1e-3, momentum=0.9)
+    optimizer = torch.optim.SGD(model.parameters(), lr=RATE, momentum=0.9)
     while True:
         optimizer.zero_grad()
         loss(parallel, batch).backward()
@@ -81,7 +83,7 @@ def train_ddp(model: nn.Module, batch: Tensor, rank: int, size: int, address: st
 
 def train_coxless(model: nn.Module, batch: Tensor, rank: int, size: int, address: str) -> Steps:
     with coxless.join(address, rank=rank, world_size=size) as crew:
-        trainer = DataParallel(crew, model, torch.optim.SGD(model.parameters(), lr=1e-3, momentum=0.9))
+        trainer = DataParallel(crew, model, torch.optim.SGD(model.parameters(), lr=RATE, momentum=0.9))
         for step in trainer.steps(1 << 40):
             if step.position:
                 yield
@@ -93,7 +95,7 @@ def train_torchft(model: nn.Module, batch: Tensor, rank: int, size: int, address
     _lighthouse, manager = manager_of(rank, size, coxless.connect(address), "training")
     from torchft import DistributedDataParallel, Optimizer
 
-    optimizer = torch.optim.SGD(model.parameters(), lr=1e-3, momentum=0.9)
+    optimizer = torch.optim.SGD(model.parameters(), lr=RATE, momentum=0.9)
     parallel, wrapped = DistributedDataParallel(manager, model), Optimizer(manager, optimizer)
     while True:
         wrapped.zero_grad()
