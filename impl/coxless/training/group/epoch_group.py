@@ -32,6 +32,7 @@ from coxless.stores.outage import Outage
 from coxless.stores.torch_stores import close_store, fresh_clone
 from coxless.training.group.direct_sum import DirectSum, suits
 from coxless.training.group.pending_work import Background
+from coxless.training.group.scheduling import batch_threads
 from coxless.training.group.sealed_store import NamedPrefix, SealedStore
 
 logger = logging.getLogger(__name__)
@@ -53,7 +54,8 @@ def make_gloo(store: Store, rank: int, size: int, timeout: timedelta) -> Any:
     The interface is chosen as everywhere in torch: GLOO_SOCKET_IFNAME, else the one of the host name.
     """
     sealed = SealedStore(store)
-    group = dist.ProcessGroupGloo(sealed, rank, size, timeout)
+    with batch_threads():
+        group = dist.ProcessGroupGloo(sealed, rank, size, timeout)
     weakref.finalize(group, _forget, sealed).atexit = False  # keeps it alive as long as the group
     return group
 

@@ -99,6 +99,9 @@ class Os(Overlay):
             raise Killed
         return os.write(descriptor, data)
 
+    def sched_setscheduler(self, *_: object) -> None:
+        """All simulated threads are one real thread, which keeps its policy."""
+
     @property
     def environ(self) -> dict[str, str]:
         return self._process.environment
