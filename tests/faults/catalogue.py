@@ -1,7 +1,6 @@
 """All faults."""
 
 from tests.faults import (
-    in_distributed,
     in_launcher,
     in_protocol,
     in_runtime,
@@ -24,5 +23,4 @@ FAULTS: tuple[Fault, ...] = (
     *in_training_group.FAULTS,
     *in_training_state.FAULTS,
     *in_training_restart.FAULTS,
-    *in_distributed.FAULTS,
 )

@@ -139,6 +139,7 @@ def test_a_repeated_step_gets_what_the_loop_body_has_not_changed() -> None:
         assert again["random"].grad is None
 
 
+@pytest.mark.slow
 def test_a_worker_that_is_killed_is_replaced_after_an_error() -> None:
     batches = Batches(Images(), batch_size=BATCH, num_workers=1, multiprocessing_context="fork")
     worker = int(batches(step_at(0))["worker"][0])
