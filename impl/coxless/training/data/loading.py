@@ -11,7 +11,6 @@ from torch._utils import ExceptionWrapper
 from torch.utils.data import Dataset, TensorDataset, default_collate, get_worker_info
 
 from coxless.training.data.generators import generators_kept, seed_generators
-from coxless.training.data.packing import Packed
 from coxless.training.data.sharding import seed_of
 from coxless.training.data.streams import NumberedStream
 
@@ -67,12 +66,19 @@ class Loading(Dataset[Any]):  # type: ignore[misc]  # torch's types are not foll
         """Begin a series. Tasks of earlier ones are skipped from now on."""
         self._series.value = series
 
-    def __getitem__(self, task: Task) -> Loaded | Packed:
+    def __getitem__(self, task: Task) -> Loaded:
+        if not task.numbers:
+            return Loaded(task.series)
+        if type(self.dataset) is TensorDataset and self._collate is default_collate:
+            # No code of the user's runs, so nothing has to be seeded, and all rows can be taken at once.
+            rows = torch.tensor(task.numbers, device="cpu")
+            return Loaded(task.series, [tensor[rows].contiguous() for tensor in self.dataset.tensors])
         worker = get_worker_info()
         if worker is None:
-            return self.in_rank(task)
+            with generators_kept():
+                return self._loaded(task)
         try:
-            return Packed(self._loaded(task))
+            return self._loaded(task)
         except _Outdated:
             return Loaded(task.series)
         except Exception as error:  # noqa: BLE001  (raised again in the rank, if it still waits for this part)
@@ -80,22 +86,11 @@ class Loading(Dataset[Any]):  # type: ignore[misc]  # torch's types are not foll
             where = f"in DataLoader worker process {worker.id}, at position {task.part.position}: {cause}"
             return Loaded(task.series, failure=ExceptionWrapper(where=where))
 
-    def in_rank(self, task: Task) -> Loaded:
-        """Loads a task in a rank without workers, where the model draws from the same generators."""
-        with generators_kept():
-            return self._loaded(task)
-
     def _loaded(self, task: Task) -> Loaded:
-        if not task.numbers:
-            return Loaded(task.series)
         batch = self._load(task)
         return Loaded(task.series, batch, length=self.dataset.length if isinstance(self.dataset, NumberedStream) else 0)
 
     def _load(self, task: Task) -> Any:
-        if type(self.dataset) is TensorDataset and self._collate is default_collate:
-            # No code of the user's runs, so nothing has to be seeded, and all rows can be taken at once.
-            rows = torch.tensor(task.numbers, device="cpu")
-            return [tensor[rows].contiguous() for tensor in self.dataset.tensors]
         seed_generators(seed_of(self._seed, "load", task.part.position, task.part.participant))
         several = getattr(self.dataset, "__getitems__", None)  # some datasets are faster with it, as torch knows
         return self._collate(several(task.numbers) if several else self._samples(task))

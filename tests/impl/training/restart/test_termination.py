@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import signal
+import subprocess
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -158,10 +160,10 @@ def from_a_fork() -> None:
     os._exit(0 if code == -signal.SIGTERM else 1)
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(("act", "code"), [(twice_at_once, 0), (twice, -signal.SIGTERM), (from_a_fork, 0)])
 def test_a_second_sigterm_or_one_to_a_forked_process_ends_it_at_once(act: Callable[[], None], code: int) -> None:
-    def process() -> None:
-        watching()
-        act()
-
-    assert in_child(process) == code
+    # No fork of this process: it may have the threads of gRPC, and a fork of such a fork has crashed.
+    script = f"import os, {__name__} as tests; tests.watching(); tests.{act.__name__}(); os._exit(0)"
+    ended = subprocess.run([sys.executable, "-c", script], cwd=Path(__file__).parents[4], timeout=120, check=False)
+    assert ended.returncode == code
