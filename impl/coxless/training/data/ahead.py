@@ -93,7 +93,7 @@ class Ahead:
 
     def _start(self) -> Iterator[Loaded]:
         if not self._loader.num_workers and not self._loader.pin_memory:  # the DataLoader would only take time
-            return map(self._loading.in_rank, self._tasks)
+            return map(self._loading.__getitem__, self._tasks)
         context = self._loader.multiprocessing_context or multiprocessing
         forked = self._loader.num_workers > 0 and context.get_start_method() == "fork"
         self._loader.worker_init_fn = partial(begin_worker, self._begin, forked)

@@ -1,48 +1,32 @@
-"""How a batch gets from a worker to its rank.
+"""How a small tensor gets from a worker to its rank.
 
 torch gives each tensor a piece of shared memory, and hands it over on a new connection. That takes a millisecond,
-whatever the size. Labels and tokens are quicker in the message itself.
+whatever the size. Labels and tokens are quicker in the DataLoader's message itself.
 """
 
 from __future__ import annotations
 
 import ctypes
-import pickle
 from multiprocessing.reduction import ForkingPickler
 from typing import Any
 
 import torch
+from torch.multiprocessing.reductions import reduce_storage
 
 SMALL = 16 << 10
 """The most bytes of a tensor's memory that go in the message."""
 
 
-class Packed:
-    """A value that is pickled already. Whoever unpickles this gets the value.
-
-    The DataLoader pickles on a thread that drops what it cannot pickle. The rank would wait for it for ever.
-    """
-
-    def __init__(self, value: object) -> None:
-        """Raises TypeError for a value that cannot be pickled."""
-        try:
-            self._pickled = bytes(_Pickler.dumps(value))
-        except Exception as error:
-            raise TypeError(
-                f"the batch cannot be sent from the worker to its rank ({error}): leave that out of it, or take "
-                "num_workers=0"
-            ) from error
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return pickle.loads, (self._pickled,)
+def send_small_tensors_as_bytes() -> None:
+    """From now on this process sends a copy of a small tensor, over any queue. Call it only in a worker."""
+    # The memory, and not the tensor: torch still sees to types and strides, and views stay views of each other.
+    ForkingPickler.register(torch.UntypedStorage, _reduce)
 
 
-class _Pickler(ForkingPickler):
-    def reducer_override(self, value: Any) -> Any:
-        # The memory, and not the tensor: torch still sees to types and strides, and views stay views of each other.
-        if type(value) is torch.UntypedStorage and value.device.type == "cpu" and 0 < value.nbytes() <= SMALL:
-            return _storage_of, (ctypes.string_at(value.data_ptr(), value.nbytes()),)
-        return NotImplemented
+def _reduce(storage: torch.UntypedStorage) -> Any:
+    if storage.device.type == "cpu" and 0 < storage.nbytes() <= SMALL:
+        return _storage_of, (ctypes.string_at(storage.data_ptr(), storage.nbytes()),)
+    return reduce_storage(storage)
 
 
 def _storage_of(data: bytes) -> torch.UntypedStorage:

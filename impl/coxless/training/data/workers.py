@@ -15,6 +15,7 @@ from contextlib import contextmanager
 
 from torch.utils.data import get_worker_info
 
+from coxless.training.data.small_tensors import send_small_tensors_as_bytes
 from coxless.training.data.streams import NumberedStream
 
 WATCH_EVERY = 0.2
@@ -37,6 +38,7 @@ def begin_worker(then: Callable[[int], None] | None, forked: bool, number: int) 
         gc.freeze()
         gc.enable()
         drop_connections()
+    send_small_tensors_as_bytes()
     info = get_worker_info()
     assert info is not None
     # The DataLoader loads from `Loading`, but the user's functions look for the user's dataset. The class is frozen.

@@ -200,16 +200,6 @@ def test_a_worker_leaves_the_garbage_of_its_rank_alone() -> None:
     assert batches(step_at(0)) is True
 
 
-def lazily(samples: list[torch.Tensor]) -> object:
-    return (sample for sample in samples)
-
-
-def test_a_batch_that_cannot_be_pickled_is_an_error_and_no_endless_wait() -> None:
-    batches = Batches(Numbers(), batch_size=BATCH, collate_fn=lazily, num_workers=1, timeout=20)
-    with pytest.raises(TypeError, match=r"the batch cannot be sent .*generator"):
-        batches(step_at(0))
-
-
 def test_a_worker_knows_the_dataset_of_the_user() -> None:
     def begin(number: int) -> None:
         info = get_worker_info()
