@@ -20,7 +20,7 @@ from typing import Any
 from torch import __version__ as torch_version
 from torch.distributed import DistNetworkError, DistStoreError, Store
 
-from coxless.errors import CorruptStoreError, StoreUnreachableError, UnfitStoreError
+from coxless.errors import CorruptStoreError, CoxlessError, StoreUnreachableError, UnfitStoreError
 from coxless.protocol import keys
 from coxless.protocol.operations import ConnectionBroken
 from coxless.protocol.values import corrupt
@@ -33,6 +33,7 @@ from coxless.stores.torch_stores import (
     close_store,
     fresh_clone,
     has_native_barrier,
+    is_transient,
     kind_of,
     socket_of,
 )
@@ -215,6 +216,8 @@ class Connection:
 
     def timed_out(self, error: RuntimeError) -> bool:
         """Return False if the error says that the time of a wait is over. Raise any other error again."""
+        if isinstance(error, CoxlessError):
+            raise error
         # Where a store has its own class for it, a plain RuntimeError is somebody else's: a signal handler raised it.
         if isinstance(error, DistStoreError) or (self._kind.plain_timeouts and "imeout" in str(error)):
             return False
@@ -349,6 +352,8 @@ class Connection:
                     self._outage.over(address(fresh))
                     return
                 except (RuntimeError, OSError) as error:  # DistNetworkError and the like
+                    if not is_transient(error):
+                        raise
                     reason = str(error).partition("\n")[0]
                     # A quick failure is a refusal: the store is down, not busy. Then find it as soon as somebody
                     # restarts it.

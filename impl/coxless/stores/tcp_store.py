@@ -13,7 +13,7 @@ from typing import TypeVar
 from torch import __version__ as torch_version
 from torch.distributed import Store, TCPStore
 
-from coxless.errors import StoreUnreachableError, UnfitStoreError
+from coxless.errors import CoxlessError, StoreUnreachableError, UnfitStoreError
 from coxless.protocol import keys
 from coxless.stores.address import TcpAddress, host_and_port, not_an_address
 from coxless.stores.blocking_calls import Attempt
@@ -219,6 +219,8 @@ def _within(deadline: float, timeout: timedelta, action: Callable[[], T], addres
         )
     try:
         return attempt.result()
+    except CoxlessError:
+        raise
     except (RuntimeError, OSError) as error:  # DistNetworkError and the like
         reason = str(error).partition("\n")[0]
         raise StoreUnreachableError(f"the store at {address} does not answer as one: {reason}") from error

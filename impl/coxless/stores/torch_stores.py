@@ -5,6 +5,7 @@ from datetime import timedelta
 
 from torch.distributed import PrefixStore, Store
 
+from coxless.errors import CoxlessError
 from coxless.protocol import keys
 from coxless.stores.kinds import StoreKind, kind_owning
 
@@ -39,6 +40,11 @@ def fresh_clone(origin: Store) -> Store:
         close_store(clone)
         raise
     return clone
+
+
+def is_transient(error: BaseException) -> bool:
+    """Whether another attempt to connect may end otherwise. Of the library's own errors, only an OSError may."""
+    return isinstance(error, OSError) or (isinstance(error, RuntimeError) and not isinstance(error, CoxlessError))
 
 
 def close_store(store: Store) -> None:

@@ -86,6 +86,16 @@ def test_the_end_of_a_wait_is_an_answer_and_no_other_error_is(
             connection.barrier("k", 9, SHORT)
 
 
+def test_an_error_of_the_library_is_taken_for_no_timeout_and_no_outage(monkeypatch: pytest.MonkeyPatch) -> None:
+    connection = Connection(dist.HashStore())
+    connection.arrive = raising(CorruptStoreError("the key holds 'timeout'"))
+    with pytest.raises(CorruptStoreError):
+        connection.barrier("k", 2, SHORT)
+    monkeypatch.setattr(module, "fresh_clone", raising(UnfitStoreError("too old")))
+    with pytest.raises(UnfitStoreError):
+        connection.reconnect(time.monotonic() + 5)
+
+
 def test_the_last_to_come_opens_the_barrier_and_nobody_before(store: VirtualStore, connection: Connection) -> None:
     assert [connection.barrier("k", 3, SHORT) for _ in range(3)] == [False, False, True]
     assert store.data == {"k:added": "3", "k:open": "1"}

@@ -24,12 +24,12 @@ import torch
 import torch.distributed as dist
 from torch.distributed.distributed_c10d import Store
 
-from coxless.errors import CollectiveError
+from coxless.errors import CollectiveError, CoxlessError
 from coxless.protocol.operations import ConnectionBroken
 from coxless.stores.blocking_calls import start_in_torch
 from coxless.stores.connection import Connection
 from coxless.stores.outage import Outage
-from coxless.stores.torch_stores import close_store, fresh_clone
+from coxless.stores.torch_stores import close_store, fresh_clone, is_transient
 from coxless.training.group.direct_sum import DirectSum, suits
 from coxless.training.group.pending_work import Background
 from coxless.training.group.scheduling import batch_threads
@@ -159,6 +159,8 @@ class EpochGroup:
             return
         try:
             work = launch(self._backend)
+        except CoxlessError:
+            raise
         except RuntimeError as error:
             reason = _reason(error)
         else:
@@ -180,6 +182,8 @@ class EpochGroup:
             seconds = WATCH_EVERY
         try:
             work.wait()  # returns, or raises, at once
+        except CoxlessError:
+            raise
         except RuntimeError as error:
             return _reason(error)
         return None
@@ -206,6 +210,8 @@ def _wait_in_gloo(work: Any, seconds: float) -> bool:
     """Waits so long for the work; says whether it has ended."""
     try:
         work.wait(timedelta(seconds=seconds))
+    except CoxlessError:
+        raise
     except RuntimeError:
         return bool(work.is_completed())
     return True
@@ -278,7 +284,7 @@ def open_group(
         wait = WATCH_EVERY
     if failures:
         # No network's doing: another attempt would end in the same way.
-        if not isinstance(failures[0], RuntimeError | OSError):
+        if not is_transient(failures[0]):
             raise failures[0]
         raise CollectiveError(f"while the group was made: {_reason(failures[0])}")
     return EpochGroup(made.pop(), index, size, watch=watch, background=background)
