@@ -89,6 +89,7 @@ class Crew:
         self._fast: FastPath | None = None
         self._vote: tuple[bool, bool | None] = (True, None)
         self._left = False
+        self._pid = os.getpid()
         self._of_hosts = of_hosts
         self._timeout = timing.timeout.total_seconds()
         self._over: CoxlessError | None = None
@@ -456,7 +457,7 @@ class Crew:
         self._leave(last_out=True, patience=LEAVE_PATIENCE)
 
     def _leave(self, *, last_out: bool, patience: float) -> None:
-        if self._left:
+        if self._left or os.getpid() != self._pid:  # a forked child that exits must not leave in its parent's name
             return
         self._fast, self._left = None, True
         if self._recorder is not None:

@@ -12,6 +12,8 @@ being made, for up to `EXIT_LIMIT`.
 """
 
 import atexit
+import ctypes
+import os
 import threading
 import time
 import weakref
@@ -25,6 +27,7 @@ EXIT_LIMIT = 2.0
 
 _threads: "weakref.WeakSet[threading.Thread]" = weakref.WeakSet()
 _lock = threading.Lock()
+_with_threads: "weakref.WeakSet[object]" = weakref.WeakSet()
 
 
 class Attempt(Generic[T]):
@@ -96,6 +99,25 @@ def at_end(free: Callable[[], object], in_flight: Callable[[], bool]) -> None:
             time.sleep(0.005)
 
     atexit.register(end)
+
+
+def leak_in_forks(thing: T) -> T:
+    """Return `thing`, which a forked child will never destroy, not even when its interpreter shuts down.
+
+    The destructors of a process group and of a store server join their threads. A child has none of them, and hangs.
+    """
+    _with_threads.add(thing)
+    return thing
+
+
+def _after_fork() -> None:
+    global _lock
+    _lock = threading.Lock()
+    for thing in _with_threads:
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(thing))
+
+
+os.register_at_fork(after_in_child=_after_fork)
 
 
 @atexit.register

@@ -14,6 +14,7 @@ import socket
 from typing import TYPE_CHECKING, Any
 
 from coxless.errors import AddressError
+from coxless.stores.blocking_calls import leak_in_forks
 
 if TYPE_CHECKING:
     from torch.distributed import TCPStore
@@ -85,7 +86,7 @@ def listen(bound: socket.socket, host: str, **options: Any) -> "TCPStore":
         options |= {"is_master": True, "wait_for_workers": False, "use_libuv": True}
         if takes_a_socket():
             options["master_listen_fd"] = os.dup(bound.fileno())  # the server's own from here on
-        return TCPStore(reachable(resolve(host)), bound.getsockname()[1], **options)
+        return leak_in_forks(TCPStore(reachable(resolve(host)), bound.getsockname()[1], **options))
 
 
 def warn_if_open(address: str) -> None:

@@ -5,9 +5,8 @@ watchdog, looks at all connections ten times a second. It frees a call when
 
 - its reply is overdue;
 - the deadline of its caller has passed;
-- a signal has come. Python runs a signal's handler in the main thread, between two of its instructions. Without the
-  watchdog, Ctrl-C
-  would wait for the reply of a stopped store.
+- a signal has come, other than a mere notification. Python runs a signal's handler in the main thread, between two of
+  its instructions. Without the watchdog, Ctrl-C would wait for the reply of a stopped store.
 """
 
 import os
@@ -24,7 +23,9 @@ _TICK = 0.1
 """Time (s) between two looks at the connections."""
 _SIGNAL_TICKS = 4
 """So many ticks after a signal the watchdog frees a call that was in flight, so that the handler can run. This is
-longer than the usual patience at a barrier: a store that answers must not lose a connection to each SIGCHLD."""
+longer than the usual patience at a barrier: a store that answers must not lose a connection to each signal."""
+_NOTIFICATIONS = frozenset({signal.SIGCHLD, signal.SIGCONT, signal.SIGURG, signal.SIGWINCH, signal.SIGPROF})
+"""Signals whose handlers can wait for the end of a call. Each DataLoader worker that exits causes a SIGCHLD."""
 _PAST_DEADLINE = 2
 """A call must have been in flight for so many ticks before a passed deadline ends it. So a store that answers has time
 to do so."""
@@ -80,6 +81,12 @@ class Watchdog:
         """Watch the connection no longer."""
         with self._lock:
             self._connections.pop(connection, None)
+
+    def after_fork(self) -> None:
+        """Forget the parent's connections: a shutdown of their sockets in the child would break them for both."""
+        self._connections = weakref.WeakKeyDictionary()
+        self._lock = threading.Lock()
+        self._signals.after_fork()
 
     def free_all(self) -> None:
         """Free every blocked call, because the process ends."""
@@ -139,17 +146,25 @@ class SignalWakeup:
         read.setblocking(False)
         write.setblocking(False)
         before = signal.set_wakeup_fd(write.fileno(), warn_on_full_buffer=False)
-        if before != -1 and self._write is None:
+        if before != -1:
             signal.set_wakeup_fd(before)
             return
-        self._read, self._write = read, write  # after a fork the sockets before these are the parent's
+        self._read, self._write = read, write
+
+    def after_fork(self) -> None:
+        """Give up the inherited descriptor, through which the parent would take the child's signals for its own."""
+        if self._write is not None:
+            before = signal.set_wakeup_fd(-1)
+            if before != self._write.fileno():  # another library has replaced it
+                signal.set_wakeup_fd(before)
+        self._read = self._write = None
 
     def arrived(self) -> bool:
-        """Whether a signal that has a handler in Python has come since the last call."""
+        """Whether a signal that has a handler in Python, and is no mere notification, has come since the last call."""
         if self._read is None:
             return False
         try:
-            return bool(self._read.recv(65536))
+            return not _NOTIFICATIONS.issuperset(self._read.recv(65536))
         except BlockingIOError:
             return False
 
@@ -157,3 +172,4 @@ class SignalWakeup:
 watchdog = Watchdog()
 """The watchdog of this process."""
 at_end(watchdog.free_all, watchdog.in_flight)
+os.register_at_fork(after_in_child=watchdog.after_fork)

@@ -83,8 +83,8 @@ BOTH = """
 import os, runpy, sys
 import torch.distributed as dist
 
-# DDP's group stays to the end. Gloo's destructor waits for its threads with the GIL held: right after a collective one
-# of them may still need the GIL, and in a forked worker they do not exist.
+# DDP's group stays to the end. If torch's reducer drops the last reference, Gloo's destructor joins its threads with
+# the GIL held, and deadlocks with one that needs the GIL to free a tensor. See docs/start/faq.md.
 kept, destroy = [], dist.destroy_process_group
 dist.destroy_process_group = lambda: (kept.append(dist.group.WORLD), destroy())
 for name, script in zip("ab", sys.argv[1:]):

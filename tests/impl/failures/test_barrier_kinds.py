@@ -44,11 +44,9 @@ def with_old_torch(monkeypatch: pytest.MonkeyPatch) -> Callable[[Callable[[], An
 @pytest.mark.slow
 @needs_native_barrier
 def test_the_two_kinds_count_apart(
-    address: str, with_old_torch: Callable[[Callable[[], Connection]], Connection], monkeypatch: pytest.MonkeyPatch
+    address: str, with_old_torch: Callable[[Callable[[], Connection]], Connection]
 ) -> None:
     """On one key, the `add` of one kind would release the other kind while the third rank is still missing."""
-    # Any signal would end a wait as long as this one, such as the SIGCHLD of an earlier test's worker.
-    monkeypatch.setattr("coxless.stores.watchdog._SIGNAL_TICKS", 1000)
     store = coxless.connect(address)
     new, newer = Connection(store), Connection(store)
     old, older = (with_old_torch(lambda: Connection(store)) for _ in range(2))

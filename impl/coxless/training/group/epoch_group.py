@@ -26,7 +26,7 @@ from torch.distributed.distributed_c10d import Store
 
 from coxless.errors import CollectiveError, CoxlessError
 from coxless.protocol.operations import ConnectionBroken
-from coxless.stores.blocking_calls import start_in_torch
+from coxless.stores.blocking_calls import leak_in_forks, start_in_torch
 from coxless.stores.connection import Connection
 from coxless.stores.outage import Outage
 from coxless.stores.torch_stores import close_store, fresh_clone, is_transient
@@ -264,7 +264,7 @@ def open_group(
             with ExitStack() as opened:
                 own = fresh_clone(store)
                 opened.callback(close_store, own)
-                made.append(make(NamedPrefix(_prefix(epoch), own), index, size, timeout))
+                made.append(leak_in_forks(make(NamedPrefix(_prefix(epoch), own), index, size, timeout)))
                 # The backend may use its store as long as it lives. An EtcdStore does not close itself.
                 weakref.finalize(made[0], background.call, opened.pop_all().close).atexit = False
         except BaseException as error:  # noqa: BLE001  (raised below, in the caller's thread)

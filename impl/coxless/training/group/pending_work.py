@@ -23,9 +23,9 @@ IDLE = 1.0
 class Background:
     """One daemon thread that holds pending work until it has ended, and makes calls in the order given.
 
-    Dropping a process group while its work is pending blocks until the group's timeout, with the interpreter's lock
-    held: so a group that was given up is parked here, together with the buffers that the work may still write into,
-    and its last reference goes away only after the work has completed.
+    Dropping a process group while its work is pending blocks until the group's timeout. So a group that was given up
+    is parked here, together with the buffers that the work may still write into, and its last reference goes away only
+    after the work has completed.
     """
 
     def __init__(self) -> None:
