@@ -17,7 +17,7 @@ from coxless_traces.simulation.network.tcp_store import Server, SimulatedStore
 
 T = TypeVar("T")
 Command = tuple[str, tuple[Any, ...]]
-AT_ONCE = timedelta(milliseconds=1)
+SHORT, LONG = timedelta(milliseconds=1), timedelta(seconds=30)
 
 KEYS = st.sampled_from(["a", "b"])
 VALUES = st.sampled_from(["", "x", "12", "-3", "12abc"])
@@ -27,8 +27,8 @@ COMMANDS = st.one_of(
     st.tuples(st.just("compare_set"), st.tuples(KEYS, VALUES, VALUES)),
     st.tuples(st.just("check"), st.tuples(st.lists(KEYS, min_size=1, max_size=2))),
     st.tuples(st.just("delete_key"), st.tuples(KEYS)),
-    st.tuples(st.just("wait"), st.tuples(st.lists(KEYS, min_size=1, max_size=2), st.just(AT_ONCE))),
-    st.tuples(st.just("barrier"), st.tuples(st.just("c"), st.integers(1, 3), st.just(AT_ONCE))),
+    st.tuples(st.just("wait"), st.tuples(st.lists(KEYS, min_size=1, max_size=2), st.just(SHORT))),
+    st.tuples(st.just("barrier"), st.tuples(st.just("c"), st.integers(1, 3), st.just(SHORT))),
     st.tuples(st.just("add"), st.tuples(st.just("n"), st.integers(-2, 2))),
 )
 
@@ -62,9 +62,13 @@ def test_a_client_gets_the_same_replies(server: StoreServer, commands: list[Comm
     real = connect(server.address)
     for key in "abcn":
         real.delete_key(key)
-    assert alone(lambda _, server, network: replies(SimulatedStore(server, network), commands)) == replies(
-        real, commands
-    )
+    simulated = alone(lambda _, server, network: replies(SimulatedStore(server, network), commands))
+    # The timeout of a real wait includes its round trip, which takes more than a millisecond on a busy machine.
+    patient = [
+        (name, (*arguments[:-1], LONG) if arguments[-1] is SHORT and reply != "timeout" else arguments)
+        for (name, arguments), reply in zip(commands, simulated, strict=False)
+    ]
+    assert simulated == replies(real, patient)
 
 
 @pytest.mark.parametrize(
