@@ -1,5 +1,7 @@
 """The errors that users catch."""
 
+from torch.distributed import DistError
+
 import coxless.training
 from coxless import errors
 
@@ -12,9 +14,11 @@ def test_every_error_is_a_coxless_error_and_ends_in_error() -> None:
         assert error.__name__.endswith("Error")
 
 
-def test_no_error_is_taken_for_a_timeout_or_a_lost_connection_of_torch() -> None:
-    """Torch raises RuntimeErrors for these. So `except RuntimeError` around a store operation catches only them."""
-    assert not [error for error in ALL if issubclass(error, RuntimeError)]
+def test_every_error_is_a_runtime_error_and_none_is_one_of_torch() -> None:
+    """Programs catch RuntimeError. The library tells its own errors from torch's timeouts by their classes."""
+    for error in ALL:
+        assert issubclass(error, RuntimeError)
+        assert not issubclass(error, DistError)
 
 
 def test_the_earlier_names_can_still_be_caught() -> None:

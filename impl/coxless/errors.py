@@ -4,11 +4,10 @@ All of them are CoxlessErrors. Wrong arguments are ValueErrors and TypeErrors, a
 """
 
 
-class CoxlessError(Exception):
+class CoxlessError(RuntimeError):
     """Base of the errors that this library raises.
 
-    It is not a RuntimeError. Torch raises those for timeouts and lost connections, and an `except` for them must not
-    catch errors of this library.
+    Torch's timeouts and lost connections are RuntimeErrors too. To tell them apart, catch CoxlessError first.
     """
 
 

@@ -67,6 +67,8 @@ def expect_ranks(address: str, run_id: str, ranks: Iterable[int]) -> None:
     store = connect(address)
     try:
         unmark_abandoned(store, prefix_of(run_id) if run_id else present_run(store), ranks)
+    except CoxlessError:
+        raise
     except RuntimeError as error:  # all errors of torch's stores
         reason = str(error).partition("\n")[0]
         raise StoreUnreachableError(
