@@ -274,7 +274,7 @@ FAULTS: tuple[Fault, ...] = (
         "min(CHUNK_BYTES, total - start)", "CHUNK_BYTES",
         "the last piece is longer than the rest of the data",
         (f"{STATE_TRANSFER}test_a_tensor_larger_than_a_piece_arrives",)),
-    Fault("training.state.transfer:_bytes",
+    Fault("training.group.agreement:bytes_of",
         "tensor.detach().resolve_conj().resolve_neg().contiguous()", "tensor.detach().contiguous()",
         "a conjugated tensor arrives as its conjugate",
         (f"{STATE_AS_NUMBERS}test_views_arrive_as_what_they_show",)),

@@ -105,7 +105,7 @@ class Attempt:
             raise RuntimeError("call step.average() first: until then the gradients are on their way")
         if self._failure is not None:
             return None
-        total = tensor.detach().to(self._device, copy=True)
+        total = tensor.detach().to(self._device, copy=True, memory_format=torch.contiguous_format)
         try:
             self._group.all_reduce(total)
         except CollectiveError as error:

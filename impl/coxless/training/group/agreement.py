@@ -92,6 +92,13 @@ def odd_ones(values: Sequence[Hashable], indices: Sequence[int]) -> tuple[int, l
     return reference, [index for index in indices if values[index] != values[reference]]
 
 
+def bytes_of(tensor: Tensor) -> Tensor:
+    """The elements of a tensor as bytes, in row-major order; a view if it is contiguous."""
+    dense = tensor.detach().resolve_conj().resolve_neg().contiguous()
+    # Not `reshape`: a tensor of one element or none counts as contiguous with any stride, and keeps it.
+    return dense.as_strided((dense.numel(),), (1,)).view(torch.uint8)
+
+
 def weights_digest(tensors: Sequence[Tensor]) -> int:
     """64 bits that tell whether two ranks hold the same numbers, to the bit; the same on every kind of device.
 
@@ -100,7 +107,7 @@ def weights_digest(tensors: Sequence[Tensor]) -> int:
     """
     digest = 0
     for tensor in tensors:
-        flat = tensor.detach().resolve_conj().resolve_neg().contiguous().reshape(-1).view(torch.uint8)
+        flat = bytes_of(tensor)
         digest = (digest * 1_000_003 + flat.numel()) % (1 << 64)
         for piece in torch.split(flat, _PIECE):
             whole = piece.numel() // 8 * 8

@@ -21,7 +21,8 @@ class Bucket:
 
     Until `take`, each parameter keeps this rank's own gradient. So a loop body that reads a gradient never sees a sum
     that is still on its way, and nothing is lost when the gradients have to be sent again. From `take` on the gradient
-    is a view of that room, if both have the same type.
+    is a view of that room, if both have the same type and strides. The room is row-major, so that the participants need
+    not agree on a memory layout.
     """
 
     def __init__(
@@ -116,7 +117,7 @@ class Bucket:
         # One after the other: with each that comes, the memory of an own gradient is free.
         sums = self._views if self._room.dtype == self._dtype else (view.to(self._dtype) for view in self._views)
         for parameter, gradient, flag in zip(self.parameters, sums, flags, strict=True):
-            parameter.grad = gradient if flag else None
+            parameter.grad = with_strides_of(parameter, gradient) if flag else None
 
     def reset(self) -> None:
         """Forgets what was sent."""
@@ -126,6 +127,13 @@ class Bucket:
     def scale(self, assumed: float, total: float) -> None:
         """Corrects the sums, where the weights come to another total than was assumed."""
         self._room.mul_(assumed / total)
+
+
+def with_strides_of(parameter: Tensor, tensor: Tensor) -> Tensor:
+    """The tensor, or a copy of it, in the memory layout of a parameter. Fused optimizers rely on that layout."""
+    if tensor.stride() == parameter.stride():
+        return tensor
+    return torch.empty_like(parameter, dtype=tensor.dtype, device=tensor.device).copy_(tensor)
 
 
 def has_gradient(parameter: Tensor, weight: float) -> bool:

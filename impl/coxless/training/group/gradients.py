@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from coxless.training.group.agreement import exchange_rows, halves
-from coxless.training.group.bucket import BUCKET_BYTES, buckets, has_gradient
+from coxless.training.group.bucket import BUCKET_BYTES, buckets, has_gradient, with_strides_of
 from coxless.training.group.epoch_group import EpochGroup
 
 
@@ -90,10 +90,10 @@ def reduce_gradients(
             on_bucket(number)
         if weight > 0:
             # Scaled before the sum, which keeps half precision from overflowing.
-            parts = [torch.zeros_like(p).view(-1) if p.grad is None else p.grad.detach().reshape(-1) for p in bucket]
+            parts = [p.new_zeros(p.numel()) if p.grad is None else p.grad.detach().reshape(-1) for p in bucket]
             flat = torch.cat(parts).mul_(weight / total)
         else:
             flat = torch.zeros(sum(p.numel() for p in bucket), dtype=bucket[0].dtype, device=bucket[0].device)
         group.all_reduce(flat)
         for parameter, mean in zip(bucket, torch.split(flat, [p.numel() for p in bucket]), strict=True):
-            parameter.grad = mean.view_as(parameter)
+            parameter.grad = with_strides_of(parameter, mean.view_as(parameter))

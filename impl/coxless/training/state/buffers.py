@@ -16,6 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from coxless.training.group.agreement import bytes_of
 from coxless.training.state.contents import Contents
 from coxless.training.state.copies import Copies
 
@@ -85,9 +86,7 @@ def _writable(tensor: Tensor) -> bool:
 
 def _same_bits(one: Tensor, other: Tensor) -> bool:
     # By bits: NaN is not equal to itself, and 0 and -0 are.
-    return bool(
-        torch.equal(*(each.detach().contiguous().reshape(-1).view(torch.uint8).to(one.device) for each in (one, other)))
-    )
+    return bool(torch.equal(bytes_of(one), bytes_of(other).to(one.device)))
 
 
 LARGE = 1 << 20

@@ -18,6 +18,7 @@ from coxless.errors import StateMismatchError
 from coxless.training.group.agreement import weights_digest
 from coxless.training.state.buffers import Snapshot, all_owners, named_owners, not_persistent, put_buffers
 from coxless.training.state.contents import Contents
+from coxless.training.state.optimizer_state import load_state, state_of
 from coxless.training.state.several import Optimizers, Scaler, Schedulers, optimizers_of, step_schedulers
 from coxless.training.state.structure import Structure, cheap_key, loose_parameters, parameter_names, structure_of
 from coxless.training.state.transfer import digest_of, pack
@@ -129,14 +130,14 @@ class TrainingState:
         return {
             "position": self.position,
             "model": self.model.state_dict(),
-            "optimizer": self.optimizer.state_dict(),
+            "optimizer": state_of(self.optimizer),
             "scheduler": None if self.scheduler is None else self.scheduler.state_dict(),
             # What the model's own state leaves out, and training changes all the same.
             "buffers": not_persistent(self.model),
             "parameters": {name: p.detach() for name, p in loose_parameters(self.model, self.optimizer).items()},
             "groups": self._groups(),
             "trained": {names[id(p)]: p.requires_grad for p in (*self.model.parameters(), *self.parameters())},
-            "registered": {name: thing.state_dict() for name, thing in self.registered.items()},
+            "registered": {name: state_of(thing) for name, thing in self.registered.items()},
             "samples": self.samples,
         }
 
@@ -154,8 +155,10 @@ class TrainingState:
         with torch.no_grad():
             for name, value in state.get("parameters", {}).items():
                 loose[name].copy_(value)
-        self.optimizer.load_state_dict(state["optimizer"])
         names = parameter_names(self.model, self.optimizer)
+        saved = {**state["model"], **state.get("parameters", {})}
+        keep_dtypes = all(saved.get(names[id(p)], p).dtype == p.dtype for p in self.parameters())
+        load_state(self.optimizer, state["optimizer"], keep_dtypes=keep_dtypes)
         trained = state.get("trained", {})
         for parameter in (*self.model.parameters(), *self.parameters()):
             parameter.requires_grad_(trained.get(names[id(parameter)], parameter.requires_grad))
@@ -167,7 +170,7 @@ class TrainingState:
                     f"the state has something registered as {name!r}, and here is nothing of that name: register it "
                     "first"
                 )
-            self.registered[name].load_state_dict(value)
+            load_state(self.registered[name], value, keep_dtypes=keep_dtypes)
         self.samples = self._earlier = state.get("samples", "")
         self.position = int(state["position"])
         self._buffers = None  # whoever compares with the latest ones goes on to do so

@@ -23,6 +23,7 @@ import torch
 from torch import Tensor
 
 from coxless.errors import CorruptStateError, DamagedStateError, StateTransferError
+from coxless.training.group.agreement import bytes_of
 from coxless.training.group.epoch_group import EpochGroup
 
 CHUNK_BYTES = 32 << 20
@@ -154,7 +155,7 @@ def digest_of(tree: object) -> str:
 
 
 def _hash(tensor: Tensor) -> str:
-    flat = _bytes(tensor).cpu()
+    flat = bytes_of(tensor).cpu()
     size = flat.numel()
     # Its memory as it lies: torch gives out bytes only by way of numpy, which need not be there.
     return hashlib.sha256((ctypes.c_char * size).from_address(flat.data_ptr()) if size else b"").hexdigest()
@@ -239,7 +240,7 @@ def _broadcast_bytes(
     None: whatever comes is dropped.
     """
     sending = group.index == source
-    views = [] if tensors is None else [view for view in map(_bytes, tensors) if view.numel()]
+    views = [] if tensors is None else [view for view in map(bytes_of, tensors) if view.numel()]
     for start in range(0, total, CHUNK_BYTES):
         size = min(CHUNK_BYTES, total - start)
         parts = [] if tensors is None else list(_parts(views, start, size))
@@ -263,11 +264,6 @@ def _parts(views: Iterable[Tensor], start: int, size: int) -> Iterator[Tensor]:
 
 def _size(tensor: Tensor) -> int:
     return int(tensor.numel() * tensor.element_size())
-
-
-def _bytes(tensor: Tensor) -> Tensor:
-    """The contents of a tensor as bytes; a view if it is contiguous."""
-    return tensor.detach().resolve_conj().resolve_neg().contiguous().reshape(-1).view(torch.uint8)
 
 
 def _header(text: str) -> tuple[str, list[bool], str]:

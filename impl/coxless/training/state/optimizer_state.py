@@ -1,0 +1,65 @@
+"""Saves and loads an optimizer so that it goes on with the same bits.
+
+Transfers and checkpoints are row-major, and torch's `load_state_dict` keeps that layout. But fused kernels pair the
+elements of a parameter and its state by their place in memory. Torch also casts the state to the parameter's dtype,
+which rounds such float32 scalars as NAdam's `mu_product`.
+"""
+
+from collections.abc import Iterator
+from itertools import chain
+from typing import Any
+
+from torch import Tensor, strided
+from torch.optim import Optimizer
+
+from coxless.training.group.bucket import with_strides_of
+from coxless.training.state.several import Optimizers
+
+_ROW_MAJOR = "row_major"
+"""Lists the state that is row-major although its parameter, of the same shape, is not. Adafactor can have such."""
+
+
+def state_of(thing: Any) -> dict[str, Any]:
+    """Return `thing.state_dict()`, and for an optimizer what `load_state` needs to restore its strides."""
+    if isinstance(thing, Optimizers):
+        return {str(number): state_of(each) for number, each in enumerate(thing.each)}
+    state: dict[str, Any] = thing.state_dict()
+    row_major = [
+        [index, key]
+        for index, parameter, key, value in _optimizer_tensors(thing)
+        if value.shape == parameter.shape and value.is_contiguous() and not parameter.is_contiguous()
+    ]
+    return {**state, _ROW_MAJOR: row_major} if row_major else state
+
+
+def load_state(thing: Any, state: dict[str, Any], *, keep_dtypes: bool) -> None:
+    """Call `thing.load_state_dict`, and restore the strides of an optimizer's state.
+
+    Args:
+        thing: One or several optimizers, or anything else that has a state dict.
+        state: From `state_of`, or from `thing.state_dict()`.
+        keep_dtypes: Undo torch's cast. Pass False if the parameters had other dtypes when the state was saved.
+    """
+    if isinstance(thing, Optimizers):
+        for number, each in enumerate(thing.each):
+            load_state(each, state[str(number)], keep_dtypes=keep_dtypes)
+        return
+    thing.load_state_dict(state)
+    for index, parameter, key, value in _optimizer_tensors(thing):
+        saved = state.get("state", {}).get(index, {}).get(key)
+        if keep_dtypes and isinstance(saved, Tensor) and saved.dtype != value.dtype == parameter.dtype:
+            value = saved.to(value.device, copy=True)
+        if value.shape == parameter.shape and [index, key] not in state.get(_ROW_MAJOR, ()):
+            value = with_strides_of(parameter, value)
+        thing.state[parameter][key] = value
+
+
+def _optimizer_tensors(thing: object) -> Iterator[tuple[int, Tensor, str, Tensor]]:
+    """Each tensor of an optimizer's state: its parameter's index in the state dict, the parameter, key and value."""
+    if not isinstance(thing, Optimizer):
+        return
+    for index, parameter in enumerate(chain.from_iterable(group["params"] for group in thing.param_groups)):
+        entries = thing.state.get(parameter)
+        for key, value in entries.items() if isinstance(entries, dict) else ():
+            if isinstance(value, Tensor) and value.layout is strided:
+                yield index, parameter, key, value
