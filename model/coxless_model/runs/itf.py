@@ -9,7 +9,7 @@ Values: numbers, strings and truth values are themselves, a tuple is {"#tup": [.
 None is the variant {"tag": "Nothing", "value": {}}.
 
 The format has no null. Readers in Python make a class of each variant and name it by the tag, so the tag cannot be
-"None".
+"None". formats.py has the versions; a file of an earlier one is migrated when it is read.
 """
 
 import json
@@ -20,20 +20,17 @@ from typing import Any, NamedTuple
 
 from coxless_model.checker.results import Trace
 from coxless_model.checker.system import Action, State, System, describe, successors
+from coxless_model.runs import formats
 from coxless_model.runs.configuration import configuration, configured
+from coxless_model.runs.formats import UNLESS_USUAL, in_order
+from coxless_model.spec.environment import Hardened
 
 FORMAT = "https://apalache-mc.org/docs/adr/015adr-trace.html"
 NONE: Mapping[str, Any] = {"tag": "Nothing", "value": {}}
 OLD_NONE: Mapping[str, Any] = {"tag": "None", "value": {"#tup": []}}
-"""How files written before 2026-12-17 encode None; `loads` replaces it."""
+"""How version 1 encodes None. It tells the two versions apart in a file that does not name its own."""
 LARGEST = 2**53 - 1
 ACTION = ("rank", "name", "op", "result", "note")
-
-
-UNLESS_USUAL = frozenset({"stale_reads", "monotonic_stale_reads", "past", "kept"})
-"""Fields that are left out while they have their defaults: a trace of a store that never answers with the past does not
-speak of it.
-"""
 
 
 class CorruptTrace(ValueError):
@@ -95,10 +92,10 @@ def encode(value: Any) -> Any:
             }
         return {"#tup": [encode(part) for part in value]}
     if isinstance(value, frozenset):
-        return {"#set": sorted((encode(part) for part in value), key=_order)}
+        return {"#set": in_order(map(encode, value))}
     if isinstance(value, Mapping):
         pairs = [[encode(key), encode(part)] for key, part in value.items()]
-        return {"#map": sorted(pairs, key=_order)}
+        return {"#map": in_order(pairs)}
     raise TypeError(f"{type(value).__name__} has no place in a trace: {value!r}")
 
 
@@ -133,10 +130,6 @@ def encode_action(action: Action) -> dict[str, Any]:
     return {field: encode(part) for field, part in zip(ACTION, action, strict=True)}
 
 
-def _order(value: Any) -> str:
-    return json.dumps(value, sort_keys=True)
-
-
 # --- Writing and reading ----------------------------------------------------------------------------------------------
 
 
@@ -145,6 +138,7 @@ def dumps(trace: TraceFile) -> str:
     meta = {
         "format": "ITF",
         "format-description": FORMAT,
+        "coxless-format": formats.VERSION,
         "title": trace.title,
         "description": trace.prose,
         "property": trace.broken,
@@ -180,8 +174,18 @@ def read(path: Path) -> TraceFile:
 
 
 def loads(text: str, name: str = "trace") -> TraceFile:
+    """The trace in a text, in today's version of the format. Raises CorruptTrace, whose message begins with `name`."""
+    version: Any = 2
+
+    def with_new_none(found: dict[str, Any]) -> dict[str, Any]:
+        nonlocal version
+        if found != OLD_NONE:
+            return found
+        version = 1
+        return dict(NONE)
+
     try:
-        whole = json.loads(text, object_hook=lambda found: dict(NONE) if found == OLD_NONE else found)
+        whole = json.loads(text, object_hook=with_new_none)
         json.dumps(whole, ensure_ascii=False).encode()  # half a surrogate pair is JSON, and no text
     except json.JSONDecodeError as error:
         raise CorruptTrace(f"{name}: is not JSON (line {error.lineno}, column {error.colno}: {error.msg})") from None
@@ -190,6 +194,12 @@ def loads(text: str, name: str = "trace") -> TraceFile:
         raise CorruptTrace(f"{name}: is not JSON ({where})") from None
     take = _Reader(name)
     meta = take.field(whole, "#meta", dict, "the file")
+    version = meta.get("coxless-format", version)
+    if type(version) is not int or version not in formats.SHAPES:
+        take.wrong(
+            f"its coxless-format is {json.dumps(version)[:40]}, and this coxless reads 1 to {formats.VERSION}: "
+            "if a later one wrote it, upgrade coxless"
+        )
     texts = [take.field(meta, key, str, "#meta") for key in ("title", "description", "property", "wrong")]
     settings = take.field(meta, "configuration", dict, "#meta")
     variables = take.field(whole, "vars", list, "the file")
@@ -217,8 +227,23 @@ def loads(text: str, name: str = "trace") -> TraceFile:
         take.wrong("it has no states")
     if loop is not None and not 0 <= loop < len(states):
         take.wrong(f"it goes back to state {loop}, which there is not")
-    return TraceFile(
+    trace = TraceFile(
         texts[0], texts[1], settings, texts[2], texts[3], tuple(variables), tuple(states), tuple(actions), loop
+    )
+    return trace if version == formats.VERSION else _migrated(trace, version, name)
+
+
+def _migrated(trace: TraceFile, version: int, name: str) -> TraceFile:
+    """The same run with the states of today's model, which have the fields that the file lacks."""
+    try:
+        system = trace.system
+    except ValueError as error:
+        raise CorruptTrace(f"{name}: {error}") from None
+    run = execute(system, trace, version)
+    if isinstance(run, Deviation):
+        raise CorruptTrace(f"{name}: this is no run of the model: state {run.step}: {run.wrong}")
+    return trace_file(
+        system, run, title=trace.title, prose=trace.prose, broken=trace.broken, wrong=trace.wrong, loop=trace.loop
     )
 
 
@@ -258,17 +283,30 @@ class Deviation(NamedTuple):
     wrong: str
 
 
-def execute(system: System, trace: TraceFile) -> Trace | Deviation:
-    """Execute the trace on the system. Returns its states and actions, or where it deviates."""
-    state = system.initial()
-    states, actions = [state], []
-    if (found := encode_state(state)) != trace.states[0]:
-        return Deviation(0, f"the initial state differs in {_differing(found, trace.states[0])}")
+def execute(system: System, trace: TraceFile, version: int = formats.VERSION) -> Trace | Deviation:
+    """Execute a trace of this format version on the system. Returns its states and actions, or where it deviates."""
+    shapes = formats.SHAPES[version].union(formats.shapes_in([trace.states, trace.actions]))
+    states: list[State] = [system.initial()]
+    actions: list[Action] = []
+
+    def differing(recorded: Mapping[str, Any]) -> str:
+        """The variables in which the latest state is not the recorded one."""
+        found = encode_state(states[-1])
+        if found != recorded:
+            found = formats.restricted(found, shapes)
+        if version == 1 and isinstance(system, Hardened):
+            restored = any(each.name == "restore_register" for each in actions)
+            found = formats.with_ghost_of_version_1(
+                found, recorded, mutant=bool(system.setting.missing), restored=restored
+            )
+        return "" if found == recorded else _differing(found, recorded)
+
+    if variables := differing(trace.states[0]):
+        return Deviation(0, f"the initial state differs in {variables}")
     for index, action in enumerate(trace.actions, start=1):
         offered = []
-        for candidate, after in successors(system, state):
-            if encode_action(candidate) == action:
-                state = after
+        for candidate, after in successors(system, states[-1]):
+            if candidate.name == action["name"] and formats.restricted(encode_action(candidate), shapes) == action:
                 states.append(after)
                 actions.append(candidate)
                 break
@@ -277,10 +315,8 @@ def execute(system: System, trace: TraceFile) -> Trace | Deviation:
             return Deviation(
                 index, f"{action['name']} of rank {action['rank']} is not enabled; enabled: {'; '.join(offered)}"
             )
-        if (found := encode_state(state)) != trace.states[index]:
-            return Deviation(
-                index, f"after {action['name']} the state differs in {_differing(found, trace.states[index])}"
-            )
+        if variables := differing(trace.states[index]):
+            return Deviation(index, f"after {action['name']} the state differs in {variables}")
     if trace.loop is not None and trace.states[trace.loop] != trace.states[-1]:
         return Deviation(
             len(trace.actions), f"the last state is not state {trace.loop}, to which it is said to go back"

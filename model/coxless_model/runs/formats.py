@@ -1,0 +1,111 @@
+"""The versions of the trace format, and how the states of a file are compared with those of today's model.
+
+A trace is its actions: the model computes the states from them. The states in the file must agree, which shows that
+nobody changed the file, and that the model still does what it did. They agree in every field that the file's version
+has. So a new field in the model needs no new version; a field that is renamed, or changes its meaning, does.
+
+Everything here works on encoded values (itf.py).
+"""
+
+import json
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+VERSION = 2
+"""What is written. Version 1 has no `truths`, another encoding of None, and a ghost that believed the processes."""
+
+Shape = frozenset[str]
+"""The field names of a record."""
+
+
+def _shapes(*records: str) -> frozenset[Shape]:
+    return frozenset(frozenset(names.split()) for names in records)
+
+
+_SINCE_1 = _shapes(
+    # Both protocols, and two-phase commit.
+    "rank name op result note",
+    "instance entries",
+    "prepared sent decision ranks",
+    # The drawn protocol.
+    "store pulse budgets ghost ranks",
+    "at iteration next arrived unheard waiting recorded",
+    "crashes restarts skews",
+    "decided arrivals died_at wrong",
+    # The hardened protocol.
+    "store pulse budgets ghost leaked ranks",
+    "at conn me record members member flag holds signed full mode pending signatures unheard suspected beating "
+    "proposal rival renewal wrote queue join_timeout",
+    "crashes restarts suspicions failed_votes lost_replies store_losses second_processes leaves dead_marks "
+    "clock_skews join_timeouts spared_wakes",
+    "decided learned arrivals promised silent losing knowers astray adrift void wrong",
+    "generation iteration epoch committed attention winner",
+    "since members",
+    "rank number nonce",
+    "member flag",
+    "member holds",
+    "by of",
+    "property what member",
+)
+SHAPES = {
+    1: _SINCE_1 | _shapes("processes highest floors gone"),
+    2: _SINCE_1 | _shapes("processes highest floors gone truths", "went holds told waited", "key value instance"),
+}
+"""The records of each version. Released versions never change."""
+
+UNLESS_USUAL = frozenset({"stale_reads", "monotonic_stale_reads", "past", "kept"})
+"""Fields that are left out while they have their defaults: a trace of a store that never answers with the past does not
+speak of it.
+"""
+
+
+def shapes_in(value: Any) -> Iterator[Shape]:
+    """The shape of each record in a value."""
+    if isinstance(value, Mapping):
+        yield frozenset(value) - UNLESS_USUAL
+        value = tuple(value.values())
+    if isinstance(value, list | tuple):
+        for part in value:
+            yield from shapes_in(part)
+
+
+def restricted(value: Any, shapes: frozenset[Shape]) -> Any:
+    """The value without the fields that are newer than a file: each record is cut to the largest shape that it has."""
+    match value:
+        case list():
+            return [restricted(part, shapes) for part in value]
+        case {"#set": parts}:
+            return {"#set": in_order(restricted(parts, shapes))}
+        case {"#map": pairs}:
+            return {"#map": in_order(restricted(pairs, shapes))}
+        case dict():
+            own = frozenset(value) - UNLESS_USUAL
+            fitting = (shape for shape in shapes if shape and shape <= own)
+            kept = own if own in shapes else max(fitting, key=len, default=own)
+            return {name: restricted(part, shapes) for name, part in value.items() if name in kept or name not in own}
+    return value
+
+
+def in_order(values: Iterable[Any]) -> list[Any]:
+    """The elements of a set or the pairs of a map, in the order in which they are written."""
+    return sorted(values, key=lambda value: json.dumps(value, sort_keys=True))
+
+
+def with_ghost_of_version_1(state: Any, recorded: Any, *, mutant: bool, restored: bool) -> Any:
+    """Today's state, with the recorded values in those fields that the ghost of version 1 computed otherwise.
+
+    Args:
+        state: Today's state of the hardened protocol.
+        recorded: The same state in a file of version 1.
+        mutant: A guard is missing, so a process may say what is not true. Version 1 believed its vote, and found only
+            some of the violations that today's ghost finds.
+        restored: A process has tried to restore the register. Version 1 took a failed compare-and-swap for a restore.
+    """
+    ghost, old = dict(state["ghost"]), recorded.get("ghost")
+    if not isinstance(old, Mapping):
+        return state
+    changed = ["arrivals"] * mutant + ["adrift", "knowers", "void"] * restored
+    match old:
+        case {"wrong": {"#tup": list(found)}} if mutant and all(each in ghost["wrong"]["#tup"] for each in found):
+            changed.append("wrong")
+    return {**state, "ghost": ghost | {name: old[name] for name in changed if name in old}}
