@@ -15,9 +15,11 @@ each other: `protocol` decides, `stores` connects, `runtime` runs both under a t
 from importlib import import_module
 from typing import TYPE_CHECKING
 
+from coxless import deprecated
 from coxless.launcher.torch_environment import quiet_torch
 
 quiet_torch()  # before torch is imported
+deprecated.install_importer()
 
 if TYPE_CHECKING:
     from coxless.errors import (
@@ -65,7 +67,7 @@ _HOME = {
 
 def __getattr__(name: str) -> object:
     if name not in __all__:
-        raise AttributeError(f"module 'coxless' has no attribute {name!r}")
+        return deprecated.getattr_of(__name__)(name)
     value = getattr(import_module(f".{_HOME.get(name, 'errors')}", __name__), name)
     globals()[name] = value
     return value

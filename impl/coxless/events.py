@@ -9,7 +9,9 @@ import logging
 import os
 import time
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+from coxless import deprecated
 
 EVENTS = {
     "epoch_began": "A new list of participants holds: ranks have joined or left, or an update has failed. `seconds`: "
@@ -98,3 +100,7 @@ def _write(path: str, fields: dict[str, object]) -> None:
         if path not in _failed:
             _failed.add(path)
             _logger.warning("events cannot be written to %s: %s", path, error.strerror or error)
+
+
+if not TYPE_CHECKING:  # a type checker would accept every name
+    __getattr__ = deprecated.getattr_of(__name__)

@@ -106,6 +106,10 @@ class RestartPolicy:
     delay: Callable[[Exited], timedelta | None]
     """The time until the restart; None: the rank is not restarted."""
 
+    def __call__(self, exited: Exited) -> timedelta | None:
+        """Return `delay(exited)`, so that one policy can be the `delay` of another."""
+        return self.delay(exited)
+
 
 def backoff(
     restarts: int = 3,

@@ -20,6 +20,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
+from coxless.deprecated.signatures import with_max_restarts
 from coxless.events import happened
 from coxless.launcher.dead_marks import DeadMarker, expect_ranks, mark_dead
 from coxless.launcher.events import NEVER_JOINED, Event, Exited, Kind, RestartPolicy, backoff
@@ -61,6 +62,7 @@ class _Rank:
         return len(self.restarted)
 
 
+@with_max_restarts(RestartPolicy, backoff)
 class Supervisor:
     """Runs `command` as the ranks first_rank … first_rank + ranks - 1, each in a process of its own.
 

@@ -4,11 +4,12 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import NamedTuple
 
+from coxless.deprecated.signatures import FormerNamespace, with_renamed_field
 from coxless.protocol import keys
 from coxless.protocol.values import NO_EPOCH, Flag, Listed, Member, Record, Signature, parse_signatures
 
 
-class Phase(Enum):
+class Phase(Enum, metaclass=FormerNamespace):
     """Where a rank is between two steps.
 
     Each phase but DECIDED has one generator, in the module that its comment names.
@@ -57,6 +58,7 @@ class EpochText(NamedTuple):
     members: dict[str, Member]
 
 
+@with_renamed_field("looked_at", "arrived")
 @dataclass(slots=True)
 class RankState:
     """What one rank knows. It is mutable, and one generator at a time owns it.

@@ -1,10 +1,13 @@
 """Data-parallel training on top of a crew: plain PyTorch that survives the death of its ranks.
 
 `DataParallel` does the whole step (average, vote, advance, apply or retry); what it is made of can be used on its
-own: process groups that give up together (`groups`), averaging (`average`), moving the state (`transfer`), dividing
-data (`data.sharding`).
+own: process groups that give up together (`open_group`), averaging (`average_gradients`), the state transfer
+(`broadcast_state`), sharding (`shard`).
 """
 
+from typing import TYPE_CHECKING
+
+from coxless import deprecated
 from coxless.errors import (
     AttemptsFailedError,
     CheckpointError,
@@ -52,3 +55,7 @@ __all__ = [
     "shard",
     "unpack",
 ]
+
+if not TYPE_CHECKING:  # a type checker would accept every name
+    __getattr__ = deprecated.getattr_of(__name__)
+    __all__ += ["average_buffers"]

@@ -8,7 +8,7 @@ import time
 import weakref
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import timedelta
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
@@ -16,6 +16,7 @@ from torch.amp import GradScaler
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+from coxless import deprecated
 from coxless.errors import (
     CollectiveError,
     CoxlessError,
@@ -300,7 +301,7 @@ class DataParallel:
     def steps(self, total: int) -> Iterator[Step]:
         """Yields attempts until `total` updates are committed and everybody who takes part has them.
 
-        Errors of the crew (superseded, out of time, the store is gone) pass through, and those of `training.errors`.
+        Errors of the crew (superseded, out of time, the store is gone) pass through, and those of training.
         `TrainingFinishedError`, which ends the process with exit code 0, when this rank came too late for any of it.
 
         May be called again: for more updates, after an error that may be repeated, after a loop that was left. A
@@ -615,3 +616,7 @@ def _too_late(total: int) -> TrainingFinishedError:
     told = f"the others have made all {total} updates and are gone"
     logger.warning("%s: this rank ends without a trained model", told)
     return TrainingFinishedError(told)
+
+
+if not TYPE_CHECKING:  # a type checker would accept every name
+    __getattr__ = deprecated.getattr_of(__name__)

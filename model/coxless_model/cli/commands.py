@@ -7,6 +7,7 @@ found nothing, which proves nothing).
 import json
 import shlex
 import sys
+import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -37,12 +38,20 @@ DRAWN_PROMISES = ("S1", "S2", "S3")
 Progressing = Callable[[Progress], None] | None
 
 
+def _deprecated(context: click.Context, option: click.Parameter, value: object) -> None:
+    if context.get_parameter_source(option.name or "") is not click.core.ParameterSource.DEFAULT:
+        message = f"{option.opts[0]} is deprecated and has no effect: leave it out"
+        warnings.warn(message, DeprecationWarning, stacklevel=1)
+        click.echo(f"DeprecationWarning: {message}", err=True)  # Python shows the warning only on request
+
+
 @click.command()
 @click.argument("what", metavar="[drawn|hardened|two-phase-commit|MUTANT]", default="hardened")
 @bounds
 @click.option(
     "--symmetry/--no-symmetry", default=True, help="Treat ranks as interchangeable (safety only).  [default: on]"
 )
+@click.option("--por/--no-por", default=False, hidden=True, callback=_deprecated)
 @click.option("--liveness", is_flag=True, help="Also check L1 and L2 on every fair run. Needs more time and memory.")
 @click.option("--property", "properties", multiple=True, help="Check only this property. May be repeated.")
 @click.option("--max-states", type=click.IntRange(1))

@@ -20,6 +20,7 @@ from typing import Any
 from aetcd import rpc
 from torch.distributed import DistNetworkError, DistStoreError, Store
 
+from coxless.deprecated.signatures import Constant
 from coxless.stores.address import redacted
 from coxless.stores.etcd.address import EtcdAddress, parse_etcd
 from coxless.stores.etcd.cells import OPS, Cell, came_at_least, nested, put
@@ -45,6 +46,8 @@ class EtcdStore(Store):  # type: ignore[misc]  # torch's types are not followed
     make it in the process that uses it. Every operation raises DistNetworkError if no member of etcd answered in time,
     and DistError if etcd refuses.
     """
+
+    native_barrier = Constant(True, "an EtcdStore always has `barrier`")
 
     def __init__(self, address: str, timeout: timedelta = DEFAULT_TIMEOUT) -> None:
         """Join the run.

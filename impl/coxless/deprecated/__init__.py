@@ -1,0 +1,99 @@
+"""Keeps programs working that use the names of an earlier release. Each use gives a DeprecationWarning.
+
+    __init__.py    where each module and name has moved, and the import hook that finds it there
+    signatures.py  arguments and attributes that are gone
+    removed.py     functions that have no successor
+
+Every layer may import this package. So it imports the rest of the library only by name, when an old name is used.
+"""
+
+import sys
+import warnings
+from collections.abc import Callable, Mapping, Sequence
+from importlib import import_module
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Any
+
+_REMOVED = "coxless.deprecated.removed"
+
+MOVED_MODULES: Mapping[str, tuple[str, ...]] = {
+    "coxless.address": ("coxless.stores.address", "coxless.stores.etcd.address", "coxless.stores.local_stores"),
+    "coxless.crew": ("coxless.runtime.crew",),
+    "coxless.dead_marks": ("coxless.launcher.dead_marks",),
+    "coxless.iteration": ("coxless.runtime.iteration",),
+    "coxless.keys": ("coxless.protocol.keys",),
+    "coxless.output": ("coxless.launcher.output",),
+    "coxless.records": ("coxless.protocol.values",),
+    "coxless.server": ("coxless.stores.server",),
+    "coxless.store": ("coxless.stores.connect",),
+    "coxless.stores.local_etcd": ("coxless_traces.testkit.local_etcd",),
+    "coxless.supervisor": ("coxless.launcher.supervisor", _REMOVED),
+    "coxless.torch_environment": ("coxless.launcher.torch_environment",),
+    "coxless.training.average": ("coxless.training.group.gradients", _REMOVED),
+    "coxless.training.background": ("coxless.training.group.pending_work",),
+    "coxless.training.groups": ("coxless.training.group.epoch_group", "coxless.errors"),
+    "coxless.training.sharding": ("coxless.training.data.sharding",),
+    "coxless.training.transfer": ("coxless.training.state.transfer", "coxless.errors"),
+    "coxless_traces.validation": ("coxless_traces.validate.verdict",),
+}
+"""A module that is gone, and the modules in which its names are looked up, in this order."""
+
+MOVED_NAMES: Mapping[str, str] = {
+    **{f"coxless.events.{name}": "coxless.launcher.events" for name in ("Event", "Exited", "Kind", "RestartPolicy")},
+    "coxless.events.backoff": "coxless.launcher.events",
+    "coxless.events.never": _REMOVED,
+    "coxless.training.average_buffers": _REMOVED,
+    "coxless.training.trainer.CrewFinished": "coxless.errors",
+}
+"""A name that is gone from a module that still exists, and the module that has it now."""
+
+_INSTEAD = {
+    "never": "use coxless.launcher.supervisor.backoff(0)",
+    "average_buffers": "see docs/how-to/upgrade.md for averaged buffers",
+}
+
+
+def warn(what: str, instead: str, *, stacklevel: int = 3) -> None:
+    """Warn of a deprecated use. By default the warning points at the caller of the function that calls this."""
+    warnings.warn(f"{what} is deprecated: {instead}", DeprecationWarning, stacklevel=stacklevel)
+
+
+def getattr_of(module: str) -> Callable[[str], Any]:
+    """Return the `__getattr__` through which `module` offers the names and submodules that it once had."""
+
+    def __getattr__(name: str) -> Any:
+        old = f"{module}.{name}"
+        if old in MOVED_MODULES:
+            return import_module(old)
+        homes = (MOVED_NAMES[old],) if old in MOVED_NAMES else MOVED_MODULES.get(module, ())
+        if name == "__all__" and homes:
+            return sorted({each for home in homes for each in vars(import_module(home)) if not each.startswith("_")})
+        for home in () if name.startswith("__") else homes:
+            if name in (names := vars(import_module(home))):
+                warn(old, _INSTEAD.get(name, f"import it from {home}"))
+                return names[name]
+        raise AttributeError(f"module {module!r} has no attribute {name!r}")
+
+    return __getattr__
+
+
+class _MovedModuleImporter:
+    """Imports the modules of MOVED_MODULES, which need no files then."""
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        """Return the spec of a moved module, or None for any other."""
+        return ModuleSpec(name, self) if name in MOVED_MODULES else None  # type: ignore[arg-type]
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        """Ask for an ordinary, empty module."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        """Make the module forward its names."""
+        warn(module.__name__, f"use {MOVED_MODULES[module.__name__][0]}")
+        vars(module)["__getattr__"] = getattr_of(module.__name__)
+
+
+def install_importer() -> None:
+    """Make the moved modules importable. The hook comes last, so it sees only imports that would fail."""
+    sys.meta_path.append(_MovedModuleImporter())
