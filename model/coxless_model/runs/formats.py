@@ -11,8 +11,8 @@ import json
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
-VERSION = 2
-"""What is written. Version 1 has no `truths`, another encoding of None, and a ghost that believed the processes."""
+VERSION = 3
+"""What is written. Version 1 has no `truths` and another encoding of None. `with_recorded_ghost` has the rest."""
 
 Shape = frozenset[str]
 """The field names of a record."""
@@ -47,10 +47,8 @@ _SINCE_1 = _shapes(
     "by of",
     "property what member",
 )
-SHAPES = {
-    1: _SINCE_1 | _shapes("processes highest floors gone"),
-    2: _SINCE_1 | _shapes("processes highest floors gone truths", "went holds told waited", "key value instance"),
-}
+_SINCE_2 = _SINCE_1 | _shapes("processes highest floors gone truths", "went holds told waited", "key value instance")
+SHAPES = {1: _SINCE_1 | _shapes("processes highest floors gone"), 2: _SINCE_2, 3: _SINCE_2}
 """The records of each version. Released versions never change."""
 
 UNLESS_USUAL = frozenset({"stale_reads", "monotonic_stale_reads", "past", "kept"})
@@ -91,21 +89,33 @@ def in_order(values: Iterable[Any]) -> list[Any]:
     return sorted(values, key=lambda value: json.dumps(value, sort_keys=True))
 
 
-def with_ghost_of_version_1(state: Any, recorded: Any, *, mutant: bool, restored: bool) -> Any:
-    """Today's state, with the recorded values in those fields that the ghost of version 1 computed otherwise.
+def with_recorded_ghost(state: Any, recorded: Any, version: int, *, mutant: bool, restored: bool) -> Any:
+    """Today's state, with the recorded values in those fields that the ghost of an earlier version computed otherwise.
 
     Args:
         state: Today's state of the hardened protocol.
-        recorded: The same state in a file of version 1.
+        recorded: The same state in a file.
+        version: Of the file.
         mutant: A guard is missing, so a process may say what is not true. Version 1 believed its vote, and found only
             some of the violations that today's ghost finds.
         restored: A process has tried to restore the register. Version 1 took a failed compare-and-swap for a restore.
+            Versions 1 and 2 kept a joiner promised whose barrier was closed, and could report it as overlooked.
     """
-    ghost, old = dict(state["ghost"]), recorded.get("ghost")
-    if not isinstance(old, Mapping):
+    ghost, old = state["ghost"], recorded.get("ghost")
+    if version > 2 or not isinstance(old, Mapping):
         return state
-    changed = ["arrivals"] * mutant + ["adrift", "knowers", "void"] * restored
+    believing = mutant and version == 1
+    changed = ["promised"] if restored else []
+    if version == 1:
+        changed += ["arrivals"] * mutant + ["adrift", "knowers", "void"] * restored
     match old:
-        case {"wrong": {"#tup": list(found)}} if mutant and all(each in ghost["wrong"]["#tup"] for each in found):
-            changed.append("wrong")
+        case {"wrong": {"#tup": list(before)}}:
+            now = ghost["wrong"]["#tup"]
+            kept = [each for each in before if each in now or not (restored and _says_overlooked(each))]
+            if kept == now or (believing and all(each in now for each in kept)):
+                changed.append("wrong")
     return {**state, "ghost": ghost | {name: old[name] for name in changed if name in old}}
+
+
+def _says_overlooked(violation: Any) -> bool:
+    return isinstance(violation, Mapping) and str(violation.get("what")).endswith("was overlooked")

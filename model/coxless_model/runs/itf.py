@@ -28,7 +28,7 @@ from coxless_model.spec.environment import Hardened
 FORMAT = "https://apalache-mc.org/docs/adr/015adr-trace.html"
 NONE: Mapping[str, Any] = {"tag": "Nothing", "value": {}}
 OLD_NONE: Mapping[str, Any] = {"tag": "None", "value": {"#tup": []}}
-"""How version 1 encodes None. It tells the two versions apart in a file that does not name its own."""
+"""How version 1 encodes None. It tells versions 1 and 2 apart, whose files do not name their version."""
 LARGEST = 2**53 - 1
 ACTION = ("rank", "name", "op", "result", "note")
 
@@ -294,10 +294,10 @@ def execute(system: System, trace: TraceFile, version: int = formats.VERSION) ->
         found = encode_state(states[-1])
         if found != recorded:
             found = formats.restricted(found, shapes)
-        if version == 1 and isinstance(system, Hardened):
+        if version < formats.VERSION and isinstance(system, Hardened):
             restored = any(each.name == "restore_register" for each in actions)
-            found = formats.with_ghost_of_version_1(
-                found, recorded, mutant=bool(system.setting.missing), restored=restored
+            found = formats.with_recorded_ghost(
+                found, recorded, version, mutant=bool(system.setting.missing), restored=restored
             )
         return "" if found == recorded else _differing(found, recorded)
 

@@ -220,7 +220,8 @@ def set_to(
             )
         if now.iteration < ghost.learned:
             return ghost
-        back = ghost._replace(adrift=False)
+        # Attention raised at an older register is for a closed barrier. That joiner signs again at the open one.
+        back = ghost._replace(adrift=False, promised=())
         if now.iteration <= ghost.decided:
             return back
         # A joiner has put back a decision that no member of it had learned of: it has happened after all.

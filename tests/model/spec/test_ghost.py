@@ -40,6 +40,7 @@ def test_a_process_that_is_wrong_about_itself_deceives_no_property(guard: str) -
     assert DECEIVED[guard].startswith(f"{which.killed_by}: ")
 
 
+@pytest.mark.long_after_first
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "budgets",
@@ -141,3 +142,10 @@ def test_a_key_of_a_kind_that_nobody_deletes_counts_against_the_bound() -> None:
         bounded_store(state._replace(shared=state.shared._replace(store=store)))
         == "1 keys were left behind for good: log"
     )
+
+
+@pytest.mark.long
+def test_attention_at_a_register_that_is_restored_too_far_back_promises_nothing_for_a_later_barrier() -> None:
+    """A joiner restores iteration 1 and raises attention there. Then a member restores iteration 2, and closes it."""
+    system = hardened(2, 3, store_losses=1, join_timeouts=1)
+    assert explore(system, symmetry=True, properties=["L2"]).verdict is Verdict.HOLDS
