@@ -23,7 +23,6 @@ LAYERS: dict[str, set[str]] = {
         "coxless.launcher",
         "coxless.status",
     },
-    "coxless.deprecated": set(),  # every folder may import it
     "coxless.protocol": {"coxless"},
     "coxless.stores": {"coxless", "coxless.protocol"},
     "coxless.stores.etcd": {"coxless", "coxless.protocol", "coxless.stores"},
@@ -137,7 +136,7 @@ def imports_of(path: Path) -> Iterator[str]:
 
 @pytest.mark.parametrize("folder", sorted({folder_of(module) for module in MODULES}))
 def test_a_folder_imports_only_what_lies_below_it(folder: str) -> None:
-    allowed = LAYERS[folder] | {folder, "coxless.deprecated"}
+    allowed = LAYERS[folder] | {folder}
     wrong = [
         f"{module} imports {imported}"
         for module, path in MODULES.items()

@@ -15,11 +15,10 @@ each other: `protocol` decides, `stores` connects, `runtime` runs both under a t
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from coxless import deprecated
+import coxless_deprecated as deprecated
 from coxless.launcher.torch_environment import quiet_torch
 
 quiet_torch()  # before torch is imported
-deprecated.install_importer()
 
 if TYPE_CHECKING:
     from coxless.errors import (

@@ -62,8 +62,8 @@ class TrainingFinishedError(CoxlessError, SystemExit):
     loop does not just end, because the code after it (an evaluation, a checkpoint) would run with an untrained model.
     """
 
-    def __init__(self, message: str) -> None:
-        super().__init__(message)
+    def __init__(self, message: str = "", *more: object) -> None:
+        super().__init__(message, *more)
         self.code = 0
 
 

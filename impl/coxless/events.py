@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
-from coxless import deprecated
+import coxless_deprecated as deprecated
 
 EVENTS = {
     "epoch_began": "A new list of participants holds: ranks have joined or left, or an update has failed. `seconds`: "

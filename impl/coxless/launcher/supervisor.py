@@ -20,7 +20,6 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
-from coxless.deprecated.signatures import with_max_restarts
 from coxless.events import happened
 from coxless.launcher.dead_marks import DeadMarker, expect_ranks, mark_dead
 from coxless.launcher.events import NEVER_JOINED, Event, Exited, Kind, RestartPolicy, backoff
@@ -31,6 +30,7 @@ from coxless.launcher.store_server import SupervisedServer
 from coxless.runtime.recording import Recorder, recorder_from_env
 from coxless.runtime.run_identity import wanted_run, without_run
 from coxless.stores.address import parse
+from coxless_deprecated.signatures import with_max_restarts
 
 __all__ = ["INTERRUPTED", "Event", "Exited", "Kind", "RestartPolicy", "Supervisor", "backoff", "mark_dead"]
 

@@ -5,7 +5,7 @@ runs the same ones in any order that a trace asks for, and a crash is dropping t
 docs/explanation/protocol.md numbers and names the steps.
 
 Start with `enter` and `advance` below, then `barrier.py`. `keys.py` and `values.py` say what the store holds. This
-package may import only `coxless.errors` and `coxless.deprecated`.
+package may import only `coxless.errors`.
 """
 
 from collections.abc import Callable

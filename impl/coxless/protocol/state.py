@@ -4,9 +4,9 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import NamedTuple
 
-from coxless.deprecated.signatures import FormerNamespace, with_renamed_field
 from coxless.protocol import keys
 from coxless.protocol.values import NO_EPOCH, Flag, Listed, Member, Record, Signature, parse_signatures
+from coxless_deprecated.signatures import FormerNamespace, with_renamed_field
 
 
 class Phase(Enum, metaclass=FormerNamespace):

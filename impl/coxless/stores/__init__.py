@@ -13,5 +13,5 @@ Start with `connection.py`, which is what the protocol runs on, then `kinds.py`.
 address, `torch_stores.py` holds what can be asked of any store. `tcp_store.py`, `local_stores.py` and `etcd/` are the
 kinds.
 
-These modules may import `coxless.errors`, `coxless.deprecated` and `coxless.protocol`.
+These modules may import `coxless.errors` and `coxless.protocol`.
 """

@@ -7,7 +7,7 @@ own: process groups that give up together (`open_group`), averaging (`average_gr
 
 from typing import TYPE_CHECKING
 
-from coxless import deprecated
+import coxless_deprecated as deprecated
 from coxless.errors import (
     AttemptsFailedError,
     CheckpointError,

@@ -16,7 +16,7 @@ from torch.amp import GradScaler
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from coxless import deprecated
+import coxless_deprecated as deprecated
 from coxless.errors import (
     CollectiveError,
     CoxlessError,

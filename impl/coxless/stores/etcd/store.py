@@ -20,13 +20,13 @@ from typing import Any
 from aetcd import rpc
 from torch.distributed import DistNetworkError, DistStoreError, Store
 
-from coxless.deprecated.signatures import Constant
 from coxless.stores.address import redacted
 from coxless.stores.etcd.address import EtcdAddress, parse_etcd
 from coxless.stores.etcd.cells import OPS, Cell, came_at_least, nested, put
 from coxless.stores.etcd.cluster import GRACE, Deadline, Refused
 from coxless.stores.etcd.session import Outcome, Session, join, leave
 from coxless.stores.etcd.waiting import SLICE, wait_until_there
+from coxless_deprecated.signatures import Constant
 
 DEFAULT_TIMEOUT = timedelta(seconds=300)  # as in TCPStore
 _REQUEST_BYTES = 1 << 20

@@ -3,8 +3,10 @@
     __init__.py    where each module and name has moved, and the import hook that finds it there
     signatures.py  arguments and attributes that are gone
     removed.py     functions that have no successor
+    traces/        on the `__path__` of coxless_traces
 
-Every layer may import this package. So it imports the rest of the library only by name, when an old name is used.
+It stands outside the library's layers, and any of them may import it. So it imports the library only by name, when an
+old name is used.
 """
 
 import sys
@@ -15,7 +17,7 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
 
-_REMOVED = "coxless.deprecated.removed"
+_REMOVED = "coxless_deprecated.removed"
 
 MOVED_MODULES: Mapping[str, tuple[str, ...]] = {
     "coxless.address": ("coxless.stores.address", "coxless.stores.etcd.address", "coxless.stores.local_stores"),
@@ -50,7 +52,7 @@ MOVED_NAMES: Mapping[str, str] = {
 
 _INSTEAD = {
     "never": "use coxless.launcher.supervisor.backoff(0)",
-    "average_buffers": "see docs/how-to/upgrade.md for averaged buffers",
+    "average_buffers": "see docs/start/upgrade.md for averaged buffers",
 }
 
 
@@ -94,6 +96,4 @@ class _MovedModuleImporter:
         vars(module)["__getattr__"] = getattr_of(module.__name__)
 
 
-def install_importer() -> None:
-    """Make the moved modules importable. The hook comes last, so it sees only imports that would fail."""
-    sys.meta_path.append(_MovedModuleImporter())
+sys.meta_path.append(_MovedModuleImporter())  # last, so it sees only imports that would fail

@@ -7,7 +7,7 @@ from dataclasses import is_dataclass
 from enum import EnumType
 from typing import Any, TypeVar
 
-from coxless.deprecated import warn
+from coxless_deprecated import warn
 
 Class = TypeVar("Class", bound=type)
 _MAX_RESTARTS = 3
@@ -90,7 +90,7 @@ class Constant:
 class FormerNamespace(EnumType):
     """The metaclass of an Enum that was a plain class of constants, whose instances had them as attributes too."""
 
-    def __call__(cls, value: Any = None, names: Any = None, **options: Any) -> Any:  # type: ignore[override]
+    def __call__(cls, value: Any = None, names: Any = None, **options: Any) -> Any:
         """Return the member with this value. Without one, return the class."""
         if value is not None:
             return super().__call__(value)
