@@ -1,0 +1,76 @@
+"""Stores the interface of a release, and files that it writes: `python -m tests.releases.capture COMMIT`.
+
+Run it once for each release, and commit the new folder. Only this script needs the git history.
+"""
+
+import ast
+import io
+import json
+import os
+import re
+import subprocess
+import sys
+import tarfile
+import tempfile
+from pathlib import Path
+
+HERE = Path(__file__).parent
+PARTS = ("impl", "model", "traces")
+DESCRIBE = """
+import json, pathlib, sys, interface
+entries = interface.describe(json.load(sys.stdin), pathlib.Path("pyproject.toml"))
+print("{" + ",".join(f"\\n{json.dumps(key)}: {json.dumps(value)}" for key, value in entries.items()) + "\\n}")
+"""
+STORE_RECORDS = """
+import json, coxless
+from torch.distributed import HashStore
+with coxless.join(store := HashStore(), rank=0, world_size=1) as crew:
+    for ok in (True, True, False):
+        crew.advance(ok)
+    while not any("heartbeat_" in key for key in store.list_keys()):
+        crew.send_heartbeat()
+    print(json.dumps({key: store.get(key).decode() for key in sorted(store.list_keys())}, indent=1))
+"""
+
+
+def public_names(tree):
+    """What a package lists in `__all__`, what the README or a page names, and what an example imports."""
+    names = set()
+    for part in PARTS:
+        for path in (tree / part).rglob("__init__.py"):
+            package = ".".join(path.parent.relative_to(tree / part).parts)
+            for listed in re.findall(r"^__all__ = (\[.*?\])", path.read_text(), re.M | re.S):
+                names |= {f"{package}.{name}" for name in ast.literal_eval(listed)}
+    for path in (tree / "README.md", *tree.glob("docs/**/*.md"), *tree.glob("examples/**/*.py")):
+        text = path.read_text()
+        for module, imported in re.findall(r"from (coxless[\w.]*) import (\([^)]*\)|\w+(?:, \w+)*)", text):
+            names |= {f"{module}.{name}" for name in re.findall(r"\w+", imported)}
+        if path.suffix == ".md":
+            names |= set(re.findall(r"\bcoxless\w*(?:\.[A-Za-z]\w*)+", text))
+    return sorted(names)
+
+
+def capture(commit, tree):
+    folder = HERE / commit
+    folder.mkdir()
+    archive = subprocess.run(["git", "archive", commit], capture_output=True, check=True).stdout
+    with tarfile.open(fileobj=io.BytesIO(archive)) as files:
+        files.extractall(tree, filter="data")
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join([*(str(tree / part) for part in PARTS), str(HERE)])}
+
+    def python(*arguments, given="", **variables):
+        options = {"cwd": tree, "env": environment | variables, "input": given, "text": True, "check": True}
+        return subprocess.run([sys.executable, *arguments], stdout=subprocess.PIPE, **options).stdout
+
+    (folder / "interface.json").write_text(python("-c", DESCRIBE, given=json.dumps(public_names(tree))))
+    (folder / "store.json").write_text(python("-c", STORE_RECORDS))
+    files = {"COXLESS_TRACE": str(folder / "recording"), "COXLESS_EVENTS": str(folder / "events.jsonl")}
+    python("-c", "from coxless.cli import run; run()", "--ranks", "2", str(HERE / "job.py"), str(folder), **files)
+    with tarfile.open(folder / "traces.tar.xz", "w:xz") as traces:
+        for path in sorted((tree / "traces").rglob("*.itf.json")):
+            traces.add(path, path.relative_to(tree / "traces"))
+
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as temporary:
+        capture(sys.argv[1], Path(temporary))

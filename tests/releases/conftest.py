@@ -1,0 +1,3 @@
+from tests.impl.conftest import loopback
+
+__all__ = ["loopback"]

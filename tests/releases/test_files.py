@@ -1,0 +1,99 @@
+"""The recordings, state dicts, checkpoints, events and store records that a release wrote open whole."""
+
+import copy
+import json
+import shutil
+
+import pytest
+import torch
+from click.testing import CliRunner
+from torch.distributed import HashStore
+
+import coxless
+from coxless.cli import main
+from coxless.events import EVENTS
+from coxless.protocol import keys, values
+from coxless.training import DataParallel
+from coxless_traces.validate.verdict import validate
+from tests.docs.test_formats import check
+from tests.releases import RELEASES, job
+
+
+def each_stored(name):
+    found = [release / name for release in RELEASES if (release / name).exists()]
+    assert found
+    return pytest.mark.parametrize("stored", found, ids=lambda path: path.parent.name)
+
+
+def lines_of(*files):
+    return [json.loads(line) for file in files for line in file.read_text(encoding="utf-8").splitlines()]
+
+
+@pytest.mark.slow
+@each_stored("recording")
+def test_a_recording_with_a_kill_is_admitted_line_by_line_and_gets_its_report(stored, tmp_path):
+    verdict = validate(stored)
+    assert verdict.holds
+    assert verdict.explained == verdict.lines > 50
+    for line in {frozenset(line): line for line in lines_of(*stored.iterdir())}.values():  # one of each shape
+        check("recording", line)
+    done = CliRunner().invoke(main, ["report", str(stored), "-o", str(tmp_path / "report.html")])
+    assert done.exit_code == 0, done.output
+    assert done.output.startswith("Rank 1 was gone")
+
+
+def assert_goes_on_as_plain_torch(trainer, saved):
+    model, optimizer, scheduler = job.build()
+    for thing, name in ((model, "model"), (optimizer, "optimizer"), (scheduler, "scheduler")):
+        thing.load_state_dict(copy.deepcopy(saved[name]))
+    positions = []
+    for step in trainer.steps(job.UPDATES + 3):
+        positions.append(step.position)
+        job.backward(trainer.model, step.shard(job.batch(step.position)))
+        optimizer.zero_grad()
+        job.backward(model, job.batch(step.position))
+        optimizer.step()
+        scheduler.step()
+    assert positions == [job.UPDATES, job.UPDATES + 1, job.UPDATES + 2]
+    torch.testing.assert_close(trainer.model.state_dict(), model.state_dict(), rtol=0, atol=0)
+    torch.testing.assert_close(trainer.optimizer.state_dict()["state"], optimizer.state_dict()["state"], rtol=0, atol=0)
+    assert trainer.scheduler.state_dict() == scheduler.state_dict()
+
+
+@pytest.mark.slow
+@each_stored("state_dict.pt")
+def test_the_training_goes_on_from_a_state_dict(stored):
+    with coxless.join(HashStore(), rank=0, world_size=1) as crew:
+        trainer = DataParallel(crew, *job.build())
+        trainer.load_state_dict(torch.load(stored))
+        assert_goes_on_as_plain_torch(trainer, torch.load(stored))
+
+
+@pytest.mark.slow
+@each_stored("checkpoints")
+def test_the_training_goes_on_from_a_folder_of_checkpoints(stored, tmp_path):
+    folder = shutil.copytree(stored, tmp_path / "checkpoints")
+    with coxless.join(HashStore(), rank=0, world_size=1) as crew:
+        trainer = DataParallel(crew, *job.build(), checkpoint=folder)
+        assert_goes_on_as_plain_torch(trainer, torch.load(stored.parent / "state_dict.pt"))
+
+
+@each_stored("events.jsonl")
+def test_stored_events_have_todays_names_and_fields(stored):
+    events = lines_of(stored)
+    assert {"epoch_began", "rank_restarted", "recovered"} <= {event["event"] for event in events} <= EVENTS.keys()
+    for event in events:
+        check("events", event)
+
+
+@each_stored("store.json")
+def test_the_records_of_a_store_are_parsed_and_written_back_the_same(stored):
+    held = {key.rpartition("/")[2]: value for key, value in json.loads(stored.read_text()).items()}
+    record = values.parse_record(held[keys.REGISTER])
+    assert (record.iteration, record.committed, str(record)) == (3, False, held[keys.REGISTER])
+    members = values.parse_members(record.epoch, held[keys.members(record.epoch)])
+    assert members == ((record.winner, True),)
+    assert values.encode_members(members) == held[keys.members(record.epoch)]
+    assert values.parse_signatures(2, held[keys.arrived(2)]) == ((record.winner, "f"),)
+    heartbeat = keys.heartbeat(record.winner)
+    assert isinstance(values.parse_heartbeat(heartbeat, held[heartbeat]), values.Beat)
