@@ -1,0 +1,69 @@
+"""The four uses of the README work as they are printed: from an installed wheel, in an empty folder."""
+
+import os
+import re
+import subprocess
+import sys
+import sysconfig
+import venv
+from importlib import metadata
+from pathlib import Path
+
+import pytest
+from packaging.requirements import Requirement
+
+ROOT = Path(__file__).parents[2]
+USES = (ROOT / "README.md").read_text(encoding="utf-8").partition("\n## Use it\n")[2].partition("\n## ")[0]
+
+
+def run(*command, **options):
+    done = subprocess.run(*command, capture_output=True, text=True, timeout=240, **options)
+    assert done.returncode == 0, f"{command}\n{done.stdout}{done.stderr}"
+    return done.stdout
+
+
+def required_by(name, extras, own):
+    """The names of all distributions that one needs with these extras. `own` is that of the wheel."""
+    for each in map(Requirement, (own if name == "coxless" else metadata.distribution(name)).requires or ()):
+        if each.marker is None or any(each.marker.evaluate({"extra": extra}) for extra in (*extras, "")):
+            yield each.name
+            yield from required_by(each.name, each.extras, own)
+
+
+def install(folder, extra):
+    """Install the wheel into a new environment, and link there only what the extra requires. Returns its `bin`."""
+    run([sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", folder], cwd=ROOT)
+    venv.create(folder / "env", symlinks=True)
+    pip = [sys.executable, "-m", "pip", "--python", folder / "env/bin/python"]
+    run([*pip, "install", "--no-deps", "--no-index", "--no-compile", *folder.glob("*.whl")])
+    site = Path(sysconfig.get_path("purelib", "venv", {"base": folder / "env"}))
+    (own,) = metadata.distributions(name="coxless", path=[str(site)])
+    for needed in map(metadata.distribution, set(required_by("coxless", [extra], own)) - {"coxless"}):
+        for top in {file.parts[0] for file in needed.files} - {"..", "__pycache__"}:
+            if not (site / top).exists():
+                (site / top).symlink_to(needed.locate_file(top))
+    return folder / "env/bin"
+
+
+@pytest.mark.long
+@pytest.mark.processes
+def test_the_command_lines_of_the_four_uses_run_from_a_wheel(tmp_path):
+    (extra,) = re.findall(r"^    pip install '.*\[(\w+)\]'$", USES, re.MULTILINE)
+    programs = install(tmp_path, extra)
+    (empty := tmp_path / "empty").mkdir()
+    (empty / "train.py").write_text(re.search(r"```python\n(.*?)```", USES, re.DOTALL)[1], encoding="utf-8")
+    environment = {name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "COXLESS"))}
+    environment["PATH"] = f"{programs}{os.pathsep}{os.defpath}"
+    where = run(["python", "-c", "import coxless; print(coxless.__file__)"], cwd=empty, env=environment)
+    assert where.startswith(str(tmp_path))
+
+    told = {}
+    for line, command in re.findall(r"^    ((?:\w+=\S+ )?coxless (\w+).*)$", USES, re.MULTILINE):
+        told[command] = run(line, shell=True, cwd=empty, env=environment)
+
+    assert list(told) == ["fuzz", "check", "trace", "picture", "replay", "run", "validate"]
+    assert "no run failed" in told["fuzz"]
+    assert "hardened: holds" in told["check"]
+    assert "crashes" in (empty / "crash.svg").read_text(encoding="utf-8")
+    assert "steps, no difference" in told["replay"]
+    assert "admitted" in told["validate"]
