@@ -1,7 +1,8 @@
 # make demo   trains through crashes and shows it (make demo-etcd: on an etcd whose members are killed, too)
 # make demo-text   a larger model learns to write: ranks die, and then the whole job, which is started again
-# make test   lints, type-checks and runs every test
-# make check  the same with the quick tests only: two minutes at most
+# make test   lints, type-checks, and tests every module and each mechanism: ten minutes at most
+# make test-long   the campaigns: the proof, Spin, large covers, mutant searches, the soak, matrices of faults, clusters
+# make check  `make test` without the tests that are slow or start processes
 # Each makes .venv itself; a second run starts at once. Besides:
 # make verify       the model at its large bounds, the proof, every transition on a real store
 # make soak         a training run whose ranks, store and connections are killed, stopped and cut: MINUTES=30 SEED=7
@@ -17,7 +18,13 @@ INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --co
 MINUTES ?= 3
 SEED    ?= 7
 
-.PHONY: demo demo-etcd demo-text test check lint docs verify soak bench bench-model clean
+# Many tests only wait, so there is one more worker than cores.
+PYTEST := $(BIN)/python -m pytest -n 3 --dist worksteal -r sfE
+
+# The tests start about a thousand processes. Without the bytecode cache each would compile coxless anew.
+unexport PYTHONDONTWRITEBYTECODE
+
+.PHONY: demo demo-etcd demo-text test test-long check lint docs verify soak bench bench-model clean
 
 demo: $(STAMP)
 	$(BIN)/python -m examples.digits
@@ -29,10 +36,13 @@ demo-text: $(STAMP)
 	$(BIN)/python -m examples.text
 
 test: $(STAMP) lint
-	$(BIN)/python -m pytest -n 3 --dist worksteal -r s  # many tests only wait, so one more than cores
+	$(PYTEST) -m "not long"
+
+test-long: $(STAMP)
+	$(PYTEST) -m long
 
 check: $(STAMP) lint
-	$(BIN)/python -m pytest -n 3 --dist worksteal -m "not slow and not processes"
+	$(PYTEST) -m "not long and not slow and not processes"
 
 lint: $(STAMP)
 	$(BIN)/ruff format --check .

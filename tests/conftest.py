@@ -1,6 +1,6 @@
 """Fixtures that start real etcd clusters.
 
-Without the program, a test that needs one is skipped with the reason.
+Without the program, a test that needs one is skipped with the reason. In CI it fails (tiers).
 
 Hypothesis tries the same examples in every run, unless `--hypothesis-profile long` asks for more.
 """
@@ -10,6 +10,7 @@ import os
 import signal
 import subprocess
 from collections.abc import Callable, Iterator
+from datetime import timedelta
 from itertools import count
 from types import SimpleNamespace
 from typing import TYPE_CHECKING
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
     from coxless.stores.server import StoreServer
     from coxless_traces.testkit.local_etcd import LocalEtcd
 
-pytest_plugins = ["pytester", "coxless_traces.testkit.plugin"]
+pytest_plugins = ["pytester", "coxless_traces.testkit.plugin", "tests.tiers"]
 
 RUN = "tests"
 """The run of every crew in the tests, unless a test names another.
@@ -102,6 +103,14 @@ def quick_store_servers() -> Iterator[None]:
 def quick_processes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Python processes that a test starts, and those that they start, need no time for the import of torch."""
     monkeypatch.setattr(subprocess, "Popen", Forked)
+
+
+@pytest.fixture
+def impatient_connect(monkeypatch: pytest.MonkeyPatch) -> None:
+    """`connect` gives up on a store that is not there after 0.3 s, unless it is given a timeout."""
+    from coxless.stores.connect import connect
+
+    monkeypatch.setitem(connect.__kwdefaults__, "timeout", timedelta(seconds=0.3))
 
 
 @pytest.fixture(scope="module")

@@ -12,6 +12,7 @@ import pytest
 ROOT = Path(__file__).parents[2]
 
 
+@pytest.mark.long
 @pytest.mark.processes
 def test_the_quickstart_survives_the_kill_of_a_rank() -> None:
     command = [sys.executable, "-m", "coxless", "run", "--ranks", "3", "examples/quickstart.py"]

@@ -69,6 +69,7 @@ def test_no_fault_is_there_twice() -> None:
     assert len({(each.place, each.old, each.new) for each in FAULTS}) == len(FAULTS)
 
 
+@pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.parametrize("each", [each for each in FAULTS if each.killed_by][::SHARE], ids=lambda each: each.name)
 def test_a_share_of_the_faults_is_noticed(each: Fault) -> None:
@@ -83,7 +84,7 @@ HARMLESS = (
 )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_fault_that_nobody_notices_survives() -> None:
     """Its tests run and pass. So a killed fault was noticed, and its tests did not just fail to run."""
     result = tried(Fault(*HARMLESS, "nothing", ("impl/protocol/test_values.py",)))

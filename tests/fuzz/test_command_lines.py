@@ -77,6 +77,7 @@ words = st.one_of(
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:--por is deprecated")
 @pytest.mark.parametrize("name", NAMES)
 @settings(settings.get_profile("ci"), max_examples=60)
 @given(data=st.data())

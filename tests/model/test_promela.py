@@ -58,20 +58,20 @@ def test_without_spin_one_sentence_says_what_to_install(
     assert "apt-get install spin" in capsys.readouterr().err
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @needs_spin
 @pytest.mark.parametrize("bounds", compare.QUICK, ids=str)
 def test_both_see_the_same_states_transitions_depth_dead_ends_and_verdict(bounds: object) -> None:
     assert compare.python(bounds) == compare.spin(bounds)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @needs_spin
 def test_a_difference_shows() -> None:
     assert compare.python(compare.Bounds(1, {})) != compare.spin(compare.Bounds(1, {"crashes": 1}))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @needs_spin
 @pytest.mark.parametrize("guard", compare.MUTANTS)
 def test_a_mutant_dies_after_as_many_steps(guard: str) -> None:

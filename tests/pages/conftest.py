@@ -17,7 +17,7 @@ CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser")
 def browser() -> Iterator[Any]:
     driver = pytest.importorskip("playwright.sync_api", reason="playwright is not installed")
     if CHROMIUM is None:
-        pytest.skip("there is no Chromium on this machine")
+        pytest.skip("Chromium is not installed: apt-get install chromium")
     with driver.sync_playwright() as playwright:
         sandbox = os.geteuid() != 0  # Chromium refuses to have one as root
         yield playwright.chromium.launch(executable_path=CHROMIUM, chromium_sandbox=sandbox)

@@ -74,6 +74,7 @@ def test_each_step_is_taken_on_a_real_store_too(page: Any, own: str, explorer: E
     check(page, own)
 
 
+@pytest.mark.long
 def test_a_tour_is_taken_left_and_taken_up_again_with_the_keyboard_alone(
     page: Any, own: str, explorer: Explorer
 ) -> None:

@@ -10,6 +10,7 @@ import pytest
 ROOT = Path(__file__).resolve().parents[2]
 
 
+@pytest.mark.long
 @pytest.mark.processes
 def test_a_minute_of_faults_breaks_no_promise(tmp_path: Path) -> None:
     command = [

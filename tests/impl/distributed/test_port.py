@@ -95,6 +95,7 @@ for name, script in zip("ab", sys.argv[1:]):
 """
 
 
+@pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.usefixtures("quick_processes")
 def test_the_port_learns_what_the_ddp_script_learns(tmp_path: Path) -> None:

@@ -132,6 +132,7 @@ time.time_ns = lambda: real_ns() + int(1e9 * jump())
 HOURS = (-5, 0.5, 7)
 
 
+@pytest.mark.long
 @pytest.mark.processes
 def test_clocks_that_are_hours_apart_and_jump_change_nothing(address: str, tmp_path: Path) -> None:
     (tmp_path / "sitecustomize.py").write_text(SITECUSTOMIZE)

@@ -93,6 +93,7 @@ def test_a_mark_by_whoever_saw_the_process_end_spares_the_timeout(start: Start, 
     assert [view["ranks"] for view in step([ranks[0], ranks[2]], 2)] == [[0, 2], [0, 2]]
 
 
+@pytest.mark.long_after_first
 @pytest.mark.parametrize("fault", ["arrive@2", "propose_same_epoch@2", "won@3", "wake@3"])
 def test_a_kill_at_any_point_of_the_barrier_leaves_nobody_waiting(start: Start, fault: str) -> None:
     """Only the rank that wins is killed by won@3 and wake@3.
@@ -123,6 +124,7 @@ def until_rank_2_is_back(others: list[Process], number: int) -> int:
     return number
 
 
+@pytest.mark.long_after_first
 @pytest.mark.parametrize("fault", ["take_incarnation@0", "create_register@0"])
 def test_a_process_that_is_killed_as_it_starts_costs_its_rank_an_incarnation_and_nobody_else_anything(
     start: Start, fault: str
@@ -203,6 +205,7 @@ def test_a_store_that_comes_back_empty_gets_the_latest_iteration_back(start: Sta
         step(ranks, 4)
 
 
+@pytest.mark.long
 def test_a_store_that_hangs_and_comes_back_is_told_of_once_and_makes_nobody_suspect(
     start: Start, server: StoreServer, tmp_path: Path
 ) -> None:

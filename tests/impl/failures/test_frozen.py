@@ -156,6 +156,7 @@ def other_rank(case: Case, frozen: Frozen, address: str, rank: int, joined: thre
                 return told
 
 
+@pytest.mark.long_after_first
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.fault)
 def test_a_rank_that_is_frozen_after_any_step_changes_nothing_when_it_wakes(case: Case, store: Any) -> None:
     address = torch_stores.address(store)

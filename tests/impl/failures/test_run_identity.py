@@ -174,6 +174,7 @@ with coxless.join(sys.argv[1], rank=0, world_size=1, run_id="frozen", **timing) 
 """
 
 
+@pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.usefixtures("quick_processes")
 def test_a_run_that_was_frozen_while_another_took_its_place_is_told_and_harms_nobody(server: StoreServer) -> None:
@@ -285,6 +286,7 @@ def test_a_second_job_on_a_store_is_refused_while_the_first_trains_and_trains_af
     assert "weights [3.0] at 4" in ended
 
 
+@pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.usefixtures("quick_processes")
 def test_a_job_that_died_unfinished_does_not_hinder_the_next_and_the_same_one_is_told_what_it_lost(

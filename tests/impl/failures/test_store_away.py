@@ -100,6 +100,7 @@ class Outcome(NamedTuple):
     """The state after the last update, or at the beginning if there was none."""
 
 
+@pytest.mark.long_after_first
 @pytest.mark.parametrize("phase", PHASES)
 def test_a_store_that_stays_away_costs_no_state(server: StoreServer, phase: str) -> None:
     where = PHASES[phase]

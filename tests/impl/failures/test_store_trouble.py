@@ -55,6 +55,7 @@ CALLS: dict[str, Callable[[Crew], object]] = {
 }
 
 
+@pytest.mark.long_after_first
 @pytest.mark.parametrize("call", CALLS)
 def test_a_stopped_store_holds_up_no_call(server: StoreServer, crew: Crew, call: str) -> None:
     stopped(server.pid)

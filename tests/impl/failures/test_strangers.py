@@ -155,6 +155,7 @@ needs_proc = pytest.mark.skipif(
 )
 
 
+@pytest.mark.long_after_first
 @needs_proc
 @pytest.mark.parametrize("level", ["ERROR", "INFO"])
 def test_ten_thousand_hostile_messages_do_no_harm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, level: str) -> None:
@@ -171,6 +172,7 @@ def test_ten_thousand_hostile_messages_do_no_harm(tmp_path: Path, monkeypatch: p
         assert sum(path.stat().st_size for path in tmp_path.iterdir()) <= 9 << 20
 
 
+@pytest.mark.long
 @needs_proc
 def test_nor_to_the_server_in_rank_0(capfd: pytest.CaptureFixture[str]) -> None:
     code = (

@@ -39,6 +39,7 @@ def open_server(monkeypatch: pytest.MonkeyPatch) -> TCPStore:
     return listen(bind("127.0.0.1", 0), "127.0.0.1")
 
 
+@pytest.mark.long
 @pytest.mark.processes
 def test_the_demo_keeps_its_promises_on_an_older_torch() -> None:
     # The accuracy that it has to reach is low, because it makes only a few steps.

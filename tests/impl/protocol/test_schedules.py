@@ -71,6 +71,7 @@ def run(seed: int, *, world_size: int = 3, steps: int = 1500) -> tuple[int, int]
     return max(decided), incarnations
 
 
+@pytest.mark.long_after_first
 @pytest.mark.parametrize("world_size", [2, 3, 5])
 def test_random_schedules_decide_each_iteration_once(world_size: int) -> None:
     total = restarted = 0

@@ -122,7 +122,7 @@ def test_the_fast_path_costs_two_commands_a_rank_whose_size_does_not_grow(addres
         assert all(length < 250 for length in longest.values()), longest
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_twenty_thousand_iterations_leave_few_keys(address: str) -> None:
     def body(rank: int) -> int:
         with crew_of(address, rank, 2, patience=timedelta(seconds=0.5)) as crew:

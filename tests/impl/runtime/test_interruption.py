@@ -68,6 +68,7 @@ def _begins(frame: FrameType) -> bool:
     return frame.f_lasti == first
 
 
+@pytest.mark.long_after_first
 @pytest.mark.slow
 @pytest.mark.parametrize("generator", [False, True])
 @pytest.mark.parametrize("ok", [True, False])
@@ -121,7 +122,7 @@ def test_at_every_line_of_an_advance(ok: bool, generator: bool) -> None:
     assert files <= {where.partition(":")[0] for where in struck}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_at_every_line_of_founding() -> None:
     struck: list[str] = []
     while True:

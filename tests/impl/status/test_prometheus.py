@@ -102,7 +102,7 @@ class Machine:
 
 
 @needs("prometheus")
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.processes
 def test_the_numbers_are_right_while_ranks_and_a_supervisor_are_killed(address: str, tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(TRAIN)

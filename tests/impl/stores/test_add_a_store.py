@@ -38,6 +38,7 @@ def test_a_crew_agrees_on_it(sqlite_package: Path, tmp_path: Path) -> None:
     assert in_threads(3, run) == [21, 21, 21]
 
 
+@pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.usefixtures("quick_processes")
 def test_a_crew_trains_on_it_and_survives_a_kill(sqlite_package: Path, tmp_path: Path) -> None:

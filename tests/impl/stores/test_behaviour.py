@@ -382,6 +382,7 @@ def run_clients(address: str) -> list[dict[str, Any]]:
     return [json.loads(each) for each in told]
 
 
+@pytest.mark.long
 @pytest.mark.processes
 def test_of_many_processes_nothing_is_lost(shared_address: str) -> None:
     told = run_clients(shared_address)

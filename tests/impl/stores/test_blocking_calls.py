@@ -114,6 +114,7 @@ def end_of(server: StoreServer, how: str) -> int:
     return subprocess.run(command, capture_output=True, timeout=60, check=False).returncode
 
 
+@pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.skipif(sys.version_info >= (3, 14), reason="threads are no longer ended there")
 def test_a_thread_that_comes_back_from_torch_too_late_aborts_the_process(server: StoreServer) -> None:
@@ -121,6 +122,7 @@ def test_a_thread_that_comes_back_from_torch_too_late_aborts_the_process(server:
     assert end_of(server, PLAIN) == -6
 
 
+@pytest.mark.long_after_first
 @pytest.mark.processes
 @pytest.mark.parametrize("how", [CONNECTION, ATTEMPT], ids=["an operation", "a connection that is being made"])
 def test_the_process_ends_well_while_the_library_waits(server: StoreServer, how: str) -> None:

@@ -74,6 +74,7 @@ def test_the_store_of_the_environment(address: str) -> None:
     assert store_from_env(environment={"COXLESS_STORE": address}).get("mine") == b"yes"
 
 
+@pytest.mark.long_after_first
 @pytest.mark.processes
 @pytest.mark.usefixtures("quick_processes")
 def test_the_supervisor_and_its_marks(address: str, tmp_path: Path) -> None:
@@ -104,6 +105,7 @@ def test_the_supervisor_and_its_marks(address: str, tmp_path: Path) -> None:
     )  # who came back last may have come alone
 
 
+@pytest.mark.long_after_first
 @pytest.mark.processes
 @pytest.mark.usefixtures("quick_processes")
 @pytest.mark.parametrize("by", ["option", "environment"])
@@ -178,6 +180,7 @@ def test_under_torchrun_the_address_in_the_environment_counts(new_run: NewRun, t
     assert ended.stdout.split() == ["store", "EtcdStore"] * 2
 
 
+@pytest.mark.long_after_first
 @pytest.mark.slow
 @pytest.mark.usefixtures("quick_processes")
 @pytest.mark.parametrize(

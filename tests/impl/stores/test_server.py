@@ -42,6 +42,7 @@ def ready_line(process: subprocess.Popen[str]) -> dict[str, object]:
     return line
 
 
+@pytest.mark.long_after_first
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_serve_says_where_it_serves_and_stops_cleanly(number: signal.Signals) -> None:
     with serve("--port", "0") as process:

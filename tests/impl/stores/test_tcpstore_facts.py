@@ -465,6 +465,7 @@ def test_a_barrier_that_is_deleted_lets_nobody_through(server: StoreServer) -> N
 # -- the interpreter lock
 
 
+@pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("call", "runs"),

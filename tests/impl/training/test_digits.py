@@ -117,6 +117,7 @@ def test_the_demo_fails_when_a_promise_is_not_kept(tmp_path: Path) -> None:
     assert json.loads(lines[-1])["event"] == "finished"
 
 
+@pytest.mark.long
 @pytest.mark.processes
 def test_the_script_runs_under_coxless_run(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "coxless", "run", "--ranks", "2", "examples/digits/train.py", "--steps", "60"]
@@ -135,6 +136,7 @@ def free_port() -> int:
         return port
 
 
+@pytest.mark.long
 @pytest.mark.processes
 def test_the_script_runs_under_torchrun_and_torch_says_nothing(tmp_path: Path) -> None:
     """The line of the README.
@@ -173,7 +175,7 @@ WATCH = (
 )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_script_imports_coxless_before_torch_so_that_it_is_quiet_without_any_variable() -> None:
     code = "import os, sys, examples.digits.train; print(os.environ['TORCH_CPP_LOG_LEVEL'])"
     code = f"import sys; sys.meta_path.insert(0, type('Watch', (), {{'find_spec': staticmethod({WATCH})}})); {code}"

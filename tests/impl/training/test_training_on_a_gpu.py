@@ -34,6 +34,6 @@ def test_a_rank_that_is_killed_comes_back_to_the_same_weights_on_the_gpu() -> No
     assert len({weights for *_, weights in ends}) == 1, ends
 
 
-def test_nccl_is_a_backend() -> None:
-    """One rank: all that one GPU can tell of it."""
+def test_one_rank_trains_on_the_gpu() -> None:
+    """A group of one makes no backend, so this does not use NCCL."""
     assert [position for position, *_ in ends_of("nccl", 1, 50)] == ["50"]

@@ -83,6 +83,7 @@ def test_what_never_changes_does_not() -> None:
         collapse.difference(shared, shared._replace(always="another"), reads)
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("ranks", "iterations", "budgets"),
@@ -103,7 +104,7 @@ def test_the_engine_sees_what_the_plain_search_sees(ranks: int, iterations: int,
     assert not result.counterexamples
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_properties_look_at_nothing_but_their_views() -> None:
     """On runs of every mutant, broken ones too: where the views are the same, so is the answer."""
     answers: dict[Hashable, Hashable] = {}

@@ -101,7 +101,7 @@ def test_a_situation_may_depend_on_more_than_its_step_does() -> None:
     assert explore(Late(3)).reached == {"late": True, "too late": False}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_seven_managers_fit_in_a_fraction_of_the_memory() -> None:
     """Known: 296 448 states. The plain search needs about four times as much for states as small as these."""
     result = explore(TwoPhaseCommit(7))

@@ -17,10 +17,12 @@ from coxless_model.checker.system import (
     run,
     successors,
 )
+from coxless_model.runs import itf
 from coxless_model.spec.drawn import drawn
 from coxless_model.spec.environment import hardened
 from coxless_model.spec.mutants import MUTANTS, Mutant
 from coxless_model.spec.two_phase_commit import Flaw, Manager, TwoPhaseCommit
+from tests.model.runs.test_corpus import COMMITTED
 
 FLAWS: tuple[Flaw | None, ...] = (None, "hasty", "deaf", "silent")
 
@@ -67,7 +69,7 @@ def test_renaming_commutes_with_every_step() -> None:
             assert there == set(successors(system, renamed(system, state, perm)))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_hardened_protocol_treats_all_ranks_alike() -> None:
     """Every renaming of a reachable state is reachable, and a search with symmetry visits each orbit exactly once."""
     system = hardened(2, 2, lag=0, suspicions=1, failed_votes=1, lost_replies=1)
@@ -103,10 +105,14 @@ def walk(system: System, seed: int, length: int) -> list[State]:
 SAFETY_MUTANTS = tuple(mutant for mutant in MUTANTS if not mutant.liveness)
 
 
+@pytest.mark.long_after_first
 @pytest.mark.slow
 @pytest.mark.parametrize("mutant", SAFETY_MUTANTS, ids=lambda mutant: mutant.guard)
 def test_every_mutant_dies_of_the_same_with_and_without_symmetry(mutant: Mutant) -> None:
-    assert_agree(mutant.system, [mutant.killed_by])
+    """The stored trace is the one that the search with symmetry finds: see tests/model/runs/test_corpus.py."""
+    reduced = itf.read(COMMITTED / "mutants" / f"{mutant.name}.itf.json")
+    (found,) = explore(mutant.system, properties=[mutant.killed_by]).counterexamples
+    assert (found.property, len(found.trace.actions)) == (reduced.broken, len(reduced.actions))
 
 
 @pytest.mark.slow

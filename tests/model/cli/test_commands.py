@@ -106,7 +106,7 @@ def test_json_can_be_read() -> None:
     assert found["counterexamples"][0]["trace"][1]["action"]["name"] == "send_heartbeat"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_json_has_one_verdict_and_it_is_that_of_the_exit_code() -> None:
     found = json.loads(run_check("suspicion", "--json").stdout)
     assert (found["verdict"], found["safety"], found["exit_code"]) == ("violated", "holds", 1)
@@ -134,7 +134,7 @@ def test_a_mutant_is_checked_within_its_own_bounds() -> None:
     assert "S2 is violated after 12 steps: iteration 1 was decided again" in result.output
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_mutant_that_never_goes_on_is_shown_as_a_lasso() -> None:
     result = run_check("suspicion", "--property", "L1")
     assert result.exit_code == 1

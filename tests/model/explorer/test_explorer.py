@@ -195,6 +195,7 @@ def test_the_real_store_is_asked_only_when_somebody_wants_it() -> None:
 # --- tours
 
 
+@pytest.mark.long_after_first
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [each.name for each in entries()])
 def test_a_tour_says_something_at_every_step_and_leads_to_its_end(name: str) -> None:

@@ -175,7 +175,7 @@ def test_a_deadlock_is_drawn_with_the_goal_that_it_keeps_the_run_from() -> None:
     assert "L1 is violated: deadlock: " in picture
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_notebook_shows_where_a_run_without_end_goes_round() -> None:
     mutant = by_name("suspicion")
     (picture,) = words_in_pictures(show_result(mutant.system, check_liveness(mutant.system, [mutant.killed_by])))

@@ -32,7 +32,7 @@ def answers(those: list[str]) -> list[str]:
     return str(z3.Z3_eval_smtlib2_string(context.ref(), script)).split()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_every_obligation_is_discharged() -> None:
     whole = all_obligations(None)
     for action, those in groupby(whole, key=lambda each: each.action):
@@ -110,6 +110,7 @@ def the(guard: str | None, action: str, conjunct: str) -> Question:
     return next(each for each in questions(guard) if (each.action, each.conjunct) == (action, conjunct))
 
 
+@pytest.mark.long_after_first
 @pytest.mark.slow
 @pytest.mark.parametrize("guard", OPENED)
 def test_without_a_guard_an_obligation_is_open(guard: str) -> None:

@@ -100,7 +100,7 @@ def test_differences_are_told(tmp_path: Path) -> None:
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_committed_corpus_is_what_the_model_gives() -> None:
     """If this fails after a change of the model: look at the differences, then `coxless trace --corpus traces`."""
     assert list(corpus.differences(COMMITTED, corpus.entries())) == []

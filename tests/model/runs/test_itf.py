@@ -64,7 +64,7 @@ def test_every_system_can_be_built_from_its_trace(system: System) -> None:
     assert again == system
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_every_committed_trace_loads_in_another_reader() -> None:
     """itf-py is a reader by the author of the format."""
     paths = sorted(COMMITTED.rglob("*.itf.json"))

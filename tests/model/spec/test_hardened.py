@@ -44,6 +44,7 @@ def test_safety_holds_and_everything_interesting_was_met(case: Case) -> None:
     assert all(result.reached.values()), result.reached
 
 
+@pytest.mark.long_after_first
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("ranks", "iterations", "budgets"),
@@ -67,7 +68,7 @@ def test_without_faults_an_iteration_costs_a_member_two_operations() -> None:
     assert "await_barrier" not in taken  # alone it is let through at once
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "budgets",
     [
@@ -101,7 +102,7 @@ class TestStoreLossNeedsItsClause:
     def test_so_does_a_join_timeout_that_is_shorter_than_the_recovery_of_a_live_rank(self) -> None:
         self.assert_decided_again(join_timeouts=1)
 
-    @pytest.mark.slow
+    @pytest.mark.long
     def test_so_does_a_joiner_that_alone_knows_of_the_iteration_it_was_let_into(self) -> None:
         """The member of the previous iteration restores that one. The joiner is not in its list."""
         found = self.assert_decided_again("iteration 2 was decided again", join_timeouts=1, failed_votes=1)

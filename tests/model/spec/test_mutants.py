@@ -9,10 +9,13 @@ import pytest
 from coxless_model.checker.liveness import check_liveness
 from coxless_model.checker.results import Verdict
 from coxless_model.checker.search import explore
+from coxless_model.checker.system import violations
+from coxless_model.runs import itf
 from coxless_model.spec import hardened as hardened_steps
 from coxless_model.spec import process, recovery
 from coxless_model.spec.environment import hardened
 from coxless_model.spec.mutants import EQUIVALENT, MUTANTS, Mutant, by_name, mutant
+from tests.model.runs.test_corpus import COMMITTED
 
 Case = tuple[int, int, int, tuple[tuple[str, int], ...]]
 
@@ -20,21 +23,16 @@ SAFETY = [each for each in MUTANTS if not each.liveness]
 LIVENESS = [each for each in MUTANTS if each.liveness]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("which", SAFETY, ids=lambda which: which.name)
-def test_safety_is_lost_without_it(which: Mutant) -> None:
-    result = explore(mutant(which), symmetry=True, properties=[which.killed_by])
-    assert [found.property for found in result.counterexamples] == [which.killed_by]
+@pytest.mark.parametrize("which", MUTANTS, ids=lambda which: which.name)
+def test_the_property_of_a_guard_is_lost_without_it(which: Mutant) -> None:
+    """Its stored trace shows that. tests/model/runs/test_corpus.py checks that the search finds this very trace."""
+    trace = itf.read(COMMITTED / "mutants" / f"{which.name}.itf.json")
+    assert (trace.system, trace.broken) == (mutant(which), which.killed_by)
+    last = itf.executed(trace.system, trace).states[-1]
+    assert which.liveness or which.killed_by in dict(violations(trace.system, last))
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("which", LIVENESS, ids=lambda which: which.name)
-def test_progress_is_lost_without_it(which: Mutant) -> None:
-    result = check_liveness(mutant(which))
-    assert which.killed_by in {lasso.goal for lasso in result.lassos}
-
-
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("which", LIVENESS, ids=lambda which: which.name)
 def test_with_it_there_is_progress_within_the_same_bounds(which: Mutant) -> None:
     whole = hardened(which.ranks, which.iterations, min_ranks=which.min_ranks, missing=(), **which.budgets)
@@ -46,7 +44,7 @@ def within() -> list[Case]:
     return sorted({(m.ranks, m.iterations, m.min_ranks, tuple(sorted(m.budgets.items()))) for m in SAFETY})
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("case", within(), ids=str)
 def test_with_every_guard_the_same_bounds_hold(case: Case) -> None:
     """So the mutant dies of what it lacks, and not of its bounds."""
@@ -57,17 +55,9 @@ def test_with_every_guard_the_same_bounds_hold(case: Case) -> None:
     )
 
 
-@pytest.mark.slow
 def test_every_property_is_broken_by_some_mutant() -> None:
     """None of them is vacuous: for each there is a step less that breaks it."""
-    broken: dict[str, str] = {}
-    for which in SAFETY:
-        result = explore(mutant(which), symmetry=True)
-        for found in result.counterexamples:
-            broken.setdefault(found.property, which.guard)
-    for which in LIVENESS:
-        broken.setdefault(which.killed_by, which.guard)
-    assert set(broken) >= {"S1", "S2", "S3", "S4", "S5", "S6", "S7", "S8", "L1", "L2", "L3"}, broken
+    assert {which.killed_by for which in MUTANTS} >= {"S1", "S2", "S3", "S4", "S5", "S6", "S7", "S8", "L1", "L2", "L3"}
 
 
 @pytest.mark.slow

@@ -37,7 +37,7 @@ def test_one_stale_read_breaks_the_promise(each: stale.Broken) -> None:
     assert (each.breaks, trace.wrong) in violations(trace.system, last)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("each", stale.BROKEN, ids=lambda each: each.name)
 def test_without_it_the_same_bounds_hold(each: stale.Broken) -> None:
     result = explore(hardened(each.ranks, each.iterations, lag=0, missing=(), **each.faults), symmetry=True)
@@ -135,7 +135,7 @@ def test_a_stale_answer_is_what_the_operation_would_have_said() -> None:
     assert told(("read", ("heartbeat", (0, 1, 0))), "beating") == "beating"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_only_what_changes_nothing_is_answered_with_the_past() -> None:
     late = set()
     for budgets in ({"stale_reads": 3}, {"monotonic_stale_reads": 3}):
@@ -152,7 +152,7 @@ def test_only_what_changes_nothing_is_answered_with_the_past() -> None:
 FAULTS = {"crashes": 1, "restarts": 1, "failed_votes": 1, "lost_replies": 1}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_what_is_told_behind_was_so_at_some_time_since_the_last_reply() -> None:
     """The two steps of the model agree with the definition: the store had this answer at or after the last reply."""
     seen = 0

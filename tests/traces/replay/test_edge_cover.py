@@ -62,25 +62,17 @@ def test_all_transitions_with_a_crash_a_restart_and_a_wrong_suspicion_on_a_dict(
     assert covered.share == 1.0
 
 
-@pytest.mark.slow
-def test_a_fixed_share_of_the_runs_over_two_iterations_on_a_dict() -> None:
-    # All of them take minutes: make verify replays them, on a TCPStore.
+@pytest.mark.long
+@needs_etcd()
+def test_a_fixed_share_of_the_runs_over_two_iterations_on_a_dict_and_on_real_stores() -> None:
+    # All of them take minutes: make verify replays them, on a TCPStore. One test, so that the graph is covered once.
     system = hardened(2, 2, crashes=1, restarts=1, suspicions=1)
     graph = state_graph(system)
+    runs = list(cover(graph))
     with target("memory") as store:
-        covered = replay_cover(system, store, graph, sample(cover(graph), 0.04))
+        covered = replay_cover(system, store, graph, sample(runs, 0.04))
     assert covered.share > 0.09
     assert covered.taken.keys() == covered.there.keys()
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("name", "share"),
-    [("tcp", 0.01), pytest.param("etcd", 0.004, marks=needs_etcd())],  # etcd takes ms for a step
-)
-def test_a_fixed_share_of_them_on_a_real_store(name: str, share: float) -> None:
-    system = hardened(2, 2, crashes=1, restarts=1, suspicions=1)
-    graph = state_graph(system)
-    with target(name) as store:
-        covered = replay_cover(system, store, graph, sample(cover(graph), share))
-    assert covered.share > 2 * share
+    for name, share in (("tcp", 0.01), ("etcd", 0.004)):  # etcd takes ms for a step
+        with target(name) as store:
+            assert replay_cover(system, store, graph, sample(runs, share)).share > 2 * share, name

@@ -123,6 +123,7 @@ def test_what_cannot_be_replayed_with_processes_is_one_sentence(arguments: list[
     assert said in done.output and "Traceback" not in done.output
 
 
+@pytest.mark.long
 def test_a_process_that_finds_no_store_says_so_when_it_is_asked_and_nothing_when_nobody_asks(
     capfd: pytest.CaptureFixture[str],
 ) -> None:
@@ -139,6 +140,7 @@ def test_a_process_that_finds_no_store_says_so_when_it_is_asked_and_nothing_when
     assert "Traceback" not in capfd.readouterr().err
 
 
+@pytest.mark.long
 def test_nobody_outlives_a_replay_that_is_interrupted(walks: list[tuple[Step, ...]], tmp_path: Path) -> None:
     """Ctrl-C goes to the whole group, as from a terminal. The group then ends, and no process prints a traceback."""
     file = written(tmp_path / "walk.itf.json", walks[0])

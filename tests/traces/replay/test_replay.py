@@ -30,6 +30,7 @@ ROUGH = QUIET | {
 }
 
 
+@pytest.mark.long_after_first
 @pytest.mark.slow
 @pytest.mark.parametrize(("ranks", "faults", "walks"), [(2, QUIET, 100), (2, ROUGH, 200), (3, ROUGH, 60)])
 def test_walks_on_a_dict(ranks: int, faults: dict[str, int], walks: int) -> None:
@@ -39,7 +40,7 @@ def test_walks_on_a_dict(ranks: int, faults: dict[str, int], walks: int) -> None
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["hash", "tcp", pytest.param("etcd", marks=needs_etcd())])
+@pytest.mark.parametrize("name", ["hash", "tcp", pytest.param("etcd", marks=[needs_etcd(), pytest.mark.long])])
 def test_walks_on_torch_stores(name: str) -> None:
     system = hardened(2, 3, missing=(), **ROUGH)
     with target(name) as store:
@@ -103,6 +104,7 @@ def test_a_trace_that_cannot_be_replayed_is_one_sentence(tmp_path: Path, text: s
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("impatient_connect")
 def test_a_store_that_is_not_there_is_one_sentence() -> None:
     with start_server() as server:
         gone = server.address

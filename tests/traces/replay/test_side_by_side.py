@@ -71,6 +71,7 @@ def test_model_and_implementation_side_by_side(tmp_path_factory: pytest.TempPath
         check()
 
 
+@pytest.mark.long
 def test_a_mismatch_shrinks_to_a_smallest_schedule(tmp_path: Path) -> None:
     """The store forgets the first signature. The shortest schedule that shows it has two steps before the signature."""
 

@@ -67,11 +67,11 @@ def test_there_is_a_trace_for_each_promise_that_a_stale_read_breaks() -> None:
     assert set(DAMAGE) == set(TRACES)
 
 
-@pytest.mark.slow
 def test_the_page_of_the_contract_names_each_trace_with_its_promise_and_its_length() -> None:
     rows = (FOLDER.parents[1] / "docs" / "reference" / "store-contract.md").read_text().splitlines()
     for each in stale.BROKEN:
-        (row,) = (row for row in rows if f"`{each.name}.itf.json` ({len(run_of(each.name)[1].actions)} steps)" in row)
+        steps = len(run_of(each.name)[1].actions)
+        (row,) = (row for row in rows if f"`{each.name}.itf.json` ({steps} steps)" in row)
         assert row.startswith(f"| {each.breaks} ")
 
 
@@ -182,12 +182,12 @@ def test_the_library_goes_on_from_any_stale_answer_as_the_model_does() -> None:
     assert late_answers({"stale_reads": 4}, 120, lists=False) > 20
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_library_goes_on_from_answers_as_new_as_its_last_reply_as_the_model_does() -> None:
     assert late_answers({"monotonic_stale_reads": 8}, 160, lists=True) > 10
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_list_that_is_missing_though_the_register_names_it_ends_the_library_with_an_error() -> None:
     """One stale answer is enough. It says that the list is missing, as before the write; the register is up to date."""
     system = hardened(2, 3, missing=(), crashes=1, restarts=1, stale_reads=1)

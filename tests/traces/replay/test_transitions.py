@@ -111,6 +111,7 @@ def test_an_interrupted_replay_counts_what_it_has_done() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("impatient_connect")
 def test_a_store_that_is_not_there_is_told_before_the_state_graph_is_built(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coxless_traces.cli.cover_command.state_graph", lambda *_: pytest.fail("the graph came first"))
     outcome = CliRunner().invoke(command, ["--target", "tcp", "--address", "127.0.0.1:1"])

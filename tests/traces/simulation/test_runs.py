@@ -42,6 +42,7 @@ def outcomes(tasks: list[Task]) -> list[Outcome]:
     return [task.run() for task in tasks]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("setup", SEEDS, ids=str)
 def test_nothing_goes_wrong(setup: Setup) -> None:
     seeds, seconds = SEEDS[setup]
@@ -50,21 +51,25 @@ def test_nothing_goes_wrong(setup: Setup) -> None:
     assert all(each.committed for each in ran) and len({kind for each in ran for kind in each.faults}) > 5
 
 
+@pytest.mark.long
 def test_an_attempt_to_connect_that_has_vanished_does_not_hold_up_the_housekeeper() -> None:
     """With this seed, a rank once sent no heartbeats and deleted nothing for half a minute."""
     assert apart(Task(111, Setup(3), 60.0).run).wrong == []
 
 
+@pytest.mark.long
 def test_an_attempt_to_connect_that_succeeds_too_late_is_closed() -> None:
     """With this seed, a rank that had left once went on renewing its lease in etcd."""
     assert apart(Task(13, EVERYTHING, 120.0).run).wrong == []
 
 
+@pytest.mark.long
 def test_heartbeats_that_are_lost_in_a_row_are_not_taken_for_a_loss_of_the_store() -> None:
     """With this seed, a rank once forgot its deletions, and more than a hundred keys stayed."""
     assert apart(Task(72, Setup(), 600.0).run).wrong == []
 
 
+@pytest.mark.long
 def test_a_store_that_dies_while_a_supervisor_starts_is_a_clear_error() -> None:
     """With this seed, a supervisor once ended with a traceback of torch."""
     assert apart(Task(178, Setup(), 600.0).run).wrong == []
@@ -95,6 +100,7 @@ def recorded(folder: Path) -> dict[str, str]:
     return {path.name: hashlib.sha256(path.read_bytes()).hexdigest() for path in sorted(folder.glob("*.jsonl"))}
 
 
+@pytest.mark.long
 def test_the_same_seed_gives_the_same_bytes_with_another_hash_seed(tmp_path: Path) -> None:
     command = [sys.executable, "-c", f"from {__name__} import *; print(recorded(Path({str(tmp_path / 'again')!r})))"]
     again = subprocess.check_output(command, env={**os.environ, "PYTHONHASHSEED": "4242"}, text=True)
@@ -139,6 +145,7 @@ def complaints() -> dict[str, str]:
     return said
 
 
+@pytest.mark.long
 def test_each_check_can_fail() -> None:
     assert {words: said for words, said in apart(complaints).items() if words not in said} == {}
 

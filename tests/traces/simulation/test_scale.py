@@ -159,6 +159,7 @@ def test_a_patience_that_is_shorter_than_an_iteration_runs_out() -> None:
     assert enough(250)
 
 
+@pytest.mark.long
 def test_the_predictions_are_a_table(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("bench.scale.__main__.LARGEST", SMALLEST)
     (tmp_path / "costs.md").write_text(COSTS.table())

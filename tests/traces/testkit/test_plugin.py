@@ -55,6 +55,7 @@ def usual(coxless_processes: ForkServer) -> torch.Tensor:
     return weights
 
 
+@pytest.mark.long_after_first
 @pytest.mark.parametrize(
     "faults",
     [
@@ -76,6 +77,7 @@ def test_a_crew_ends_with_the_same_weights_whatever_happens(
         assert f"[coxless] {fault} strikes rank " in said
 
 
+@pytest.mark.long
 def test_a_rank_that_stays_dead_has_no_result_and_the_others_go_on(crew: RunCrew) -> None:
     first, second, third = crew(3, train, kill_at("bucket@4", rank=1), restart=False).results
     assert second is None
@@ -205,6 +207,7 @@ def test_the_plug_in_imports_nothing_heavy_before_it_is_used() -> None:
     assert foreign == {"coxless_traces"}
 
 
+@pytest.mark.long
 def test_the_page_has_a_first_test_that_passes_and_a_report_has_the_output_of_the_ranks(
     pytester: pytest.Pytester,
 ) -> None:

@@ -75,7 +75,7 @@ def test_a_crowd_that_founds_is_admitted(founded: Path) -> None:
     assert verdict.steps_back == 0
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_by_the_times_alone_the_search_would_give_up(founded: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(search, "PATIENCE", 1000)
     monkeypatch.setattr(validation, "with_likely_times", lambda recordings: recordings)

@@ -93,6 +93,7 @@ CUTS = {
 """For each cut: the machine on which it is made, the command that makes it, and the command that ends it."""
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("cut", CUTS)
 def test_a_rank_that_is_cut_off_is_left_behind_and_comes_back_with_the_network(
     cut: str, machines: tuple[Machine, Machine], tmp_path: Path

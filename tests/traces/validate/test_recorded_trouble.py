@@ -237,7 +237,7 @@ def test_a_reply_that_was_lost_with_the_store_is_admitted(folder: Path, watched:
     assert not verdict.void, "the other one put the record back"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_number_taken_by_a_process_that_recorded_nothing_is_inferred_when_it_shows(folder: Path) -> None:
     """A process took an incarnation, and was killed before its first line.
 

@@ -108,6 +108,7 @@ with coxless.join_from_env(join_timeout=timedelta(minutes=10), timeout=timedelta
 """
 
 
+@pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.parametrize("code", [0, 3])
 def test_the_others_do_not_wait_out_the_join_timeout_for_a_rank_that_ended_for_good(tmp_path: Path, code: int) -> None:

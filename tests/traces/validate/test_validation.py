@@ -115,6 +115,7 @@ def healthy(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("which", "each"), [("healthy", 12), ("recorded", 9)])
 def test_changed_recordings_are_rejected(request: pytest.FixtureRequest, which: str, each: int) -> None:
     """A few may be admitted, each for a known reason: none of 160 and one of 240, when this was written."""

@@ -61,6 +61,7 @@ def behind() -> Iterator[Behind]:
         yield Behind(proxy, direct, points)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("how", CUTS)
 def test_whatever_is_cut_the_ranks_agree_and_go_on(
     how: str, behind: Behind, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -48,6 +48,7 @@ def test_healthy_iterations(start: Start) -> None:
         assert all(view["ranks"] == [0, 1, 2] and view["committed"] for view in views)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("fault", ["kill", "pause"])
 def test_the_leader_is_lost_at_the_barrier_and_nobody_is_left_out(etcd3: LocalEtcd, start: Start, fault: str) -> None:
     ranks = founded(start)
@@ -98,6 +99,7 @@ def test_a_mark_of_death_is_written_by_whoever_reaches_etcd(etcd3: LocalEtcd, st
     assert [view["ranks"] for view in step([ranks[0], ranks[2]], 3)] == [[0, 2], [0, 2]]
 
 
+@pytest.mark.long
 def test_without_a_quorum_there_is_one_clear_error_in_time(etcd3: LocalEtcd, start: Start) -> None:
     ranks = founded(start, timeout=4.0)
     leader = etcd3.await_leader()
@@ -106,6 +108,7 @@ def test_without_a_quorum_there_is_one_clear_error_in_time(etcd3: LocalEtcd, sta
     assert_out_of_reach(ranks, f"the store at {etcd3.address('crew')} cannot be reached: no member of")
 
 
+@pytest.mark.long
 def test_back_with_a_quorum_it_goes_on_with_everybody(etcd3: LocalEtcd, start: Start) -> None:
     """Longer than the heartbeat timeout: the store's silence makes nobody suspect."""
     ranks = founded(start)
@@ -139,6 +142,7 @@ def test_a_lease_that_ran_out_is_a_lost_store_and_the_iteration_is_put_back(etcd
     store.close()
 
 
+@pytest.mark.long
 def test_what_the_ranks_do_meanwhile_is_admitted_by_the_model(etcd3: LocalEtcd, start: Start, tmp_path: Path) -> None:
     """Recorded: 40 iterations with two kills of a rank and two of the leader."""
     size, until = 3, 40
@@ -171,6 +175,7 @@ def test_what_the_ranks_do_meanwhile_is_admitted_by_the_model(etcd3: LocalEtcd, 
 # -- in threads, on one member
 
 
+@pytest.mark.long
 def test_a_crew_of_threads_that_hurries(new_run: NewRun) -> None:
     address, size, until = new_run(), 6, 120
 

@@ -14,6 +14,7 @@ ROOT = Path(__file__).resolve().parents[4]
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("quick_processes"), needs_etcd()]
 
 
+@pytest.mark.long
 def test_the_demo_keeps_its_promises_on_etcd_while_its_members_are_killed(tmp_path: Path) -> None:
     kills = ["collective@20:2:late", "winner@70:never"]
     command = [

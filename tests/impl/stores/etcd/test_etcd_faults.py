@@ -79,6 +79,7 @@ class Writers:
             assert [part for part in log if part.startswith(f"{me}.")] == signed
 
 
+@pytest.mark.long
 def test_kill_9_of_the_leader(etcd3: LocalEtcd, store: EtcdStore) -> None:
     with Writers(store) as writers:
         for _ in range(2):
@@ -101,6 +102,7 @@ def test_kill_9_of_any_other_member(etcd3: LocalEtcd, store: EtcdStore) -> None:
     writers.check(store)
 
 
+@pytest.mark.long
 def test_a_leader_that_is_stopped_and_resumed(etcd3: LocalEtcd, store: EtcdStore) -> None:
     """A resumed member handles what it received before it was stopped. By then others have handled it."""
     with Writers(store) as writers:
@@ -136,6 +138,7 @@ def within(limit: timedelta) -> Iterator[None]:
     assert time.monotonic() - began < limit.total_seconds() + SLACK
 
 
+@pytest.mark.long
 def test_two_of_three_gone_is_an_error_in_time_and_back_again_it_goes_on(etcd3: LocalEtcd, store: EtcdStore) -> None:
     store.set("k", "1")
     leader = etcd3.await_leader()
@@ -162,6 +165,7 @@ def test_two_of_three_gone_is_an_error_in_time_and_back_again_it_goes_on(etcd3: 
     assert store.add("m", 1) == 1
 
 
+@pytest.mark.long
 def test_with_all_members_stopped_every_call_ends_in_time(etcd3: LocalEtcd, store: EtcdStore) -> None:
     """A stopped process accepts what its kernel accepts for it: only time tells."""
     store.set("k", "1")
@@ -180,6 +184,7 @@ def test_with_all_members_stopped_every_call_ends_in_time(etcd3: LocalEtcd, stor
     assert store.add("m", 1) == 1
 
 
+@pytest.mark.long
 def test_with_one_member_stopped_no_call_fails(etcd3: LocalEtcd, store: EtcdStore) -> None:
     """Whichever one: a call that hangs there is asked of another in time."""
     store.set("k", "1")
@@ -219,6 +224,7 @@ def test_a_member_that_is_cut_off_from_the_others_is_left_at_once(etcd: LocalEtc
     store.close()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("fault", ["kill", "pause"])
 def test_a_wait_outlives_the_member_that_it_waits_on(etcd3: LocalEtcd, store: EtcdStore, fault: str) -> None:
     leader = etcd3.await_leader()
@@ -245,6 +251,7 @@ def test_a_wait_outlives_the_member_that_it_waits_on(etcd3: LocalEtcd, store: Et
     etcd3.resume(number)
 
 
+@pytest.mark.long
 def test_a_barrier_goes_through_an_election(etcd3: LocalEtcd, store: EtcdStore) -> None:
     came: list[int] = []
 
@@ -264,6 +271,7 @@ def test_a_barrier_goes_through_an_election(etcd3: LocalEtcd, store: EtcdStore) 
     assert {store.get(f"b{turn}") for turn in range(150)} == {b"3"}
 
 
+@pytest.mark.long
 def test_the_keys_outlive_an_outage_that_is_longer_than_their_lease(etcd3: LocalEtcd) -> None:
     """While etcd has no leader no lease runs out, and a new leader gives each its whole time again."""
     store = EtcdStore(etcd3.address("short", "lease=2"), LONG)

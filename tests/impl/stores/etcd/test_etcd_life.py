@@ -85,6 +85,7 @@ dist.destroy_process_group()
 """
 
 
+@pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.parametrize("how", ["plain", "prefixed"])
 def test_init_process_group(new_run: NewRun, how: str) -> None:
@@ -218,6 +219,7 @@ def test_the_keys_do_not_grow_with_what_is_written(new_run: NewRun) -> None:
     assert len(raw_keys(address)) == before
 
 
+@pytest.mark.long
 @pytest.mark.processes
 def test_a_dead_job_leaves_nothing_behind_and_a_living_one_keeps_it_all(new_run: NewRun) -> None:
     """Killed, not closed; its keys outlive it by the lease, and not by more than etcd is late."""
@@ -242,7 +244,7 @@ def test_a_dead_job_leaves_nothing_behind_and_a_living_one_keeps_it_all(new_run:
         time.sleep(0.1)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_who_comes_later_finds_the_same_lease(new_run: NewRun) -> None:
     address = new_run("lease=30")
     first = EtcdStore(address)
@@ -340,6 +342,7 @@ def test_a_wait_is_not_ended_by_the_keys_of_a_later_run(new_run: NewRun) -> None
     assert isinstance(told[0], DistNetworkError)
 
 
+@pytest.mark.long
 @pytest.mark.processes
 def test_a_frozen_process_learns_of_it_when_it_runs_again(new_run: NewRun) -> None:
     """Really: SIGSTOP for longer than the lease."""

@@ -278,7 +278,7 @@ OPERATIONS: dict[str, Callable[[Store], object]] = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_backup_that_was_restored_is_a_lost_store(alone: LocalEtcd, tmp_path: Path) -> None:
     """This holds for every process of the run, also for one that cannot notice. A newcomer finds no old keys."""
     store = EtcdStore(alone.address("r"), LONG)
@@ -319,6 +319,7 @@ def test_a_restored_backup_is_noticed_although_others_have_written_more_since(al
     assert store.clone().list_keys() == []
 
 
+@pytest.mark.long
 @pytest.mark.processes
 def test_a_crew_goes_on_when_its_etcd_is_put_back_to_a_backup(etcd3: LocalEtcd, tmp_path: Path) -> None:
     """Twice to the same one. No iteration is repeated, no rank is left out, and no key of the backup is there."""

@@ -186,6 +186,7 @@ def late(min_ranks: int, done: Path) -> int:
     return trainer.position
 
 
+@pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.parametrize("min_ranks", [1, 2])
 def test_a_rank_that_comes_back_as_the_others_finish_ends_well(crew: RunCrew, tmp_path: Path, min_ranks: int) -> None:

@@ -104,6 +104,7 @@ def started(address: str, folder: Path) -> Iterator[Any]:
             process.join(10)
 
 
+@pytest.mark.long
 @pytest.mark.processes
 def test_every_sample_counts_once_in_each_pass_while_ten_ranks_end_and_come_back(address: str, tmp_path: Path) -> None:
     store = coxless.connect(address)

@@ -46,6 +46,7 @@ def alone(script: Path, folder: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     return runpy.run_path(str(script), run_name="__main__")["trainer"].state_dict()
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("loopback")
 def test_the_examples_survive_a_kill(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     scripts = [LOOPS / f"{name}.py" for name in TOLERANCE]
@@ -61,6 +62,7 @@ def test_the_examples_survive_a_kill(tmp_path: Path, monkeypatch: pytest.MonkeyP
                 assert torch.allclose(mine, other, rtol=tolerance, atol=tolerance), script
 
 
+@pytest.mark.long
 def test_the_whole_loop_goes_on_after_the_death_of_all_ranks(tmp_path: Path) -> None:
     script, folder = [str(LOOPS / "whole_loop.py")], ["--checkpoint", str(tmp_path)]
     killed = run("--restarts", "0", *script, *folder, "--kill", "79")

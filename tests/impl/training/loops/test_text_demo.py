@@ -90,6 +90,7 @@ def test_a_claim_that_is_wrong_is_denied(change: Callable[[History, History, His
     assert denied(*told) == [claim]
 
 
+@pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.usefixtures("quick_processes")
 def test_the_demo_goes_on_after_the_death_of_everything(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -123,7 +123,10 @@ def through_a_rejoin_and_a_restart(name, kernel, layouts, dtype, **options):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("name", "kernel"), OPTIMIZERS)
+@pytest.mark.parametrize(
+    ("name", "kernel"),  # on a CPU, the foreach kernels are loops over the plain ones
+    [pytest.param(*each, marks=[pytest.mark.long] * (each[1] == "foreach")) for each in OPTIMIZERS],
+)
 @settings(max_examples=3)
 @given(
     layouts=st.lists(layouts, min_size=1, max_size=3),

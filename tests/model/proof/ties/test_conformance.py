@@ -35,6 +35,7 @@ BOUNDS = {
 }
 
 
+@pytest.mark.long_after_first
 @pytest.mark.slow
 @pytest.mark.parametrize("name", BOUNDS | verified())
 def test_the_model_keeps_the_invariant_and_takes_steps_of_the_proof(name: str) -> None:
@@ -63,7 +64,7 @@ def test_a_mutant_takes_a_step_that_the_proof_does_not_have(guard: str) -> None:
     assert any(admitted(system, before, action, after) is None for before, action, after in taken)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_each_step_of_the_proof_is_possible_in_a_state_that_the_model_reaches() -> None:
     """So no step is proved for nothing. The ways that no state allows are proved never to be taken."""
     alone, crew = hardened(1, 2, second_processes=1, lost_replies=1), BOUNDS["every fault"]

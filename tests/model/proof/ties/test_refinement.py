@@ -31,6 +31,7 @@ def test_each_branch_is_run_or_left_to_be_proved_impossible() -> None:
     assert z3.Solver().check(z3.Not(z3.Or(*found.values()))) == z3.unsat
 
 
+@pytest.mark.long_after_first
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("guard", "step", "outcome"),

@@ -1,0 +1,49 @@
+"""A pytest plug-in for the two test commands: which cases are long, the budget of the others, and what CI may skip."""
+
+import os
+import time
+
+import pytest
+
+BUDGET = 600
+"""Seconds for `make test` on 2 cores."""
+_BEGAN = time.monotonic()
+
+
+@pytest.hookimpl(tryfirst=True)  # before `-m` selects
+def pytest_collection_modifyitems(items):
+    seen = set()
+    for item in items:
+        if item.get_closest_marker("long_after_first"):
+            function = item.nodeid.partition("[")[0]
+            if function in seen:
+                item.add_marker(pytest.mark.long)
+            seen.add(function)
+
+
+def failed_if_not_installed(report):
+    """In CI, a skip for something that "is not installed" fails. A failed install would hide tests otherwise."""
+    if report.skipped and os.environ.get("CI", "").lower() in ("true", "1"):
+        reason = report.longrepr[-1] if isinstance(report.longrepr, tuple) else ""
+        if "is not installed" in reason:
+            report.outcome = "failed"
+            report.longrepr = f"{reason.removeprefix('Skipped: ')}. With CI=true that is an error: install it."
+    return report
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport():
+    return failed_if_not_installed((yield))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report():
+    return failed_if_not_installed((yield))
+
+
+def pytest_terminal_summary(terminalreporter, config):
+    if config.option.markexpr == "not long":
+        seconds = time.monotonic() - _BEGAN
+        over = seconds > BUDGET
+        advice = ": speed up the slowest tests above, or mark further cases of a mechanism `long`" if over else ""
+        terminalreporter.write_line(f"{seconds:.0f} s of the {BUDGET} s for `make test`{advice}", red=over)
