@@ -2,6 +2,7 @@
 
 from tests.faults.fault import Fault
 
+CHILDREN = "impl/failures/connections/test_child_processes.py::"
 ADDRESS = "impl/stores/test_address.py::"
 BLOCKING = "impl/stores/test_blocking_calls.py::"
 CONNECTION = "impl/stores/test_connection.py::"
@@ -388,4 +389,20 @@ FAULTS: tuple[Fault, ...] = (
         "'grpc.keepalive_time_ms'", "'nothing'",
         "a connection that a firewall has forgotten is used for a quarter of an hour",
         ("impl/stores/etcd/test_etcd_silence.py",)),
+    Fault("stores.watchdog:SignalWakeup.arrived",
+        "_NOTIFICATIONS", "frozenset()",
+        "a DataLoader worker that exits costs a waiting rank its connection",
+        (f"{CHILDREN}test_a_notification_does_not_break_a_connection_that_waits[SIGCHLD]",)),
+    Fault("stores.watchdog:Watchdog.after_fork",
+        "self._connections = weakref.WeakKeyDictionary()", "pass",
+        "a forked child that exits shuts down the connections of its parent",
+        (f"{CHILDREN}test_a_child_that_gets_a_signal_and_exits_does_its_parent_no_harm",)),
+    Fault("stores.watchdog:Watchdog.after_fork",
+        "self._signals.after_fork()", "pass",
+        "a signal to a forked child costs its parent a connection",
+        (f"{CHILDREN}test_a_child_that_gets_a_signal_and_exits_does_its_parent_no_harm",)),
+    Fault("stores.blocking_calls:_after_fork",
+        "ctypes.pythonapi.Py_IncRef(ctypes.py_object(thing))", "pass",
+        "a forked child that exits hangs in the destructor of a process group",
+        (f"{CHILDREN}test_ranks_that_fork_in_a_step_repeat_no_step_and_their_children_end[tcp]",)),
 )

@@ -2,6 +2,7 @@
 
 from tests.faults.fault import Fault
 
+LAYOUTS = "impl/training/state/test_layouts.py::"
 BUFFERS = "impl/training/state/test_buffers.py::"
 CONTENTS = "impl/training/state/test_contents.py::"
 HANDOVER = "impl/training/state/test_handover.py::"
@@ -282,4 +283,13 @@ FAULTS: tuple[Fault, ...] = (
         "0 < size <= LONGEST_SHAPE", "size > 0",
         "a peer can make a rank allocate all memory",
         (f"{STATE_AS_NUMBERS}test_what_is_announced_is_looked_at_before_memory_is_asked_for",)),
+    # --- training.state.optimizer_state
+    Fault("training.state.optimizer_state:load_state",
+        "with_strides_of(parameter, value)", "value",
+        "after a transfer, a fused optimizer pairs the moments with other elements of a channels_last weight",
+        (f"{LAYOUTS}test_a_loaded_state_follows_a_model_of_another_layout_and_dtype",)),
+    Fault("training.state.optimizer_state:load_state",
+        "saved.to(value.device, copy=True)", "value",
+        "a transfer rounds the float32 state of a bfloat16 parameter",
+        (f"{LAYOUTS}test_float32_state_of_a_bfloat16_parameter_is_not_rounded",)),
 )

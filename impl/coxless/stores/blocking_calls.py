@@ -27,7 +27,7 @@ EXIT_LIMIT = 2.0
 
 _threads: "weakref.WeakSet[threading.Thread]" = weakref.WeakSet()
 _lock = threading.Lock()
-_with_threads: "weakref.WeakSet[object]" = weakref.WeakSet()
+_with_threads: "weakref.WeakValueDictionary[int, object]" = weakref.WeakValueDictionary()
 
 
 class Attempt(Generic[T]):
@@ -106,14 +106,14 @@ def leak_in_forks(thing: T) -> T:
 
     The destructors of a process group and of a store server join their threads. A child has none of them, and hangs.
     """
-    _with_threads.add(thing)
+    _with_threads[id(thing)] = thing  # a backend of the user's need not be hashable
     return thing
 
 
 def _after_fork() -> None:
     global _lock
     _lock = threading.Lock()
-    for thing in _with_threads:
+    for thing in _with_threads.values():
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(thing))
 
 

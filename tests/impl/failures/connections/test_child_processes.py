@@ -80,7 +80,7 @@ print(connection.wait("late", timedelta(seconds=30)), os.wait()[1])
 
 @pytest.mark.processes
 @pytest.mark.usefixtures("quick_processes")
-def test_a_child_that_gets_a_signal_and_exits_leaves_the_connection_and_the_server_of_its_parent_alone(tmp_path):
+def test_a_child_that_gets_a_signal_and_exits_does_its_parent_no_harm(tmp_path):
     assert run(tmp_path, SIGNALLED_CHILD) == "True 0\n"
 
 
