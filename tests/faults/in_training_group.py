@@ -58,8 +58,12 @@ FAULTS: tuple[Fault, ...] = (
         "size + bytes_ > limit", "size > limit",
         "buckets are larger than `bucket_bytes` allows",
         (f"{TRAINING_PARTS}test_buckets_are_of_one_type_and_no_larger_than_they_may_be",)),
+    Fault("training.group.bucket:_written",
+        "not torch._C._is_cow_tensor(gradient)", "False",
+        "what the loop body does to `grad.data` is lost",
+        (f"{OVERLAP}test_a_gradient_that_is_changed_behind_its_version_is_sent_as_it_is_in_the_end",)),
     Fault("training.group.bucket:Bucket.disturbed",
-        "(sent is not None and sent._version != version)", "False",
+        "(sent is not None and _written(sent, version))", "False",
         "gradients that the loop body changes are damaged during the transfer",
         (f"{OVERLAP}test_a_gradient_that_the_loop_body_changes_is_sent_as_it_is_in_the_end",)),
     # --- training.group.current_group

@@ -126,6 +126,25 @@ def test_a_gradient_that_the_loop_body_changes_is_sent_as_it_is_in_the_end(store
     assert [run.positions for run in runs] == [list(range(TOTAL))] * 2
 
 
+@pytest.mark.parametrize(
+    "halve",
+    [
+        lambda gradient: gradient.data.div_(2),
+        lambda gradient: setattr(gradient, "data", gradient / 2),
+        lambda gradient: gradient.numpy().__imul__(0.5),
+    ],
+    ids=["in place", "replaced", "numpy"],
+)
+def test_a_gradient_that_is_changed_behind_its_version_is_sent_as_it_is_in_the_end(store, halve):
+    def halved_from_the_fourth_step_on(model, step, rows):
+        ((1 if step.position < 3 else 2) * loss_of(model, rows)).backward()
+        for parameter in model.parameters() if step.position >= 3 else ():
+            halve(parameter.grad)
+
+    runs, _ = trained(store, backward, odd=halved_from_the_fourth_step_on)
+    assert [run.positions for run in runs] == [list(range(TOTAL))] * 2
+
+
 def test_a_gradient_in_the_loop_body_is_that_of_this_rank_and_no_sum_on_its_way(store: Any) -> None:
     def reading(model: nn.Module, step: Step, rows: torch.Tensor) -> None:
         own = torch.autograd.grad(loss_of(model, rows), list(model.parameters()))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 
 import torch
 from torch import Tensor
@@ -102,12 +103,12 @@ class Bucket:
     def watch(self) -> None:
         """Notes the gradients as they are now: backward passes go on."""
         gradients = [parameter.grad for parameter in self.parameters]
-        self._sent = [(gradient, -1 if gradient is None else gradient._version) for gradient in gradients]
+        self._sent = [(gradient, -1 if gradient is None else _watched(gradient)) for gradient in gradients]
 
     def disturbed(self) -> bool:
         """Whether a gradient has changed since `watch`."""
         return any(
-            parameter.grad is not sent or (sent is not None and sent._version != version)
+            parameter.grad is not sent or (sent is not None and _written(sent, version))
             for parameter, (sent, version) in zip(self.parameters, self._sent, strict=True)
         )
 
@@ -127,6 +128,22 @@ class Bucket:
     def scale(self, assumed: float, total: float) -> None:
         """Corrects the sums, where the weights come to another total than was assumed."""
         self._room.mul_(assumed / total)
+
+
+def _watched(gradient: Tensor) -> int:
+    """Return the version of a gradient, and make its storage copy-on-write.
+
+    A write through `.data` or numpy leaves the version as it is, but ends that state. The clone is dropped at once, so
+    nothing is ever copied.
+    """
+    with suppress(RuntimeError):  # such as shared memory, which then counts as written
+        gradient._lazy_clone()
+    return int(gradient._version)
+
+
+def _written(gradient: Tensor, version: int) -> bool:
+    """Whether a gradient may have changed since `_watched` returned this version."""
+    return gradient._version != version or not torch._C._is_cow_tensor(gradient)
 
 
 def with_strides_of(parameter: Tensor, tensor: Tensor) -> Tensor:
