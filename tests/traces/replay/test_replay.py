@@ -9,12 +9,14 @@ from coxless.protocol import Operation
 from coxless.protocol.operations import Set
 from coxless.stores.connect import connect
 from coxless.stores.server import start_server
+from coxless_model.runs import itf
+from coxless_model.runs.random_faults import fault_scenarios
 from coxless_model.spec.environment import hardened
 from coxless_traces.cli.cover_command import cover
 from coxless_traces.cli.replay_command import replay
 from coxless_traces.replay.lockstep import Lockstep, Mismatch
 from coxless_traces.replay.targets import Memory, target
-from coxless_traces.replay.walks import replay_walk, walk
+from coxless_traces.replay.walks import replay_walk, replayable, walk
 from tests.conftest import needs_etcd
 
 WHOLE = (Path(__file__).parents[3] / "traces" / "two_winners.itf.json").read_text()
@@ -111,3 +113,17 @@ def test_a_store_that_is_not_there_is_one_sentence() -> None:
     done = CliRunner().invoke(cover, ["--iterations", "1", "--address", gone])
     assert done.exit_code == 2
     assert gone in done.output and "Traceback" not in done.output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["crash", "lost_reply"])
+def test_generated_traces_replay_in_whatever_order_they_read_the_heartbeats(kind):
+    out_of_order = 0
+    with target("memory") as store:
+        for _, trace in fault_scenarios([kind], ranks=4, iterations=3, length=100, seed=0, count=6):
+            lockstep = Lockstep(trace.system, store)
+            for before, action, after in itf.executed(trace.system, trace).steps:
+                out_of_order += not replayable(before, action)
+                lockstep.step(before, action, after)
+            lockstep.close()
+    assert out_of_order

@@ -7,7 +7,7 @@ or reads a clock: the trace says who is suspected, and when the patience and the
 """
 
 from collections.abc import Callable, Generator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import NamedTuple
 
@@ -97,6 +97,8 @@ class Replica:
     decision: Decision | None = None
     stopped: bool = False
     join_timeout: bool = False
+    early: dict[Operation, object] = field(default_factory=dict)
+    """Heartbeats that the model has read before this process asks for them, with the replies."""
 
     def enter(self) -> None:
         self.start(enter(self.state))
@@ -286,7 +288,9 @@ class Lockstep:
             flag: Flag = "o" if action.name == "arrive" else action.op[2].flag
             replica.advance(flag)
         wanted = translation.issued(action)
-        if process.at != "done" and replica.operation != wanted:
+        # The model reads the heartbeats of the missing members in any order, the implementation in that of the list.
+        early = action.name == "read_heartbeat" and action.op[1][1] != process.unheard[0]
+        if process.at != "done" and replica.operation != wanted and not early:
             return [Difference("the operation", wanted, replica.operation)]
         if following is not None:
             self._draw(replica, following)
@@ -296,16 +300,30 @@ class Lockstep:
             # The store performed the operation when it counted the rank. Later arrivals may have ended the wait.
             reply = action.result == THERE
         elif not notes & UNPERFORMED and "patience ran out" not in notes:
-            assert replica.operation is not None
-            reply = self._perform(replica, replica.operation, action)
+            operation = wanted if early else replica.operation
+            assert operation is not None
+            reply = self._perform(replica, operation, action)
             if "reply lost" not in notes and (expected := translation.reply(action)) != reply:
                 return [Difference("the reply", expected, reply)]
         elif "patience ran out" in notes:
             reply = False
         if notes & BREAKING and not ("not applied" in notes and action.op[0] in ("set", "append")):
+            replica.early.clear()
             replica.break_connection(self.target)
+        elif early:
+            replica.early[wanted] = reply
         elif not (action.name == "arrive" and reply is False):  # otherwise the rank waits in the barrier
             replica.resume(reply)
+            return self._answer_early_reads(replica)
+        return []
+
+    def _answer_early_reads(self, replica: Replica) -> list[Difference]:
+        """Give the implementation the replies that the model got earlier. It has to ask for each of them."""
+        replies = replica.early
+        while replies and replica.operation in replies:
+            replica.resume(replies.pop(replica.operation))
+        if replies and not isinstance(replica.operation, ReadHeartbeat):
+            return [Difference("the operation", next(iter(replies)), replica.operation)]
         return []
 
     def _perform(self, replica: Replica, operation: Operation, action: Action) -> object:

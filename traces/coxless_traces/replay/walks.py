@@ -18,10 +18,10 @@ ONE_OF_EACH = {name: 1 for name in Budgets._fields if name not in ("clock_skews"
 
 
 def replayable(before: State, action: Action) -> bool:
-    """Whether the implementation can take this step.
+    """Whether the implementation takes this step now.
 
     The model reads the heartbeats of the missing members in any order. The implementation reads them in the order of
-    the members list.
+    the members list. `Lockstep` keeps the replies of another order until it asks, so walks and covers leave those out.
     """
     if action.name != "read_heartbeat":
         return True
