@@ -49,6 +49,11 @@ class DistributedDataParallel(nn.Module):  # type: ignore[misc]  # torch's types
                 the weights. A rank that comes back gets it from the others.
             scaler: For mixed precision with float16. Leave out `scaler.step()` and `scaler.update()`.
         """
+        if isinstance(optimizer, list | tuple):
+            raise TypeError(
+                f"optimizer is a {type(optimizer).__name__}, and DistributedDataParallel takes one: give it several "
+                "parameter groups, or use coxless.training.DataParallel, which takes several optimizers"
+            )
         super().__init__()
         self.module = module
         self._training: tuple[Optimizer, tuple[Stateful, ...], GradScaler | None] | None = optimizer, others, scaler

@@ -236,3 +236,9 @@ def test_the_loader_has_the_dataset_and_the_sampler_as_that_of_torch() -> None:
         loader_of(shuffle=True)
     with pytest.raises(ValueError, match="batch_size is 0"):
         TrainingLoader(DATA, 0, sampler=sampler)
+
+
+def test_a_list_of_optimizers_is_refused_with_the_way_out():
+    model = torch.nn.Linear(1, 1)
+    with pytest.raises(TypeError, match=r"optimizer is a list.*coxless\.training\.DataParallel"):
+        DistributedDataParallel(model, [torch.optim.SGD(model.parameters())])
