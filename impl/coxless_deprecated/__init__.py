@@ -18,6 +18,7 @@ from types import ModuleType
 from typing import Any
 
 _REMOVED = "coxless_deprecated.removed"
+_SUPERVISOR = "coxless.launcher.supervisor"
 
 MOVED_MODULES: Mapping[str, tuple[str, ...]] = {
     "coxless.address": ("coxless.stores.address", "coxless.stores.etcd.address", "coxless.stores.local_stores"),
@@ -30,7 +31,7 @@ MOVED_MODULES: Mapping[str, tuple[str, ...]] = {
     "coxless.server": ("coxless.stores.server",),
     "coxless.store": ("coxless.stores.connect",),
     "coxless.stores.local_etcd": ("coxless_traces.testkit.local_etcd",),
-    "coxless.supervisor": ("coxless.launcher.supervisor", _REMOVED),
+    "coxless.supervisor": (_SUPERVISOR, _REMOVED),
     "coxless.torch_environment": ("coxless.launcher.torch_environment",),
     "coxless.training.average": ("coxless.training.group.gradients", _REMOVED),
     "coxless.training.background": ("coxless.training.group.pending_work",),
@@ -42,8 +43,7 @@ MOVED_MODULES: Mapping[str, tuple[str, ...]] = {
 """A module that is gone, and the modules in which its names are looked up, in this order."""
 
 MOVED_NAMES: Mapping[str, str] = {
-    **{f"coxless.events.{name}": "coxless.launcher.events" for name in ("Event", "Exited", "Kind", "RestartPolicy")},
-    "coxless.events.backoff": "coxless.launcher.events",
+    **{f"coxless.events.{name}": _SUPERVISOR for name in ("Event", "Exited", "Kind", "RestartPolicy", "backoff")},
     "coxless.events.never": _REMOVED,
     "coxless.training.average_buffers": _REMOVED,
     "coxless.training.trainer.CrewFinished": "coxless.errors",
@@ -73,11 +73,17 @@ def getattr_of(module: str) -> Callable[[str], Any]:
             return sorted({each for home in homes for each in vars(import_module(home)) if not each.startswith("_")})
         for home in () if name.startswith("__") else homes:
             if name in (names := vars(import_module(home))):
-                warn(old, _INSTEAD.get(name, f"import it from {home}"))
+                warn(old, _INSTEAD.get(name) or f"import it from {_public_home(name, home)}")
                 return names[name]
         raise AttributeError(f"module {module!r} has no attribute {name!r}")
 
     return __getattr__
+
+
+def _public_home(name: str, home: str) -> str:
+    """The nearest package above `home` that exports the name, or else `home`."""
+    parents = (home.rsplit(".", levels)[0] for levels in range(1, home.count(".") + 1))
+    return next((each for each in parents if name in getattr(sys.modules[each], "__all__", ())), home)
 
 
 class _MovedModuleImporter:
@@ -92,7 +98,7 @@ class _MovedModuleImporter:
 
     def exec_module(self, module: ModuleType) -> None:
         """Make the module forward its names."""
-        warn(module.__name__, f"use {MOVED_MODULES[module.__name__][0]}")
+        warn(module.__name__, "docs/start/upgrade.md has its successor")
         vars(module)["__getattr__"] = getattr_of(module.__name__)
 
 

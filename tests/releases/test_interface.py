@@ -81,6 +81,13 @@ def test_an_old_name_is_the_new_object_and_warns(old, new):
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
+@pytest.mark.parametrize(("old", "home"), [("crew:Crew", "coxless"), ("training.sharding:shard", "coxless.training")])
+def test_the_warning_names_a_public_successor(old, home):
+    with pytest.warns(DeprecationWarning, match=f"import it from {home}$"):
+        pkgutil.resolve_name(f"coxless.{old}")
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_the_tables_name_modules_that_exist_and_invent_no_name():
     for old, homes in deprecated.MOVED_MODULES.items():
         assert all(map(importlib.import_module, homes))

@@ -114,7 +114,7 @@ def with_recorded_ghost(state: Any, recorded: Any, version: int, *, mutant: bool
             kept = [each for each in before if each in now or not (restored and _says_overlooked(each))]
             if kept == now or (believing and all(each in now for each in kept)):
                 changed.append("wrong")
-    return {**state, "ghost": ghost | {name: old[name] for name in changed if name in old}}
+    return {**state, "ghost": ghost | {name: old[name] for name in changed if type(old.get(name)) is type(ghost[name])}}
 
 
 def _says_overlooked(violation: Any) -> bool:
