@@ -426,13 +426,13 @@ def test_a_supervisor_that_cannot_be_told_who_this_is_is_no_reason_to_end(
 @pytest.mark.slow
 def test_a_deadline_names_who_never_joined(address: str) -> None:
     with (
-        crew_of(address, 0, 3, timeout=timedelta(seconds=1)) as crew,
+        crew_of(address, 0, 3) as crew,
         pytest.raises(
             coxless.IterationTimeoutError,
             match=r"founding: gave up waiting for rank 1 \(never joined\), rank 2 \(never joined\)",
         ),
     ):
-        crew.advance()
+        crew.advance(timeout=timedelta(seconds=1))
 
 
 @pytest.mark.slow

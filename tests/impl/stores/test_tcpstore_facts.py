@@ -255,7 +255,7 @@ def test_only_shutting_its_socket_down_frees_a_client_of_a_stopped_server() -> N
             except RuntimeError as error:
                 ended.append(error)
 
-        os.kill(server.pid, signal.SIGSTOP)
+        stopped(server.pid)
         try:
             thread = threading.Thread(target=add)
             thread.start()
