@@ -157,7 +157,9 @@ def test_a_crew_that_cannot_be_joined_leaves_nothing_open(
     assert [connection.broken for connection in connections.made] == [True] * opened
     connections.made.clear()
     gc.collect()  # torch closes the socket of a client when nothing refers to it any more
-    assert held() <= before
+    after = held()
+    time.sleep(0.05)  # an attempt to connect that an earlier test has abandoned opens a socket for each retry
+    assert after & held() <= before
 
 
 @pytest.mark.parametrize("failure", ["no second connection", "another run"])
