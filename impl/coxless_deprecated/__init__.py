@@ -31,9 +31,9 @@ MOVED_MODULES: Mapping[str, tuple[str, ...]] = {
     "coxless.server": ("coxless.stores.server",),
     "coxless.store": ("coxless.stores.connect",),
     "coxless.stores.local_etcd": ("coxless_traces.testkit.local_etcd",),
-    "coxless.supervisor": (_SUPERVISOR, _REMOVED),
+    "coxless.supervisor": (_SUPERVISOR,),
     "coxless.torch_environment": ("coxless.launcher.torch_environment",),
-    "coxless.training.average": ("coxless.training.group.gradients", _REMOVED),
+    "coxless.training.average": ("coxless.training.group.gradients",),
     "coxless.training.background": ("coxless.training.group.pending_work",),
     "coxless.training.groups": ("coxless.training.group.epoch_group", "coxless.errors"),
     "coxless.training.sharding": ("coxless.training.data.sharding",),
@@ -45,10 +45,12 @@ MOVED_MODULES: Mapping[str, tuple[str, ...]] = {
 MOVED_NAMES: Mapping[str, str] = {
     **{f"coxless.events.{name}": _SUPERVISOR for name in ("Event", "Exited", "Kind", "RestartPolicy", "backoff")},
     "coxless.events.never": _REMOVED,
+    "coxless.supervisor.never": _REMOVED,
+    "coxless.training.average.average_buffers": _REMOVED,
     "coxless.training.average_buffers": _REMOVED,
     "coxless.training.trainer.CrewFinished": "coxless.errors",
 }
-"""A name that is gone from a module that still exists, and the module that has it now."""
+"""A name that has moved by itself, and the module that has it now."""
 
 _INSTEAD = {
     "never": "use coxless.launcher.supervisor.backoff(0)",
@@ -70,7 +72,8 @@ def getattr_of(module: str) -> Callable[[str], Any]:
             return import_module(old)
         homes = (MOVED_NAMES[old],) if old in MOVED_NAMES else MOVED_MODULES.get(module, ())
         if name == "__all__" and homes:
-            return sorted({each for home in homes for each in vars(import_module(home)) if not each.startswith("_")})
+            singly = [each.rpartition(".")[2] for each in MOVED_NAMES if each.rpartition(".")[0] == module]
+            return [*_exports(import_module(homes[0])), *singly]
         for home in () if name.startswith("__") else homes:
             if name in (names := vars(import_module(home))):
                 warn(old, _INSTEAD.get(name) or f"import it from {_public_home(name, home)}")
@@ -78,6 +81,11 @@ def getattr_of(module: str) -> Callable[[str], Any]:
         raise AttributeError(f"module {module!r} has no attribute {name!r}")
 
     return __getattr__
+
+
+def _exports(module: ModuleType) -> list[str]:
+    """What `from module import *` binds."""
+    return list(getattr(module, "__all__", (name for name in vars(module) if not name.startswith("_"))))
 
 
 def _public_home(name: str, home: str) -> str:

@@ -97,6 +97,14 @@ def test_the_tables_name_modules_that_exist_and_invent_no_name():
         importlib.import_module("coxless.no_such_module")
 
 
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_a_star_import_binds_what_it_bound_in_the_release_and_no_other_name():
+    names = {}
+    exec("from coxless.supervisor import *", names)
+    released = "INTERRUPTED Event Exited Kind RestartPolicy Supervisor backoff mark_dead never"
+    assert names.keys() - {"__builtins__"} == set(released.split())
+
+
 OLD_PROGRAM = """
 import sys
 from datetime import timedelta

@@ -17,12 +17,10 @@ from coxless_model.checker.system import (
     run,
     successors,
 )
-from coxless_model.runs import itf
 from coxless_model.spec.drawn import drawn
 from coxless_model.spec.environment import hardened
 from coxless_model.spec.mutants import MUTANTS, Mutant
 from coxless_model.spec.two_phase_commit import Flaw, Manager, TwoPhaseCommit
-from tests.model.runs.test_corpus import COMMITTED
 
 FLAWS: tuple[Flaw | None, ...] = (None, "hasty", "deaf", "silent")
 
@@ -109,10 +107,7 @@ SAFETY_MUTANTS = tuple(mutant for mutant in MUTANTS if not mutant.liveness)
 @pytest.mark.slow
 @pytest.mark.parametrize("mutant", SAFETY_MUTANTS, ids=lambda mutant: mutant.guard)
 def test_every_mutant_dies_of_the_same_with_and_without_symmetry(mutant: Mutant) -> None:
-    """The stored trace is the one that the search with symmetry finds: see tests/model/runs/test_corpus.py."""
-    reduced = itf.read(COMMITTED / "mutants" / f"{mutant.name}.itf.json")
-    (found,) = explore(mutant.system, properties=[mutant.killed_by]).counterexamples
-    assert (found.property, len(found.trace.actions)) == (reduced.broken, len(reduced.actions))
+    assert_agree(mutant.system, [mutant.killed_by])
 
 
 @pytest.mark.slow

@@ -188,6 +188,14 @@ def in_this_process(state: RankState, target: Target) -> Replica:
     return Replica(state, target.open())
 
 
+def reads_early(process: Process, action: Action) -> bool:
+    """Whether the step reads a heartbeat that the implementation would read later.
+
+    The model reads the heartbeats of the missing members in any order, the implementation in that of the members list.
+    """
+    return action.name == "read_heartbeat" and action.op is not None and action.op[1][1] != process.unheard[0]
+
+
 class Lockstep:
     """A replay in progress. It starts in the model's initial state."""
 
@@ -288,8 +296,7 @@ class Lockstep:
             flag: Flag = "o" if action.name == "arrive" else action.op[2].flag
             replica.advance(flag)
         wanted = translation.issued(action)
-        # The model reads the heartbeats of the missing members in any order, the implementation in that of the list.
-        early = action.name == "read_heartbeat" and action.op[1][1] != process.unheard[0]
+        early = reads_early(process, action)
         if process.at != "done" and replica.operation != wanted and not early:
             return [Difference("the operation", wanted, replica.operation)]
         if following is not None:

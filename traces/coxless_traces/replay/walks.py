@@ -8,7 +8,7 @@ from coxless_model.checker.system import Action, State, successors
 from coxless_model.spec.environment import STALE, Budgets, Hardened
 from coxless_model.spec.step_table import moves
 from coxless_traces.mapping import ENVIRONMENT, OF_A_STALE_STORE, STEPS, VARIANTS, variants
-from coxless_traces.replay.lockstep import Lockstep
+from coxless_traces.replay.lockstep import Lockstep, reads_early
 from coxless_traces.replay.targets import Target
 
 Step = tuple[State, Action, State]
@@ -18,16 +18,10 @@ ONE_OF_EACH = {name: 1 for name in Budgets._fields if name not in ("clock_skews"
 
 
 def replayable(before: State, action: Action) -> bool:
-    """Whether the implementation takes this step now.
-
-    The model reads the heartbeats of the missing members in any order. The implementation reads them in the order of
-    the members list. `Lockstep` keeps the replies of another order until it asks, so walks and covers leave those out.
-    """
+    """Whether the implementation takes this step now. Walks and covers leave out the others: see `reads_early`."""
     if action.name != "read_heartbeat":
         return True
-    assert action.op is not None
-    process = before.ranks[action.rank].processes[1 if "second process" in action.note else 0]
-    return bool(action.op[1][1] == process.unheard[0])
+    return not reads_early(before.ranks[action.rank].processes[1 if "second process" in action.note else 0], action)
 
 
 def walk(system: Hardened, seed: int, length: int, start: State | None = None) -> Iterator[Step]:
