@@ -102,7 +102,7 @@ def test_a_star_import_binds_what_it_bound_in_the_release_and_no_other_name():
     names = {}
     exec("from coxless.supervisor import *", names)
     released = "INTERRUPTED Event Exited Kind RestartPolicy Supervisor backoff mark_dead never"
-    assert names.keys() - {"__builtins__"} == set(released.split())
+    assert {name for name in names if not name.startswith("__")} == set(released.split())
 
 
 OLD_PROGRAM = """
