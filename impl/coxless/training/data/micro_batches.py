@@ -1,0 +1,111 @@
+"""Cuts a batch into micro-batches, whose gradients add up to that of the batch."""
+
+from __future__ import annotations
+
+import copy
+from collections import UserDict
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import ExitStack
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.utils._pytree import tree_map
+
+
+def micro_batch_count(batch: Any, max_samples: int) -> int:
+    """Return the number of pieces that `micro_batches` yields. Raises what that does."""
+    if isinstance(max_samples, bool) or not isinstance(max_samples, int):
+        raise TypeError(f"max_samples is {max_samples!r}: it must be an int")
+    if max_samples < 1:
+        raise ValueError(f"max_samples is {max_samples}: a micro-batch has at least 1 sample")
+    return -(-_length(batch) // max_samples)
+
+
+def micro_batches(batch: Any, max_samples: int, parameters: Iterable[Tensor]) -> Iterator[Any]:
+    """Cut a batch along dimension 0 into the fewest pieces of at most `max_samples`, as even as possible.
+
+    While a piece is out, the gradients that reach `parameters` are scaled by its share of the samples. So a backward
+    pass on the mean loss of each piece accumulates the gradient of the mean loss of the batch.
+
+    The scaling ends when the iterator is exhausted, closed or dropped. A `for` loop drops it when it is left; whoever
+    keeps it in a variable has to close it.
+
+    Args:
+        batch: A tensor, or tuples, lists and mappings of tensors. Arrays are cut like tensors, and so are lists of
+            strings or numbers that are as long as the batch. All else is in each piece. None yields nothing.
+        max_samples: The most samples in a piece.
+        parameters: Those that are frozen are skipped.
+
+    Raises:
+        TypeError: `max_samples` is not an int, or the batch has nothing that can be cut.
+        ValueError: `max_samples` is below 1, or the tensors differ in length.
+    """
+    count = micro_batch_count(batch, max_samples)  # raises now, and not at the first piece
+    return _pieces(batch, count, parameters)
+
+
+def _pieces(batch: Any, count: int, parameters: Iterable[Tensor]) -> Iterator[Any]:
+    if count <= 1:
+        yield from [batch] * count
+        return
+    length = _length(batch)
+    trained = {parameter for parameter in parameters if parameter.requires_grad}  # a tied one is scaled once
+    for number in range(count):
+        rows = slice(number * length // count, (number + 1) * length // count)
+        scale = partial(_scaled, (rows.stop - rows.start) / length)
+        with ExitStack() as hooks:
+            for parameter in trained:
+                hooks.callback(parameter.register_hook(scale).remove)
+            yield _map(partial(_cut, rows, length), batch)
+
+
+def _scaled(share: float, gradient: Tensor | None) -> Tensor | None:
+    return None if gradient is None else torch.mul(gradient, share)
+
+
+def _cut(rows: slice, length: int, leaf: Any) -> Any:
+    return leaf[rows] if (_is_array(leaf) or _is_column(leaf)) and len(leaf) == length else leaf
+
+
+def _length(batch: Any) -> int:
+    leaves: list[Any] = []
+    _map(lambda leaf: leaves.append(leaf) or leaf, batch)  # type: ignore[func-returns-value]
+    lengths = {len(leaf) for leaf in filter(_is_array, leaves)} or {len(leaf) for leaf in filter(_is_column, leaves)}
+    if len(lengths) > 1:
+        raise ValueError(
+            f"the parts of the batch have the lengths {sorted(lengths)}: to be cut into micro-batches, each must have "
+            "one row per sample in dimension 0"
+        )
+    if not lengths and any(leaf is not None for leaf in leaves):
+        raise TypeError(
+            f"a {type(batch).__name__} cannot be cut into micro-batches: give a tensor with one row per sample, or a "
+            "tuple, list or mapping of such"
+        )
+    return max(lengths, default=0)
+
+
+def _is_array(node: Any) -> bool:
+    return getattr(node, "ndim", 0) > 0
+
+
+def _is_column(node: Any) -> bool:
+    """Whether it is a list of plain values, as `default_collate` leaves strings."""
+    return type(node) in (list, tuple) and all(isinstance(each, str | bytes | int | float) for each in node)
+
+
+def _map(function: Callable[[Any], Any], batch: Any) -> Any:
+    """`tree_map`, which also enters the mappings that torch does not know."""
+
+    def visit(leaf: Any) -> Any:
+        if not isinstance(leaf, Mapping):
+            return function(leaf)
+        items = {key: _map(function, value) for key, value in leaf.items()}
+        if not isinstance(leaf, dict | UserDict):
+            return type(leaf)(items)  # type: ignore[call-arg]  # as in `default_collate`
+        other = copy.copy(leaf)  # keeps its attributes, whatever its constructor takes
+        other.update(items)
+        return other
+
+    return tree_map(visit, batch, is_leaf=_is_column)

@@ -1,0 +1,1 @@
+"""Tests of `coxless.training.data` that need no crew."""
