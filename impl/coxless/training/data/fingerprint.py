@@ -1,0 +1,120 @@
+"""Tells whether two ranks number the same samples in the same way, without loading one.
+
+A loaded sample would prove nothing, since augmentation may draw from any generator. And a false alarm ends a correct
+job. So only what defines the samples is looked at, and nothing that could be a cache.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+import os
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.utils.data import ConcatDataset, Dataset, IterableDataset, StackDataset, Subset, TensorDataset
+
+_VALUES, _PARTS = 512, 32
+"""The most that is looked at: values of a list or a tensor, and datasets in a ConcatDataset."""
+_INDICES = re.compile(r"_*(indices|indexes|idxs?|order|perm|permutation)")
+_FILES = re.compile(r"_*(\w+_)?((file|path|filename|filepath|fname|name|sample|image|img|item)(s|_?list)|data)")
+_CACHE = re.compile(r"cache|seen|open|load|te?mp")
+
+
+def dataset_fingerprint(dataset: object) -> str:
+    """Return 8 hex digits that differ between datasets with other samples or another order; "" if nothing can be told.
+
+    It covers the indices of a Subset, the contents of a TensorDataset or a list, and the file names and indices that a
+    dataset keeps in its attributes, through any nesting. Of each it takes some hundred values, so the cost does not
+    grow with the dataset. It loads no sample, draws no random number, and raises nothing.
+
+    A dataset with an attribute `coxless_fingerprint` is described by that text alone.
+    """
+    facts = [fact for fact in _facts(dataset, set()) if fact]
+    return hashlib.sha256(repr(facts).encode()).hexdigest()[:8] if facts else ""
+
+
+def _facts(dataset: Any, visited: set[int]) -> Iterator[object]:
+    if id(dataset) in visited:
+        return
+    visited.add(id(dataset))
+    with suppress(Exception):  # such as a sparse tensor, or a `__len__` that raises: the rest still counts
+        parts: Any = ()
+        if hasattr(type(dataset), "coxless_fingerprint") or "coxless_fingerprint" in getattr(dataset, "__dict__", ()):
+            yield str(dataset.coxless_fingerprint)
+        elif isinstance(dataset, Tensor) or type(dataset) in (list, tuple) or type(dataset).__name__ == "ndarray":
+            yield _contents(_some(dataset))
+        elif isinstance(dataset, TensorDataset):
+            parts = dataset.tensors
+        elif isinstance(dataset, Subset):
+            yield [int(index) for index in _some(dataset.indices)]
+            parts = [dataset.dataset]
+        elif isinstance(dataset, ConcatDataset):
+            yield _some(dataset.cumulative_sizes)
+            parts = _some(dataset.datasets, _PARTS)
+        elif isinstance(dataset, StackDataset):
+            parts = dataset.datasets.values() if isinstance(dataset.datasets, dict) else dataset.datasets
+        elif not isinstance(dataset, IterableDataset):
+            yield from _attributes(dataset, visited)
+        for part in parts:
+            yield from _facts(part, visited)
+
+
+def _attributes(dataset: Any, visited: set[int]) -> Iterator[object]:
+    """The facts in those attributes of a user's dataset that have one entry per sample."""
+    length = len(dataset)
+    for name, value in sorted(vars(dataset).items()):
+        with suppress(Exception):
+            if _CACHE.search(name):
+                continue
+            if isinstance(value, Dataset):
+                if name.strip("_") in ("dataset", "subset") or len(value) == length:
+                    yield from _facts(value, visited)
+            elif isinstance(value, list | tuple | range | Tensor) or type(value).__name__ == "ndarray":
+                if _INDICES.fullmatch(name) and len(value) == length:
+                    yield [int(index) for index in _some(value)]
+                elif _FILES.fullmatch(name) and len(value) == length:
+                    yield _file_names([row[0] if isinstance(row, tuple | list) else row for row in _some(value)])
+
+
+def _some(values: Any, most: int = _VALUES) -> list[Any]:
+    """All values of a sequence or an array, or `most` of them from fixed places."""
+    count = math.prod(values.shape) if hasattr(values, "shape") else len(values)
+    # Steps of the golden ratio: even ones could meet the same blank corner of every image.
+    places = range(count) if count <= most else [(n * 0x9E3779B97F4A7C15 % 2**64 * count) >> 64 for n in range(most)]
+    if isinstance(values, Tensor):
+        return list(values.detach().take(torch.tensor(places, dtype=torch.int64, device=values.device)).tolist())
+    return list(values.flat[list(places)].tolist()) if hasattr(values, "flat") else [values[each] for each in places]
+
+
+def _contents(values: list[Any]) -> list[Any]:
+    """What is the same on all ranks that have these values."""
+    if all(isinstance(value, tuple | list) for value in values):
+        return [fact for column in zip(*(row[:8] for row in values), strict=False) if (fact := _contents([*column]))]
+    if all(isinstance(value, Tensor) for value in values):
+        return _contents([number for value in values for number in _some(value, 2)])
+    if all(isinstance(value, int) for value in values):
+        return values
+    if not all(isinstance(value, int | float) for value in values):
+        return _file_names(values)
+    # Coarse, since preprocessing rounds differently on another device. The offset keeps round numbers off the edges.
+    finite = [value for value in values if math.isfinite(value)] or [0.0]
+    low, high = min(finite), max(finite)
+    width = max(high - low, abs(high) / 100) / 8 or 1.0
+    levels = [round((value - low) / width + 0.137) if math.isfinite(value) else None for value in values]
+    return [round(math.asinh(64 * low)), round(math.asinh(64 * high)), *levels]
+
+
+def _file_names(paths: list[Any]) -> list[str]:
+    """The names without their folders and what all of them begin and end with: a rank may have a copy of its own."""
+    if not all(isinstance(path, os.PathLike) or (isinstance(path, str) and "." in path[-9:-1]) for path in paths):
+        return []
+    names = [os.path.basename(path) for path in paths]
+    for _ in ("beginning", "end"):
+        common = len(os.path.commonprefix(names))  # noqa: RUF071  (characters are meant)
+        names = [name[common:][::-1] for name in names]
+    return names
