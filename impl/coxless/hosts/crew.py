@@ -1,8 +1,12 @@
 """A rank's place in a crew of hosts: what training code holds and calls."""
 
 import math
+import sys
+import threading
 import time
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack
+from datetime import timedelta
 from types import TracebackType
 from typing import Self, Unpack
 
@@ -14,9 +18,8 @@ from coxless.hosts.decision import KEY, decode
 from coxless.hosts.membership import Membership, left_until
 from coxless.protocol.operations import ConnectionBroken
 from coxless.protocol.values import parse_published, published_text
-from coxless.runtime.config import World
-from coxless.runtime.crew import Crew, Durations, checked_vote
-from coxless.runtime.crew import join as join_crew
+from coxless.runtime.config import Settings, World
+from coxless.runtime.crew import Crew, Durations, LeaveCallbacks, checked_vote, in_call, join_within_host
 from coxless.runtime.iteration import Iteration
 from coxless.runtime.run_identity import checked_run, prefix_of
 from coxless.stores.connect import connect, refuse_unfit
@@ -50,6 +53,8 @@ class CrewOfHosts:
         """The latest iteration that this rank takes part in; None before the first."""
         self._stopped: tuple[steps.Steps, steps.Request] | None = None  # an advance whose time ran out
         self._over: CoxlessError | None = None
+        self._left = False
+        self._before_leave = LeaveCallbacks()
         self._incomplete_since = math.inf
         self._written = ""  # the key of the last decision
         self._connection = Connection(local.store)
@@ -69,6 +74,7 @@ class CrewOfHosts:
         ok, holds = checked_vote(ok, holds)
         if self._over is not None:
             raise self._over
+        self._before_leave.user = threading.current_thread()
         deadline, last = time.monotonic() + self._local.timing.timeout.total_seconds(), self.iteration
         # After an exception from a signal handler nobody knows which round is next: a vote could land in another.
         self._over = CoxlessError(f"an advance of rank {self.rank} was interrupted: leave the crew, and join again")
@@ -103,7 +109,8 @@ class CrewOfHosts:
                 decided = self._round(yes, deadline)
                 return decided.committed if decided.world_size == self._size and all(decided.holders) else None
             case steps.Decide(ok, holds):
-                return self._membership.decide(ok, holds, deadline) if self._local.rank == 0 else None
+                with in_call(self._local):  # a leader that waits for other hosts has not stalled
+                    return self._membership.decide(ok, holds, deadline) if self._local.rank == 0 else None
             case steps.Share(decision):
                 return self._share(decision, deadline)
         self._resign(deadline)
@@ -184,6 +191,13 @@ class CrewOfHosts:
             trouble = told if number == str(self.iteration.number) else None
         return trouble and trouble.replace("rank", "host")
 
+    def await_return(self, ranks: Iterable[int], timeout: timedelta) -> frozenset[int]:
+        """Return all these ranks of the job at once, as not come. Unlike `coxless.Crew.await_return`, it never waits.
+
+        Each host's supervisor has a store of its own, so no other host learns whether a rank will be started again.
+        """
+        return frozenset(ranks) - {self.rank}
+
     def waited(self, seconds: float) -> None:
         """Say that this rank has waited for the others: see `coxless.Crew.waited`."""
         self._local.waited(seconds)
@@ -203,8 +217,15 @@ class CrewOfHosts:
         text = self._membership.ask(lambda connection: connection.read(key))
         return None if text is None else parse_published(key, text)
 
+    def before_leave(self, callback: Callable[[BaseException | None], None]) -> None:
+        """Have `callback` called once before this rank leaves: see `coxless.Crew.before_leave`."""
+        if self._left:
+            raise CoxlessError(f"rank {self.rank} has left the crew: join again to take part")
+        self._before_leave.add(callback, self)
+
     def leave(self) -> None:
         """Leave cleanly. The other hosts go on without this one. Calling it twice is harmless."""
+        self._before_leave.call(sys.exception(), self)
         self.__exit__(None, None, None)
 
     def __enter__(self) -> Self:
@@ -213,6 +234,8 @@ class CrewOfHosts:
     def __exit__(
         self, kind: type[BaseException] | None, value: BaseException | None, traceback: TracebackType | None
     ) -> None:
+        self._before_leave.call(value, self)
+        self._left = True
         self._over = CoxlessError(f"rank {self.rank} has left the crew: join again to take part")
         self._connection.close()
         for crew in filter(None, (self._membership.crew, self._local)):
@@ -235,6 +258,9 @@ def join(
 
     Start the ranks of each host as a job of their own, with `coxless run -n 8 train.py`. That gives them their local
     store, and numbers them from 0. All hosts need the same number of ranks.
+
+    The variables of `coxless.join` win over the arguments here, too. COXLESS_MIN_RANKS counts the ranks of all hosts,
+    and is rounded up to whole hosts.
 
     Args:
         store: The job's store, or its address: the same for all hosts.
@@ -263,12 +289,14 @@ def join(
             opened.callback(close_store, store)
         else:
             refuse_unfit(store)
-        local = opened.enter_context(join_crew(local_store, rank=local_rank, world_size=local_world_size, **durations))
+        local = opened.enter_context(join_within_host(local_store, local_rank, local_world_size, **durations))
         if local.run_id == run:
             raise ValueError(
                 f"the ranks of this host alone are run {run!r} already: give the whole job another run_id, and a "
                 "store of its own"
             )
-        crew = CrewOfHosts(local, Membership(store, world, local.timing, run, size=local.world.world_size))
+        size = local.world.world_size
+        world = World(host, hosts, math.ceil(Settings().min_ranks(world.min_ranks * size, hosts * size) / size))
+        crew = CrewOfHosts(local, Membership(store, world, local.timing, run, size=size))
         opened.pop_all()
         return crew

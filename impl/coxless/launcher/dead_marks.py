@@ -154,7 +154,7 @@ class DeadMarker:
             self._push(SECOND_MARK_AFTER, what, partial(self._mark, rank, named, first=False))
 
     def abandon(self, rank: int) -> None:
-        """Tell ranks that are founding the crew that this rank will not be restarted. Does not block."""
+        """Tell the crew that this rank will not be restarted. Does not block."""
         self._push(0.0, f"rank {rank} could not be marked as abandoned", partial(self._abandon, rank))
 
     def close(self, patience: float = 2.0, *, write: bool = True) -> None:

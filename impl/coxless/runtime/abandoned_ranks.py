@@ -1,4 +1,4 @@
-"""Abandoned ranks: those that their supervisor will not start again. Founding does not wait for them.
+"""Abandoned ranks: those that their supervisor will not start again. Nobody waits for them.
 
 The supervisor leaves a mark in the store, which holds how many processes the rank has had. So the mark is void as soon
 as another process of the rank has joined, whoever started it. A supervisor that starts the rank again removes the mark.
@@ -11,7 +11,7 @@ from typing import Protocol
 from coxless.errors import CrewEndedError
 from coxless.protocol import RankState, keys
 from coxless.protocol.operations import ConnectionBroken
-from coxless.protocol.values import parse_record
+from coxless.protocol.values import DEAD, LEFT, parse_record, parse_signatures
 from coxless.runtime.failure_detector import ALL_MONITOR, is_monitor
 from coxless.stores.connection import Connection
 
@@ -23,7 +23,7 @@ class _Deletes(Protocol):
 
 
 def mark_abandoned(connection: Connection, prefix: str, rank: int) -> None:
-    """Mark the rank as abandoned, if its crew is still to be founded. Later nobody waits for a rank that never came.
+    """Mark the rank as abandoned.
 
     Args:
         connection: Any connection to the store.
@@ -34,10 +34,8 @@ def mark_abandoned(connection: Connection, prefix: str, rank: int) -> None:
         ConnectionBroken: The mark may have been made or not.
     """
     with connection.within(prefix):
-        register = connection.read(keys.REGISTER)
-        if register is None or parse_record(register).iteration == 0:
-            connection.set(keys.abandoned(rank), connection.read(keys.incarnation(rank)) or "0")
-            connection.ping()
+        connection.set(keys.abandoned(rank), connection.read(keys.incarnation(rank)) or "0")
+        connection.ping()
 
 
 def unmark_abandoned(store: _Deletes, prefix: str, ranks: Iterable[int]) -> None:
@@ -69,6 +67,25 @@ def nobody_will_come(connection: Connection, state: RankState) -> bool:
         )
     logger.warning("founding without %s: never joined, and will not be started again", names)
     return True
+
+
+def still_away(connection: Connection, iteration: int, ranks: frozenset[int]) -> tuple[frozenset[int], bool]:
+    """Which of these ranks have not signed at this iteration's barrier, and whether one of them may still come.
+
+    None is away once the crew is beyond the iteration.
+
+    Raises:
+        ConnectionBroken: Nothing is known.
+    """
+    signatures = parse_signatures(iteration, connection.read(keys.arrived(iteration)) or "")
+    signed = {member for member, _ in signatures if member.rank in ranks}
+    # A process may have signed and died since.
+    away = ranks - {member.rank for member in signed if connection.read(keys.heartbeat(member)) not in (DEAD, LEFT)}
+    expected = not all(_is_abandoned(connection, rank) for rank in away)
+    register = connection.read(keys.REGISTER)  # last: the signatures are deleted when the crew has moved on
+    if register is not None and parse_record(register).iteration > iteration:
+        return frozenset(), False
+    return away, expected
 
 
 def _is_abandoned(connection: Connection, rank: int) -> bool:

@@ -6,15 +6,33 @@ So a bad value is one clear sentence before anything uses the store.
 import logging
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from datetime import timedelta
+from pathlib import Path
+from typing import Any
 
 from coxless.protocol.values import MOST_RANKS
 
 logger = logging.getLogger(__name__)
 
 LONGEST_PATIENCE = timedelta(seconds=0.5)
+
+MIN_RANKS = "COXLESS_MIN_RANKS"
+CHECKPOINT = "COXLESS_CHECKPOINT"
+COLLECTIVE_TIMEOUT = "COXLESS_COLLECTIVE_TIMEOUT"
+REJOIN_TIMEOUT = "COXLESS_REJOIN_TIMEOUT"
+RESCUE = "COXLESS_RESCUE"
+_TIMING_VARIABLES = {
+    "heartbeat_interval": "COXLESS_HEARTBEAT_INTERVAL",
+    "heartbeat_timeout": "COXLESS_HEARTBEAT_TIMEOUT",
+    "join_timeout": "COXLESS_JOIN_TIMEOUT",
+    "timeout": "COXLESS_ADVANCE_TIMEOUT",
+    "stall_timeout": "COXLESS_STALL_TIMEOUT",
+}
+_LONGER_THAN_A_BEAT = ("heartbeat_timeout", "stall_timeout")
+_BEATS_IN_A_TIMEOUT = 6  # as with the defaults of `join`
+_MOST_SECONDS = 1e9  # a wait of ten times as long overflows the clocks of Python and Gloo
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,3 +155,131 @@ def _integer(argument: str, variable: str, environ: Mapping[str, str]) -> int:
     if re.fullmatch("-?[0-9]{1,9}", text) is None:
         raise ValueError(f"{variable}={text[:60]!r} is not a number")
     return int(text)
+
+
+# --- Settings from the launcher. A variable that is empty counts as not set.
+
+
+def duration_from_env(name: str, default: timedelta, *, zero: bool = False) -> timedelta:
+    """The duration in an environment variable, which holds seconds; `default` if it is not set, or empty.
+
+    Args:
+        name: The full name of the variable.
+        default: What the script has chosen.
+        zero: Whether 0 is allowed.
+
+    Raises:
+        ValueError: The variable holds no such number.
+    """
+    value = Settings().duration(name, zero=zero)
+    return default if value is None else value
+
+
+class Settings:
+    """The variables that win over the arguments of a script. Each method raises ValueError for a bad value."""
+
+    def __init__(self, environ: Mapping[str, str] | None = None, *, flags: Collection[str] = ()) -> None:
+        """`flags` are the variables that came from flags of `coxless run`: an error then names the flag."""
+        self._environ = os.environ if environ is None else environ
+        self._flags = flags
+
+    def check(self) -> None:
+        """Check each variable, and that they fit together."""
+        self.min_ranks(1, MOST_RANKS)
+        self.duration(COLLECTIVE_TIMEOUT)
+        self.duration(REJOIN_TIMEOUT, zero=True)
+        self.checkpoint()
+        durations = self._durations()
+        self._refuse_rare_beats(durations, durations)
+
+    def duration(self, variable: str, *, zero: bool = False) -> timedelta | None:
+        """The duration in this variable, or None. `zero`: whether 0 is allowed."""
+        text = self._text(variable)
+        if text is None:
+            return None
+        try:
+            seconds = float(text)
+        except ValueError:
+            seconds = -1.0
+        if not 0 <= seconds <= _MOST_SECONDS or not (zero or timedelta(seconds=seconds)):
+            least = "0 or more" if zero else "more than 0"
+            raise ValueError(
+                f"{self._said(variable)} is not allowed: give a number of seconds, {least} and at most "
+                f"{_MOST_SECONDS:.0f}, such as 30 or 0.5"
+            )
+        return timedelta(seconds=seconds)
+
+    def min_ranks(self, default: int, world_size: int) -> int:
+        """The fewest ranks that may go on, out of `world_size`."""
+        text = self._text(MIN_RANKS)
+        if text is None:
+            return default
+        if re.fullmatch("[0-9]{1,9}", text) is None or int(text) < 1:
+            raise ValueError(f"{self._said(MIN_RANKS)} is not allowed: give a whole number of ranks, at least 1")
+        if int(text) > world_size:
+            raise ValueError(
+                f"{self._said(MIN_RANKS)} is more than the world size, {world_size}, so the job could never begin: "
+                f"give at most {world_size}, or start more ranks"
+            )
+        return int(text)
+
+    def checkpoint(self) -> Path | None:
+        """The absolute path of the checkpoint folder, which need not exist yet, or None."""
+        text = self._text(CHECKPOINT)
+        if text is None:
+            return None
+        if not text:
+            raise ValueError(f"{self._said(CHECKPOINT)} is empty: give the path of a folder")
+        folder = Path(os.path.expanduser(text)).absolute()
+        there = next(path for path in (folder, *folder.parents) if os.path.exists(path))
+        if not there.is_dir():
+            raise ValueError(
+                f"{self._said(CHECKPOINT)} is not a folder, since {str(there)!r} is a file: give the folder that "
+                "holds the checkpoints, or a new one"
+            )
+        return folder
+
+    def timing(self, **arguments: Any) -> Timing:
+        """The durations of the protocol: the script's `arguments`, except where a variable is set.
+
+        The script's heartbeat interval and patience are shortened to fit a timeout from a variable.
+        """
+        durations = self._durations()
+        chosen = arguments | durations
+        if "heartbeat_interval" in durations:
+            self._refuse_rare_beats(chosen, durations)
+        elif isinstance(chosen["heartbeat_interval"], timedelta):  # else Timing says what is wrong
+            fitting = [durations[name] / _BEATS_IN_A_TIMEOUT for name in _LONGER_THAN_A_BEAT if name in durations]
+            chosen["heartbeat_interval"] = min([chosen["heartbeat_interval"], *fitting])
+        if "timeout" in durations and isinstance(chosen["patience"], timedelta):
+            chosen["patience"] = min(chosen["patience"], durations["timeout"] / 2)
+        return Timing(**chosen)
+
+    def _durations(self) -> dict[str, timedelta]:
+        found = {name: self.duration(variable) for name, variable in _TIMING_VARIABLES.items()}
+        return {name: value for name, value in found.items() if value is not None}
+
+    def _refuse_rare_beats(self, chosen: Mapping[str, object], from_variables: Mapping[str, timedelta]) -> None:
+        interval = from_variables.get("heartbeat_interval")
+        for name in _LONGER_THAN_A_BEAT:
+            timeout, variable = chosen.get(name), _TIMING_VARIABLES[name]
+            if interval is None or not isinstance(timeout, timedelta) or interval < timeout:
+                continue
+            in_script = f"the script's {name} of {timeout.total_seconds():g} s"
+            raise ValueError(
+                f"{self._said(_TIMING_VARIABLES['heartbeat_interval'])} must be shorter than "
+                f"{self._said(variable) if name in from_variables else in_script}, or a live rank would be taken for "
+                f"dead: leave the interval out, or give a longer {_flag(variable)} ({variable})"
+            )
+
+    def _text(self, variable: str) -> str | None:
+        text = self._environ.get(variable)
+        return text if text or variable in self._flags else None
+
+    def _said(self, variable: str) -> str:
+        text = self._environ[variable][:200]
+        return f"{_flag(variable)} {text!r}" if variable in self._flags else f"{variable}={text!r}"
+
+
+def _flag(variable: str) -> str:
+    return "--" + variable.removeprefix("COXLESS_").lower().replace("_", "-")

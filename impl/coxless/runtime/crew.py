@@ -1,13 +1,18 @@
 """A rank's place in the crew: what training code holds and calls."""
 
+import atexit
 import logging
 import math
 import os
 import socket
+import sys
+import threading
 import time
-from collections.abc import Iterator
-from contextlib import ExitStack
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from dataclasses import fields
 from datetime import timedelta
+from traceback import print_exc
 from types import TracebackType
 from typing import Self, TypedDict, Unpack
 
@@ -20,7 +25,8 @@ from coxless.metrics.counts import COUNTS
 from coxless.protocol import Decision, RankState, advance, enter, keys
 from coxless.protocol.notes import ProcessNote
 from coxless.protocol.values import Flag, Member, parse_published, parse_record, published_text
-from coxless.runtime.config import Timing, World, world_from
+from coxless.runtime.abandoned_ranks import still_away
+from coxless.runtime.config import Settings, Timing, World, world_from
 from coxless.runtime.driver import Driver
 from coxless.runtime.failure_detector import FailureDetector
 from coxless.runtime.fast_path import FastPath, fast_path
@@ -51,6 +57,8 @@ INTERRUPTED_PATIENCE = 0.25
 """The same after Ctrl-C or anything else that ends the process."""
 LAST_OUT_PATIENCE = 10.0
 """How long (s) a rank that runs the store in its own process waits for the others to leave."""
+RETURN_POLL = 0.05
+"""The time (s) between two looks at whether missing ranks have come back."""
 
 
 class Crew:
@@ -90,6 +98,7 @@ class Crew:
         self._vote: tuple[bool, bool | None] = (True, None)
         self._left = False
         self._pid = os.getpid()
+        self._before_leave = LeaveCallbacks()
         self._of_hosts = of_hosts
         self._timeout = timing.timeout.total_seconds()
         self._over: CoxlessError | None = None
@@ -332,6 +341,7 @@ class Crew:
         previous, housekeeper = self._iteration, self._housekeeper
         if housekeeper.other_run:
             refuse_other(housekeeper.other_run, self.run_id, address(self.store))
+        self._before_leave.user = threading.current_thread()
         housekeeper.in_call()
         try:
             iteration = iteration_from(self._decide(previous, ok, holds, began + seconds), previous)
@@ -423,6 +433,45 @@ class Crew:
         except StoreUnreachableError:
             return None
 
+    def await_return(self, ranks: Iterable[int], timeout: timedelta) -> frozenset[int]:
+        """Wait for ranks that are restarted or were left behind, so that they take part in the next iteration.
+
+        Call it between two advances. It waits until each of these ranks has signed at the barrier of the present
+        iteration, or its supervisor has said that it will not be started again. While the store does not answer, it
+        goes on waiting, and may overrun `timeout` by a few seconds. The time counts as `waited`. Two ranks that call
+        this may get different answers: only the next `advance` decides who takes part.
+
+        Args:
+            ranks: The ranks to wait for.
+            timeout: How long to wait at most. With zero it looks once.
+
+        Returns:
+            The ranks that have not come. Empty if the crew has gone beyond the present iteration.
+
+        Raises:
+            ValueError: `timeout` is negative, or no timedelta.
+            CoxlessError: This rank has no iteration yet, or has left.
+        """
+        if not isinstance(timeout, timedelta) or timeout < timedelta(0):
+            raise ValueError(f"timeout must be a datetime.timedelta of zero or more, not {timeout!r}")
+        if self._left or self._iteration is None:
+            raise CoxlessError(f"rank {self.rank} is in no iteration: call await_return between two advances")
+        began, number = time.monotonic(), self._iteration.number
+        away = wanted = frozenset(ranks) - {self.rank}
+        expected = bool(wanted)
+        try:
+            with in_call(self):
+                while expected:
+                    with suppress(StoreUnreachableError):
+                        away, expected = self._driver.ask(lambda connection: still_away(connection, number, wanted))
+                    left = began + timeout.total_seconds() - time.monotonic()
+                    if not expected or left <= 0:
+                        break
+                    time.sleep(min(RETURN_POLL, left))
+        finally:
+            self.waited(time.monotonic() - began)
+        return away
+
     def _announce(self, member: Member) -> None:
         """Start the heartbeats of the incarnation just taken, and tell the supervisor which member this process is."""
         path = os.environ.get("COXLESS_MEMBER_FILE")
@@ -448,12 +497,34 @@ class Crew:
 
     # --- the end
 
+    def before_leave(self, callback: Callable[[BaseException | None], None]) -> None:
+        """Have `callback` called once before this rank leaves: on the leaving thread, while `advance` still works.
+
+        Its argument is the exception that ends the `with` block, or the one that is being handled when `leave` is
+        called. It is None for a clean end, which includes SystemExit with code 0 or None. If the callback raises, the
+        rank leaves all the same, and the error propagates. Of several callbacks the last is called first. A forked
+        child calls none.
+
+        A launched rank (RANK is set) that has joined on the main thread and ends without leaving then leaves at the end
+        of the interpreter. The argument is the uncaught exception; after `sys.exit` it is None whatever the code, which
+        Python does not tell. If the callback raises there, the traceback is printed and the exit code is 1.
+
+        Raises:
+            CoxlessError: This rank has left.
+        """
+        if self._left:
+            raise CoxlessError(f"rank {self.rank} has left the crew: join again to take part")
+        self._before_leave.add(callback, self)
+
     def leave(self) -> None:
         """Leave cleanly, so that the others do not wait for the heartbeat timeout. Calling it twice is harmless.
 
         It takes a few seconds at most, even when the store does not answer. Only a rank that runs the store in its own
         process waits for the others to leave, for at most ten seconds: they need the store until then.
+
+        The callbacks of `before_leave` run first. What they raise propagates.
         """
+        self._before_leave.call(sys.exception(), self)
         self._leave(last_out=True, patience=LEAVE_PATIENCE)
 
     def _leave(self, *, last_out: bool, patience: float) -> None:
@@ -481,9 +552,78 @@ class Crew:
     def __exit__(
         self, kind: type[BaseException] | None, value: BaseException | None, traceback: TracebackType | None
     ) -> None:
+        self._before_leave.call(value, self)
         interrupted = kind is not None and not issubclass(kind, Exception)
         # An error must not be delayed, least of all Ctrl-C.
         self._leave(last_out=kind is None, patience=INTERRUPTED_PATIENCE if interrupted else LEAVE_PATIENCE)
+
+
+class LeaveCallbacks:
+    """The callbacks of `before_leave`, and leaving at the end of the interpreter for their sake."""
+
+    def __init__(self) -> None:
+        self.user = threading.current_thread()
+        """The thread that advances the crew."""
+        self._pid = os.getpid()
+        self._on_main_thread = self.user is threading.main_thread()
+        self._callbacks: list[Callable[[BaseException | None], None]] = []
+        self._leaves_at_exit: AbstractContextManager[object] | None = None
+
+    def add(self, callback: Callable[[BaseException | None], None], crew: AbstractContextManager[object]) -> None:
+        """Hold the callback until `call`. So long `crew` is held too, if it has to leave at exit."""
+        self._callbacks.append(callback)
+        if self._leaves_at_exit is None and self._on_main_thread and "RANK" in os.environ:
+            self._leaves_at_exit = crew
+            try:
+                # Runs before the other threads are joined. From Python 3.12 on, `atexit` is too late to start one.
+                threading._register_atexit(self._at_exit, early=True)  # type: ignore[attr-defined]
+            except (AttributeError, RuntimeError):
+                atexit.register(self._at_exit, early=False)
+
+    def call(self, error: BaseException | None, crew: AbstractContextManager[object]) -> None:
+        """Call and drop each callback. If one raises, the rest get its error, and `crew` leaves as after that error."""
+        if os.getpid() != self._pid:
+            return
+        if isinstance(error, SystemExit) and error.code in (0, None):
+            error = None
+        try:
+            while self._callbacks:
+                self._callbacks.pop()(error)
+        except BaseException as raised:
+            crew.__exit__(type(raised), raised, raised.__traceback__)
+            raise
+        finally:
+            self._leaves_at_exit = None
+
+    def _at_exit(self, *, early: bool) -> None:
+        crew = self._leaves_at_exit
+        if crew is None or os.getpid() != self._pid:
+            return
+        if self.user is not threading.main_thread() and self.user.is_alive():  # it trains on after the main thread
+            return
+        error = getattr(sys, "last_value", None)
+        try:
+            crew.__exit__(None if error is None else type(error), error, None)
+        except BaseException:  # noqa: BLE001  (it is printed)
+            # Python ignores an error here, and would end with code 0.
+            try:
+                print_exc()
+                if early:
+                    atexit._run_exitfuncs()
+                sys.stderr.flush()
+                sys.stdout.flush()
+            finally:
+                os._exit(1)
+
+
+@contextmanager
+def in_call(crew: Crew) -> Iterator[None]:
+    """A wait with a deadline of its own: the stall timeout does not count it."""
+    crew._housekeeper.in_call()
+    try:
+        yield
+    finally:
+        crew._housekeeper.alive()
 
 
 def checked_vote(ok: bool, holds: bool | None) -> tuple[bool, bool | None]:
@@ -509,6 +649,10 @@ def join(
 ) -> Crew:
     """Take this rank's place in the crew. Does not wait for the others: the first iteration does.
 
+    These variables, which `coxless run` sets for its flags, win over the arguments: COXLESS_MIN_RANKS, and in seconds
+    COXLESS_HEARTBEAT_INTERVAL, COXLESS_HEARTBEAT_TIMEOUT, COXLESS_JOIN_TIMEOUT, COXLESS_ADVANCE_TIMEOUT (for `timeout`)
+    and COXLESS_STALL_TIMEOUT.
+
     Args:
         store: Any torch.distributed.Store that can carry the protocol (TCPStore with libuv, EtcdStore, HashStore
             between threads, FileStore), or an address: "10.0.0.1:29400", "etcd://10.0.0.1:2379/job-17",
@@ -528,14 +672,17 @@ def join(
         stall_timeout: The heartbeats end after so long without a sign of life from the training loop. None means never.
 
     Raises:
-        ValueError: For a bad argument; TypeError for one of a wrong type.
+        ValueError: For a bad argument or variable; TypeError for an argument of a wrong type.
         OtherRunError: Another run uses the store. This is found out within a heartbeat timeout.
         StoreUnreachableError: No store answered within ten seconds, or within `timeout` if that is shorter.
         UnfitStoreError: The store cannot carry the protocol.
     """
-    world = world_from(rank, world_size, min_ranks)
+    settings = Settings()
+    settings.check()
+    world = world_from(rank, world_size, 1)
+    world = World(world.rank, world.world_size, settings.min_ranks(min_ranks, world.world_size))
     run = wanted_run(run_id)
-    timing = Timing(
+    timing = settings.timing(
         heartbeat_interval=heartbeat_interval,
         heartbeat_timeout=heartbeat_timeout,
         patience=patience,
@@ -543,7 +690,11 @@ def join(
         timeout=timeout,
         stall_timeout=stall_timeout,
     )
-    limit = min(CONNECT_TIMEOUT, timeout)
+    return _open(store, world, timing, run)
+
+
+def _open(store: Store | str | None, world: World, timing: Timing, run: Wanted) -> Crew:
+    limit = min(CONNECT_TIMEOUT, timing.timeout)
     deadline = time.monotonic() + limit.total_seconds()
     if store is None:
         opened = store_from_env(timeout=limit)
@@ -578,6 +729,16 @@ class JoinOptions(Durations, total=False):
     min_ranks: int
     run_id: str | None
     stall_timeout: timedelta | None
+
+
+def join_within_host(
+    store: Store | str | None, rank: int | None, world_size: int | None, **durations: Unpack[Durations]
+) -> Crew:
+    """`join` for the ranks of one host. COXLESS_MIN_RANKS does not apply: they have to notice when one is missing."""
+    settings = Settings()
+    settings.check()
+    defaults = {field.name: (join.__kwdefaults__ or {})[field.name] for field in fields(Timing)}
+    return _open(store, world_from(rank, world_size, 1), settings.timing(**defaults | durations), wanted_run(None))
 
 
 def join_from_env(**options: Unpack[JoinOptions]) -> Crew:

@@ -1,6 +1,8 @@
-"""A founding crew does not wait for a rank that its supervisor will not start again."""
+"""A crew waits for missing ranks, but not for one that its supervisor will not start again."""
 
 import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from typing import Any
 
@@ -10,6 +12,8 @@ import coxless
 from coxless.launcher.dead_marks import DeadMarker
 from coxless.launcher.supervisor import Supervisor
 from coxless.protocol import keys
+from coxless.protocol.values import parse_record
+from coxless.stores.server import StoreServer
 from tests.conftest import RUN
 from tests.impl.crews import crew_of, in_threads, inside
 
@@ -76,8 +80,56 @@ def test_min_ranks_that_cannot_be_reached_is_an_error_at_once(address: str) -> N
 
 
 @pytest.mark.slow
-def test_once_the_job_is_founded_nothing_is_said(address: str) -> None:
-    """Nobody waits then for a rank that never came, and the mark would be garbage."""
+def test_the_mark_is_written_after_founding_too(address: str) -> None:
     assert found(address, 0, 1) == 1
-    mark_abandoned(address, 1)
-    assert word(address, 1) == keys.PROBE
+    mark_abandoned(address, 0, 1)
+    assert [word(address, 0), word(address, 1)] == ["1", "0"]
+
+
+def test_await_return_ends_when_the_rank_has_signed_and_it_takes_part_next(address: str) -> None:
+    with crew_of(address, 0, 1) as crew, ThreadPoolExecutor(1) as pool:
+        crew.advance()
+        assert crew.await_return([0, 1], timedelta(0)) == {1}
+        coming = pool.submit(found, address, 1, 2)
+        assert crew.await_return([1], LONG) == frozenset()
+        assert (crew.advance().world_size, coming.result()) == (2, 2)
+
+
+def test_await_return_waits_only_for_ranks_that_may_come(address: str) -> None:
+    with crew_of(address, 0, 1) as crew:
+        crew.advance()
+        mark_abandoned(address, 1)
+        assert crew.await_return([1], LONG) == {1}
+        assert crew.await_return([1, 2], timedelta(seconds=0.3)) == {1, 2}
+        assert crew._pace.in_collectives >= 0.3
+
+
+def test_the_signature_of_a_dead_process_is_no_return(address: str) -> None:
+    with crew_of(address, 0, 1) as crew:
+        crew.advance()
+        inside(address).set(keys.arrived(1), "1.1-aa.j,2.1-bb.j,")
+        inside(address).set(keys.heartbeat("1.1-aa"), "dead")
+        assert crew.await_return([1, 2], timedelta(0)) == {1}
+
+
+def test_await_return_ends_when_the_crew_has_moved_on(address: str) -> None:
+    with crew_of(address, 0, 1) as crew:
+        crew.advance()
+        record = parse_record(inside(address).get(keys.REGISTER).decode())
+        inside(address).set(keys.REGISTER, str(record._replace(iteration=2)))
+        assert crew.await_return([1], LONG) == frozenset()
+
+
+@pytest.mark.slow
+def test_await_return_waits_through_an_outage_of_the_store(address: str, server: StoreServer) -> None:
+    with crew_of(address, 0, 1) as crew:
+        crew.advance()
+        server.stop()
+        began = time.monotonic()
+        try:
+            assert crew.await_return([1], timedelta(seconds=1)) == {1}
+        finally:
+            waited = time.monotonic() - began
+            server.start()
+        assert waited >= 1
+        assert crew.advance(timeout=LONG).number == 2
