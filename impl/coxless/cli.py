@@ -7,6 +7,7 @@ import contextlib
 import importlib.metadata
 import os
 import re
+import shlex
 import shutil
 import sys
 import traceback
@@ -256,6 +257,24 @@ Exit code:
     show_default=True,
     help="Seconds between SIGTERM and SIGKILL when the run is stopped.",
 )
+@click.option("--min-ranks", metavar="N", help="Train only while at least so many ranks take part.")
+@click.option("--heartbeat-interval", metavar="SECONDS", help="Time between two heartbeats of a rank.")
+@click.option("--heartbeat-timeout", metavar="SECONDS", help="A rank without a heartbeat for so long is left behind.")
+@click.option("--join-timeout", metavar="SECONDS", help="How long the first iteration waits for all ranks.")
+@click.option(
+    "--advance-timeout", metavar="SECONDS", help="How long a rank waits for the next iteration before it fails."
+)
+@click.option(
+    "--stall-timeout", metavar="SECONDS", help="A rank whose training loop hangs for so long stops its heartbeats."
+)
+@click.option("--collective-timeout", metavar="SECONDS", help="How long a collective may take.")
+@click.option(
+    "--rejoin-timeout",
+    metavar="SECONDS",
+    help="How long the others wait for a rank that is being restarted, where they need it.  "
+    "[default: 60; 0 with --restarts 0]",
+)
+@click.option("--checkpoint", metavar="FOLDER", help="Save checkpoints in this folder, and go on from the newest one.")
 @click.option(
     "--events",
     metavar="FILE",
@@ -293,12 +312,16 @@ def run(
     quiet: bool,
     script: str,
     arguments: tuple[str, ...],
+    **settings: str | None,
 ) -> None:
     """Run SCRIPT as several ranks, and restart the ranks that fail.
 
     Each rank gets the environment variables that torchrun sets, and COXLESS_STORE. When a rank dies it is marked dead
     at once, so that the others continue without waiting for the heartbeat timeout. Every line that a rank prints gets
     a prefix: "[rank 2] …".
+
+    --min-ranks, the intervals and timeouts, and --checkpoint win over what the script says. They reach it as
+    COXLESS_MIN_RANKS and so on.
 
     To stop the run, each rank gets SIGTERM. A second Ctrl-C kills all ranks. SIGUSR1 and SIGUSR2 are forwarded to the
     ranks; a rank that does not handle them ends.
@@ -328,6 +351,7 @@ def run(
         from coxless.metrics.counts import COUNTS
     except KeyboardInterrupt:  # from here on `run` handles the signal
         sys.exit(130)
+    chosen = _variables(settings, world_size or first_rank + ranks)
     try:
         with contextlib.ExitStack() as served:
             environment: dict[str, str] = {}
@@ -344,7 +368,7 @@ def run(
                 host=host,
                 port=port,
                 restart=supervisor.backoff(restarts, first=backoff, window=restart_window),
-                environment=environment,
+                environment=environment | chosen,
                 on_event=None if quiet else _report,
                 grace=grace,
                 run_id=run_id,
@@ -355,7 +379,28 @@ def run(
     except (errors.CoxlessError, ValueError, OSError) as error:
         click.echo(f"Error: {error}", err=True)
         sys.exit(2)
+    if crew.rescued is not None:
+        folder = shlex.quote(str(crew.rescued))
+        click.echo(
+            f"[coxless] the training state is saved in {folder}: to go on from it, add --checkpoint {folder}", err=True
+        )
     sys.exit(code)
+
+
+def _variables(settings: dict[str, str | None], world_size: int) -> dict[str, str]:
+    """The variables for these flags. They are checked with the inherited ones: one error, not one from each rank."""
+    from coxless.runtime import config
+
+    flags = {f"COXLESS_{name.upper()}": text for name, text in settings.items() if text is not None}
+    together = config.Settings({**os.environ, **flags}, flags=flags)
+    try:
+        if config.MIN_RANKS in flags:  # the variable may count the ranks of several hosts (coxless.hosts)
+            together.min_ranks(1, world_size)
+        together.check()
+        folder = together.checkpoint()
+    except ValueError as error:
+        raise click.UsageError(str(error)) from None
+    return flags if folder is None else flags | {config.CHECKPOINT: str(folder)}
 
 
 def _refuse_bad_syntax(script: Path) -> None:

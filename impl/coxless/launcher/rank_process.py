@@ -16,6 +16,7 @@ from pathlib import Path
 from coxless.launcher.output import OutputForwarder
 from coxless.launcher.torch_environment import quiet_torch
 from coxless.protocol.values import parse_member
+from coxless.runtime.config import REJOIN_TIMEOUT
 from coxless.runtime.run_identity import without_run
 from coxless.stores.address import TcpAddress, is_local, parse
 
@@ -33,7 +34,9 @@ def rank_environment(
     store: str,
     run_id: str,
 ) -> dict[str, str]:
-    """The variables that torchrun sets, and COXLESS_STORE.
+    """The variables that torchrun sets, COXLESS_STORE and COXLESS_REJOIN_TIMEOUT.
+
+    The rejoin timeout is that of this process, if it has one. Otherwise it is 60 s, or 0 if no rank is ever restarted.
 
     With a TCPStore, MASTER_ADDR and MASTER_PORT are the address of the store, and TORCHELASTIC_USE_AGENT_STORE makes
     init_process_group("env://") connect to it as a client. torchrun does the same with the store of its agent.
@@ -61,6 +64,7 @@ def rank_environment(
         "TORCHELASTIC_RUN_ID": run_id or "none",  # as torchrun does for a run without a name
         **({"COXLESS_RUN_ID": run_id} if run_id else {}),
         "COXLESS_STORE": store,
+        REJOIN_TIMEOUT: os.environ.get(REJOIN_TIMEOUT) or ("60" if max_restarts > 0 else "0"),
     }
 
 

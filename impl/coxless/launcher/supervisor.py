@@ -27,6 +27,7 @@ from coxless.launcher.output import OnLine, OutputForwarder, print_line
 from coxless.launcher.rank_process import RankProcess, rank_environment
 from coxless.launcher.signals import handling
 from coxless.launcher.store_server import SupervisedServer
+from coxless.runtime.config import RESCUE
 from coxless.runtime.recording import Recorder, recorder_from_env
 from coxless.runtime.run_identity import wanted_run, without_run
 from coxless.stores.address import parse
@@ -43,6 +44,7 @@ TERMINATED = 143
 KILLED = 137
 
 _TICK = 0.02
+_RESCUE_FOLDER = "rescue"
 
 
 class _Rank:
@@ -128,6 +130,9 @@ class Supervisor:
             )
         self.command = list(command)
         self.exit_code: int | None = None
+        self.rescued: Path | None = None
+        """After a run that did not end with 0: the folder (COXLESS_RESCUE) in which its ranks have saved their state,
+        if they have. It is not deleted."""
         self._restart = restart or backoff()
         self._on_event = on_event
         self._on_line = on_line
@@ -260,10 +265,13 @@ class Supervisor:
             self._closed = True
             self._close()
         if self.exit_code is None:
-            well = not self._lost_the_store and all(state.ended is Kind.FINISHED for state in self._ranks.values())
-            ended = ALL_ENDED_WELL if well else SOME_RANK_FAILED
-            stopped = KILLED if self._had_to_kill else self._stop_code
-            self.exit_code = ended if self._stop_code is None else stopped
+            self.exit_code = self._outcome()
+
+    def _outcome(self) -> int:
+        if self._stop_code is not None:
+            return KILLED if self._had_to_kill else self._stop_code
+        well = not self._lost_the_store and all(state.ended is Kind.FINISHED for state in self._ranks.values())
+        return ALL_ENDED_WELL if well else SOME_RANK_FAILED
 
     def _wait_for_the_end(self, running: list[tuple[int, RankProcess]]) -> None:
         since = time.monotonic()
@@ -298,7 +306,19 @@ class Supervisor:
         if self._forwarder is not None:
             self._forwarder.close()
         if self._folder is not None:
-            shutil.rmtree(self._folder, ignore_errors=True)
+            self._clean_up(self._folder)
+
+    def _clean_up(self, folder: Path) -> None:
+        """Delete the temporary folder, except for the state that the ranks of a failed run have saved there."""
+        rescue = folder / _RESCUE_FOLDER
+        if self._outcome() == ALL_ENDED_WELL or not any(rescue.glob("position-*.pt")):
+            shutil.rmtree(folder, ignore_errors=True)
+            return
+        self.rescued = rescue
+        for entry in set(folder.iterdir()) - {rescue}:
+            shutil.rmtree(entry, ignore_errors=True)
+            with contextlib.suppress(OSError):
+                entry.unlink()
 
     def __enter__(self) -> Self:
         self.start()
@@ -367,6 +387,7 @@ class Supervisor:
             store=self.store_address,
             run_id=self.run_id,
         )
+        environment[RESCUE] = str(self._folder / _RESCUE_FOLDER)
         if len(self._ranks) > 1 and "OMP_NUM_THREADS" not in os.environ:
             environment["OMP_NUM_THREADS"] = "1"  # as torchrun does; otherwise each rank uses all cores
         state.process = RankProcess(
@@ -419,7 +440,7 @@ class Supervisor:
             state.restart_at = time.monotonic() + delay.total_seconds()
 
     def _ended(self, rank: int, state: _Rank, how: Kind) -> None:
-        """The rank has ended for good. Ranks that are founding the crew no longer wait for it."""
+        """The rank has ended for good. The others no longer wait for it, to found the crew or to return."""
         state.ended = how
         if self._marker is not None:
             self._marker.abandon(rank)
