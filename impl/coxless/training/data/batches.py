@@ -9,6 +9,7 @@ from typing import Any, Protocol
 from torch.utils.data import Dataset, IterableDataset
 
 from coxless.training.data.ahead import Ahead
+from coxless.training.data.fingerprint import dataset_fingerprint
 from coxless.training.data.loading import Part
 from coxless.training.data.repeatable import Repeatable
 from coxless.training.data.sharding import numbers_in, places_of
@@ -94,6 +95,8 @@ class Batches:
                 raise ValueError(f"the {type(dataset).__name__} has no samples")
             numbers = partial(numbers_in, samples=self._samples, seed=seed)
             self._source = f"{self._samples} samples in batches of {batch_size} with seed {seed}"
+            if fingerprint := dataset_fingerprint(dataset):
+                self._source += f", fingerprint {fingerprint}"
         else:
             raise TypeError(
                 f"{type(dataset).__name__} has no length, so nobody knows which samples there are: take a dataset "

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from torch.utils.data import Subset
 
 from coxless.errors import StateMismatchError
 from coxless.training import Batches, DataParallel, Step
@@ -21,6 +22,10 @@ DIFFERENT: dict[str, tuple[Callable[[bool], Batches], str]] = {
     "length": (lambda odd: Batches(range(39 if odd else 40), batch_size=12), "39 samples .* There: 40 samples "),
     "seed": (lambda odd: Batches(range(40), batch_size=12, seed=int(odd)), "with seed 1.* There: .* with seed 0"),
     "batch size": (lambda odd: Batches(range(40), batch_size=12 + odd), "batches of 13 .* There: .* of 12 "),
+    "split": (
+        lambda odd: Batches(Subset(range(41), range(odd, 40 + odd)), batch_size=12),
+        r"fingerprint (\w{8}).* There: .* fingerprint (?!\1)",
+    ),
     "stream": (lambda odd: Batches(Stream(30 if odd else 40), batch_size=12), "ends after 30. There: .* after 40"),
 }
 
