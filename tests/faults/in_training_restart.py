@@ -3,6 +3,7 @@
 from tests.faults.fault import Fault
 
 CHECKPOINTS = "impl/training/restart/test_checkpoints.py::"
+DIVERGED = "impl/training/restart/test_diverged.py::"
 RESTART = "impl/training/restart/test_restart.py::"
 TERMINATION = "impl/training/restart/test_termination.py::"
 
@@ -33,7 +34,39 @@ FAULTS: tuple[Fault, ...] = (
     Fault("training.restart.checkpoints:Checkpoints._clean_up",
         "each <= saved", "True",
         "checkpoints that are damaged, or were left by another training, displace the new ones",
-        (f"{CHECKPOINTS}test_damaged_checkpoints_do_not_displace_the_new_ones",)),
+        (f"{CHECKPOINTS}test_checkpoints_of_later_positions_do_not_count_among_those_that_are_kept",)),
+    Fault("training.restart.checkpoints:Checkpoints.write",
+        "os.fsync(file.fileno())", "pass",
+        "after a power cut the new checkpoint is empty, and the one before is deleted",
+        (f"{CHECKPOINTS}test_all_bytes_are_on_the_disk_before_the_name_and_the_name_before_the_last_checkpoint_goes",)),
+    Fault("training.restart.checkpoints:Checkpoints.write",
+        "file.flush()", "pass",
+        "after a power cut the end of the new checkpoint is missing",
+        (f"{CHECKPOINTS}test_all_bytes_are_on_the_disk_before_the_name_and_the_name_before_the_last_checkpoint_goes",)),
+    Fault("training.restart.checkpoints:Checkpoints.write",
+        "_flush_folder(self.folder)", "pass",
+        "after a power cut the new checkpoint has no name, and the one before is deleted",
+        (f"{CHECKPOINTS}test_all_bytes_are_on_the_disk_before_the_name_and_the_name_before_the_last_checkpoint_goes",)),
+    Fault("training.restart.checkpoints:Checkpoints.write",
+        "_flush_folder(self.folder)", "self._clean_up(position, own); _flush_folder(self.folder)",
+        "the checkpoint before is deleted while a power cut can still take the new one",
+        (f"{CHECKPOINTS}test_all_bytes_are_on_the_disk_before_the_name_and_the_name_before_the_last_checkpoint_goes",)),
+    Fault("training.restart.checkpoints:Checkpoints.write",
+        "there < own", "False",
+        "a diverged state overwrites the finite checkpoint of its position",
+        (f"{DIVERGED}test_a_finite_checkpoint_is_not_replaced_by_a_diverged_one_of_its_position",)),
+    Fault("training.restart.checkpoints:Checkpoints._clean_up",
+        "{best}", "set()",
+        "one NaN rotates every finite checkpoint away",
+        (f"{DIVERGED}test_the_last_finite_checkpoint_stays_until_there_is_a_newer_one",)),
+    Fault("training.restart.checkpoints:Checkpoints._clean_up",
+        "there < least", "there <= least",
+        "a parameter with a constant infinity keeps the first checkpoint for ever",
+        (f"{DIVERGED}test_constant_infinities_disturb_neither_rotation_nor_resumption",)),
+    Fault("training.restart.checkpoints:Checkpoints.furthest",
+        "_non_finite(saved).nans", "False",
+        "the training continues from NaN although a finite checkpoint is there",
+        (f"{DIVERGED}test_the_training_continues_before_the_nan_if_it_can",)),
     # --- training.restart.saver
     Fault("training.restart.saver:_copied",
         'tensor.to("cpu", copy=True, memory_format=torch.contiguous_format)', "tensor",

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import cmath
 import logging
 import os
 import re
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from errno import EINVAL, ENOENT
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
+from torch import Tensor
+from torch.utils._pytree import tree_leaves
 
 from coxless.errors import CheckpointError, StateMismatchError
 from coxless.training.state.structure import Words, differences
@@ -31,11 +35,23 @@ _RUNS = ".runs"
 _MOST_RUNS = 100
 
 
+class _NonFinite(NamedTuple):
+    """How far a state has diverged. States are compared by it, since a parameter may hold -inf on purpose."""
+
+    nans: int
+    """The NaNs in the parameters that are trained."""
+    values: int
+    """The NaNs and infinities in all parameters and in the state of the optimizer."""
+
+
 class Checkpoints:
     """The checkpoints of one training. There is a file for each position, which `torch.load` can read.
 
     A checkpoint is written under another name, flushed to the disk and renamed. So a process that dies at any moment
     leaves the earlier ones as they are. A digest in the file shows whether it was damaged later.
+
+    The newest finite checkpoint is never deleted or replaced for one with NaN or infinity in its parameters or in the
+    state of its optimizer. It stays in addition to the `keep` newest. If none is finite, the least diverged one stays.
 
     This does not use `torch.distributed.checkpoint`. It reads a damaged file without an error, and the state of an
     optimizer comes back from it with other keys, so that the optimizer silently starts anew. Its strength is a state
@@ -59,6 +75,8 @@ class Checkpoints:
             raise ValueError(f"checkpoint is {str(self.folder)!r}: this is a file, and a folder is needed")
         self._keep = keep
         self._run: str | None = None
+        self._counted: dict[int, tuple[int, _NonFinite]] = {}
+        """By position: the mtime of the file, and what is in it. So a constant infinity costs no reading."""
 
     def claim(self, run: str, *, begins: bool) -> None:
         """Note in the folder that this run writes there from now on.
@@ -99,6 +117,12 @@ class Checkpoints:
                 checkpoints are still there.
         """
         position = int(state["position"])
+        own = _non_finite(state)
+        if own.values and (there := self._non_finite_at(position)) and there < own:
+            logger.warning(
+                "the state of position %d has NaN or infinity, and does not replace its checkpoint", position
+            )
+            return
         content = {"format": FORMAT, "trains": trains, **state}
         partial = self._partial(_name(position))
         try:
@@ -107,6 +131,7 @@ class Checkpoints:
                 torch.save({**content, "digest": digest_of(content)}, file)
                 file.flush()
                 os.fsync(file.fileno())
+                self._counted[position] = os.fstat(file.fileno()).st_mtime_ns, own
             self._refuse_other_run()
             try:
                 partial.replace(self.folder / _name(position))
@@ -121,12 +146,14 @@ class Checkpoints:
             with suppress(OSError):
                 partial.unlink()
         try:
-            self._clean_up(position)
+            self._clean_up(position, own)
         except OSError as error:
             logger.warning("an earlier checkpoint cannot be deleted: %s", error)
 
     def furthest(self, trains: Words, *, beyond: int = -1) -> dict[str, Any] | None:
         """Read the furthest checkpoint that is undamaged.
+
+        One with NaN in its trained parameters is passed over with a warning, if an earlier one has none.
 
         Args:
             trains: What is trained here, in words.
@@ -139,9 +166,9 @@ class Checkpoints:
             StateMismatchError: The checkpoint is one of another model.
             CheckpointError: There are checkpoints, and none can be read. Or a later version has written them.
         """
-        failed = ""
+        failed, diverged = "", None
         for position in self.positions():
-            if position <= beyond:
+            if position <= beyond and diverged is None:
                 return None
             path = self.folder / _name(position)
             try:
@@ -157,7 +184,19 @@ class Checkpoints:
                     f"the checkpoint {path} is one of another model: {differences(trains, saved['trains'])}. "
                     "Give another folder, or build the model that was saved"
                 )
-            return saved
+            if _non_finite(saved).nans:
+                diverged = diverged or saved
+                continue
+            if diverged:
+                logger.warning(
+                    "the checkpoints in %s after position %d, up to %d, have NaN weights and are passed over",
+                    self.folder,
+                    position,
+                    diverged["position"],
+                )
+            return saved if position > beyond else None
+        if diverged:
+            return diverged
         if failed and beyond < 0:
             raise CheckpointError(
                 f"no checkpoint in {self.folder} can be read: {failed}. To begin the training again, delete them or "
@@ -196,10 +235,36 @@ class Checkpoints:
                 "of its own"
             )
 
-    def _clean_up(self, saved: int) -> None:
-        """Deletes earlier checkpoints. Those of later positions are damaged, or were there before."""
-        for position in [each for each in self.positions() if each <= saved][self._keep :]:
+    def _non_finite_at(self, position: int) -> _NonFinite | None:
+        """None for a checkpoint that is damaged or gone. Raises OSError where the disk fails: it may be a good one."""
+        path = self.folder / _name(position)
+        try:
+            changed = path.stat().st_mtime_ns
+            if position not in self._counted or self._counted[position][0] != changed:
+                self._counted[position] = changed, _non_finite(_read(path))
+        except Exception as error:
+            if isinstance(error, MemoryError) or getattr(error, "errno", None) not in (None, ENOENT, EINVAL):
+                raise OSError(f"{path} cannot be read: {error!r}") from error
+            return None
+        return self._counted[position][1]
+
+    def _clean_up(self, saved: int, own: _NonFinite) -> None:
+        """Deletes earlier checkpoints. Those of later positions are damaged, diverged, or were there before."""
+        positions = [each for each in self.positions() if each <= saved]
+        best, least = saved, own
+        for position in positions:
+            if least.values and (there := self._non_finite_at(position)) and there < least:
+                best, least = position, there
+        if best != saved:
+            logger.warning(
+                "the checkpoint of position %d has NaN or infinity in its parameters or its optimizer, so that of "
+                "position %d is kept",
+                saved,
+                best,
+            )
+        for position in set(positions[self._keep :]) - {best}:
             (self.folder / _name(position)).unlink(missing_ok=True)
+            self._counted.pop(position, None)
         for partial in self.folder.glob(f"{_PARTIAL}*"):
             found = _NAME.search(partial.name)
             with suppress(FileNotFoundError):
@@ -209,6 +274,23 @@ class Checkpoints:
 
 def _name(position: int) -> str:
     return f"position-{position:09d}.pt"
+
+
+def _non_finite(state: Mapping[str, Any]) -> _NonFinite:
+    held = {**state.get("model", {}), **state.get("parameters", {})}
+    trained = state.get("trained", dict.fromkeys(held, True))  # has all parameters, and no buffers
+    # Frozen ones count among the values, or a constant infinity would seem new when its parameter is unfrozen.
+    everything = [*map(held.get, trained), *tree_leaves(state.get("optimizer"))]
+    return _NonFinite(
+        sum(int(each.isnan().sum()) for each in _suspects(held.get(name) for name in trained if trained[name])),
+        sum(int((~each.isfinite()).sum()) for each in _suspects(everything)),
+    )
+
+
+def _suspects(values: Iterable[object]) -> list[Tensor]:
+    """The tensors whose sum is not finite. A sum needs no memory, unlike `isfinite`. Torch cannot add up float8."""
+    tensors = [each for each in values if isinstance(each, Tensor) and each.element_size() > 1]
+    return [each for each in tensors if not cmath.isfinite(each.detach().sum().item())]
 
 
 def _read(path: Path) -> dict[str, Any]:

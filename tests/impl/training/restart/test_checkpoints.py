@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+import io
 import os
 import resource
 import signal
@@ -243,3 +245,45 @@ def test_two_ranks_that_save_at_once_do_not_disturb_each_other(tmp_path: Path, m
     monkeypatch.setattr("torch.save", meanwhile)
     checkpoints.write(state_at(1), TRAINS)
     assert positions(tmp_path) == [2]
+
+
+def test_all_bytes_are_on_the_disk_before_the_name_and_the_name_before_the_last_checkpoint_goes(tmp_path, monkeypatch):
+    """So a power cut at any moment leaves a whole checkpoint."""
+    checkpoints, synced, fsync = Checkpoints(tmp_path, keep=1), [], os.fsync
+    checkpoints.write(state_at(1), TRAINS)
+
+    def note(descriptor):
+        status = os.fstat(descriptor)
+        what = "folder" if os.path.samestat(status, tmp_path.stat()) else (status.st_ino, status.st_size)
+        synced.append((what, positions(tmp_path)))
+        fsync(descriptor)
+
+    def save(content, file, save=torch.save):
+        whole = io.BytesIO()
+        save(content, whole)
+        file.write(whole.getvalue()[:-9])
+        file.write(whole.getvalue()[-9:])  # stays in the buffer: torch does not promise to flush
+
+    monkeypatch.setattr(os, "fsync", note)
+    monkeypatch.setattr(torch, "save", save)
+    checkpoints.write(state_at(2), TRAINS)
+    final = (tmp_path / "position-000000002.pt").stat()
+    assert synced == [((final.st_ino, final.st_size), [1]), ("folder", [1, 2])]
+    assert positions(tmp_path) == [2]
+
+
+def test_a_checkpoint_that_the_disk_does_not_confirm_replaces_nothing(tmp_path, monkeypatch):
+    def fail(_):
+        raise OSError(errno.EIO, "the disk fails")
+
+    Checkpoints(tmp_path, keep=1).write(state_at(1), TRAINS)
+    monkeypatch.setattr(os, "fsync", fail)
+    with pytest.raises(OSError, match="the disk fails"):
+        Checkpoints(tmp_path, keep=1).write(state_at(2), TRAINS)
+    assert os.listdir(tmp_path) == ["position-000000001.pt"]
+
+
+def test_checkpoints_of_later_positions_do_not_count_among_those_that_are_kept(tmp_path):
+    for position in (8, 9, 1, 2, 3):
+        Checkpoints(tmp_path, keep=2).write(state_at(position), TRAINS)
+    assert positions(tmp_path) == [2, 3, 8, 9]
