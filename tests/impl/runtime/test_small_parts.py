@@ -3,6 +3,7 @@
 import os
 import signal
 from datetime import timedelta
+from itertools import product
 
 import pytest
 
@@ -139,3 +140,19 @@ def test_a_beat_ends_the_silence_and_a_mark_is_believed_at_once() -> None:
     assert [detector.observe(other, "9 5 0", now) for now in (10, 11, 12)] == [False, False, True]
     assert not detector.observe(other, None, 13), "deleted: a change as any other"
     assert [detector.observe(Member(2, 1, "y"), word, 0) for word in ("dead", "left")] == [True, True]
+
+
+def test_silence_is_the_time_that_could_be_watched_since_the_last_beat():
+    """Every history of five reads, in which the beat changes or not, after a short gap, a long one or an outage."""
+    member, neighbour = Member(1, 1, "x"), Member(2, 1, "y")
+    for history in product(product([False, True], [(1, False), (7, False), (1, True)]), repeat=5):
+        detector, now, beats, watched = FailureDetector(timeout=3.0, longest_gap=2.0), 0, 0, []
+        detector.observe(member, "0", now)
+        for beat, (gap, outage) in history:
+            now, beats = now + gap, beats + beat
+            detector.observe(neighbour, str(now), now)
+            if outage:
+                detector.pause()
+            watched = [] if beat else [*watched, 0 if outage else min(gap, 2)]
+            assert detector.observe(member, str(beats), now) == (sum(watched) >= 3), history
+            assert detector.silence(member) == sum(watched), history
