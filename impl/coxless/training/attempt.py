@@ -32,7 +32,7 @@ class Attempt:
     def __init__(
         self,
         group: EpochGroup,
-        average: Callable[[Step | None], Update],
+        average: Callable[[Step | None, bool], Update],
         *,
         device: torch.device,
         on_error: OnError,
@@ -50,14 +50,14 @@ class Attempt:
         """Weight and metric of the step, once the gradients are averaged."""
         self._failure: CollectiveError | None = None
 
-    def average(self, step: Step, *, again: bool = False) -> None:
-        """Averages the gradients, unless that was done. See `Step.average`."""
+    def average(self, step: Step, *, again: bool = False, early: bool = True) -> None:
+        """Averages the gradients, unless that was done. See `Step.average`. early: the loop body goes on."""
         if (self._said is not None and not again) or self._failure is not None:
             return
         more = None if self._said is None else step
         self._said = step.weight, step.metric
         try:
-            self._update = self._average(more)
+            self._update = self._average(more, early)
         except CollectiveError as error:
             self._fail(error)
 
@@ -88,7 +88,7 @@ class Attempt:
         """
         if self._failure is None and self._said not in (None, (step.weight, step.metric)):
             raise RuntimeError("the weight and the metric of a step have to be set before step.average()")
-        self.average(step)
+        self.average(step, early=False)
         if self._failure is not None:
             raise self._failure
         assert self._update is not None

@@ -566,14 +566,14 @@ class DataParallel:
         participants.averager.begin(step, digest, self._before.buffers)
         return step
 
-    def _average(self, more: Step | None) -> Update:
+    def _average(self, more: Step | None, early: bool) -> Update:
         """more: the step, when its gradients were averaged before."""
         averager = self._participants.averager
         started = time.monotonic()
         if more is not None and self._before is not None:
-            averager.begin_again(more, self._before.buffers)
+            averager.begin(more, None, self._before.buffers)
         try:
-            update = averager.average()
+            update = averager.average(early=early)
         finally:  # where a rank has died, the others have waited longest
             self.crew.waited(time.monotonic() - started)
         if update.total == 0 and self._before is not None:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
+from itertools import compress
 
 import torch
 from torch import Tensor
@@ -119,6 +121,35 @@ class Bucket:
         sums = self._views if self._room.dtype == self._dtype else (view.to(self._dtype) for view in self._views)
         for parameter, gradient, flag in zip(self.parameters, sums, flags, strict=True):
             parameter.grad = with_strides_of(parameter, gradient) if flag else None
+
+    @torch.no_grad()  # type: ignore[untyped-decorator]  # torch's types are not followed
+    def copy_out(self, flags: Sequence[bool]) -> None:
+        """As `take`, but copies the sums into the parameters' own gradients. The room keeps them."""
+        self.reset()
+        for parameter, flag in zip(self.parameters, flags, strict=True):
+            own = parameter.grad
+            if not flag:
+                parameter.grad = None
+            elif own is None or own.is_sparse or own.requires_grad or own.stride() != parameter.stride():
+                parameter.grad = torch.empty_like(parameter)
+        if any(flags):
+            gradients = [parameter.grad for parameter in compress(self.parameters, flags)]
+            torch._foreach_copy_(gradients, list(compress(self._views, flags)))
+
+    def sums(self) -> list[Tensor]:
+        """The sum for each parameter, in its type and strides. A view of the room where that is possible."""
+        return [with_strides_of(p, view.to(self._dtype)) for p, view in zip(self.parameters, self._views, strict=True)]
+
+    def gradients(self) -> list[Tensor | None]:
+        """The gradients that the parameters have now: as one tensor, if all are views of the room."""
+        gradients = [parameter.grad for parameter in self.parameters]
+        return [self._sums] if all(map(operator.is_, gradients, self._views)) else gradients
+
+    def reclaim(self) -> None:
+        """Moves gradients that were not dropped since `take` out of the room, where the next sum would replace them."""
+        for parameter, view in zip(self.parameters, self._views, strict=True):
+            if parameter.grad is view:
+                parameter.grad = view.clone()
 
     def reset(self) -> None:
         """Forgets what was sent."""

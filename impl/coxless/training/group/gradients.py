@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
+from itertools import compress
 
 import torch
 from torch import Tensor
 
 from coxless.training.group.agreement import exchange_rows, halves
-from coxless.training.group.bucket import BUCKET_BYTES, buckets, has_gradient, with_strides_of
+from coxless.training.group.bucket import BUCKET_BYTES, Bucket, buckets, has_gradient
 from coxless.training.group.epoch_group import EpochGroup
+
+_JOINED_BYTES = 256 << 10
 
 
 def average_gradients(
@@ -49,7 +52,17 @@ def average_gradients(
         )
     total = math.fsum(row[0] for row in rows)
     _, counts = exchange_rows(group, [], [has_gradient(p, weight) for p in trained], device=device)
-    reduce_gradients(group, trained, counts, weight, total, bucket_bytes=bucket_bytes, on_bucket=on_bucket)
+    for parameter, count in zip(trained, counts, strict=True):
+        if not count:
+            parameter.grad = None
+    for number, part in enumerate(buckets(list(compress(trained, counts)), bucket_bytes)):
+        if on_bucket is not None:
+            on_bucket(number)
+        bucket = Bucket(part, like=part[0])
+        bucket.look(weight)
+        bucket.start(group, weight / total)
+        group.finish()
+        bucket.take([True] * len(part))
     return total
 
 
@@ -60,40 +73,13 @@ def checked_weight(weight: float) -> float:
     return float(weight)
 
 
-def reduce_gradients(
-    group: EpochGroup,
-    trained: Sequence[Tensor],
-    counts: Sequence[int],
-    weight: float,
-    total: float,
-    *,
-    bucket_bytes: int = BUCKET_BYTES,
-    on_bucket: Callable[[int], None] | None = None,
-) -> None:
-    """Averages gradients of which it is known who has which.
-
-    Args:
-        group: The participants.
-        trained: The parameters, the same on all participants.
-        counts: For each parameter how many participants have a gradient.
-        weight: The weight of this participant.
-        total: The sum of all weights.
-        bucket_bytes: The size of one exchange.
-        on_bucket: Called with a number before each exchange.
-    """
-    for parameter, count in zip(trained, counts, strict=True):
-        if not count:
-            parameter.grad = None
-    shared = [parameter for parameter, count in zip(trained, counts, strict=True) if count]
-    for number, bucket in enumerate(buckets(shared, bucket_bytes)):
-        if on_bucket is not None:
-            on_bucket(number)
-        if weight > 0:
-            # Scaled before the sum, which keeps half precision from overflowing.
-            parts = [p.new_zeros(p.numel()) if p.grad is None else p.grad.detach().reshape(-1) for p in bucket]
-            flat = torch.cat(parts).mul_(weight / total)
-        else:
-            flat = torch.zeros(sum(p.numel() for p in bucket), dtype=bucket[0].dtype, device=bucket[0].device)
-        group.all_reduce(flat)
-        for parameter, mean in zip(bucket, torch.split(flat, [p.numel() for p in bucket]), strict=True):
-            parameter.grad = with_strides_of(parameter, mean.view_as(parameter))
+def all_finite(gradients: Iterable[Tensor | None]) -> bool:
+    """Whether no value is NaN or infinite. Waits for the device once."""
+    dense = [each._values() if each.is_sparse else each for each in gradients if each is not None]
+    extremes: list[Tensor] = []
+    # Small tensors are joined, which saves calls. Unlike a sum, minimum and maximum cannot overflow; both keep a NaN.
+    for part in buckets(dense, _JOINED_BYTES):
+        flat = part[0] if len(part) == 1 else torch._utils._flatten_dense_tensors(part)
+        if flat.numel():
+            extremes += torch.aminmax(torch.view_as_real(flat.resolve_conj()) if flat.is_complex() else flat)
+    return not extremes or all(map(math.isfinite, torch.stack([x.to(extremes[0].device) for x in extremes]).tolist()))

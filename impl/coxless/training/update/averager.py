@@ -1,0 +1,213 @@
+"""Weighs the participants of a step, and calls the reducer, the consistency check and the buffer sync."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from itertools import compress
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from coxless.errors import CollectiveError
+from coxless.training.group.agreement import exchange_rows
+from coxless.training.group.bucket import BUCKET_BYTES, has_gradient
+from coxless.training.group.crew_interface import IterationLike
+from coxless.training.group.epoch_group import EpochGroup
+from coxless.training.group.gradients import all_finite, checked_weight
+from coxless.training.state.buffers import Snapshot
+from coxless.training.state.handover import ranks_of
+from coxless.training.state.training_state import TrainingState
+from coxless.training.step import Step
+from coxless.training.update.buffer_sync import BufferSync
+from coxless.training.update.consistency import Consistency, Row, check_weights, samples_of
+from coxless.training.update.reducer import Options, Reducer
+
+
+class Update(NamedTuple):
+    """What is to be applied when iteration `iteration` is committed; its gradients are in the parameters."""
+
+    iteration: int
+    total: float
+    """The weights of all participants together; 0: it changes nothing."""
+    metric: float | None
+    """The mean of what the participants gave for the scheduler."""
+    positions: int = 1
+    """By how much it moves the position."""
+    early: bool = False
+    """The loop body of some participant goes on after the averaging."""
+    empty: bool = False
+    """`total` is above 0, but no participant has any gradient."""
+    agreed: bool = True
+    """All participants gave the same `settings`."""
+
+
+class Averager:
+    """Averages the gradients of the participants of one process group, step after step.
+
+    In the first step of a group all exchange their rows, and then the gradients. In the steady state the gradients go
+    during the backward pass, and the rows with the last bucket, so a step costs one collective for each bucket. Both
+    give the same bits. All participants follow the same rule: they have to start the same collectives in one order.
+    """
+
+    def __init__(
+        self,
+        group: EpochGroup,
+        state: TrainingState,
+        *,
+        device: torch.device,
+        bucket_bytes: int = BUCKET_BYTES,
+        reduce_dtype: torch.dtype | None = None,
+        on_bucket: Callable[[int], None] = lambda number: None,
+        overlap: bool = True,
+    ) -> None:
+        """Begin with participants that train and hold the same.
+
+        Args:
+            group: Their process group.
+            state: What this one trains.
+            device: Where numbers must lie to be sent.
+            bucket_bytes: The size of a bucket.
+            reduce_dtype: The type in which gradients are sent, if it is not their own.
+            on_bucket: Called with a number before each bucket is sent.
+            overlap: Whether gradients are sent during the backward pass.
+        """
+        self._group, self._state, self._device = group, state, device
+        self._options = Options(device, bucket_bytes, reduce_dtype, on_bucket, overlap)
+        self._step: Step | None = None
+        self._flags: list[bool] = []  # which of the trained parameters have a mean
+        self._in_buckets = False  # whether the gradients were last put there
+        self._agree()
+
+    def _agree(self) -> None:
+        """All participants train the same now."""
+        self._consistency = Consistency(self._group, self._state, self._device)
+        self._buffers = BufferSync(self._group, self._state, self._device)
+        self._reducer = Reducer(self._group, self._consistency, self._options, len(self._buffers.names))
+
+    @property
+    def overlap(self) -> bool:
+        """Whether gradients are still sent during the backward pass."""
+        return self._options.overlap
+
+    def close(self) -> None:
+        """Leaves the model as it was."""
+        self._reducer.close()
+
+    def begin(self, step: Step, digest: int | None, buffers: Snapshot) -> None:
+        """Call it before each `average`; before the backward pass, to overlap with it.
+
+        digest: of the weights, where they are to be compared. buffers: as they were before the forward pass.
+        """
+        self._step, self._digest, self._before, self._in_buckets = step, digest, buffers, False
+        self._reducer.begin(step)
+
+    def average(self, *, early: bool = False, settings: int = 0) -> Update:
+        """Averages the gradients, and gives everybody the buffers of the first participant with samples.
+
+        early: the loop body goes on, so the parameters get copies of the means. settings: 32 bits to compare.
+
+        Raises ValueError for a weight that is none, TypeError for a sparse gradient; StateMismatchError, DivergedError
+        and `CollectiveError` as `meet_all`. Gradients and buffers are then still this rank's own.
+        """
+        step, self._step, self._reducer.step, self._flags = self._step, None, None, []
+        if self._reducer.failure is not None:
+            raise self._reducer.failure
+        assert step is not None
+        same, hashes = self._consistency.look(self._digest)
+        row = Row(*hashes, *samples_of(step), settings, checked_weight(step.weight), step.whole(), early=early)
+        if step.metric is not None:
+            row = row._replace(has_metric=1.0, metric=float(step.metric))
+        rows, flags = self._exchange(step.iteration, row, self._before, same=same)
+        if ended := [index for index, row in enumerate(rows) if row.ended]:
+            raise CollectiveError(f"{ranks_of(step.iteration, ended)} made all updates that were asked for, and leaves")
+        self._consistency.check_samples(step, rows)
+        if self._digest is not None:
+            check_weights(step.iteration, step.position, rows)
+        # Whoever has no gradient at all, while others have, has skipped its samples (out of memory, say).
+        some = any(row.has_gradient for row in rows)
+        weights = [row.weight if row.has_gradient or not some else 0.0 for row in rows]
+        total = math.fsum(weights)
+        self._reduce(weights, total, {row.whole for row in rows if row.has_gradient}, flags, early=early)
+        given = [(w, row.metric) for w, row in zip(weights, rows, strict=True) if w > 0 and row.has_metric]
+        mean = math.fsum(w * value for w, value in given) / math.fsum(w for w, _ in given) if given else None
+        early, agreed = any(row.early for row in rows), len({row.settings for row in rows}) == 1
+        return Update(step.iteration.number, total, mean, step.positions, early, total > 0 and not some, agreed)
+
+    def means(self) -> list[Tensor | None]:
+        """The untouched means of an early `average`, for each of `state.parameters()`; also after `close`.
+
+        They lie in the buckets, so they are valid until the next `average`, or a backward pass after the next `begin`.
+        A participant that is alone gets its live gradients.
+        """
+        trained, buckets = self._reducer.trained, self._reducer.buckets
+        sums = [each for bucket in buckets for each in bucket.sums()] if buckets else [p.grad for p in trained]
+        means = dict(compress(zip(map(id, trained), sums, strict=True), self._flags))
+        return [means.get(id(parameter)) for parameter in self._state.parameters()]
+
+    def finite(self) -> bool:
+        """Whether all gradients that the trained parameters have now are finite."""
+        if self._in_buckets:
+            return all_finite(each for bucket in self._reducer.buckets for each in bucket.gradients())
+        return all_finite(parameter.grad for parameter in self._state.parameters() if parameter.requires_grad)
+
+    def compare_at_the_end(self, iteration: IterationLike) -> bool:
+        """Returns whether all have made all their updates, and then compares their weights. Raises as `average`."""
+        self._reducer.reset()
+        same, hashes = self._consistency.look(self._state.weights_digest())
+        rows, _ = self._exchange(iteration, Row(*hashes, ended=1.0), None, same=same)
+        if all_ended := all(row.ended for row in rows):
+            check_weights(iteration, self._state.position, rows)
+        return all_ended
+
+    def _exchange(
+        self, iteration: IterationLike, row: Row, before: Snapshot | None, *, same: bool
+    ) -> tuple[list[Row], list[bool]]:
+        """Returns all rows, and for each parameter and each buffer whether anybody has something new."""
+        # As many flags as all had in common, whatever has changed here: whether it has on all is known only afterwards.
+        reducer, moved = self._reducer, self._buffers.moved(before if same else None)
+        if reducer.steady:
+            reducer.start_rest(row if same else row._replace(again=True), moved)
+            self._buffers.prefetch(fits=same)
+            rows, flags = reducer.finish()
+        else:
+            present = [same and has_gradient(parameter, row.weight) for parameter in reducer.trained]
+            mine = row._replace(has_gradient=any(present), again=not same)
+            table, counts = exchange_rows(self._group, mine, [*present, *moved], device=self._device)
+            rows, flags = list(map(Row._make, table)), [count > 0 for count in counts]
+        self._consistency.check_structure(iteration, rows)
+        reducer.reset()
+        if same and not any(each.again for each in rows):
+            return rows, flags
+        reducer.steady = False
+        if not same:  # all have changed in the same way, or only this one has put a tensor in another's place
+            reducer.close()
+            self._agree()
+        return self._exchange(iteration, row, before, same=True)
+
+    def _reduce(
+        self, weights: list[float], total: float, wholes: set[float], flags: list[bool], *, early: bool
+    ) -> None:
+        """Completes all collectives, and only then replaces gradients and buffers."""
+        reducer, count, several = self._reducer, len(self._reducer.trained), self._group.size > 1
+        if reducer.steady and len(wholes) > 1:
+            raise CollectiveError(f"the ranks have cut up batches of different lengths: {sorted(wholes)}")
+        # The steady state has to divide by the expected total, and correct that later. So do all, for the same bits.
+        known = len(wholes) == 1 and 0.0 not in wholes
+        whole = min(wholes) if known else total
+        if total > 0 and not reducer.steady:
+            reducer.all_reduce(weights[self._group.index], whole)
+        came = None
+        if total > 0 and several and self._buffers.names:
+            source = next(index for index, weight in enumerate(weights) if weight > 0)
+            came = self._buffers.fetch(source, flags[count:], prefetched=reducer.steady)
+        if whole != total:
+            for bucket in reducer.buckets:
+                bucket.scale(whole, total)
+        self._flags, self._in_buckets = flags[:count], bool(reducer.buckets) and not early
+        reducer.give(self._flags, copy=early)
+        if came is not None:
+            came.take()
+        if wholes:
+            reducer.steady = several and known

@@ -1,0 +1,50 @@
+"""The buffer sync: after each step all participants have the buffers of one of them."""
+
+from __future__ import annotations
+
+from itertools import compress
+
+import torch
+
+from coxless.training.group.epoch_group import EpochGroup
+from coxless.training.state.buffers import Snapshot, named_owners
+from coxless.training.state.delivery import Delivery
+from coxless.training.state.training_state import TrainingState
+
+
+class BufferSync:
+    """Broadcasts the buffers that have changed on any participant."""
+
+    def __init__(self, group: EpochGroup, state: TrainingState, device: torch.device) -> None:
+        self._group, self._state, self._device = group, state, device
+        self.names = [name for name, *_ in named_owners(state.model)]
+        # Whose buffers were broadcast in the last step, and which. The next step most probably needs the same.
+        self._source, self._moved = -1, [False] * len(self.names)
+        self._expected: Delivery | None = None
+
+    def moved(self, before: Snapshot | None) -> list[bool]:
+        """For each buffer whether it has changed on this rank."""
+        changed = before.changed() if self.names and before is not None else set()
+        return [name in changed for name in self.names]
+
+    def prefetch(self, *, fits: bool) -> None:
+        """Starts the broadcast of the last step, to run along with the gradients. fits: see `Delivery.start`."""
+        if self._expected is not None:
+            self._expected.start(self._group, self._source, fits=fits)
+
+    def fetch(self, source: int, moved: list[bool], *, prefetched: bool) -> Delivery | None:
+        """Returns what this rank has to take of participant `source`. The model is not touched."""
+        came = self._expected if prefetched and source == self._source else None
+        if source != self._source or moved != self._moved:
+            if any(new and not old for new, old in zip(moved, self._moved, strict=True)):
+                came = None
+            names = list(compress(self.names, moved))
+            self._source, self._moved = source, moved
+            self._expected = Delivery(self._state.contents, names, self._device) if names else None
+        if self._expected is None:
+            return None
+        if came is None:
+            came = self._expected
+            came.start(self._group, source)
+            self._group.finish()
+        return came if self._group.index != source else None

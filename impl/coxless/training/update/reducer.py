@@ -1,0 +1,177 @@
+"""The gradient reducer: all-reduces the gradients in buckets, overlapped with the backward pass."""
+
+from __future__ import annotations
+
+import logging
+import weakref
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+
+import torch
+from torch import Tensor
+from torch.utils.hooks import RemovableHandle
+
+from coxless.errors import CollectiveError
+from coxless.training.group.attachment import Attachment
+from coxless.training.group.bucket import Bucket, buckets
+from coxless.training.group.epoch_group import EpochGroup
+from coxless.training.step import Step
+from coxless.training.update.consistency import Consistency, Row
+
+logger = logging.getLogger(__name__)
+
+_EXACT = (torch.float32, torch.float64, torch.float16, torch.bfloat16)
+"""Types in which a sum of one byte and zeros is that byte."""
+
+
+@dataclass
+class Options:
+    """How gradients are sent: see `Averager`."""
+
+    device: torch.device
+    bucket_bytes: int
+    dtype: torch.dtype | None
+    on_bucket: Callable[[int], None]
+    overlap: bool
+
+
+class Reducer:
+    """Sums the weighted gradients of one set of parameters. Until `give`, each keeps this rank's own gradient."""
+
+    def __init__(self, group: EpochGroup, consistency: Consistency, options: Options, buffers: int) -> None:
+        """buffers: how many flags travel after those of the parameters."""
+        self._group, self._consistency, self._options = group, consistency, options
+        # A backward pass comes to the last parameters first.
+        self.trained = [parameter for parameter in consistency.parameters if parameter.requires_grad][::-1]
+        self._flags = len(self.trained) + buffers
+        self.steady = False  # whether the rows go along with the gradients
+        self.failure: CollectiveError | None = None  # of an all-reduce that a hook started
+        self.step: Step | None = None  # the hooks send only while there is one
+        self.buckets: list[Bucket] = []  # made when they are first needed
+        self._hooks: list[RemovableHandle] = []
+        self._order: list[Tensor] = []  # the parameters, as the backward passes of the last step came to them
+        self._passes: list[int] = []  # for each bucket how often its last gradient changes in a step, once planned
+        self._next, self._sent = 0, (0.0, 0.0)  # the first bucket that is not started; weight and whole of the others
+
+    def close(self) -> None:
+        """Removes the hooks."""
+        while self._hooks:
+            self._hooks.pop().remove()
+
+    def begin(self, step: Step) -> None:
+        """Has the hooks send the gradients of this step."""
+        self.step, self._next = step, 0
+        for bucket in self.buckets:
+            bucket.reclaim()
+        if self._options.overlap and self._group.size > 1 and not self._passes:
+            if self.steady and self._order:
+                self._plan()
+            elif not self._hooks:
+                self._hooks = [p.register_post_accumulate_grad_hook(self._order.append) for p in self.trained]
+        self._order.clear()
+        self._left = list(self._passes)
+
+    def reset(self) -> None:
+        """Forgets what was sent."""
+        self._next = 0
+        for bucket in self.buckets:
+            bucket.reset()
+
+    def _make_buckets(self) -> None:
+        options, parts = self._options, list(buckets(self.trained, self._options.bucket_bytes))
+        end = parts.pop() if parts and parts[-1][0].dtype in _EXACT else []
+        said = {"size": self._group.size, "width": len(Row._fields), "flags": self._flags}
+        like = end[0] if end else torch.zeros((), device=options.device)
+        last = Bucket(end, like=like, dtype=options.dtype, extra=Attachment.length(**said))
+        last.sum_directly(self._group)  # nothing is left to compute while this one is on its way
+        self.buckets = [*(Bucket(part, like=part[0], dtype=options.dtype) for part in parts), last]
+        self._attachment = Attachment(last.extra, index=self._group.index, **said)
+
+    def _plan(self) -> None:
+        """Has each bucket sent with the last of its gradients, if this step is like the one before."""
+        self.close()
+        times = Counter(map(id, self._order))
+        last = {id(parameter): place for place, parameter in enumerate(self._order)}
+        self._passes = [0] * len(self.buckets)
+        for number, bucket in enumerate(self.buckets[:-1]):
+            if reached := [parameter for parameter in bucket.parameters if id(parameter) in last]:
+                final = max(reached, key=lambda parameter: last[id(parameter)])
+                self._passes[number] = times[id(final)]
+                self._hooks.append(final.register_post_accumulate_grad_hook(partial(_hook, weakref.ref(self), number)))
+
+    def _has_changed(self, step: Step, number: int) -> None:
+        """The last gradient of a bucket is there, or was added to. Sends all buckets that are complete."""
+        self._left[number] -= 1
+        while self.steady and self._next < len(self.buckets) - 1 and self._left[self._next] <= 0:
+            if self._next == 0:
+                self._sent = step.weight, step.whole()
+                if not self._options.overlap or not self._sent[1] or not self._consistency.look()[0]:
+                    return
+            try:
+                self._start(*self._sent).watch()
+            except CollectiveError as error:
+                self.failure, self.step = error, None  # no error of the loop body's
+                return
+
+    def _start(self, weight: float, whole: float) -> Bucket:
+        self._options.on_bucket(self._next)
+        bucket = self.buckets[self._next]
+        self._next += 1
+        bucket.look(weight)
+        bucket.start(self._group, weight / whole)
+        return bucket
+
+    def start_rest(self, row: Row, moved: list[bool]) -> None:
+        """In the steady state: starts the buckets that the hooks have not, the last one with the row and the flags."""
+        weight, whole, started = row.weight, row.whole, self.buckets[: self._next]
+        stale = bool(started) and (row.again or self._sent != (weight, whole) or any(b.disturbed() for b in started))
+        if stale:
+            logger.warning(
+                "the loop body changed gradients, or the weight of the step, after a backward pass: from now on this "
+                "rank sends its gradients only after the loop body"
+            )
+            self._options.overlap = False
+        present = [flag for bucket in self.buckets for flag in bucket.look(weight)]
+        some = any(present)
+        row = row._replace(has_gradient=some, again=row.again or stale or (some and not whole))
+        self._attachment.write(row, [*present, *moved])
+        for number in range(self._next, len(self.buckets)):
+            if some and not row.again:
+                self._start(weight, whole)
+            else:
+                self._options.on_bucket(number)
+                self.buckets[number].start_without(self._group)
+
+    def finish(self) -> tuple[list[Row], list[bool]]:
+        """Waits for `start_rest`. Returns all rows, and for each flag whether anybody has it."""
+        self._group.finish()
+        rows, flags = self._attachment.read()
+        return list(map(Row._make, rows)), flags
+
+    def all_reduce(self, weight: float, whole: float) -> None:
+        """Outside the steady state: sums the gradients, once the rows are known."""
+        if self._group.size == 1:
+            self._options.on_bucket(0)
+            return
+        if not self.buckets:
+            self._make_buckets()
+        for _ in self.buckets:
+            self._start(weight, whole)
+        self._group.finish()
+
+    def give(self, flags: list[bool], *, copy: bool) -> None:
+        """Gives each parameter with a flag its sum, and the others no gradient. copy: the buckets keep the sums."""
+        place = 0
+        for bucket in self.buckets:
+            (bucket.copy_out if copy else bucket.take)(flags[place : place + len(bucket)])
+            place += len(bucket)
+        if not self.buckets and not any(flags):
+            for parameter in self.trained:
+                parameter.grad = None
+
+
+def _hook(reducer: weakref.ref[Reducer], number: int, _: Tensor) -> None:
+    if (own := reducer()) is not None and own.step is not None:
+        own._has_changed(own.step, number)
