@@ -161,7 +161,7 @@ def test_what_is_given_to_run_is_handed_on(monkeypatch: pytest.MonkeyPatch) -> N
     made: list[tuple[list[str], dict[str, Any]]] = []
 
     class Noted:
-        run_id = ""
+        run_id, rescued = "", None
 
         def __init__(self, command: list[str], **options: Any) -> None:
             made.append((command, options))

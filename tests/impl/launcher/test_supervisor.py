@@ -201,7 +201,7 @@ def test_the_environment_is_that_of_torchrun() -> None:
         "WORLD_SIZE": "8", "LOCAL_WORLD_SIZE": "4", "ROLE_WORLD_SIZE": "8", "GROUP_WORLD_SIZE": "2",
         "MASTER_ADDR": "10.0.0.1", "MASTER_PORT": "29400", "COXLESS_STORE": "10.0.0.1:29400",
         "TORCHELASTIC_RESTART_COUNT": "2", "TORCHELASTIC_MAX_RESTARTS": "3", "TORCHELASTIC_RUN_ID": "x",
-        "COXLESS_RUN_ID": "x", "TORCHELASTIC_USE_AGENT_STORE": "True",
+        "COXLESS_RUN_ID": "x", "TORCHELASTIC_USE_AGENT_STORE": "True", "COXLESS_REJOIN_TIMEOUT": "60",
     }  # fmt: skip
 
 
