@@ -129,7 +129,7 @@ def training(seed: int) -> Task:
 
 CHECKS = {
     "has a wrong model": Bug(Snapshot.restore, "put_buffers(self._contents.model, self._values())", "pass", training),
-    "a wrong model at position 1": Bug(Bucket.take, "with_strides_of(parameter, gradient)", "2 * gradient", training),
+    "a wrong model at position 1": Bug(Bucket.copy_out, "self._views", "[2 * view for view in self._views]", training),
     "still has coxless-background": Bug(Background.end, "self._ending = True", "pass", training),
     "and may take 8 s": Bug(Crew._advance, "began + seconds", "began + 10 * seconds", training),
 }

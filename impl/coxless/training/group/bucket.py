@@ -122,7 +122,6 @@ class Bucket:
         for parameter, gradient, flag in zip(self.parameters, sums, flags, strict=True):
             parameter.grad = with_strides_of(parameter, gradient) if flag else None
 
-    @torch.no_grad()  # type: ignore[untyped-decorator]  # torch's types are not followed
     def copy_out(self, flags: Sequence[bool]) -> None:
         """As `take`, but copies the sums into the parameters' own gradients. The room keeps them."""
         self.reset()
