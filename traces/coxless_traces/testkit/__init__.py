@@ -4,6 +4,7 @@
     faults.py         what can happen to a crew, and when: `kill_at("arrive@40")`
     crew.py           runs a crew of real processes to its end
     rank.py           what each of these processes does
+    differential/     a fault at every point in turn, compared with the undisturbed run
     store_process.py  the store of a crew
     fork_server.py    starts all of them in milliseconds
     proxy.py          cuts connections to a store
@@ -13,6 +14,28 @@ It may import the library, but not the model. This file and `plugin.py` import n
 pytest loads them.
 """
 
-from coxless_traces.testkit.faults import CrewFailed, Ended, Fault, RunCrew, cut_at, freeze_at, kill_at, lose_store_at
+from coxless_traces.testkit.faults import (
+    Compared,
+    CrewFailed,
+    Ended,
+    Fault,
+    RunCrew,
+    RunDifferential,
+    cut_at,
+    freeze_at,
+    kill_at,
+    lose_store_at,
+)
 
-__all__ = ["CrewFailed", "Ended", "Fault", "RunCrew", "cut_at", "freeze_at", "kill_at", "lose_store_at"]
+__all__ = [
+    "Compared",
+    "CrewFailed",
+    "Ended",
+    "Fault",
+    "RunCrew",
+    "RunDifferential",
+    "cut_at",
+    "freeze_at",
+    "kill_at",
+    "lose_store_at",
+]

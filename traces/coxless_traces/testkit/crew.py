@@ -1,6 +1,7 @@
 """Runs a crew for a test, as `coxless run` does: real processes on a real store.
 
-But only a rank that was killed is started again. An error of a rank ends the whole crew, since the test has to fail.
+But for the fixture `crew` only a rank that was killed is started again. An error of a rank ends the whole crew, since
+the test has to fail.
 """
 
 import os
@@ -9,11 +10,12 @@ import signal
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from coxless.errors import CoxlessError
 from coxless.launcher.dead_marks import DeadMarker
@@ -36,6 +38,20 @@ _TO_PRINT = 0.5
 """How long (s) a rank has to print where it stands."""
 
 What = Callable[[], Any] | str | Path | Sequence[str | Path]
+
+
+class Launch(NamedTuple):
+    """How the ranks of a crew are run."""
+
+    restarts: int
+    """How often each may be started again."""
+    supervised: bool = False
+    """Whether a rank that fails is treated as `coxless run` does. If not, its error ends the crew."""
+    environment: Mapping[str, str] = {}
+    """Variables beside those of this process."""
+    cwd: Path | None = None
+    say: Callable[[str], object] = print
+    """Gets each line that a rank prints."""
 
 
 def run_crew(
@@ -63,21 +79,29 @@ def run_crew(
         ValueError: There is no such point, rank or script.
     """
     __tracebackhide__ = True  # the report of the test begins at the line that called this
-    _check(ranks, faults)
-    job = Job(_function(what) if callable(what) else _script(what), tuple(sys.path), faults)
-    with tempfile.TemporaryDirectory(prefix="coxless-test-") as folder, StoreProcess(processes) as store:
-        Path(folder, "job").write_bytes(pickle.dumps(job))
-        crew = _Crew(processes, store, ranks, faults, Path(folder), restart=restart)
-        try:
-            wrong = crew.run(timeout.total_seconds())
-        finally:
-            crew.close()
-        if wrong:
+    check_crew(ranks, faults)
+    job = Job(loadable(what), tuple(sys.path), faults)
+    with launched(processes, ranks, job, Launch(RESTARTS if restart else 0)) as crew:
+        if wrong := crew.run(timeout.total_seconds()):
             raise CrewFailed(wrong)
         return crew.ended()
 
 
-def _check(ranks: int, faults: Sequence[Fault]) -> None:
+@contextmanager
+def launched(processes: ForkServer, ranks: int, job: Job, launch: Launch) -> Iterator["Ranks"]:
+    """The ranks of a job, ready to run, with a store and a folder of their own for the time of the block."""
+    with tempfile.TemporaryDirectory(prefix="coxless-test-") as folder, StoreProcess(processes) as store:
+        Path(folder, "job").write_bytes(pickle.dumps(job))
+        yield Ranks(processes, store, ranks, job.faults, Path(folder), launch)
+
+
+def loadable(what: What) -> Function | tuple[str, ...]:
+    """What the ranks are to do, as their processes can load it. Raises as `run_crew`."""
+    return _function(what) if callable(what) else _script(what)
+
+
+def check_crew(ranks: int, faults: Sequence[Fault]) -> None:
+    """Raise ValueError if there is no such crew, or a fault cannot strike it."""
     if ranks < 1:
         raise ValueError(f"a crew of {ranks} ranks: at least one is needed")
     for fault in faults:
@@ -112,10 +136,10 @@ def _function(what: Callable[[], Any]) -> Function:
 
 
 class _Output:
-    """What a rank prints on one stream, in all its processes. It is printed here at once: pytest shows it."""
+    """What a rank prints on one stream, in all its processes. It is passed on at once: pytest shows it."""
 
-    def __init__(self, rank: int, path: Path) -> None:
-        self._rank = rank
+    def __init__(self, rank: int, path: Path, say: Callable[[str], object]) -> None:
+        self._rank, self._say = rank, say
         self._file = path.open("x+b")
         self._unfinished = b""
         self.lines: list[str] = []
@@ -128,26 +152,31 @@ class _Output:
             lines += [self._unfinished] if self._unfinished else []
         for line in lines:
             self.lines.append(line.decode(errors="replace"))
-            print(f"[rank {self._rank}] {self.lines[-1]}")
+            self._say(f"[rank {self._rank}] {self.lines[-1]}")
 
 
 class _Rank:
     """A rank, and what has become of it."""
 
-    def __init__(self, rank: int, folder: Path) -> None:
+    def __init__(self, rank: int, folder: Path, say: Callable[[str], object]) -> None:
         self.rank = rank
         self.files = folder / f"rank{rank}"
         self.members = folder / f"members{rank}"
         self.pid: int | None = None
         self.restarts = 0
-        self.stdout, self.stderr = (_Output(rank, folder / f"rank{rank}.{name}") for name in ("stdout", "stderr"))
+        self.code = 0
+        """The exit code of its last process, or minus the signal."""
+        self.stdout, self.stderr = (_Output(rank, folder / f"rank{rank}.{name}", say) for name in ("stdout", "stderr"))
 
-    def last_words(self) -> str:
+    def how_it_ended(self) -> str:
         lines = [line for line in (*self.stdout.lines, *self.stderr.lines) if line.strip()]
-        return lines[-1].strip() if lines else "it has printed nothing"
+        how = f"by {signal.Signals(-self.code).name}" if self.code < 0 else f"with exit code {self.code}"
+        return f"rank {self.rank} ended {how}: {lines[-1].strip() if lines else 'it has printed nothing'}"
 
 
-class _Crew:
+class Ranks:
+    """The processes of one job."""
+
     def __init__(
         self,
         processes: ForkServer,
@@ -155,23 +184,47 @@ class _Crew:
         ranks: int,
         faults: Sequence[Fault],
         folder: Path,
-        *,
-        restart: bool,
+        launch: Launch,
     ) -> None:
-        self._processes, self._store, self._folder, self._restart = processes, store, folder, restart
-        self._ranks = [_Rank(rank, folder) for rank in range(ranks)]
+        self._processes, self._store, self.folder, self._launch = processes, store, folder, launch
+        self._ranks = [_Rank(rank, folder, launch.say) for rank in range(ranks)]
         self._coming = dict(enumerate(faults))
         """The faults that have not struck yet."""
         self._frozen: list[tuple[float, int, Path]] = []
         """Until when (time.monotonic()), the process, and the file that tells it that this is over."""
         self._marker = DeadMarker(store.address, lambda rank, members: None, run_id=RUN)
 
-    def run(self, timeout: float) -> str:
-        """Run until all have ended, or one has failed. Returns what went wrong."""
+    def run(self, timeout: float, meanwhile: Callable[[], object] = lambda: None) -> str:
+        """Run until all have ended, or one has failed. No process is left then.
+
+        Args:
+            timeout: In seconds.
+            meanwhile: Is called every few milliseconds.
+
+        Returns:
+            What went wrong; empty if nothing did.
+        """
+        try:
+            return self._run(timeout, meanwhile)
+        finally:
+            self._close()
+
+    def kill_all(self) -> None:
+        """Kill every rank that runs. They are started again like any other that was killed."""
+        for rank in self._ranks:
+            if rank.pid is not None:
+                self._processes.signal(rank.pid, signal.SIGKILL)
+
+    def failure(self) -> str:
+        """Why `coxless run` would end with an exit code other than 0; empty if it would not."""
+        return next((rank.how_it_ended() for rank in self._ranks if rank.code), "")
+
+    def _run(self, timeout: float, meanwhile: Callable[[], object]) -> str:
         until = time.monotonic() + timeout
         for rank in self._ranks:
             self._start(rank)
         while running := [rank for rank in self._ranks if rank.pid is not None]:
+            meanwhile()
             if wrong := self._look():
                 return wrong
             if time.monotonic() > until:
@@ -181,7 +234,7 @@ class _Crew:
         missed = ", ".join(map(str, self._coming.values()))
         return f"the crew has ended, and no rank came to the point of {missed}" if missed else ""
 
-    def close(self) -> None:
+    def _close(self) -> None:
         """End every process."""
         for rank in self._ranks:
             if rank.pid is not None:
@@ -192,7 +245,7 @@ class _Crew:
 
     def ended(self) -> Ended:
         """What it has left."""
-        files = [self._folder / f"result{rank.rank}" for rank in self._ranks]
+        files = [self.folder / f"result{rank.rank}" for rank in self._ranks]
         return Ended(
             results=tuple(pickle.loads(file.read_bytes()) if file.exists() else None for file in files),
             output=tuple("\n".join(rank.stdout.lines) for rank in self._ranks),
@@ -205,7 +258,7 @@ class _Crew:
             ranks=len(self._ranks),
             world_size=len(self._ranks),
             restarts=rank.restarts,
-            max_restarts=RESTARTS if self._restart else 0,
+            max_restarts=self._launch.restarts,
             store=self._store.address,
             run_id=RUN,
         )
@@ -213,10 +266,14 @@ class _Crew:
             "GLOO_SOCKET_IFNAME": "lo",
             **os.environ,
             **environment,
+            **self._launch.environment,
             "COXLESS_MEMBER_FILE": str(rank.members),
+            "COXLESS_RESCUE": str(self.folder / "rescue"),
         }
         rank.members.write_text("")
-        rank.pid = self._processes.start(main, str(self._folder), environment=environment, output=rank.files)
+        rank.pid = self._processes.start(
+            main, str(self.folder), environment=environment, output=rank.files, cwd=self._launch.cwd
+        )
 
     def _look(self) -> str:
         """Do what is due. Returns what went wrong."""
@@ -227,25 +284,31 @@ class _Crew:
             rank.stderr.read()
         for rank in self._ranks:
             if rank.pid in ended:
-                code, rank.pid = ended[rank.pid], None
-                if code not in (0, -signal.SIGKILL):
-                    how = f"by {signal.Signals(-code).name}" if code < 0 else f"with exit code {code}"
-                    return f"rank {rank.rank} ended {how}: {rank.last_words()}"
-                self._marker.mark(rank.rank, rank.members.read_text().split())
-                if code and rank.restarts == RESTARTS:
-                    return f"rank {rank.rank} was killed {RESTARTS + 1} times"
-                if code and self._restart:
-                    rank.restarts += 1
-                    self._start(rank)
-                elif code:
-                    self._marker.abandon(rank.rank)
+                rank.code, rank.pid = ended[rank.pid], None
+                if wrong := self._after(rank):
+                    return wrong
+        return ""
+
+    def _after(self, rank: _Rank) -> str:
+        """Start a rank again whose process has ended, or give it up. Returns what went wrong."""
+        if not self._launch.supervised:
+            if rank.code not in (0, -signal.SIGKILL):
+                return rank.how_it_ended()
+            if rank.code and 0 < rank.restarts == self._launch.restarts:
+                return f"rank {rank.rank} was killed {rank.restarts + 1} times"
+        self._marker.mark(rank.rank, rank.members.read_text().split())
+        if rank.code and rank.restarts < self._launch.restarts:
+            rank.restarts += 1
+            self._start(rank)
+        else:
+            self._marker.abandon(rank.rank)
         return ""
 
     # --- faults
 
     def _strike(self) -> None:
         for number, fault in list(self._coming.items()):
-            struck = self._folder / f"fault{number}"
+            struck = self.folder / f"fault{number}"
             if struck.is_symlink():
                 del self._coming[number]
                 self._help(fault, self._ranks[int(os.readlink(struck))], struck.with_suffix(".done"))

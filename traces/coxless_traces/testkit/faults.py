@@ -1,4 +1,4 @@
-"""What a test says to the fixture `crew`, and what it gets back.
+"""What a test says to the fixtures `crew` and `differential`, and what it gets back.
 
 A fault strikes at a point: a name, `@`, and an iteration. docs/how-to/test-under-faults.md has the points.
 """
@@ -62,3 +62,19 @@ class Ended:
 
 RunCrew = Callable[..., Ended]
 """The type of the fixture `crew`. Its arguments are those of `coxless_traces.testkit.crew.run_crew`."""
+
+
+@dataclass(frozen=True)
+class Compared:
+    """What a differential test that has passed has tried. Each entry is a run, such as `kill at rank0:arrive@5`."""
+
+    tried: tuple[str, ...]
+    """The runs in which the fault struck."""
+    loud: tuple[str, ...]
+    """Those of them that ended with an exit code other than 0, which `allow_failure` allows."""
+    missed: tuple[str, ...]
+    """The runs that did not come to their point, because it is a step of the protocol that depends on a race."""
+
+
+RunDifferential = Callable[..., Compared]
+"""The type of the fixture `differential`. See `coxless_traces.testkit.differential.runs.run_differential`."""

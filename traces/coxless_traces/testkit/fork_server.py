@@ -6,12 +6,14 @@ It does nothing else, and so a fork of it is as good as a new Python.
 
 import contextlib
 import ctypes
+import gc
 import os
 import pickle
 import signal
 import subprocess
 import sys
 from collections.abc import Callable, Mapping
+from importlib import import_module
 from pathlib import Path
 from typing import Any, NamedTuple, cast
 
@@ -39,7 +41,12 @@ class ForkServer:
         self._running: set[int] = set()
 
     def start(
-        self, function: Callable[..., object], *arguments: object, environment: Mapping[str, str], output: Path | None
+        self,
+        function: Callable[..., object],
+        *arguments: object,
+        environment: Mapping[str, str],
+        output: Path | None,
+        cwd: Path | None = None,
     ) -> int:
         """Call the function in a new process, in a session of its own.
 
@@ -48,12 +55,13 @@ class ForkServer:
             arguments: What it gets. They are pickled.
             environment: All variables of the process.
             output: Where it writes, with the suffixes `.stdout` and `.stderr`; None: nowhere.
+            cwd: Its working directory; None: that of this process.
 
         Returns:
             The process id.
         """
         paths = [os.devnull if output is None else f"{output}{suffix}" for suffix in (".stdout", ".stderr")]
-        pid = cast(int, self._ask(_Wanted(function, arguments, dict(environment), os.getcwd(), *paths)))
+        pid = cast(int, self._ask(_Wanted(function, arguments, dict(environment), str(cwd or Path.cwd()), *paths)))
         self._running.add(pid)
         return pid
 
@@ -118,8 +126,11 @@ class ForkServer:
 def main() -> None:
     """Run the server. In each new process, this returns when the function has returned."""
     import coxless
+    import coxless.runtime.crew
     import coxless.training  # noqa: F401
 
+    import_module("torch._dynamo")  # the first optimizer of a process imports it, which takes a second
+    gc.freeze()  # or each fork would copy these objects' pages to look for garbage, at the latest as it ends
     server = os.getpid()
     wanted = _serve()
     _begin(wanted, server)

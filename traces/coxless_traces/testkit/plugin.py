@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING
 import pytest
 
 if TYPE_CHECKING:
-    from coxless_traces.testkit import RunCrew
+    from coxless_traces.testkit import RunCrew, RunDifferential
     from coxless_traces.testkit.fork_server import ForkServer
     from coxless_traces.testkit.store_process import StoreProcess
 
 
 @pytest.fixture(scope="session")
 def coxless_processes() -> "Iterator[ForkServer]":
-    """Starts the processes of the two fixtures below."""
+    """Starts the processes of the fixtures below."""
     from coxless_traces.testkit.fork_server import ForkServer
 
     processes = ForkServer()
@@ -31,6 +31,14 @@ def crew(coxless_processes: "ForkServer") -> "RunCrew":
     from coxless_traces.testkit.crew import run_crew
 
     return partial(run_crew, coxless_processes)
+
+
+@pytest.fixture
+def differential(coxless_processes: "ForkServer") -> "RunDifferential":
+    """A function that tests that no fault changes what a job leaves, such as `differential(2, "train.py")`."""
+    from coxless_traces.testkit.differential.runs import run_differential
+
+    return partial(run_differential, coxless_processes)
 
 
 @pytest.fixture

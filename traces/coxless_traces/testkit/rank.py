@@ -1,22 +1,25 @@
 """What the process of a rank does in a test: a function or a script, with faults at exact points."""
 
+import atexit
 import faulthandler
+import gc
+import io
 import os
 import pickle
-import runpy
 import signal
 import socket
 import sys
+import threading
 import time
-import traceback
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from importlib import import_module
+from importlib.machinery import SourceFileLoader
 from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
-from types import TracebackType
-from typing import Any, NamedTuple
+from types import ModuleType, TracebackType
+from typing import Any, NamedTuple, NoReturn
 
 from coxless.runtime import fault_injection
 from coxless.stores.address import TcpAddress, parse
@@ -55,11 +58,18 @@ class Job(NamedTuple):
     """A function, or a script and its arguments."""
     path: tuple[str, ...]
     """Where Python looks for modules: pytest changes that."""
-    faults: tuple[Fault, ...]
+    faults: tuple[Fault, ...] = ()
+    prepare: Callable[[Path], None] | None = None
+    """Is called first in each process, with the folder of the job."""
+    ends_quickly: bool = False
+    """Whether a process ends without taking torch apart, which takes longer than a small job."""
 
 
 def main(folder: str) -> None:
-    """Do the job that lies in the folder. What the function returns is written there, too."""
+    """Do the job that lies in the folder. What the function returns is written there, too.
+
+    The process then ends as any Python does: it waits for its threads, and runs its exit hooks.
+    """
     faulthandler.register(signal.SIGUSR1)  # for a test that has waited long enough
     rank = int(os.environ["RANK"])
     job: Job = pickle.loads(Path(folder, "job").read_bytes())
@@ -69,20 +79,57 @@ def main(folder: str) -> None:
         for number, fault in enumerate(job.faults)
         if fault.rank in (None, rank)
     ]
+    if job.prepare is not None:
+        job.prepare(Path(folder))
+    process = os.getpid()
+    code: object = 0
+    try:
+        _run(job, Path(folder, f"result{rank}"))
+    except SystemExit as error:  # also TrainingFinishedError, which is no failure
+        code = error.code
+    if job.ends_quickly and os.getpid() == process:
+        _end_quickly(code)
+    raise SystemExit(code)
+
+
+def _run(job: Job, result_file: Path) -> None:
     try:
         result = _do(job.what)
         try:
             pickled = pickle.dumps(result)
         except (pickle.PicklingError, AttributeError, TypeError) as error:
             raise TypeError(f"what a rank returns has to be pickled for the test: {error}") from None
-    except SystemExit:  # also TrainingFinishedError, which is no failure
+    except SystemExit:  # some are an Exception, too
         raise
     except Exception as error:  # noqa: BLE001  (what Python would do, without the lines of this file)
-        traceback.print_exception(error.with_traceback(_of_user(error.__traceback__)))
+        trace = _of_user(error.__traceback__)
+        # By these an exit hook tells a failure from a normal end.
+        vars(sys).update(last_type=type(error), last_value=error, last_traceback=trace)
+        if sys.version_info >= (3, 12):
+            sys.last_exc = error
+        sys.excepthook(type(error), error.with_traceback(trace), trace)
         sys.exit(1)
-    unfinished = Path(folder, f"result{rank}.part")
+    unfinished = result_file.with_suffix(".part")
     unfinished.write_bytes(pickled)
-    unfinished.rename(unfinished.with_suffix(""))
+    unfinished.rename(result_file)
+
+
+def _end_quickly(code: object) -> NoReturn:
+    """Do of Python's own end what a script can notice, in the same order. `code` is that of a SystemExit."""
+    if code is not None and not isinstance(code, int):
+        print(code, file=sys.stderr)
+        code = 1
+    threading._shutdown()  # type: ignore[attr-defined]
+    atexit._run_exitfuncs()
+    sys.settrace(None)
+    # Files that were never closed. The objects of the fork server are frozen, and so not among these.
+    files = [each for each in gc.get_objects() if io.IOBase in type(each).__mro__]
+    for file in (*files, sys.stdout, sys.stderr):
+        with suppress(Exception):
+            file.flush()
+    del files, sys.modules["__main__"]
+    gc.collect()
+    os._exit((code or 0) & 0xFF)
 
 
 def _do(what: Function | tuple[str, ...]) -> Any:
@@ -90,14 +137,17 @@ def _do(what: Function | tuple[str, ...]) -> Any:
         return what.load()()
     sys.argv = list(what)
     sys.path.insert(0, str(Path(what[0]).resolve().parent))
-    runpy.run_path(what[0], run_name="__main__")
+    # Not runpy, which drops the script's variables before the exit hooks run.
+    script = sys.modules["__main__"] = ModuleType("__main__")
+    script.__file__ = file = os.path.abspath(what[0])
+    script.__loader__ = SourceFileLoader("__main__", file)
+    exec(compile(Path(file).read_bytes(), file, "exec", dont_inherit=True), vars(script))
     return None
 
 
 def _of_user(trace: TracebackType | None) -> TracebackType | None:
     """The part of a traceback that begins in the user's code."""
-    ours = {__file__, runpy.__file__, "<frozen runpy>"}
-    while trace is not None and trace.tb_next is not None and trace.tb_frame.f_code.co_filename in ours:
+    while trace is not None and trace.tb_next is not None and trace.tb_frame.f_code.co_filename == __file__:
         trace = trace.tb_next
     return trace
 
