@@ -1,0 +1,9 @@
+"""The life of a rank in a training job, from joining to the end of its script, as one pure function.
+
+    state.py       the phases, the state and the events
+    rendezvous.py  what the participants conclude from each other's `Status`
+    steps.py       `transition(state, event)`
+
+A phase names the one effect that is due. `coxless.training.driver` performs it, and reports the outcome as an event.
+`coxless check training` searches the same function. docs/explanation/training.md explains it.
+"""

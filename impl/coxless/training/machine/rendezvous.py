@@ -1,0 +1,80 @@
+"""What each participant says at a rendezvous, and what all conclude from it."""
+
+from collections.abc import Sequence
+
+from coxless.training.machine.state import Kind, Need, Plan, Replica, State, Status, Verdict, Waiting
+
+
+def awaited(state: State) -> frozenset[int]:
+    """The missing ranks that this one waits for before it goes on."""
+    between_calls = state.waiting >= Waiting.BETWEEN_CALLS
+    if state.waiting is Waiting.ALWAYS or (between_calls and state.kind is Kind.CLOSE):
+        return state.expected - state.ranks
+    if state.need is Need.ROSTER or state.kind is Kind.SUM or (between_calls and state.gap):
+        return (state.roster & state.expected) - state.ranks
+    return frozenset()
+
+
+def status(state: State) -> Status:
+    """What this rank says."""
+    assert state.kind is not None
+    return Status(
+        rank=state.rank,
+        replica=state.replica,
+        since=state.since,
+        call=state.call,
+        kind=state.kind,
+        total=state.total,
+        position=state.position,
+        gap=state.gap,
+        stopped=state.stopped,
+        overtaken=state.overtaken,
+        waits=bool(awaited(state)),
+        suspended=0 if state.need is None else state.collectives + 1,
+        resumable=state.need is Need.ANYBODY or state.roster <= state.ranks,
+    )
+
+
+def is_odd(row: Status, source: Status) -> bool:
+    """Whether a participant makes a call that the source does not. One that is a loop ahead goes back to its loop."""
+    return row.call >= source.call and (row.kind != source.kind or (row.call > source.call and row.kind != Kind.LOOP))
+
+
+def plan(rows: Sequence[Status]) -> Plan:
+    """What the participants do, given the status of each."""
+    holders = [row for row in rows if row.replica == Replica.CURRENT]
+    source = _source(rows, holders)
+    peers = [row for row in holders if row.call >= source.call] or [source]
+    gap = all(row.gap for row in peers)
+    return Plan(
+        _verdict(rows, source),
+        source,
+        first=min(rows, key=lambda row: (row.since, row.rank)).rank,
+        gap=gap,
+        overwrite=source.kind != Kind.LOOP or any(row.stopped for row in peers),
+        juniors=len({row.since for row in rows}) > 1,
+        uneven=len({source.position >= row.total for row in rows}) > 1,
+    )
+
+
+def _source(rows: Sequence[Status], holders: Sequence[Status]) -> Status:
+    if not holders:
+        return max(rows, key=lambda row: (row.replica != Replica.TORN, row.call, row.position, row.replica, -row.rank))
+    # A loop ends early for the crew when all holders that have been there longest have left it. A junior lacks the
+    # variables that such a decision goes by, and a single senior may have a reason of its own.
+    senior = min(holders, key=lambda row: (row.since, row.call, row.rank))
+    return max((senior, *(row for row in holders if row.call == senior.call)), key=lambda row: row.suspended)
+
+
+def _verdict(rows: Sequence[Status], source: Status) -> Verdict:
+    if source.replica == Replica.TORN or (source.replica == Replica.FRESH and any(row.overtaken for row in rows)):
+        return Verdict.LOST
+    if any(is_odd(row, source) for row in rows):
+        return Verdict.SPLIT
+    if any(row.call < source.call for row in rows):
+        return Verdict.CATCH_UP
+    if any(row.waits for row in rows):
+        return Verdict.WAIT
+    if source.suspended and not source.resumable:
+        return Verdict.GIVE_UP
+    return Verdict.GO

@@ -1,0 +1,317 @@
+"""The transition function of the training machine."""
+
+from collections.abc import Callable
+from typing import Any
+
+from coxless.training.machine import rendezvous
+from coxless.training.machine.state import (
+    Applied,
+    Ballot,
+    Began,
+    Behind,
+    Called,
+    CaughtUp,
+    Continued,
+    Decided,
+    Done,
+    Event,
+    Failed,
+    Failure,
+    Kind,
+    Left,
+    Loaded,
+    Loading,
+    Met,
+    Phase,
+    Raised,
+    Reduced,
+    Replica,
+    Restored,
+    Skipped,
+    State,
+    Suspended,
+    Verdict,
+    Waited,
+    Waiting,
+)
+
+
+def transition(state: State, event: Event) -> State:
+    """The state after an event. Its phase is the effect that is due. Raises RuntimeError for an illegal event."""
+    step = STEPS.get((state.phase, type(event))) or STEPS.get((None, type(event)))
+    if step is None:
+        raise RuntimeError(f"the training cannot take {event} in phase {state.phase.name}")
+    return step(state, event)
+
+
+def may_save(state: State) -> bool:
+    """Whether this rank is the one to save a checkpoint now."""
+    if state.kind is Kind.CLOSE and state.gap:  # the first may be the one that is missing
+        return state.holds and (state.first or state.rank == min(state.roster - {state.owner}, default=None))
+    return state.holds and state.first
+
+
+def _next(state: State) -> State:
+    """Choose the phase, when the last one does not determine it."""
+    return state._replace(phase=_due(state))
+
+
+def _due(state: State) -> Phase:  # noqa: PLR0911  (a list of priorities)
+    if state.ballot is Ballot.UPDATE:  # it may count, so the gradients and the snapshot stay until it is known
+        return Phase.SCRIPT if state.kind is None else Phase.VOTE
+    if state.dirty and state.need is None:
+        return Phase.ROLL_BACK
+    if state.kind is None:
+        return Phase.SCRIPT
+    if state.behind:
+        return Phase.SKIP
+    if state.kind is Kind.CLOSE and state.detached:
+        return Phase.EXITED
+    # A rank that has lost the state says so in a vote: until then the others may count on it.
+    if state.ballot is not Ballot.UNUSED or (state.listed and not state.holds):
+        return Phase.VOTE
+    if state.grouped and state.kind is Kind.LOOP and state.position < state.total:
+        return Phase.BEGIN
+    return Phase.RESTORE if state.orphaned and state.kind is not Kind.CLOSE else Phase.RENDEZVOUS
+
+
+def _abandon(state: State) -> State:
+    """Nothing more can be done in this iteration."""
+    return state._replace(ballot=Ballot.NO, grouped=False)
+
+
+def _give_up(state: State) -> State:
+    """Let a suspended loop body go on without its collective."""
+    return _abandon(state)._replace(phase=Phase.COMPUTE, need=None, collectives=0)
+
+
+# --- The script
+
+
+def _called(state: State, event: Called) -> State:
+    if event.kind is Kind.CLOSE and (state.interrupted or not state.call):
+        return state._replace(phase=Phase.EXITED)
+    if state.ballot is Ballot.WORK and not (state.interrupted and event.kind is Kind.LOOP):
+        state = _abandon(state)  # that vote was for another call
+    return _next(state._replace(kind=event.kind, total=event.total, interrupted=False, failure=None))
+
+
+def _left(state: State, event: Left) -> State:
+    if state.phase is Phase.COMPUTE:
+        state = _abandon(state)
+    if event.by_error:
+        return _next(state._replace(kind=None, interrupted=True, grouped=False))
+    # What the script did before its `break` is meant to stay.
+    owner = -1 if state.plan is None else state.plan.first
+    return state._replace(phase=Phase.COMPLETE, kind=Kind.LOOP, dirty=False, stopped=True, owner=owner)
+
+
+def _suspended(state: State, event: Suspended) -> State:
+    if state.behind or not state.holds:
+        return _give_up(state)
+    return _next(_abandon(state)._replace(need=event.need, collectives=event.collectives))
+
+
+def _raised(state: State, event: Raised) -> State:
+    ends = state.kind is Kind.CLOSE or (state.kind is Kind.LOOP and state.holds and state.position >= state.total)
+    if event.unreachable and ends and not state.dirty:  # the result is there, whatever has become of the others
+        state = _abandon(state)._replace(detached=True)
+        return state._replace(phase=Phase.EXITED) if state.kind is Kind.CLOSE else _end_alone(state)
+    if state.need is not None:
+        return _give_up(state)
+    if state.phase is Phase.ROLL_BACK:
+        state = state._replace(replica=Replica.TORN, dirty=False)
+    if state.phase in (Phase.APPLY, Phase.APPLIED, Phase.ROLL_BACK):
+        state = state._replace(grouped=False)
+    elif state.phase is not Phase.VOTE:  # a vote that was cast stands, and the next call waits for its decision
+        state = _abandon(state)
+    return _next(state._replace(kind=None, interrupted=True))
+
+
+# --- The crew
+
+
+def _decided(state: State, event: Decided) -> State:
+    counts = event.committed and not event.rejoined and state.witnesses <= event.stayed
+    ballot, listed = state.ballot, state.rank in event.holders
+    if state.holds and (event.rejoined or not listed):
+        state = state._replace(replica=Replica.STALE if state.position else Replica.FRESH)
+    state = state._replace(
+        ranks=event.ranks,
+        since=event.number if event.rejoined or not state.since else state.since,
+        listed=listed,
+        orphaned=not event.holders,
+        overtaken=False,
+        detached=False,
+        expected=state.expected if state.waiting is Waiting.NEVER else state.expected | event.ranks,
+        ballot=Ballot.UNUSED,
+        witnesses=frozenset(),
+        grouped=counts and ballot is Ballot.UPDATE and event.same_epoch,
+    )
+    if counts and ballot is Ballot.UPDATE:
+        return state._replace(phase=Phase.APPLY, replica=Replica.TORN, dirty=False)
+    if counts and ballot is Ballot.WORK:
+        return state._replace(phase=Phase.EXITED if state.kind is Kind.CLOSE else Phase.COMPLETE)
+    if state.need is not None:
+        return _next(state) if state.holds else _give_up(state)
+    return state._replace(phase=Phase.SETTLED) if state.dirty else _next(state)
+
+
+def _met(state: State, event: Met) -> State:
+    plan = rendezvous.plan(event.rows)
+    mine = rendezvous.status(state)
+    state = _abandon(state)._replace(plan=plan)
+    match plan.verdict:
+        case Verdict.LOST:
+            return _fail(state, Failure.STATE_LOST)
+        case Verdict.SPLIT if rendezvous.is_odd(mine, plan.source):
+            leaves = state.kind is Kind.CLOSE and state.stopped
+            return state._replace(phase=Phase.EXITED) if leaves else _fail(state, Failure.OTHER_CALL)
+        case Verdict.CATCH_UP:
+            return state._replace(phase=Phase.CATCH_UP)
+        case Verdict.WAIT:
+            return state._replace(phase=Phase.WAIT)
+        case Verdict.GIVE_UP if state.need is not None:
+            return _give_up(state)
+        case Verdict.GO if state.kind is Kind.SUM and not plan.source.resumable:
+            return _fail(state, Failure.PART_MISSING)
+        case Verdict.GO if state.kind is Kind.CLOSE and plan.gap and state.owner not in state.ranks:
+            return _fail(state, Failure.FIRST_LOST)
+        case Verdict.GO:
+            # The parts of a sum come from the code before it, which is owed until the sum is made.
+            return state._replace(phase=Phase.SYNC, call=plan.source.call, gap=state.gap and state.kind is Kind.SUM)
+    return _next(state)
+
+
+def _fail(state: State, failure: Failure) -> State:
+    return state._replace(phase=Phase.FAIL, failure=failure)
+
+
+def _failed(state: State, _: Failed) -> State:
+    return _abandon(state)._replace(phase=Phase.VOTE)
+
+
+def _waited(state: State, event: Waited) -> State:
+    return _next(state._replace(expected=state.expected - event.in_vain))
+
+
+def _synced(state: State, _: Done) -> State:
+    assert state.plan is not None
+    if state.kind is not Kind.CLOSE:
+        state = state._replace(replica=Replica.CURRENT, stopped=False)
+    if state.kind is Kind.LOOP and state.plan.uneven:
+        return _end_alone(state) if state.position >= state.total else _next(state)
+    if state.need is not None:
+        return state._replace(phase=Phase.COMPUTE, need=None, collectives=0)
+    trains = state.kind is Kind.LOOP and state.position < state.total
+    return state._replace(phase=Phase.BEGIN if trains else Phase.WORK)
+
+
+# --- An update
+
+
+def _reduced(state: State, event: Reduced) -> State:
+    assert state.plan is not None
+    if not state.holds or state.behind:
+        return _failed(state, Failed())
+    witnesses = frozenset([state.plan.first] if event.early else [])
+    return state._replace(phase=Phase.VOTE, ballot=Ballot.UPDATE, witnesses=witnesses)
+
+
+def _applied(state: State, event: Applied) -> State:
+    return state._replace(phase=Phase.APPLIED, replica=Replica.CURRENT, position=event.position)
+
+
+# --- The end of a call
+
+
+def _worked(state: State, _: Done) -> State:
+    assert state.plan is not None
+    first = state.plan.first
+    if state.kind is Kind.CLOSE:
+        return state._replace(phase=Phase.VOTE, ballot=Ballot.WORK, witnesses=state.ranks)
+    if state.kind is not Kind.SUM:  # the parts of the next sum may be computed already
+        state = state._replace(roster=state.ranks, owner=first)
+    # Only the first saves, and only its vote says that it is done.
+    witnesses = frozenset([first] if state.kind in (Kind.LOOP, Kind.ONCE) else [])
+    return state._replace(phase=Phase.VOTE, ballot=Ballot.WORK, witnesses=witnesses)
+
+
+def _end_alone(state: State) -> State:
+    owner = state.rank if state.plan is None else state.plan.first
+    return state._replace(phase=Phase.COMPLETE, roster=state.ranks, owner=owner)
+
+
+def _completed(state: State, _: Done) -> State:
+    return state._replace(
+        phase=Phase.SCRIPT, call=state.call + 1, kind=None, gap=True, interrupted=False, behind=False, grouped=False
+    )
+
+
+# --- A rank whose script is at an earlier call than the crew
+
+
+def _behind(state: State, event: Behind) -> State:
+    # The script will run on the crew's weights with the rest of its own state.
+    state = state._replace(behind=True, detached=event.detached, replica=Replica.TORN, orphaned=False)
+    return _next(state) if state.need is None else _give_up(state)
+
+
+def _skipped(state: State, event: Skipped) -> State:
+    exact = event.owner is not None
+    return state._replace(
+        phase=Phase.SCRIPT,
+        call=event.call,
+        kind=None,
+        position=event.position,
+        stopped=event.stopped,
+        behind=not exact,
+        gap=exact,
+        owner=-1 if event.owner is None else event.owner,
+        roster=event.roster,
+    )
+
+
+def _loaded(state: State, event: Loaded) -> State:
+    return state._replace(replica=Replica.CURRENT if event.holds else Replica.STALE, position=event.position)
+
+
+STEPS: dict[tuple[Phase | None, type], Callable[[State, Any], State]] = {
+    (Phase.SCRIPT, Called): _called,
+    (Phase.SCRIPT, Left): _left,
+    (Phase.VOTE, Decided): _decided,
+    (Phase.VOTE, Behind): _behind,
+    (Phase.RESTORE, Restored): lambda state, event: _next(state._replace(orphaned=False, overtaken=event.overtaken)),
+    (Phase.RESTORE, Behind): _behind,
+    (Phase.RESTORE, Failed): _failed,
+    (Phase.RENDEZVOUS, Met): _met,
+    (Phase.RENDEZVOUS, Failed): _failed,
+    (Phase.WAIT, Waited): _waited,
+    (Phase.CATCH_UP, Behind): _behind,
+    (Phase.CATCH_UP, Done): lambda state, _: _next(state),
+    (Phase.CATCH_UP, Failed): _failed,
+    (Phase.SKIP, Skipped): _skipped,
+    (Phase.SKIP, CaughtUp): lambda state, event: _next(state._replace(call=event.call, behind=False)),
+    (Phase.SYNC, Done): _synced,
+    (Phase.SYNC, Failed): _failed,
+    (Phase.BEGIN, Began): lambda state, event: state._replace(
+        phase=Phase.COMPUTE, dirty=True, ballot=Ballot.NO, roster=event.roster
+    ),
+    (Phase.COMPUTE, Continued): lambda state, _: state._replace(phase=Phase.REDUCE),
+    (Phase.COMPUTE, Suspended): _suspended,
+    (Phase.COMPUTE, Left): _left,
+    (Phase.REDUCE, Reduced): _reduced,
+    (Phase.REDUCE, Failed): _failed,
+    (Phase.APPLY, Applied): _applied,
+    (Phase.APPLIED, Done): lambda state, _: state._replace(phase=Phase.SETTLED),
+    (Phase.SETTLED, Continued): lambda state, _: _next(state),
+    (Phase.SETTLED, Left): _left,
+    (Phase.ROLL_BACK, Done): lambda state, _: _next(state._replace(dirty=False)),
+    (Phase.WORK, Done): _worked,
+    (Phase.WORK, Failed): _failed,
+    (Phase.COMPLETE, Done): _completed,
+    (None, Loading): lambda state, _: state._replace(replica=Replica.TORN),
+    (None, Loaded): _loaded,
+    (None, Raised): _raised,
+}
+"""For each phase the events that it takes. None: any phase."""
