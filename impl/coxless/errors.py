@@ -102,6 +102,18 @@ class AttemptsFailedError(CoxlessError):
     """Too many attempts at one position failed with the same participants. The message says why."""
 
 
+class NoProgressError(CoxlessError):
+    """The weights are NaN, or `max_attempts` updates in a row had no finite gradient. The message says which."""
+
+
+class IncompleteSumError(CoxlessError):
+    """A rank that has a part of a sum is gone, and has not come back. The message says what to use instead."""
+
+
+class UnfinishedJobError(CoxlessError):
+    """The training is complete, but a rank has not run its code after the loop, such as the final save."""
+
+
 # Internal: DataParallel catches it and makes another attempt. Only code that uses an EpochGroup directly sees it.
 
 

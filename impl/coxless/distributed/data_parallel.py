@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import math
 import weakref
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
 from torch import Tensor, nn
@@ -13,9 +14,10 @@ from torch.autograd import Variable
 from torch.optim import Optimizer
 
 from coxless.distributed import process_group
-from coxless.distributed.epochs import Epochs
+from coxless.distributed.epochs import Cursor, Epochs
 from coxless.distributed.loader import TrainingLoader
-from coxless.training import DataParallel
+from coxless.training import DataParallel, Step, Values
+from coxless.training.data.micro_batches import micro_batch_count, micro_batches
 from coxless.training.state.training_state import Stateful
 
 
@@ -33,12 +35,17 @@ class DistributedDataParallel(nn.Module):  # type: ignore[misc]  # torch's types
 
     After `backward()` the gradients are the mean over all ranks. `step()` makes the update, once all have agreed on it.
 
-    When a rank dies, the update that it was part of is dropped on all ranks, and the loader gives its batches again. A
-    rank that comes back gets the state from the others, and goes on in the middle of their epoch.
+    When a rank dies, the others wait until it is restarted. It gets the state from them, and goes on in the middle of
+    their epoch. If it does not come back, the update is dropped, and the loader gives its batches to those that are left.
     """
 
     def __init__(
-        self, module: nn.Module, optimizer: Optimizer, *others: Stateful, scaler: GradScaler | None = None
+        self,
+        module: nn.Module,
+        optimizer: Optimizer,
+        *others: Stateful,
+        scaler: GradScaler | None = None,
+        start_over: bool = False,
     ) -> None:
         """Prepare the training. Nothing is exchanged yet.
 
@@ -48,6 +55,8 @@ class DistributedDataParallel(nn.Module):  # type: ignore[misc]  # torch's types
             others: What else changes during the training and has a `state_dict`, such as schedulers or an average of
                 the weights. A rank that comes back gets it from the others.
             scaler: For mixed precision with float16. Leave out `scaler.step()` and `scaler.update()`.
+            start_over: Begin again from nothing when all ranks have died after the first epoch and none has loaded a
+                checkpoint, instead of raising StateLostError.
         """
         if isinstance(optimizer, list | tuple):
             raise TypeError(
@@ -56,7 +65,9 @@ class DistributedDataParallel(nn.Module):  # type: ignore[misc]  # torch's types
             )
         super().__init__()
         self.module = module
-        self._training: tuple[Optimizer, tuple[Stateful, ...], GradScaler | None] | None = optimizer, others, scaler
+        self._training: tuple[Optimizer, tuple[Stateful, ...], GradScaler | None, bool] | None
+        self._training = optimizer, others, scaler, start_over
+        self._values = Values()
         self._epochs: Epochs | None = None
         self._averages = True
         self._queued: weakref.ref[Callable[[], None]] | None = None
@@ -66,7 +77,7 @@ class DistributedDataParallel(nn.Module):  # type: ignore[misc]  # torch's types
 
     def __getstate__(self) -> dict[str, Any]:
         """A copy, such as the best model so far, has the weights. It takes no part in the training."""
-        return {**super().__getstate__(), "_training": None, "_epochs": None, "_queued": None}
+        return {**super().__getstate__(), "_training": None, "_epochs": None, "_queued": None, "_values": None}
 
     def forward(self, *arguments: Any, **named: Any) -> Any:
         """Calls the model."""
@@ -84,8 +95,7 @@ class DistributedDataParallel(nn.Module):  # type: ignore[misc]  # torch's types
     def epochs(self, start: int, stop: int, loader: TrainingLoader) -> Iterator[int]:
         """Yields the number of each epoch from `start` to `stop - 1`.
 
-        What follows the loop over the batches is made again if a rank dies meanwhile: the same epoch then comes again,
-        and the loader gives no batch. On a rank that comes back, the first epoch is that of the others.
+        On a rank that comes back, the first epoch is that of the others, and the loader gives what is left of it.
 
         Args:
             start: The first epoch. If this rank has loaded a checkpoint, the one after it. The ranks begin with the
@@ -96,7 +106,7 @@ class DistributedDataParallel(nn.Module):  # type: ignore[misc]  # torch's types
         if self._training is None:
             raise RuntimeError("this is a copy, without an optimizer: give its module to a new DistributedDataParallel")
         group = process_group.current()
-        optimizer, others, scaler = self._training
+        optimizer, others, scaler, start_over = self._training
         positions = len(loader) + 1
         trainer = DataParallel(
             group.crew,
@@ -106,37 +116,66 @@ class DistributedDataParallel(nn.Module):  # type: ignore[misc]  # torch's types
             backend=group.backend,
             timeout=group.timeout,
             compare_every=positions,  # at the beginning of each epoch
-            start_over=True,  # as the script does without us
         )
-        schedules = [_Schedule(each) for each in others if isinstance(getattr(each, "optimizer", None), Optimizer)]
-        if not schedules and hasattr(optimizer.step, "_wrapped_by_lr_sched"):
+        # Within the first epoch the script has no checkpoint of its own, and begins again as it does without us.
+        until = math.inf if start_over else positions
+        trainer._driver.serve(self._values, start_over_until=until)
+        scheduled = any(getattr(each, "optimizer", None) is optimizer for each in others)
+        if not scheduled and hasattr(optimizer.step, "_wrapped_by_lr_sched"):
             raise ValueError(
                 "the optimizer has a scheduler, and a rank that comes back needs its state: give it to "
                 "DistributedDataParallel, after the optimizer"
             )
-        rest = [each for each in others if not isinstance(getattr(each, "optimizer", None), Optimizer)]
-        for number, thing in enumerate([*schedules, *rest]):
+        for number, thing in enumerate(others):
             trainer.register(f"{number} {type(thing).__name__}", thing)
-        trainer.register(loader.describe(), _Described())
+        trainer.register(loader.describe(), cursor := Cursor())  # the ranks compare the name
         if start:
             trainer.load_state_dict(trainer.state_dict() | {"position": start * positions})
-        epochs = self._epochs = group.epochs = Epochs(
-            trainer, stop=stop, batches=len(loader), scheduled=lambda: [each.made for each in schedules]
-        )
-        loader.begin(epochs)
-        while (epoch := epochs.begin()) is not None:
-            yield epoch
-            epochs.end()
+        self._epochs = group.epochs = Epochs(trainer, cursor, stop=stop, batches=len(loader))
+        loader.begin(self._epochs)
+        return self._epochs.loop()
 
     def step(self) -> bool:
         """Makes the update, instead of `optimizer.step()`. Returns whether it counts.
 
-        If not, a rank has died. The loader gives the same batches again, and what the loop changes before that in the
-        scheduler, or in anything else that was given to this object, is put back.
+        If not, a rank is gone, or the gradients are not finite. The loader gives the same batches again, and what the
+        loop changes before that in the scheduler, or in anything else that was given to this object, is rolled back.
         """
+        return self._begun("step").update()
+
+    def keep(self, **initial: Any) -> Values:
+        """Adds plain values to the state, such as the best score: see `DataParallel.keep`."""
+        self._values._declare(initial)
+        return self._values
+
+    def evaluate(self, function: Callable[[Any], Any], dataset: Any, *, batch_size: int, **options: Any) -> Any:
+        """Returns the sum of a function over a dataset: see `DataParallel.evaluate`. Call it where `all_reduce` is."""
+        (epochs := self._begun("evaluate")).check_exchange()
+        return epochs.trainer.evaluate(function, dataset, batch_size=batch_size, **options)
+
+    def once(self, function: Callable[..., object], *arguments: Any, **named: Any) -> None:
+        """Has one rank call a function: see `DataParallel.once`. Call it where `all_reduce` is."""
+        (epochs := self._begun("once")).check_exchange()
+        epochs.trainer.once(function, *arguments, **named)
+
+    def attempt(self) -> Step:
+        """Returns a context for the body of the loop over the batches, as `with step:` is for `DataParallel`.
+
+        When a rank dies, the block is left at once, and the others go on without waiting for that rank.
+        """
+        return self._begun("attempt").attempt().step
+
+    def micro_batches(self, batch: Any, max_samples: int) -> Iterator[Any]:
+        """Cuts a batch into pieces for one backward pass each: see `Step.micro_batches`. The last one averages."""
+        last = micro_batch_count(batch, max_samples) - 1
+        for number, piece in enumerate(micro_batches(batch, max_samples, self.module.parameters())):
+            with nullcontext() if number == last else self.no_sync():
+                yield piece
+
+    def _begun(self, name: str) -> Epochs:
         if self._epochs is None:
-            raise RuntimeError("the training has not begun: call step() within `for epoch in model.epochs(...)`")
-        return self._epochs.update()
+            raise RuntimeError(f"the training has not begun: call {name}() within `for epoch in model.epochs(...)`")
+        return self._epochs
 
     def _has_gradient(self, _: Tensor) -> None:
         if self._averages and self._epochs is not None and (self._queued is None or self._queued() is None):
@@ -149,34 +188,3 @@ class DistributedDataParallel(nn.Module):  # type: ignore[misc]  # torch's types
         self._queued = None
         if self._epochs is not None:
             self._epochs.average()
-
-
-class _Described:
-    """Has no state. The ranks compare under which names something is registered."""
-
-    def state_dict(self) -> dict[str, Any]:
-        return {}
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        pass
-
-
-class _Schedule:
-    """A scheduler, and what it sets in its optimizer: neither can be put back without the other."""
-
-    def __init__(self, scheduler: Any) -> None:
-        self._scheduler, self.optimizer = scheduler, scheduler.optimizer
-
-    @property
-    def made(self) -> object:
-        """How many steps it has made."""
-        return getattr(self._scheduler, "last_epoch", None)
-
-    def state_dict(self) -> dict[str, Any]:
-        groups = [{name: group[name] for name in group if name != "params"} for group in self.optimizer.param_groups]
-        return {"scheduler": self._scheduler.state_dict(), "groups": groups}
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        self._scheduler.load_state_dict(state["scheduler"])
-        for group, values in zip(self.optimizer.param_groups, state["groups"], strict=True):
-            group.update(values)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import zlib
+from array import array
 from collections.abc import Iterator, Sized
 from typing import Any
 
@@ -11,6 +13,7 @@ from torch.utils.data import Dataset
 from coxless.distributed.epochs import Epochs
 from coxless.distributed.process_group import get_rank, get_world_size
 from coxless.training.data.ahead import Ahead
+from coxless.training.data.fingerprint import dataset_fingerprint
 from coxless.training.data.loading import Part
 
 
@@ -37,7 +40,7 @@ class DistributedSampler:
         return f"{self._samples} samples {order}"
 
     def order(self) -> list[int]:
-        """The samples of all ranks together."""
+        """The samples of all ranks together. Override it for another order: the same on all ranks, of one length."""
         if not self._shuffle:
             return list(range(self._samples))
         generator = torch.Generator().manual_seed(self.seed + self.epoch)
@@ -80,7 +83,7 @@ class TrainingLoader:
             options: For torch's DataLoader, such as `num_workers`, `collate_fn`, `pin_memory`.
 
         Raises:
-            TypeError: The sampler is of another kind, or an option says which samples to load.
+            TypeError: The sampler is of another kind or has its own `__iter__`, or an option says which samples to load.
             ValueError: There are not enough samples for a batch, or `batch_size` is below 1.
         """
         if not isinstance(sampler, DistributedSampler):
@@ -88,11 +91,18 @@ class TrainingLoader:
                 f"a {type(sampler).__module__}.{type(sampler).__name__} does not know which ranks take part: take "
                 "coxless.distributed.DistributedSampler"
             )
+        if type(sampler).__iter__ is not DistributedSampler.__iter__:
+            raise TypeError(
+                f"{type(sampler).__name__} has an __iter__ of its own, which gives the samples of one rank, and the "
+                "loader divides each batch among those that take part: override order() instead, and return the "
+                "samples of all ranks together"
+            )
         if batch_size < 1:
             raise ValueError(f"batch_size is {batch_size}: a batch has at least 1 sample, of all ranks together")
         if not options.get("shuffle"):  # torch allows shuffle=False beside a sampler
             options.pop("shuffle", None)
-        samples = len(sampler.order())
+        samples = self._samples = len(sampler.order())
+        self._fingerprint = dataset_fingerprint(dataset)
         self.dataset, self.sampler = dataset, sampler
         self._batch_size, self._persistent = batch_size, persistent_workers
         self._batches = samples // batch_size if drop_last else -(-samples // batch_size)
@@ -124,7 +134,14 @@ class TrainingLoader:
         if epochs is None:
             raise RuntimeError("this loader needs a training: `for epoch in model.epochs(start, stop, loader)`")
         epochs.begin_loop()
-        self._order, shuffled, self._given = self.sampler.order(), self.sampler.epoch, 0
+        self._order, self._given = list(self.sampler.order()), 0
+        if len(self._order) != self._samples:
+            raise ValueError(
+                f"the sampler gives {len(self._order)} samples in this epoch, and gave {self._samples} at first: the "
+                "ranks count in batches, so let order() return as many each time"
+            )
+        digest = zlib.crc32(array("q", self._order))
+        shuffled = f"set_epoch({self.sampler.epoch}), fingerprint {digest:08x}{self._fingerprint}"
         try:
             while (part := epochs.take(shuffled)) is not None:
                 self._first = part.position - part.position % (self._batches + 1)

@@ -51,35 +51,42 @@ def init_process_group(backend: str = "gloo", timeout: timedelta = timedelta(min
 
 
 def destroy_process_group() -> None:
-    """Leaves the others. They go on at once."""
+    """Leaves the others, once all have come to the end of their scripts."""
     global _group
-    current().crew.leave()
-    _group = None
+    try:
+        current().crew.leave()
+    finally:
+        _group = None
+
+
+def _place() -> tuple[int, int]:
+    group = current()
+    return (group.epochs and group.epochs.place()) or (group.crew.rank, group.crew.world.world_size)
 
 
 def get_rank() -> int:
     """Returns the place of this rank among those that take part now; before the first batch, the launcher's RANK.
 
-    There is always a rank 0. When it dies, another one takes its place, so ask where you need to know.
+    Rank 0 is the one that has been there longest. When it dies, another one takes its place, so ask where you need to
+    know.
     """
-    crew = current().crew
-    return crew.rank if crew.iteration is None else crew.iteration.index
+    return _place()[0]
 
 
 def get_world_size() -> int:
     """Returns the number of ranks that take part now; before the first batch, the launcher's WORLD_SIZE."""
-    crew = current().crew
-    return crew.world.world_size if crew.iteration is None else len(crew.iteration.participants)
+    return _place()[1]
 
 
 def all_reduce(tensor: Tensor, op: ReduceOp = ReduceOp.SUM) -> None:
     """Replaces a tensor by its sum over the ranks, or with `ReduceOp.AVG` by its mean.
 
-    Call it after a backward pass, or after the loop over the batches. If a rank dies meanwhile, the tensor becomes NaN,
-    and this part of the loop is made again.
+    Call it after a backward pass, after the loop over the batches, or after the epochs. If a rank has died, it waits
+    until that rank is back and has computed its part again.
 
     Raises:
-        TypeError: The tensor has integers, which cannot be NaN.
+        IncompleteSumError: The rank has not come back.
+        TypeError: The mean of integers is asked for.
         RuntimeError: The ranks exchange nothing at this place of the loop.
         ValueError: It is another operation.
     """
@@ -88,15 +95,10 @@ def all_reduce(tensor: Tensor, op: ReduceOp = ReduceOp.SUM) -> None:
             f"all_reduce knows SUM and AVG, and not {op}: to get the numbers of all ranks, sum a tensor of zeros in "
             "which each rank has written its own place"
         )
-    if not tensor.is_floating_point():
-        raise TypeError(
-            f"all_reduce got a tensor of {tensor.dtype}, which cannot become NaN when a rank dies: take torch.float64, "
-            "which counts exactly up to 2**53"
-        )
+    if op == ReduceOp.AVG and not (tensor.is_floating_point() or tensor.is_complex()):
+        raise TypeError(f"all_reduce got a tensor of {tensor.dtype}, which cannot hold a mean: take torch.float64")
     epochs = current().epochs
     if epochs is None:
         raise RuntimeError("all_reduce works from the first batch on, and the training has not begun")
     with torch.no_grad():
-        tensor.copy_(epochs.sum(tensor))
-        if op == ReduceOp.AVG:
-            tensor.div_(get_world_size())
+        tensor.copy_(epochs.sum(tensor, mean=op == ReduceOp.AVG))

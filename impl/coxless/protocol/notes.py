@@ -7,6 +7,8 @@ from coxless.protocol.values import LONGEST_PUBLISHED, parse_member
 
 FINISHED = "training_finished"
 """`coxless.training` publishes under this name at which position a crew ended its training."""
+ENDED = "training_ended"
+"""That the scripts of a crew have come to their end, and which ranks were there."""
 REACHED = "training_position"
 """Now and then, the position of a crew that trains."""
 SLOW = "training_slow"

@@ -16,10 +16,13 @@ from coxless.errors import (
     CorruptStateError,
     CrewFinished,
     DivergedError,
+    IncompleteSumError,
+    NoProgressError,
     StateLostError,
     StateMismatchError,
     StateTransferError,
     TrainingFinishedError,
+    UnfinishedJobError,
 )
 from coxless.training.data.batches import Batches
 from coxless.training.data.sharding import batch_at, generator, shard
@@ -27,6 +30,7 @@ from coxless.training.group.epoch_group import EpochGroup, open_group
 from coxless.training.group.gradients import average_gradients
 from coxless.training.group.pending_work import Background
 from coxless.training.state.transfer import broadcast_state, pack, unpack
+from coxless.training.state.values import Values
 from coxless.training.trainer import DataParallel, Step
 
 __all__ = [
@@ -41,11 +45,15 @@ __all__ = [
     "DataParallel",
     "DivergedError",
     "EpochGroup",
+    "IncompleteSumError",
+    "NoProgressError",
     "StateLostError",
     "StateMismatchError",
     "StateTransferError",
     "Step",
     "TrainingFinishedError",
+    "UnfinishedJobError",
+    "Values",
     "average_gradients",
     "batch_at",
     "broadcast_state",

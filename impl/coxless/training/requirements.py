@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import inspect
 import weakref
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Iterable, Sequence
 
 from torch import Tensor, nn
 from torch.amp import GradScaler
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
+from torch.utils.hooks import RemovableHandle
 
 _WRAPPERS = {
     "FullyShardedDataParallel": "each rank holds only a part of its parameters, so no rank could give the whole state "
@@ -74,7 +74,7 @@ def check_scheduled(optimizers: Iterable[Optimizer], schedulers: Iterable[object
     if any(hasattr(each.step, "_wrapped_by_lr_sched") and id(each) not in known for each in optimizers):
         raise ValueError(
             "the optimizer has a scheduler of its learning rate, which DataParallel does not know: give it as the "
-            "third argument, and leave its step() out of the loop; or `register` it, and make its step in an observer "
+            "fourth argument, and leave its step() out of the loop; or `register` it, and make its step in an observer "
             "at 'applied'"
         )
 
@@ -99,6 +99,8 @@ class OwnSteps:
         self._refusing = False
         self._optimizers, self._schedulers, self._scaler = list(optimizers), list(schedulers), scaler
         self._had_gradients = False
+        self._before: tuple[object, object] = None, None
+        self._hooks: list[RemovableHandle] = []
         me = weakref.ref(self)
 
         def refuse(*_: object) -> None:
@@ -109,17 +111,20 @@ class OwnSteps:
         for optimizer in optimizers:
             weakref.finalize(self, optimizer.register_step_pre_hook(refuse).remove).atexit = False
 
-    @contextmanager
-    def refused(self, *, first: bool = False) -> Iterator[None]:
-        """While the loop body runs. first: whether it is that of the first update."""
-        self._refusing, self._had_gradients, made, noted = True, False, self._made(), self._noted()
-        hooks = [each.register_post_accumulate_grad_hook(self._look) for each in self._trained()] if first else []
-        try:
-            yield
-        finally:
-            self._refusing = False
-            for hook in hooks:
-                hook.remove()
+    def watch(self, *, first: bool = False) -> None:
+        """The loop body begins. first: whether it is that of the first update."""
+        self._refusing, self._had_gradients, self._before = True, False, (self._made(), self._noted())
+        self._hooks = [each.register_post_accumulate_grad_hook(self._look) for each in self._trained()] if first else []
+
+    def release(self) -> None:
+        """The loop body has ended, or was left."""
+        self._refusing = False
+        while self._hooks:
+            self._hooks.pop().remove()
+
+    def check(self) -> None:
+        """Raise RuntimeError if the loop body has made a step of a scheduler, or an update of the scaler."""
+        made, noted = self._before
         if self._made() != made:
             raise RuntimeError(_LEAVE_OUT.format("scheduler"))
         if self._noted() is not noted:

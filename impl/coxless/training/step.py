@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from types import TracebackType
-from typing import Protocol, Self
+from typing import Any, Protocol, Self
 
 import torch
 
@@ -16,10 +16,20 @@ from coxless.training.group.crew_interface import IterationLike
 class StepWork(Protocol):
     """What a step asks of its trainer."""
 
-    def average(self, step: Step, *, again: bool) -> None:
+    unwinds: bool
+    """The loop body stands in `with step:`."""
+
+    @property
+    def place(self) -> tuple[int, int, bool]:
+        """Index, size, and whether this rank is the first."""
+
+    def average(self, *, again: bool) -> None:
         """Averages the gradients."""
 
-    def failed(self, step: Step, error: Exception) -> bool:
+    def micro_batches(self, batch: Any, max_samples: int) -> Iterator[Any]:
+        """Cuts a batch."""
+
+    def failed(self, error: BaseException) -> bool:
         """Handles an error of the loop body. Returns whether the loop goes on."""
 
 
@@ -30,7 +40,8 @@ class Step:
     A failed attempt is followed by another one at the same position, perhaps with other participants. So every
     position is committed exactly once.
 
-    A loop body may stand in `with step:`. An error in it then fails the attempt, and does not end the loop.
+    A loop body may stand in `with step:`. An error in it then fails the attempt, and does not end the loop. A
+    collective that fails leaves the block at once, instead of waiting for a rank to come back.
     """
 
     position: int
@@ -64,23 +75,36 @@ class Step:
     @property
     def index(self) -> int:
         """The place of this rank among the participants, 0 to size - 1."""
-        return self.iteration.index
+        return self.iteration.index if self._work is None else self._work.place[0]
 
     @property
     def size(self) -> int:
         """The number of participants."""
-        return len(self.iteration.participants)
+        return len(self.iteration.participants) if self._work is None else self._work.place[1]
 
     @property
     def first(self) -> bool:
-        """Whether this rank is the first participant. Let this one write logs: there is always exactly one."""
-        return self.index == 0
+        """Whether this rank has taken part longest. Let this one write logs: there is always exactly one."""
+        return self.index == 0 if self._work is None else self._work.place[2]
 
     def shard(self, batch: torch.Tensor) -> torch.Tensor:
         """Returns this rank's part of a batch, and sets `weight` to its length."""
         part = shard(batch, self.index, self.size)
         self.weigh(len(part), len(batch))
         return part
+
+    def micro_batches(self, batch: Any, max_samples: int) -> Iterator[Any]:
+        """Cuts this rank's part of a batch into pieces of at most `max_samples`, for one backward pass each.
+
+        Call `backward` on the mean loss of each piece: the gradients add up to that of the whole part. So a rank whose
+        part grows while others are missing accumulates more, and needs no more memory.
+
+        Args:
+            batch: A tensor, or tuples, lists and dictionaries of tensors. None gives no piece.
+            max_samples: The most samples in one forward pass.
+        """
+        assert self._work is not None
+        return self._work.micro_batches(batch, max_samples)
 
     def weigh(self, own: int, whole: int) -> None:
         """Sets `weight` to the number of samples of this participant. `whole`: of all participants together."""
@@ -111,20 +135,25 @@ class Step:
 
         Until then each parameter has this rank's own gradient. Afterwards they are the same on all participants, and
         can be clipped or unscaled. Either all participants call this, or none. Set `weight` and `metric` before it. If
-        it fails, the gradients are dropped, and the attempt fails at the end of the loop body.
+        it fails, this rank keeps its own gradients, and the attempt fails at the end of the loop body.
 
         again: also when they were averaged before. Then only what backward passes have added since is new.
         """
         if self._work is not None:
-            self._work.average(self, again=again)
+            self._work.average(again=again)
 
     def __enter__(self) -> Self:
+        if self._work is not None:
+            self._work.unwinds = True
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool:
-        return self._work is not None and isinstance(error, Exception) and self._work.failed(self, error)
+        if self._work is None:
+            return False
+        self._work.unwinds = False
+        return error is not None and self._work.failed(error)
 
 
 Observer = Callable[[str, IterationLike, Mapping[str, object]], None]

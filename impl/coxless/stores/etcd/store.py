@@ -32,6 +32,7 @@ DEFAULT_TIMEOUT = timedelta(seconds=300)  # as in TCPStore
 _REQUEST_BYTES = 1 << 20
 """Size of the values in one transaction. By default etcd takes 1.5 MiB in all."""
 _INT64 = 1 << 63
+_random = random.SystemRandom()  # the global generator is the training's
 
 # torch keeps the C++ half of a store alive, but not its Python half: PrefixStore("p", EtcdStore(…)) would call methods
 # that are gone. So every store stays in this table until it is closed. That costs little: the connections belong to the
@@ -344,7 +345,7 @@ def _contended(deadline: Deadline) -> Iterator[None]:
         if deadline.left() <= 0:
             return
         if number:
-            time.sleep(random.random() * min(0.0005 * 2**number, 0.05))
+            time.sleep(_random.random() * min(0.0005 * 2**number, 0.05))
 
 
 def _bytes(value: str | bytes) -> bytes:

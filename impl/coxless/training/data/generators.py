@@ -1,15 +1,45 @@
-"""The random numbers that a dataset draws: from the generators that all code of the process shares."""
+"""The random generators that all code of the process shares: those of torch, Python and numpy."""
 
 from __future__ import annotations
 
 import random
 import sys
+import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cache
 from typing import Any
 
 import torch
+
+from coxless.training.data.sharding import seed_of
+
+
+class Generators:
+    """Makes the state of the generators a function of the script's own seeds and of a place in the training.
+
+    So a repeated step draws the same numbers, and a rank that comes back needs no generator of its dead process. Ranks
+    that the script has seeded alike draw alike, and others do not.
+    """
+
+    def __init__(self, device: torch.device) -> None:
+        """Note the script's seeds. device: whose generator is seeded beside the CPU's."""
+        self._device = None if device.type == "cpu" else torch.get_device_module(device)
+        self._numpy = sys.modules.get("numpy")
+        # Python and numpy do not tell their seeds.
+        numpy = self._numpy and zlib.crc32(repr(self._numpy.random.get_bit_generator().state).encode())
+        self._seeds = torch.initial_seed(), hash(random.getstate()[1]), numpy or 0
+
+    def seed(self, *place: int | str) -> None:
+        """Seed all generators for this place."""
+        salt = seed_of(0, *place)
+        of_torch, of_python, of_numpy = self._seeds
+        torch.default_generator.manual_seed(of_torch ^ salt)
+        if self._device is not None:
+            self._device.manual_seed(of_torch ^ salt)
+        random.seed(of_python ^ salt)
+        if self._numpy:
+            self._numpy.random.seed((of_numpy ^ salt) % 2**32)
 
 
 def seed_generators(seed: int) -> None:

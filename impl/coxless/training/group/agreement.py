@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Hashable, Sequence
-from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -41,38 +40,6 @@ def exchange_rows(
 def halves(number: int) -> tuple[int, int]:
     """A number of 64 bits as two that a row carries exactly."""
     return divmod(number % (_HALF * _HALF), _HALF)
-
-
-class Meeting(NamedTuple):
-    """What a participant says of itself when a process group begins."""
-
-    position: int
-    torn: bool
-    """An update is half in its model."""
-    known: bool
-    """Its state was trained, received or loaded: it is not the one that the model was built with."""
-    fixed: tuple[int, int]
-    """What it trains, as far as a state cannot change it (`structure.Structure.agreed`)."""
-    carried: tuple[int, int]
-    """The rest of what it trains."""
-    weights: tuple[int, int]
-    """Digest of its weights."""
-    reached: int
-    """How far the training had come by a word in the store; -1 where there is none, or nobody has asked."""
-
-
-def meet(group: EpochGroup, mine: Meeting, *, device: torch.device | str = "cpu") -> list[Meeting]:
-    """What all participants say of themselves, by index. Raises `CollectiveError`."""
-    row = [mine.position, mine.torn, mine.known, *mine.fixed, *mine.carried, *mine.weights, mine.reached]
-    rows, _ = exchange_rows(group, row, device=device)
-    return [_meeting(list(map(int, each))) for each in rows]
-
-
-def _meeting(row: list[int]) -> Meeting:
-    position, torn, known, fixed, fixed_, carried, carried_, weights, weights_, reached = row
-    return Meeting(
-        position, bool(torn), bool(known), (fixed, fixed_), (carried, carried_), (weights, weights_), reached
-    )
 
 
 def odd_ones(values: Sequence[Hashable], indices: Sequence[int]) -> tuple[int, list[int]]:

@@ -28,7 +28,7 @@ def status(state: State) -> Status:
         position=state.position,
         gap=state.gap,
         stopped=state.stopped,
-        overtaken=state.overtaken,
+        floor=state.floor,
         waits=bool(awaited(state)),
         suspended=0 if state.need is None else state.collectives + 1,
         resumable=state.need is Need.ANYBODY or state.roster <= state.ranks,
@@ -67,7 +67,7 @@ def _source(rows: Sequence[Status], holders: Sequence[Status]) -> Status:
 
 
 def _verdict(rows: Sequence[Status], source: Status) -> Verdict:
-    if source.replica == Replica.TORN or (source.replica == Replica.FRESH and any(row.overtaken for row in rows)):
+    if source.replica == Replica.TORN or source.position < max(row.floor for row in rows):
         return Verdict.LOST
     if any(is_odd(row, source) for row in rows):
         return Verdict.SPLIT

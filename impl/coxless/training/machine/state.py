@@ -96,7 +96,7 @@ class Status(NamedTuple):
     position: int
     gap: int
     stopped: int
-    overtaken: int
+    floor: int
     waits: int
     """It waits for a rank that is missing."""
     suspended: int
@@ -169,16 +169,18 @@ class State(NamedTuple):
     collectives: int = 0
     """How many it had completed before that one."""
 
+    number: int = 0
+    """Of the present iteration."""
     ranks: frozenset[int] = frozenset()
-    """The participants of the present iteration."""
+    """Its participants."""
     since: int = 0
     """The iteration from which on this rank takes part without a break."""
     listed: bool = False
     """The crew lists this rank as a holder."""
     orphaned: bool = False
     """The crew lists no holder, and this rank has not looked for a checkpoint yet."""
-    overtaken: bool = False
-    """The job had come further than this rank may begin again from."""
+    floor: int = 0
+    """Without a holder, the job does not go on from a position below this: that would hide lost progress."""
     detached: bool = False
     """The crew is out of reach or has ended, and the training is complete."""
     expected: frozenset[int] = frozenset()
@@ -248,7 +250,7 @@ class Decided(NamedTuple):
 class Restored(NamedTuple):
     """This rank has looked for a checkpoint."""
 
-    overtaken: bool
+    floor: int
 
 
 class Met(NamedTuple):

@@ -51,6 +51,11 @@ def may_save(state: State) -> bool:
     return state.holds and state.first
 
 
+def counts(state: State, decided: Decided) -> bool:
+    """Whether what this rank has voted for counts."""
+    return decided.committed and not decided.rejoined and state.witnesses <= decided.stayed
+
+
 def _next(state: State) -> State:
     """Choose the phase, when the last one does not determine it."""
     return state._replace(phase=_due(state))
@@ -103,7 +108,7 @@ def _left(state: State, event: Left) -> State:
         return _next(state._replace(kind=None, interrupted=True, grouped=False))
     # What the script did before its `break` is meant to stay.
     owner = -1 if state.plan is None else state.plan.first
-    return state._replace(phase=Phase.COMPLETE, kind=Kind.LOOP, dirty=False, stopped=True, owner=owner)
+    return state._replace(phase=Phase.COMPLETE, dirty=False, stopped=True, owner=owner)
 
 
 def _suspended(state: State, event: Suspended) -> State:
@@ -132,25 +137,25 @@ def _raised(state: State, event: Raised) -> State:
 
 
 def _decided(state: State, event: Decided) -> State:
-    counts = event.committed and not event.rejoined and state.witnesses <= event.stayed
-    ballot, listed = state.ballot, state.rank in event.holders
+    counted, listed = state.ballot if counts(state, event) else Ballot.NO, state.rank in event.holders
     if state.holds and (event.rejoined or not listed):
         state = state._replace(replica=Replica.STALE if state.position else Replica.FRESH)
     state = state._replace(
+        number=event.number,
         ranks=event.ranks,
         since=event.number if event.rejoined or not state.since else state.since,
         listed=listed,
         orphaned=not event.holders,
-        overtaken=False,
+        floor=0,
         detached=False,
         expected=state.expected if state.waiting is Waiting.NEVER else state.expected | event.ranks,
         ballot=Ballot.UNUSED,
         witnesses=frozenset(),
-        grouped=counts and ballot is Ballot.UPDATE and event.same_epoch,
+        grouped=counted is Ballot.UPDATE and event.same_epoch,
     )
-    if counts and ballot is Ballot.UPDATE:
+    if counted is Ballot.UPDATE:
         return state._replace(phase=Phase.APPLY, replica=Replica.TORN, dirty=False)
-    if counts and ballot is Ballot.WORK:
+    if counted is Ballot.WORK:
         return state._replace(phase=Phase.EXITED if state.kind is Kind.CLOSE else Phase.COMPLETE)
     if state.need is not None:
         return _next(state) if state.holds else _give_up(state)
@@ -192,7 +197,8 @@ def _failed(state: State, _: Failed) -> State:
 
 
 def _waited(state: State, event: Waited) -> State:
-    return _next(state._replace(expected=state.expected - event.in_vain))
+    state = state._replace(expected=state.expected - event.in_vain)
+    return _next(state) if state.phase is Phase.WAIT else state
 
 
 def _synced(state: State, _: Done) -> State:
@@ -278,10 +284,9 @@ def _loaded(state: State, event: Loaded) -> State:
 
 STEPS: dict[tuple[Phase | None, type], Callable[[State, Any], State]] = {
     (Phase.SCRIPT, Called): _called,
-    (Phase.SCRIPT, Left): _left,
     (Phase.VOTE, Decided): _decided,
     (Phase.VOTE, Behind): _behind,
-    (Phase.RESTORE, Restored): lambda state, event: _next(state._replace(orphaned=False, overtaken=event.overtaken)),
+    (Phase.RESTORE, Restored): lambda state, event: _next(state._replace(orphaned=False, floor=event.floor)),
     (Phase.RESTORE, Behind): _behind,
     (Phase.RESTORE, Failed): _failed,
     (Phase.RENDEZVOUS, Met): _met,
@@ -300,6 +305,7 @@ STEPS: dict[tuple[Phase | None, type], Callable[[State, Any], State]] = {
     (Phase.COMPUTE, Continued): lambda state, _: state._replace(phase=Phase.REDUCE),
     (Phase.COMPUTE, Suspended): _suspended,
     (Phase.COMPUTE, Left): _left,
+    (Phase.REDUCE, Waited): _waited,
     (Phase.REDUCE, Reduced): _reduced,
     (Phase.REDUCE, Failed): _failed,
     (Phase.APPLY, Applied): _applied,

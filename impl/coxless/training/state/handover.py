@@ -1,4 +1,4 @@
-"""How a rank that lacks the state of the training gets it from one that holds it, and who may be the one that gives it.
+"""How a rank that lacks the state of the training gets it from one that holds it.
 
 A transfer that fails costs the rank that joins, never one that holds the state: a source that cannot send says so and
 goes on, and so does everybody but the rank that could not take the state over.
@@ -7,7 +7,8 @@ goes on, and so does everybody but the rank that could not take the state over.
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from typing import Any
 
 import torch
 
@@ -16,53 +17,17 @@ from coxless.errors import (
     CorruptStateError,
     DamagedStateError,
     DivergedError,
-    StateLostError,
     StateMismatchError,
     StateTransferError,
 )
-from coxless.training.group.agreement import Meeting, exchange_rows, halves, meet, odd_ones
+from coxless.training.group.agreement import exchange_rows, odd_ones
 from coxless.training.group.crew_interface import IterationLike
 from coxless.training.group.epoch_group import EpochGroup
 from coxless.training.state.structure import Words, differences
 from coxless.training.state.training_state import TrainingState
-from coxless.training.state.transfer import broadcast_state, refuse_state
+from coxless.training.state.transfer import broadcast_state, digest_of, refuse_state
 
 logger = logging.getLogger(__name__)
-
-
-def meet_all(
-    group: EpochGroup,
-    state: TrainingState,
-    iteration: IterationLike,
-    *,
-    holds: bool,
-    reached: int,
-    device: torch.device,
-) -> list[Meeting]:
-    """Compares what the participants train and hold, before they exchange anything whose size depends on it.
-
-    holds: whether this rank holds the state. reached: how far the training had come, by a word in the store, or -1.
-
-    Raises StateMismatchError on the ranks that train something else than those that hold the state (than most of
-    them, where these differ), and CollectiveError on all others then; DivergedError on all when those that hold the
-    state hold different ones.
-    """
-    state.look_again()
-    fixed, carried = map(halves, state.fingerprints())
-    weights = halves(state.weights_digest()) if holds else (0, 0)
-    mine = Meeting(state.position, state.torn, state.known, fixed, carried, weights, reached)
-    rows = meet(group, mine, device=device)
-    holders = [index for index, holder in enumerate(iteration.holders) if holder]
-    if holders:
-        reference, odd = odd_ones([(row.fixed, row.carried) for row in rows], holders)
-        odd += [index for index, row in enumerate(rows) if index not in holders and row.fixed != rows[reference].fixed]
-    else:
-        reference = _furthest(rows, range(len(rows)))
-        odd = [index for index, row in enumerate(rows) if row.fixed != rows[reference].fixed]
-    refuse_odd_ones(group, state, iteration, reference, odd, device=device)
-    if holders:
-        compare(iteration, holders, [(row.position, row.weights) for row in rows])
-    return rows
 
 
 def refuse_odd_ones(
@@ -142,89 +107,46 @@ def compare(iteration: IterationLike, indices: Sequence[int], states: Sequence[t
         )
 
 
-def choose_source(iteration: IterationLike, rows: Sequence[Meeting], *, start_over: bool) -> int:
-    """Who gives the state, by index.
-
-    Where nobody holds it, the furthest: in a founding crew any, else only one whose state somebody trained or loaded.
-    Raises StateLostError.
-    """
-    holders = [index for index, holder in enumerate(iteration.holders) if holder]
-    if holders:
-        source = odd_ones([(row.fixed, row.carried) for row in rows], holders)[0]
-        further = [
-            index
-            for index, row in enumerate(rows)
-            if row.known and not row.torn and row.position > rows[source].position
-        ]
-        if further:
-            logger.warning(
-                "%s brings a state of position %d, and the others go on from position %d: what it brings is dropped. "
-                "To go on from there, start all ranks again with its checkpoint",
-                ranks_of(iteration, further[:1]),
-                rows[further[0]].position,
-                rows[source].position,
-            )
-        return source
-    whole = [index for index, row in enumerate(rows) if not row.torn]
-    reached = max(row.reached for row in rows)
-    if not whole:
-        raise StateLostError(
-            "an update was interrupted half-way and nobody holds the state: load_state_dict a checkpoint"
-        )
-    if reached < 1:
-        return _furthest(rows, whole)
-    known = [index for index in whole if rows[index].known]
-    if not known and not start_over:
-        raise StateLostError(
-            f"every rank that held the state is gone. The training had come to position {reached} or further. Give a "
-            "checkpoint to load_state_dict, before steps, on one rank at least; or make the DataParallel with "
-            "start_over=True to begin again from nothing"
-        )
-    source = _furthest(rows, known or whole)
-    logger.warning(
-        "nobody holds the state any more, which had come to position %d at least; going on from position %d, which "
-        "rank %d brings",
-        reached,
-        rows[source].position,
-        rank_of(iteration, source),
-    )
-    return source
-
-
 def hand_over(
     group: EpochGroup,
-    state: TrainingState,
     iteration: IterationLike,
     source: int,
     *,
-    holds: bool,
-    carried: tuple[int, int],
+    give: Callable[[], dict[str, Any]],
+    take: Callable[[dict[str, Any]], dict[str, Any]] | None,
     device: torch.device,
 ) -> None:
-    """Brings the state of participant `source` to all that do not hold it. When it returns, everybody does.
+    """Brings the state of participant `source` to all that take it. When it returns, they have it.
 
-    carried: the fingerprint that the source has of what comes with the state.
+    Args:
+        group: The participants.
+        iteration: Theirs.
+        source: Who sends, by index.
+        give: Returns the state, on the source.
+        take: Loads a state and returns the own one after that; None if this rank does not need it.
+        device: Where tensors must lie to be sent.
 
-    Raises StateTransferError on a rank that could not take it over, which must not go on, and CollectiveError on all
-    others then.
+    Raises:
+        StateTransferError: On a rank that could not take it over, which must not go on.
+        CollectiveError: On all others then.
     """
     failure: Exception | None = None
     if group.index == source:
-        _give(group, state, source, device)
+        _give(group, give, source, device)
     else:
         me, given = rank_of(iteration, group.index), f"the state of rank {rank_of(iteration, source)}"
         try:
-            came = broadcast_state(group, None, source, device=device, keep=not holds)
+            came = broadcast_state(group, None, source, device=device, keep=take is not None)
         except DamagedStateError as error:
             failure = error
         except (StateTransferError, CorruptStateError) as error:
             group.close()  # of something that is no state it is not known how much of it is still to come
-            if holds:
+            if take is None:
                 raise CollectiveError(f"{given}: {error}") from None
             raise StateTransferError(f"rank {me} cannot join: {given}: {error}") from None
         else:
-            if not holds:
-                failure = _take(state, came, carried)
+            if take is not None:
+                failure = _take(take, came)
     try:
         rows, _ = exchange_rows(group, [float(failure is not None)], device=device)
     except CollectiveError:
@@ -240,10 +162,11 @@ def hand_over(
         raise CollectiveError(f"{ranks_of(iteration, failed)} could not take over the state")
 
 
-def _give(group: EpochGroup, state: TrainingState, source: int, device: torch.device) -> None:
+def _give(group: EpochGroup, give: Callable[[], dict[str, Any]], source: int, device: torch.device) -> None:
     """Sends the state. What cannot be sent is told, and is no reason for this rank to end."""
     try:
-        tree = {"state": state.state_dict(), "digests": state.digests()}
+        state = give()
+        tree = {"state": state, "digests": {part: digest_of(value) for part, value in state.items()}}
     except Exception as error:  # noqa: BLE001  (of the user's own state_dict, too: told, here and on the rank that joins)
         reason = f"{type(error).__name__}: {error}"
         logger.error("this rank holds the state and cannot send it, so no rank can join: %s", reason)
@@ -253,7 +176,7 @@ def _give(group: EpochGroup, state: TrainingState, source: int, device: torch.de
     broadcast_state(group, tree, source, device=device)
 
 
-def _take(state: TrainingState, came: object, carried: tuple[int, int]) -> Exception | None:
+def _take(take: Callable[[dict[str, Any]], dict[str, Any]], came: object) -> Exception | None:
     """Takes over what came, and looks whether it is now what was sent. Returns what went wrong."""
     match came:
         case {"state": dict(tree), "digests": dict(digests)}:
@@ -261,28 +184,12 @@ def _take(state: TrainingState, came: object, carried: tuple[int, int]) -> Excep
         case _:
             return CorruptStateError("what came is not the state of a training")
     try:
-        state.load_state_dict(tree)
-        own = state.digests()
+        own = take(tree)
+        other = [part for part in digests if digest_of(own.get(part)) != digests[part]]
     except Exception as error:  # noqa: BLE001  (raised by the caller, once the others know)
-        state.torn = True
         return error
-    other = [part for part in digests if own.get(part) != digests[part]]
-    if other:
-        state.torn = True
-        return StateTransferError(
-            f"what was loaded is not what was sent, in {', '.join(other)}: does its load_state_dict change it?"
-        )
-    if halves(state.fingerprints()[1]) != carried:
-        state.torn = True
-        return StateTransferError(
-            "frozen parameters, parameter groups or buffers are not as they are on the rank that sent them"
-        )
-    return None
-
-
-def _furthest(rows: Sequence[Meeting], indices: Sequence[int]) -> int:
-    """The first of those that are furthest; at the same position one that was trained or loaded comes first."""
-    return max(indices, key=lambda index: (not rows[index].torn, rows[index].position, rows[index].known, -index))
+    told = f"what was loaded is not what was sent, in {', '.join(other)}: does its load_state_dict change it?"
+    return StateTransferError(told) if other else None
 
 
 def rank_of(iteration: IterationLike, index: int) -> int:

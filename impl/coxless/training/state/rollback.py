@@ -1,98 +1,215 @@
-"""What a loop body changes without a gradient, as it was before: for a step that fails, and is made again."""
+"""The snapshot of a step: all that a loop body can change without a gradient, as it was before."""
 
 from __future__ import annotations
 
 import copy
 import logging
+import zlib
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import Any, Protocol
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
-from coxless.training.state.hyperparameters import Hyperparameters
 from coxless.training.state.several import Optimizers, optimizers_of
 from coxless.training.state.training_state import Stateful, TrainingState
+from coxless.training.state.transfer import pack
 
 logger = logging.getLogger(__name__)
 
 SMALL = 1 << 20
-"""Bytes of tensors: what is registered and larger is not copied at each step. It is only known whether it has
-changed."""
+"""Bytes of tensors: what is larger is copied at each step only once a loop body was seen to write into it."""
+HYPERPARAMETERS = ("lr", "weight_decay", "momentum", "betas")
+"""Not all entries of a parameter group: a schedule-free optimizer notes there what it has done to the weights."""
 
 
-class Frozen:
-    """The parameters that no gradient changes; a loop body may, such as a teacher that follows the model."""
+class Part(Protocol):
+    """A piece of the state that a loop body may change."""
 
-    def __init__(self, parameters: Mapping[str, nn.Parameter]) -> None:
-        self._held = {name: parameter for name, parameter in parameters.items() if not parameter.requires_grad}
+    def snapshot(self) -> None:
+        """Keep it as it is now."""
 
-    def state_dict(self) -> dict[str, Any]:
-        """Returns them by name."""
-        return {name: parameter.detach() for name, parameter in self._held.items()}
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Gives them these values."""
-        with torch.no_grad():
-            for name, value in state.items():
-                self._held[name].copy_(value)
-
-
-class Before:
-    """Buffers, frozen parameters, hyperparameters and what is registered, as they were when this was made.
-
-    The latest one counts: the next one takes its memory.
-    """
-
-    def __init__(self, of: TrainingState) -> None:
-        registered: Mapping[Any, Stateful] = of.registered
-        self.buffers = of.buffers_now()
-        self._hyperparameters = [Hyperparameters(each) for each in optimizers_of(of.optimizer)]
-        self._several = isinstance(of.optimizer, Optimizers)
-        self._things: dict[str | None, Stateful] = {None: Frozen(of.contents.parameters()), **registered}
-        self._kept: dict[str | None, dict[str, Any]] = {}
-        self._large: dict[str | None, object] = {}
-        for name, thing in self._things.items():
-            try:
-                state = thing.state_dict()
-            except Exception:  # noqa: BLE001  (the user's own; the rank that gives the state to another one tells it)
-                continue
-            if name is None and not state:
-                continue
-            if sum(tensor.nbytes for tensor in _tensors(state)) <= SMALL:
-                self._kept[name] = _copied(state)
-            else:
-                self._large[name] = _versions(state)
+    def roll_back(self) -> None:
+        """Restore what was kept."""
 
     def put_into(self, state: dict[str, Any]) -> None:
-        """Have these values in what `TrainingState.state_dict` has given."""
-        self.buffers.put_into(state["model"], state["buffers"])
-        kept = {name: _copied(value) for name, value in self._kept.items()}
-        state["model"].update(kept.pop(None, {}))
-        state["registered"].update(kept)
-        optimizers = state["optimizer"].values() if self._several else [state["optimizer"]]
-        for each, optimizer in zip(self._hyperparameters, optimizers, strict=True):
-            each.put_into(optimizer)
+        """Write what was kept into a state dict, for a transfer or a checkpoint."""
 
-    def tuned(self) -> bool:
-        """Whether a hyperparameter has changed since."""
-        return any(each.changed() for each in self._hyperparameters)
 
-    def restore(self) -> None:
-        """Put them back."""
-        self.buffers.restore()
-        for each in self._hyperparameters:
-            each.restore()
-        for name, state in self._kept.items():
-            self._things[name].load_state_dict(state)
-        for name, versions in self._large.items():
-            if (now := _versions(self._things[name].state_dict())) != versions:
-                self._large[name] = now  # this may be called again for the same step
-                logger.warning(
-                    "a step failed that had changed %s, which is too much to be put back; the next one changes it "
-                    "again. Change it after the update, in an observer at 'applied'",
-                    "frozen parameters" if name is None else f"what is registered as {name!r}",
-                )
+class StepSnapshot:
+    """All parts of one training state."""
+
+    def __init__(self, state: TrainingState) -> None:
+        self._state = state
+        self.buffers = _Buffers(state)
+        self.hyperparameters = _Hyperparameters(state)
+        self._frozen = _Object("frozen parameters", _Frozen(state), "model")
+        self._values = _Object("a kept value", state.values, "values")
+        self._registered: dict[str, _Object] = {}
+        self._parts: list[Part] = []
+
+    def snapshot(self) -> None:
+        """Keep all parts as they are now."""
+        for name in self._state.registered.keys() - self._registered.keys():
+            told = f"what is registered as {name!r}"
+            self._registered[name] = _Object(told, self._state.registered[name], "registered", name)
+        self._parts = [self.buffers, self.hyperparameters, self._frozen, self._values, *self._registered.values()]
+        for part in self._parts:
+            part.snapshot()
+
+    def roll_back(self) -> None:
+        """Restore all parts."""
+        for part in self._parts:
+            part.roll_back()
+
+    def put_into(self, state: dict[str, Any]) -> None:
+        """Make a state dict that of the beginning of the step."""
+        for part in self._parts:
+            part.put_into(state)
+
+    def note_writes(self) -> None:
+        """The loop body is over: large parts that it has written into are copied from now on."""
+        for part in (self._frozen, self._values, *self._registered.values()):
+            part.copies = part.copies or part.written()
+
+    def secure(self) -> None:
+        """Copy large registered parts now: user code will run before the rollback."""
+        for part in (self._values, *self._registered.values()):
+            part.secure()
+
+    def settings(self) -> dict[str, Any]:
+        """What a script sets by itself, and has to set alike on all ranks: as it is now."""
+        return {"hyperparameters": self.hyperparameters.now(), "values": self._state.values.state_dict()}
+
+    def settings_digest(self) -> int:
+        """32 bits of the settings. Tensors count only by their shapes: to read them would wait for the device."""
+        groups, values = self.settings().values()
+        plain = [value for group in groups for value in group.values() if not isinstance(value, Tensor)]
+        return zlib.crc32(f"{plain}{pack(values)[0] if values else ''}".encode())
+
+    def take_settings(self, settings: dict[str, Any]) -> None:
+        """Take over the settings of another rank."""
+        self.hyperparameters.assign(settings["hyperparameters"])
+        self._state.values.load_state_dict(settings["values"])
+
+
+class _Buffers:
+    def __init__(self, state: TrainingState) -> None:
+        self._state = state
+
+    def snapshot(self) -> None:
+        self.kept = self._state.buffers_now()
+
+    def roll_back(self) -> None:
+        self.kept.restore()
+
+    def put_into(self, state: dict[str, Any]) -> None:
+        self.kept.put_into(state["model"], state["buffers"])
+
+
+class _Hyperparameters:
+    def __init__(self, state: TrainingState) -> None:
+        self._optimizer = state.optimizer
+        self._kept: list[dict[str, Any]] = []
+
+    def now(self) -> list[dict[str, Any]]:
+        groups = self._optimizer.param_groups
+        return [{name: _cloned(group[name]) for name in HYPERPARAMETERS if name in group} for group in groups]
+
+    def assign(self, values: list[dict[str, Any]]) -> None:
+        for group, kept in zip(self._optimizer.param_groups, values, strict=False):  # one may have been added since
+            for name, value in kept.items():
+                if isinstance(value, Tensor) and isinstance(group[name], Tensor):
+                    group[name].detach().copy_(value)  # a compiled step reads this very tensor
+                else:
+                    group[name] = value
+
+    def changed(self) -> bool:
+        return any(now != kept for now, kept in zip(self.now(), self._kept, strict=False))
+
+    def snapshot(self) -> None:
+        self._kept = self.now()
+
+    def roll_back(self) -> None:
+        self.assign(self._kept)
+
+    def put_into(self, state: dict[str, Any]) -> None:
+        each = state["optimizer"].values() if isinstance(self._optimizer, Optimizers) else [state["optimizer"]]
+        kept = iter(self._kept)
+        for optimizer, saved in zip(optimizers_of(self._optimizer), each, strict=True):
+            own = [next(kept, {}) for _ in optimizer.param_groups]
+            for group, values in zip(saved.get("param_groups", ()), own, strict=False):
+                group.update(values)
+
+
+class _Frozen:
+    """The parameters that no gradient changes; a loop body may, such as a teacher that follows the model."""
+
+    def __init__(self, state: TrainingState) -> None:
+        self._contents = state.contents
+
+    def state_dict(self) -> dict[str, Any]:
+        return {name: each.detach() for name, each in self._contents.parameters().items() if not each.requires_grad}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        parameters = self._contents.parameters()
+        for name, value in state.items():
+            if name in parameters and parameters[name].data_ptr() != value.data_ptr():
+                parameters[name].detach().copy_(value)
+
+
+class _Object:
+    """Anything with a state dict. Large tensors are kept by reference, which is enough where they are replaced."""
+
+    def __init__(self, told: str, thing: Stateful, section: str, name: str | None = None) -> None:
+        self._told, self._thing, self._section, self._name = told, thing, section, name
+        self.copies = False
+        self._kept: dict[str, Any] | None = None
+        self._shared: list[tuple[Tensor, int]] = []
+
+    def snapshot(self) -> None:
+        self._kept, self._shared = None, []
+        try:
+            state = self._thing.state_dict()
+        except Exception:  # noqa: BLE001  (the user's own; the rank that gives the state to another one tells it)
+            return
+        if not self.copies and sum(tensor.nbytes for tensor in _tensors(state)) > SMALL:
+            self._shared = [(tensor, tensor._version) for tensor in _tensors(state)]
+        self._kept = _copied(state, tensors=not self._shared)
+
+    def written(self) -> bool:
+        return any(tensor._version != version for tensor, version in self._shared)
+
+    def secure(self) -> None:
+        if self._kept is not None and self._shared and not self.written():
+            self._kept, self._shared = _copied(self._kept, tensors=True), []
+
+    def roll_back(self) -> None:
+        if self.written():
+            self.copies = True
+            logger.warning(
+                "a step failed that had changed %s, which is too much to be put back; the next one changes it again. "
+                "Change it after the update, in an observer at 'applied'",
+                self._told,
+            )
+        elif self._kept is not None:
+            self._thing.load_state_dict(_copied(self._kept, tensors=not self._shared))
+        self._shared = [(tensor, tensor._version) for tensor, _ in self._shared]
+
+    def put_into(self, state: dict[str, Any]) -> None:
+        if self._kept is None:
+            return
+        kept = _copied(self._kept, tensors=not self._shared)
+        if self._name is not None:
+            state[self._section][self._name] = kept
+        elif self._section == "model":
+            state["model"].update({name: value for name, value in kept.items() if name in state["model"]})
+        elif self._section in state:
+            state[self._section] = kept
+
+
+def _cloned(value: Any) -> Any:
+    return value.clone() if isinstance(value, Tensor) else value
 
 
 def _tensors(state: object) -> Iterator[Tensor]:
@@ -107,11 +224,9 @@ def _tensors(state: object) -> Iterator[Tensor]:
                 yield from _tensors(value)
 
 
-def _copied(state: dict[str, Any]) -> dict[str, Any]:
+def _copied(state: dict[str, Any], *, tensors: bool) -> dict[str, Any]:
+    if not state:
+        return {}
     # By itself deepcopy would copy the whole memory that a tensor may be a small part of.
-    return copy.deepcopy(state, {id(tensor): tensor.clone() for tensor in _tensors(state)})
-
-
-def _versions(state: object) -> list[tuple[int, int]]:
-    """Changes with every tensor that is written to, or is another one."""
-    return [(tensor.data_ptr(), tensor._version) for tensor in _tensors(state)]
+    with torch.no_grad():
+        return copy.deepcopy(state, {id(each): each.clone() if tensors else each for each in _tensors(state)})

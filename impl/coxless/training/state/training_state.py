@@ -21,7 +21,8 @@ from coxless.training.state.contents import Contents
 from coxless.training.state.optimizer_state import load_state, state_of
 from coxless.training.state.several import Optimizers, Scaler, Schedulers, optimizers_of, step_schedulers
 from coxless.training.state.structure import Structure, cheap_key, loose_parameters, parameter_names, structure_of
-from coxless.training.state.transfer import digest_of, pack
+from coxless.training.state.transfer import pack
+from coxless.training.state.values import Values
 
 logger = logging.getLogger(__name__)
 
@@ -59,12 +60,7 @@ class TrainingState:
         self.registered: dict[str, Stateful] = {} if scaler is None else {SCALER: scaler}
         self.position = 0
         """The number of updates that are in the model."""
-        self.torn = False
-        """An update, or a state that was received, is half in the model."""
-        self.known = False
-        """It was trained, received or loaded: it is not what the model was built with."""
-        self.held = False
-        """It is the state of the crew."""
+        self.values = Values()
         self.samples = ""
         """What the last update took its samples from, in words."""
         self._earlier = ""
@@ -91,7 +87,7 @@ class TrainingState:
         if not samples:
             return
         earlier, self._earlier, self.samples = self._earlier, "", samples
-        if earlier not in ("", samples):
+        if earlier not in ("", samples, samples.partition(", fingerprint ")[0]):  # older states have no fingerprint
             logger.warning(
                 "the training came to position %d with %s, and goes on with %s. So the rest of this pass is not what "
                 "was left of it: some samples come twice in it, and others do not come. The passes after it are whole",
@@ -122,10 +118,7 @@ class TrainingState:
 
     def state_dict(self) -> dict[str, Any]:
         """See `DataParallel.state_dict`."""
-        if self.torn:
-            raise RuntimeError(
-                f"the update after position {self.position} was interrupted half-way: this state is a mixture"
-            )
+        values = self.values.state_dict()
         names = parameter_names(self.model, self.optimizer)
         return {
             "position": self.position,
@@ -139,11 +132,11 @@ class TrainingState:
             "trained": {names[id(p)]: p.requires_grad for p in (*self.model.parameters(), *self.parameters())},
             "registered": {name: state_of(thing) for name, thing in self.registered.items()},
             "samples": self.samples,
+            **({"values": values} if values else {}),
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """See `DataParallel.load_state_dict`."""
-        self.torn = True
         # Before the rest, which would refuse them: buffers that have grown, and parameter groups that were added.
         held = {**state["model"], **state.get("buffers", {})}
         self._add_buffers(state, held)
@@ -171,10 +164,10 @@ class TrainingState:
                     "first"
                 )
             load_state(self.registered[name], value, keep_dtypes=keep_dtypes)
+        self.values.load_state_dict(state.get("values", {}))
         self.samples = self._earlier = state.get("samples", "")
         self.position = int(state["position"])
         self._buffers = None  # whoever compares with the latest ones goes on to do so
-        self.torn, self.known = False, True
         self.look_again()
 
     def _add_buffers(self, state: Mapping[str, Any], held: Mapping[str, Any]) -> None:
@@ -242,17 +235,13 @@ class TrainingState:
         buffers = [module._buffers[own] for _, module, own in named_owners(self.model)]
         return weights_digest([*self.model.parameters(), *buffers, *loose])
 
-    def spoiled(self) -> str | None:
-        """Returns the name of a parameter that is trained and has a value that is NaN or infinite."""
+    def first_nan(self) -> str | None:
+        """Returns the name of a trained parameter that has a NaN. Infinity can be meant, as in a mask."""
         names = parameter_names(self.model, self.optimizer)
         trained = [parameter for parameter in self.parameters() if parameter.requires_grad]
-        # `isfinite` needs more memory than the parameter has. A sum needs none, and is finite only if all values are.
+        # `isnan` needs as many bytes as the parameter has elements. A sum needs none, and is finite only if all values are.
         trained = [parameter for parameter in trained if not cmath.isfinite(parameter.detach().sum().item())]
-        return next((names[id(each)] for each in trained if not each.isfinite().all()), None)
-
-    def digests(self) -> dict[str, str]:
-        """SHA-256 of each part of `state_dict`."""
-        return {part: digest_of(value) for part, value in self.state_dict().items()}
+        return next((names[id(each)] for each in trained if each.isnan().any()), None)
 
     def check(self) -> None:
         """Raise TypeError for a state that cannot be sent.

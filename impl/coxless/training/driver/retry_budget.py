@@ -1,4 +1,4 @@
-"""Counts failed attempts at one position, and ends the training after too many."""
+"""Counts failed attempts and void updates, and ends the training after too many."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 from datetime import timedelta
 
-from coxless.errors import AttemptsFailedError, StoreUnreachableError
+from coxless.errors import AttemptsFailedError, NoProgressError, StoreUnreachableError
 from coxless.events import happened
 from coxless.protocol.notes import RAISED, SLOW
 from coxless.training.group.crew_interface import IterationLike
@@ -23,7 +23,7 @@ def first_line(error: Exception) -> str:
     return str(error).partition("\n")[0][:500].encode("ascii", "backslashreplace").decode()
 
 
-class Attempts:
+class RetryBudget:
     """Counts the failed attempts at one position with the same participants.
 
     A change of the participants resets the count, since training is made to survive that. If attempts fail again and
@@ -45,6 +45,9 @@ class Attempts:
         self._count = 0
         self._since = 0.0
         self._reason = ""
+        self._pending = False
+        self._retried_at = -1
+        self._void = 0
 
     def took(self, position: int, iteration: IterationLike, seconds: float) -> tuple[str, str] | None:
         """Checks how long the loop body took. Returns the name and the text to publish if the others had to give up."""
@@ -79,8 +82,32 @@ class Attempts:
         )
 
     def failed(self) -> None:
-        """Counts an attempt whose update was not committed."""
-        self._count += 1
+        """Counts the attempt that has begun, unless it was excused."""
+        self._count += self._pending
+        self._pending = False
+
+    def excuse(self) -> None:
+        """This iteration is spent on ranks that come back, and is no attempt."""
+        self._pending = False
+
+    def retries(self, position: int) -> bool:
+        """Whether a void update is tried again: once at each position, since its cause may have passed."""
+        retries, self._retried_at = self._retried_at != position, position
+        return retries
+
+    def void(self, position: int, reason: str | None) -> None:
+        """Counts an update that trains nothing, for this reason; None: one that trains.
+
+        Raises:
+            NoProgressError: There were too many in a row.
+        """
+        self._void = 0 if reason is None else self._void + 1
+        if self._void >= self._most:
+            self._void = 0
+            raise NoProgressError(f"position {position}: {self._most} updates in a row trained nothing: {reason}")
+        if reason is not None:
+            message = "the update at position %d is skipped: %s"
+            happened("update_skipped", logger, logging.WARNING, message, position, reason, position=position)
 
     def begins(self, position: int, iteration: IterationLike, published: Callable[[str], str | None]) -> None:
         """Begins another attempt.
@@ -92,7 +119,8 @@ class Attempts:
         if (position, participants) != (self._position, self._participants):
             self._position, self._participants, self._count = position, participants, 0
             self._since, self._reason = time.monotonic(), "it failed on another rank"
-        if self._count < self._most:
+        self._pending = self._count < self._most
+        if self._pending:
             return
         count, self._count = self._count, 0  # a new call of `steps` may try as often again
         try:

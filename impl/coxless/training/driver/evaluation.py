@@ -1,0 +1,79 @@
+"""A participant's part of an evaluation."""
+
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.utils._pytree import tree_flatten, tree_unflatten
+from torch.utils.data import DataLoader
+
+from coxless.training.group.epoch_group import EpochGroup
+
+
+class Evaluation:
+    """The sum of a function over the batches of a dataset. The batches do not depend on the participants."""
+
+    def __init__(
+        self,
+        model: nn.Module,
+        function: Callable[[Any], Any],
+        dataset: Any,
+        batch_size: int,
+        seed: Callable[[int], None],
+        options: dict[str, Any],
+    ) -> None:
+        """See `DataParallel.evaluate`. seed: seeds the generators for the batch of this number."""
+        if batch_size < 1:
+            raise ValueError(f"batch_size is {batch_size}: a batch has at least 1 sample")
+        if not (hasattr(dataset, "__len__") and hasattr(dataset, "__getitem__")):
+            raise TypeError(
+                f"a {type(dataset).__name__} cannot be divided among the ranks: give evaluate() a map-style dataset, "
+                "or a tensor of sample numbers"
+            )
+        if not len(dataset):
+            raise ValueError(f"the {type(dataset).__name__} has no samples to evaluate")
+        self._model, self._function, self._dataset, self._seed, self._options = model, function, dataset, seed, options
+        samples = range(len(dataset))
+        self._batches = [samples[start : start + batch_size] for start in samples[::batch_size]]
+
+    def total(self, group: EpochGroup | None, device: torch.device) -> Any:
+        """Compute this participant's batches and all-reduce; without a group, all batches. Raises CollectiveError."""
+        numbers = range(len(self._batches))
+        mine = numbers if group is None else numbers[group.index :: group.size]
+        sums, structure = self._sums(mine or numbers[:1])  # a rank without a batch has to learn the shapes
+        flat = torch.cat([each.flatten() if mine else torch.zeros_like(each).flatten() for each in sums]).to(device)
+        if group is not None:
+            group.all_reduce(flat)
+        parts = zip(flat.cpu().split([each.numel() for each in sums]), sums, strict=True)
+        return tree_unflatten([part.view(like.shape) if like.dim() else part.item() for part, like in parts], structure)
+
+    def _sums(self, numbers: range) -> tuple[list[Tensor], Any]:
+        modes = [(module, module.training) for module in self._model.modules()]
+        batches = [list(self._batches[number]) for number in numbers]
+        loader = iter(DataLoader(self._dataset, batch_sampler=batches, **self._options))
+        sums: list[Tensor] = []
+        self._model.eval()
+        try:
+            for number in numbers:
+                self._seed(number)
+                with torch.no_grad():
+                    leaves, structure = tree_flatten(self._function(next(loader)))
+                parts = [_as_tensor(leaf) for leaf in leaves or [None]]
+                if sums and [each.shape for each in sums] != [each.shape for each in parts]:
+                    raise ValueError("the function of evaluate() returns other shapes for another batch: return sums")
+                sums = [each + part for each, part in zip(sums, parts, strict=True)] if sums else parts
+        finally:
+            for module, training in modes:
+                module.training = training
+        return sums, structure
+
+
+def _as_tensor(leaf: Any) -> Tensor:
+    try:
+        return torch.as_tensor(leaf, dtype=torch.float64, device="cpu")
+    except (TypeError, ValueError):
+        raise TypeError(
+            f"the function of evaluate() returns a {type(leaf).__name__}: return the sums over its batch, as a number, "
+            "a tensor, or a tuple or dictionary of them"
+        ) from None

@@ -1,0 +1,76 @@
+"""The calls that a script has completed.
+
+A rank that comes back runs its script from the top. The journal answers each call that the crew has completed, until
+the script reaches the one that the crew is in.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from coxless.training.machine.state import Kind
+from coxless.training.state.transfer import pack, unpack
+
+COPIED_BYTES = 256 << 20
+"""A final state up to this size is copied. A larger one serves only while the script does not write into it."""
+
+
+class Entry(NamedTuple):
+    """One completed call."""
+
+    kind: int
+    total: int
+    position: int
+    stopped: bool
+    result: Any
+
+
+class FinalState:
+    """The state at the end of a call, kept while the script goes on: a rank that dies there has to begin from it."""
+
+    def __init__(self, state: Mapping[str, Any]) -> None:
+        """Raises TypeError for a state that cannot be sent."""
+        self._shape, tensors = pack(state)
+        self.copied = sum(tensor.nbytes for tensor in tensors) <= COPIED_BYTES
+        self._tensors = [tensor.to("cpu", copy=True) for tensor in tensors] if self.copied else tensors
+        self._versions = self._versions_now()
+
+    def _versions_now(self) -> list[int]:
+        return [tensor._version for tensor in self._tensors if not tensor.is_inference()]
+
+    def state_dict(self) -> dict[str, Any] | None:
+        """The state; None if the script has changed it."""
+        return unpack(self._shape, self._tensors) if self._versions_now() == self._versions else None
+
+
+class Journal:
+    """The entries, and what came with them."""
+
+    def __init__(self) -> None:
+        self.entries: list[Entry] = []
+        self.final: FinalState | None = None
+        self.pending: dict[str, Any] = {}
+        """What `read` was given, until the script has caught up."""
+
+    def find(self, call: int, kind: Kind, total: int) -> int | None:
+        """The index of the entry that answers a script's call, after it has completed `call` others.
+
+        A loop is found by its total, since a script that has loaded a checkpoint of its own may leave out earlier ones.
+        """
+        ahead = self.entries[call:] if kind is Kind.LOOP else self.entries[call : call + 1]
+        return next((call + at for at, each in enumerate(ahead) if (each.kind, each.total) == (kind, total)), None)
+
+    def beside(self, state: Mapping[str, Any]) -> dict[str, Any]:
+        """A state together with the entries, for a checkpoint or a transfer."""
+        return {**state, "calls": [tuple(entry) for entry in self.entries]} if self.entries else dict(state)
+
+    def at_last_call(self) -> dict[str, Any] | None:
+        """The final state together with the entries, if there is one."""
+        state = None if self.final is None else self.final.state_dict()
+        return None if state is None else self.beside(state | {"final": True})
+
+    def read(self, parcel: dict[str, Any]) -> None:
+        """Take over the entries of what `beside` or `at_last_call` has returned."""
+        self.entries = [Entry(*entry) for entry in parcel.get("calls", ())]
+        self.pending, self.final = parcel, None

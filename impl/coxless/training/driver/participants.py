@@ -1,0 +1,169 @@
+"""The participants of an epoch: their rendezvous, and the transfer between them."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any, NamedTuple
+
+import torch
+
+from coxless.errors import StateTransferError
+from coxless.training.group.agreement import exchange_rows, halves, odd_ones
+from coxless.training.group.crew_interface import CrewLike, IterationLike
+from coxless.training.group.current_group import CurrentGroup
+from coxless.training.group.epoch_group import EpochGroup, MakeBackend, Watch
+from coxless.training.machine.state import Plan, Replica, Status
+from coxless.training.state.handover import compare, hand_over, refuse_odd_ones
+from coxless.training.state.training_state import TrainingState
+from coxless.training.state.transfer import broadcast_state
+from coxless.training.step import Observer
+from coxless.training.update import Averager
+
+logger = logging.getLogger(__name__)
+
+
+class Transport(NamedTuple):
+    """How the participants talk: see the arguments of `DataParallel`."""
+
+    backend: str | MakeBackend
+    timeout: timedelta
+    bucket_bytes: int
+    reduce_dtype: torch.dtype | None
+
+
+class _Digests(NamedTuple):
+    fixed: tuple[int, int]
+    carried: tuple[int, int]
+    weights: tuple[int, int]
+
+
+class Participants:
+    """Those that train together now, as seen by one of them. Its collectives raise CollectiveError."""
+
+    def __init__(
+        self, crew: CrewLike, state: TrainingState, transport: Transport, observer: Observer, watch: Watch
+    ) -> None:
+        """watch: says why a collective cannot complete, or None."""
+        self._crew, self._state, self._transport, self._observer = crew, state, transport, observer
+        self._current = CurrentGroup(crew, backend=transport.backend, timeout=transport.timeout, watch=watch)
+        self.rows: tuple[Status, ...] = ()
+        """What they said at their rendezvous, by index."""
+        self._digests: list[_Digests] = []
+        self._averager: Averager | None = None
+        self._overlap = True  # whether gradients are sent during the backward pass
+
+    @property
+    def group(self) -> EpochGroup:
+        """Their process group."""
+        assert self._current.group is not None
+        return self._current.group
+
+    @property
+    def averager(self) -> Averager:
+        """Averages their gradients. They hold the same state."""
+        if self._averager is None:
+            crew, observer = self._crew, self._observer
+            self._averager = Averager(
+                self.group,
+                self._state,
+                device=self.device,
+                bucket_bytes=self._transport.bucket_bytes,
+                reduce_dtype=self._transport.reduce_dtype,
+                on_bucket=lambda number: observer("bucket", crew.iteration, {"bucket": number}),
+                overlap=self._overlap,
+            )
+        return self._averager
+
+    @property
+    def device(self) -> torch.device:
+        """Where tensors must lie to be sent."""
+        if self._transport.backend == "gloo":
+            return torch.device("cpu")
+        return next((parameter.device for parameter in self._state.model.parameters()), torch.device("cpu"))
+
+    def rendezvous(self, iteration: IterationLike, mine: Status, *, compares: bool) -> tuple[Status, ...]:
+        """Make a new process group, and return the status of all. compares: whether to send a digest of the weights."""
+        started = time.monotonic()
+        self.part(iteration)
+        group = self._current.meet(iteration)
+        self._state.look_again()
+        digests = (*self._state.fingerprints(), self._state.weights_digest() if compares else 0)
+        table, _ = exchange_rows(group, [*mine, *(n for each in digests for n in halves(each))], device=self.device)
+        rows = [list(map(int, row)) for row in table]
+        self.rows = tuple(Status._make(row[: len(mine)]) for row in rows)
+        self._digests = [_Digests(*zip(row[len(mine) :: 2], row[len(mine) + 1 :: 2], strict=True)) for row in rows]
+        self._observer("opened", iteration, {"seconds": time.monotonic() - started})
+        return self.rows
+
+    def index_of(self, rank: int) -> int:
+        """The place of a participant in the process group."""
+        return [row.rank for row in self.rows].index(rank)
+
+    def broadcast(self, tree: Callable[[], object], rank: int) -> Any:
+        """What `tree` returns on the participant of this rank."""
+        source = self.index_of(rank)
+        return broadcast_state(self.group, tree() if source == self.group.index else None, source, device=self.device)
+
+    def sync(
+        self,
+        iteration: IterationLike,
+        plan: Plan,
+        give: Callable[[], dict[str, Any]],
+        load: Callable[[dict[str, Any]], None],
+    ) -> None:
+        """Bring all to the state of the plan's source.
+
+        Raises StateMismatchError on the ranks that train something else than most holders, DivergedError on all when
+        holders hold different states, and what `hand_over` does.
+        """
+        started = time.monotonic()
+        rows, digests, source = self.rows, self._digests, self.index_of(plan.source.rank)
+        holders = [index for index, row in enumerate(rows) if row.replica == Replica.CURRENT]
+        reference, odd = odd_ones([each[:2] for each in digests], holders or [source])
+        lacking = [index for index in range(len(rows)) if index not in holders]
+        odd += [index for index in lacking if digests[index].fixed != digests[reference].fixed]
+        refuse_odd_ones(self.group, self._state, iteration, reference, odd, device=self.device)
+        states = [(row.position, each.weights) for row, each in zip(rows, digests, strict=True)]
+        if plan.overwrite and not plan.source.suspended:
+            lacking += [index for index in holders if states[index] != states[source]]
+        elif not any(row.suspended for row in rows):  # their forward passes have changed the buffers
+            compare(iteration, holders, states)
+        if not lacking:
+            return
+        if ahead := [row for row in rows if row.replica == Replica.STALE and row.position > plan.source.position]:
+            logger.warning(
+                "rank %d brings a state of position %d, and the others go on from position %d: what it brings is "
+                "dropped. To go on from there, start all ranks again with its checkpoint",
+                *(ahead[0].rank, ahead[0].position, plan.source.position),
+            )
+
+        def take(state: dict[str, Any]) -> dict[str, Any]:
+            load(state)
+            if halves(self._state.fingerprints()[1]) != digests[source].carried:
+                raise StateTransferError("frozen parameters, parameter groups or buffers are not as on that rank")
+            return self._state.state_dict()
+
+        takes = iteration.index in lacking
+        hand_over(self.group, iteration, source, give=give, take=take if takes else None, device=self.device)
+        if takes:
+            details = {"seconds": time.monotonic() - started, "source": source, "position": self._state.position}
+            self._observer("received", iteration, details)
+        self._observer("shared", iteration, {"seconds": time.monotonic() - started})
+
+    def drop_averager(self) -> None:
+        """Take its hooks off the model, and free its buckets."""
+        if self._averager is not None:
+            self._overlap = self._averager.overlap
+            self._averager.close()
+        self._averager = None
+
+    def part(self, successor: IterationLike | None, *, flush: float = 0.0) -> None:
+        """Drop the group, and wait `flush` seconds at most for its keys to go. successor: whose participants stay."""
+        self.drop_averager()
+        if successor is not None:
+            self._current.part(successor)
+        if flush:
+            self._current.flush(timeout=flush)

@@ -1,0 +1,72 @@
+"""How far the job has come, as it is published in the store for ranks that come later."""
+
+from __future__ import annotations
+
+import time
+from typing import NamedTuple
+
+from coxless.errors import CollectiveError, CorruptStoreError, StoreUnreachableError
+from coxless.protocol import keys
+from coxless.protocol.notes import ENDED, FINISHED, REACHED
+from coxless.protocol.values import parse_counter
+from coxless.training.group.crew_interface import CrewLike
+
+TELL_EVERY = 5.0
+"""Minimum interval between progress reports, in seconds."""
+
+
+class Ending(NamedTuple):
+    """How the scripts of a crew have ended."""
+
+    position: int
+    total: int
+    """That of their last loop. It is above `position` after an early stop."""
+    owner: int
+    """The first participant."""
+    roster: frozenset[int]
+    """The ranks that ran the code after the last call."""
+
+
+class Progress:
+    """Publishes and reads it. Reading raises CollectiveError while the store does not answer."""
+
+    def __init__(self, crew: CrewLike) -> None:
+        self._crew = crew
+        self._told, self._told_at = 0, -TELL_EVERY
+
+    def reached(self, position: int, mark: float) -> None:
+        """Publish the position now and then, and as soon as it has passed a mark."""
+        now = time.monotonic()
+        if now - self._told_at >= TELL_EVERY or self._told <= mark < position:
+            self._told, self._told_at = position, now
+            self._crew.publish(REACHED, str(position))
+
+    def finished(self, position: int) -> None:
+        """Publish that a loop has ended here."""
+        self._crew.publish(FINISHED, str(position))
+
+    def furthest(self) -> int:
+        """How far the training had come at least; 0 if nothing was published."""
+        return max(parse_counter(keys.published(name), self._read(name) or "0") for name in (REACHED, FINISHED))
+
+    def ended(self, ending: Ending) -> None:
+        """Publish that the scripts have ended."""
+        mask = sum(1 << rank for rank in ending.roster)
+        self._crew.publish(ENDED, " ".join(f"{number:x}" for number in (*ending[:3], mask)))
+
+    def ending(self) -> Ending | None:
+        """What `ended` has published."""
+        text = self._read(ENDED)
+        if text is None:
+            return None
+        try:
+            position, total, owner, mask = (int(word, 16) for word in text.split())
+        except ValueError:
+            raise CorruptStoreError(f"no member wrote {text[:60]!r} to the key {keys.published(ENDED)!r}") from None
+        return Ending(position, total, owner, frozenset(at for at in range(mask.bit_length()) if mask >> at & 1))
+
+    def _read(self, name: str) -> str | None:
+        try:
+            return self._crew.published(name)
+        except StoreUnreachableError as error:
+            raise CollectiveError(f"how far the training has come is not known: {error}") from None

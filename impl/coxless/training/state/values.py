@@ -1,0 +1,53 @@
+"""Plain values of a script that travel with the state."""
+
+import copy
+from typing import Any
+
+from coxless.training.state.transfer import pack
+
+
+class Values:
+    """Variables as attributes, such as `values.best`. `DataParallel.keep` returns them.
+
+    They are rolled back with a failed step, sent to a rank that joins, and saved in checkpoints. A value is a number, a
+    string, None, a tensor, or a list, tuple or dictionary of these. Anything else raises TypeError when it is assigned.
+    """
+
+    __slots__ = ("__dict__", "_initial")
+    _initial: dict[str, Any]
+
+    def __init__(self) -> None:
+        object.__setattr__(self, "_initial", {})
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        if hasattr(Values, name):
+            raise ValueError(f"{name!r} cannot be the name of a value: choose another one")
+        if type(value).__module__ == "numpy" and value.ndim == 0:
+            value = value.item()
+        try:
+            pack(value)
+        except TypeError as error:
+            raise TypeError(f"the value {name!r} cannot be kept: {error}") from None
+        vars(self)[name] = value
+
+    def __getattr__(self, name: str) -> Any:
+        raise AttributeError(f"no value {name!r} is kept: give it to keep(), before the loop")
+
+    def __repr__(self) -> str:
+        return f"Values({', '.join(f'{name}={value!r}' for name, value in vars(self).items())})"
+
+    def _declare(self, initial: dict[str, Any]) -> None:
+        for name, value in initial.items():
+            loaded = name in vars(self) and name not in self._initial
+            if not loaded:
+                setattr(self, name, value)
+            self._initial[name] = None if loaded else copy.copy(vars(self)[name])
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the values by name."""
+        return dict(vars(self))
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Take these values. One that they lack gets its initial value."""
+        vars(self).clear()
+        vars(self).update(state | {name: copy.copy(each) for name, each in self._initial.items() if name not in state})
