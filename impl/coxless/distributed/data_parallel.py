@@ -36,7 +36,7 @@ class DistributedDataParallel(nn.Module):  # type: ignore[misc]  # torch's types
     After `backward()` the gradients are the mean over all ranks. `step()` makes the update, once all have agreed on it.
 
     When a rank dies, the others wait until it is restarted. It gets the state from them, and goes on in the middle of
-    their epoch. If it does not come back, the update is dropped, and the loader gives its batches to those that are left.
+    their epoch. If it does not come back, the update is dropped, and the loader gives its batches again.
     """
 
     def __init__(

@@ -83,7 +83,7 @@ class TrainingLoader:
             options: For torch's DataLoader, such as `num_workers`, `collate_fn`, `pin_memory`.
 
         Raises:
-            TypeError: The sampler is of another kind or has its own `__iter__`, or an option says which samples to load.
+            TypeError: The sampler is of another kind or has its own `__iter__`, or an option chooses the samples.
             ValueError: There are not enough samples for a batch, or `batch_size` is below 1.
         """
         if not isinstance(sampler, DistributedSampler):

@@ -267,7 +267,8 @@ class DataParallel:
         All ranks call it at the same place, as `evaluate`, and wait for it. The function may run more than once, so let
         it replace what it writes. An error in it is raised on the rank that runs it.
         """
-        driver, done = self._driver, []
+        driver = self._driver
+        done: list[object] = []
 
         def work() -> bool:
             if driver.machine.first and not done:

@@ -1,12 +1,12 @@
 """Performs the effects of the training machine. `DataParallel` and `coxless.distributed` are front ends on it.
 
-    driver.py        one method for each phase
-    attempt.py       the collectives of a loop body, which a failure suspends
-    participants.py  rendezvous and transfer
-    journal.py       the calls that the script has completed, for a rank that comes back
-    storage.py       checkpoints, and the rescue of a state that would be lost
-    progress.py      what is published for ranks that come later
-    retry_budget.py  when to stop trying
-    evaluation.py    a participant's part of an evaluation
-    loop.py          tells `break` from an exception
+driver.py        one method for each phase
+attempt.py       the collectives of a loop body, which a failure suspends
+participants.py  rendezvous and transfer
+journal.py       the calls that the script has completed, for a rank that comes back
+storage.py       checkpoints, and the rescue of a state that would be lost
+progress.py      what is published for ranks that come later
+retry_budget.py  when to stop trying
+evaluation.py    a participant's part of an evaluation
+loop.py          tells `break` from an exception
 """

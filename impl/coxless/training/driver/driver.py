@@ -116,7 +116,10 @@ class Driver:
 
     def serve(self, values: Values, *, start_over_until: float) -> None:
         """Prepare for a front end whose script has these values, and counts on a fixed set of ranks."""
-        self.state.values, self.policy = values, self.policy._replace(start_over_until=start_over_until, keeps_ranks=True)
+        self.state.values, self.policy = (
+            values,
+            self.policy._replace(start_over_until=start_over_until, keeps_ranks=True),
+        )
         self.snapshot = StepSnapshot(self.state)
 
     # -- what the script does
@@ -217,7 +220,9 @@ class Driver:
         """The state; within an attempt as it was before. Raises RuntimeError for one that is torn."""
         if self.machine.replica is Replica.TORN and not self.machine.behind:
             position = self.state.position
-            raise RuntimeError(f"the update after position {position} was interrupted half-way: this state is a mixture")
+            raise RuntimeError(
+                f"the update after position {position} was interrupted half-way: this state is a mixture"
+            )
         state = self.state.state_dict()
         if self.machine.dirty and not self._broke:
             self.snapshot.put_into(state)
@@ -438,9 +443,8 @@ class Driver:
     # -- a rank that comes back
 
     def _restore(self) -> Event:
-        now, saver = self.machine, self._storage.saver
-        if saver is not None:
-            saver.claim(self.crew.run_id, begins=True)
+        if self._storage.saver is not None:
+            self._storage.saver.claim(self.crew.run_id, begins=True)
         ending = self._ending()
         if (behind := self._take_checkpoint(ending)) is not None:
             return behind
@@ -476,7 +480,7 @@ class Driver:
             if (ending := self._ending()) is not None:
                 behind = self._take_checkpoint(ending)
                 return behind if isinstance(behind, machine.Behind) and behind.detached else self._late(ending)
-        raise  # noqa: PLE0704
+        raise
 
     def _late(self, ending: Ending) -> NoReturn:
         told = f"the others have made all {ending.position} updates and are gone"

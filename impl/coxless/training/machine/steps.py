@@ -61,7 +61,7 @@ def _next(state: State) -> State:
     return state._replace(phase=_due(state))
 
 
-def _due(state: State) -> Phase:  # noqa: PLR0911  (a list of priorities)
+def _due(state: State) -> Phase:
     if state.ballot is Ballot.UPDATE:  # it may count, so the gradients and the snapshot stay until it is known
         return Phase.SCRIPT if state.kind is None else Phase.VOTE
     if state.dirty and state.need is None:
@@ -202,10 +202,10 @@ def _waited(state: State, event: Waited) -> State:
 
 
 def _synced(state: State, _: Done) -> State:
-    assert state.plan is not None
+    uneven = state.plan is not None and state.plan.uneven
     if state.kind is not Kind.CLOSE:
         state = state._replace(replica=Replica.CURRENT, stopped=False)
-    if state.kind is Kind.LOOP and state.plan.uneven:
+    if state.kind is Kind.LOOP and uneven:
         return _end_alone(state) if state.position >= state.total else _next(state)
     if state.need is not None:
         return state._replace(phase=Phase.COMPUTE, need=None, collectives=0)

@@ -239,7 +239,7 @@ class TrainingState:
         """Returns the name of a trained parameter that has a NaN. Infinity can be meant, as in a mask."""
         names = parameter_names(self.model, self.optimizer)
         trained = [parameter for parameter in self.parameters() if parameter.requires_grad]
-        # `isnan` needs as many bytes as the parameter has elements. A sum needs none, and is finite only if all values are.
+        # `isnan` needs a byte for each element. A sum needs none, and is finite only if all values are.
         trained = [parameter for parameter in trained if not cmath.isfinite(parameter.detach().sum().item())]
         return next((names[id(each)] for each in trained if each.isnan().any()), None)
 

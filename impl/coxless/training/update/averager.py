@@ -17,7 +17,6 @@ from coxless.training.group.crew_interface import IterationLike
 from coxless.training.group.epoch_group import EpochGroup
 from coxless.training.group.gradients import all_finite, checked_weight
 from coxless.training.state.buffers import Snapshot
-from coxless.training.state.handover import ranks_of
 from coxless.training.state.training_state import TrainingState
 from coxless.training.step import Step
 from coxless.training.update.buffer_sync import BufferSync
@@ -26,9 +25,8 @@ from coxless.training.update.reducer import Options, Reducer
 
 
 class Update(NamedTuple):
-    """What is to be applied when iteration `iteration` is committed; its gradients are in the parameters."""
+    """What is to be applied when the iteration is committed; its gradients are in the parameters."""
 
-    iteration: int
     total: float
     """The weights of all participants together; 0: it changes nothing."""
     metric: float | None
@@ -109,7 +107,7 @@ class Averager:
         early: the loop body goes on, so the parameters get copies of the means. settings: 32 bits to compare.
 
         Raises ValueError for a weight that is none, TypeError for a sparse gradient; StateMismatchError, DivergedError
-        and `CollectiveError` as `meet_all`. Gradients and buffers are then still this rank's own.
+        and `CollectiveError`. Gradients and buffers are then still this rank's own.
         """
         step, self._step, self._reducer.step, self._flags = self._step, None, None, []
         if self._reducer.failure is not None:
@@ -120,8 +118,6 @@ class Averager:
         if step.metric is not None:
             row = row._replace(has_metric=1.0, metric=float(step.metric))
         rows, flags = self._exchange(step.iteration, row, self._before, same=same)
-        if ended := [index for index, row in enumerate(rows) if row.ended]:
-            raise CollectiveError(f"{ranks_of(step.iteration, ended)} made all updates that were asked for, and leaves")
         self._consistency.check_samples(step, rows)
         if self._digest is not None:
             check_weights(step.iteration, step.position, rows)
@@ -133,7 +129,7 @@ class Averager:
         given = [(w, row.metric) for w, row in zip(weights, rows, strict=True) if w > 0 and row.has_metric]
         mean = math.fsum(w * value for w, value in given) / math.fsum(w for w, _ in given) if given else None
         early, agreed = any(row.early for row in rows), len({row.settings for row in rows}) == 1
-        return Update(step.iteration.number, total, mean, step.positions, early, total > 0 and not some, agreed)
+        return Update(total, mean, step.positions, early, total > 0 and not some, agreed)
 
     def means(self) -> list[Tensor | None]:
         """The untouched means of an early `average`, for each of `state.parameters()`; also after `close`.
@@ -151,15 +147,6 @@ class Averager:
         if self._in_buckets:
             return all_finite(each for bucket in self._reducer.buckets for each in bucket.gradients())
         return all_finite(parameter.grad for parameter in self._state.parameters() if parameter.requires_grad)
-
-    def compare_at_the_end(self, iteration: IterationLike) -> bool:
-        """Returns whether all have made all their updates, and then compares their weights. Raises as `average`."""
-        self._reducer.reset()
-        same, hashes = self._consistency.look(self._state.weights_digest())
-        rows, _ = self._exchange(iteration, Row(*hashes, ended=1.0), None, same=same)
-        if all_ended := all(row.ended for row in rows):
-            check_weights(iteration, self._state.position, rows)
-        return all_ended
 
     def _exchange(
         self, iteration: IterationLike, row: Row, before: Snapshot | None, *, same: bool

@@ -40,7 +40,6 @@ class Row(NamedTuple):
     early: float = 0.0
     has_metric: float = 0.0
     metric: float = 0.0
-    ended: float = 0.0  # it has made all its updates
 
 
 class Consistency:
