@@ -21,7 +21,8 @@ from coxless.errors import TrainingFinishedError
 from coxless.runtime.config import COLLECTIVE_TIMEOUT, Settings, duration_from_env
 from coxless.runtime.fault_injection import observers_of_training
 from coxless.training.driver.attempt import OnError, barrier, sum_of
-from coxless.training.driver.driver import Driver, Policy
+from coxless.training.driver.context import Policy
+from coxless.training.driver.driver import Driver
 from coxless.training.driver.evaluation import Evaluation
 from coxless.training.driver.loop import Loop
 from coxless.training.driver.participants import Transport

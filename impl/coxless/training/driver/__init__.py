@@ -1,6 +1,10 @@
 """Performs the effects of the training machine. `DataParallel` and `coxless.distributed` are front ends on it.
 
-driver.py        one method for each phase
+driver.py        reports what the script does, and runs the phases
+context.py       what the effects work on
+crew_effects.py  vote, rendezvous, wait, sync
+step_effects.py  an update, and the end of a call
+recovery.py      a rank that comes back
 attempt.py       the collectives of a loop body, which a failure suspends
 participants.py  rendezvous and transfer
 journal.py       the calls that the script has completed, for a rank that comes back

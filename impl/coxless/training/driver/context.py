@@ -1,0 +1,210 @@
+"""What the effects of one rank work on."""
+
+from __future__ import annotations
+
+import logging
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from datetime import timedelta
+from functools import partial
+from typing import Any, NamedTuple
+
+from coxless.errors import (
+    CollectiveError,
+)
+from coxless.runtime.config import REJOIN_TIMEOUT, duration_from_env
+from coxless.training.data.generators import Generators
+from coxless.training.driver.attempt import Attempt, OnError
+from coxless.training.driver.journal import FinalState, Journal
+from coxless.training.driver.participants import Participants, Transport
+from coxless.training.driver.progress import Progress
+from coxless.training.driver.retry_budget import RetryBudget
+from coxless.training.driver.storage import Storage
+from coxless.training.group.crew_interface import CrewLike, IterationLike
+from coxless.training.machine import state as machine
+from coxless.training.machine.state import Event, Kind, Need, Plan, Replica, Waiting
+from coxless.training.machine.steps import may_save, transition
+from coxless.training.requirements import OwnSteps
+from coxless.training.restart.termination import Terminated, Termination
+from coxless.training.state.rollback import StepSnapshot
+from coxless.training.state.training_state import TrainingState
+from coxless.training.state.values import Values
+from coxless.training.step import Observer
+
+logger = logging.getLogger(__name__)
+
+REJOIN_PATIENCE = timedelta(minutes=1)
+"""How long a sum waits for a missing rank, where no launcher says it."""
+FLUSH = 1.0
+"""How long (s) the end of a call waits for keys to be deleted, should the store not answer."""
+CALLS = {
+    Kind.LOOP: "a training loop",
+    Kind.EVALUATE: "evaluate()",
+    Kind.ONCE: "once()",
+    Kind.SUM: "a sum over the ranks",
+    Kind.CLOSE: "the end of its script",
+}
+
+
+class Policy(NamedTuple):
+    """What a front end chooses: see the arguments of `DataParallel`."""
+
+    max_attempts: int
+    compare_every: int
+    start_over_until: float
+    """Without a holder or a checkpoint, the job begins again if it had not come beyond this position."""
+    on_error: OnError
+    check_finite: bool
+    seeds: bool
+    keeps_ranks: bool = False
+    """The participants always wait for a rank that is being restarted, and repeat no committed attempt."""
+
+
+class Context(ABC):
+    """The machine, the replica and the connections of one rank, with what several effects do to them."""
+
+    def __init__(
+        self,
+        crew: CrewLike,
+        state: TrainingState,
+        transport: Transport,
+        policy: Policy,
+        storage: Storage,
+        own_steps: OwnSteps,
+        observer: Observer,
+    ) -> None:
+        self.crew, self.state, self.policy = crew, state, policy
+        self.storage, self.own_steps, self.observer = storage, own_steps, observer
+        self.termination = Termination()
+        self.participants = Participants(crew, state, transport, observer, self.termination.or_trouble(crew.trouble))
+        self.snapshot = StepSnapshot(state)
+        self.journal = Journal()
+        self.attempt: Attempt | None = None
+        """The latest one."""
+        self.sums = False
+        """The loop bodies sum numbers of their own, which depend on the average before them."""
+        self.machine = machine.State(rank=-1)
+        self.rejoin_timeout = duration_from_env(REJOIN_TIMEOUT, REJOIN_PATIENCE, zero=True)
+        self.budget = RetryBudget(policy.max_attempts, transport.timeout)
+        self.progress = Progress(crew)
+        self.generators: Generators | None = None
+        self.iteration: IterationLike | None = None  # the one that the machine knows
+        self.broke = False  # a `for` has left it, and somebody holds its iterator
+        self.parcel: dict[str, Any] | None = None  # of an attempt that others have suspended
+        self.work: Callable[[], Any] = type(None)
+        self.result: Any = None
+        self.trained = False  # this rank has applied an update
+        self.tuned_at = -1  # the last position at which a failed attempt had changed a hyperparameter
+        self._warned: set[str] = set()
+        self.since = 0.0  # when the last effect or the loop body began
+
+    def serve(self, values: Values, *, start_over_until: float) -> None:
+        """Prepare for a front end whose script has these values, and counts on a fixed set of ranks."""
+        self.state.values, self.policy = (
+            values,
+            self.policy._replace(start_over_until=start_over_until, keeps_ranks=True),
+        )
+        self.snapshot = StepSnapshot(self.state)
+
+    def state_dict(self) -> dict[str, Any]:
+        """The state; within an attempt as it was before. Raises RuntimeError for one that is torn."""
+        if self.machine.replica is Replica.TORN and not self.machine.behind:
+            position = self.state.position
+            raise RuntimeError(
+                f"the update after position {position} was interrupted half-way: this state is a mixture"
+            )
+        state = self.state.state_dict()
+        if self.machine.dirty and not self.broke:
+            self.snapshot.put_into(state)
+        return state
+
+    def load(self, state: Mapping[str, Any], *, holds: bool = False) -> None:
+        """Overwrite the replica. holds: it is the crew's afterwards."""
+        self.feed(machine.Loading())
+        self.state.load_state_dict(state)
+        self.feed(machine.Loaded(self.state.position, holds))
+        if self.machine.dirty:
+            self.snapshot.snapshot()
+
+    def seed(self, *place: int | str) -> None:
+        """Seed the global generators by the position and a place within it."""
+        if self.generators is not None:
+            self.generators.seed(self.state.position, *place)
+
+    def warn_once(self, message: str, *arguments: object) -> None:
+        """Log a warning, the first time."""
+        if message not in self._warned:
+            self._warned.add(message)
+            logger.warning(message, *arguments)
+
+    @property
+    def plan(self) -> Plan:
+        """The outcome of the last rendezvous."""
+        assert self.machine.plan is not None
+        return self.machine.plan
+
+    @property
+    def average_needs(self) -> Need | None:
+        """Whom an average inside the loop body waits for."""
+        waiting = self.machine.waiting
+        return Need.ROSTER if waiting is Waiting.ALWAYS or (self.sums and waiting is not Waiting.NEVER) else None
+
+    def averaged(self, seconds: float) -> None:
+        """Note that the gradients are averaged."""
+        self.tell("averaged", seconds=seconds)
+        if self.storage.saver is not None:
+            self.storage.saver.write()  # only now: the ranks may just have found that their weights differ
+
+    def feed(self, event: Event) -> None:
+        """Let the machine take an event."""
+        self.machine = transition(self.machine, event)
+
+    def tell(self, name: str, **details: object) -> None:
+        """Tell the observers."""
+        self.observer(name, self.crew.iteration, details)
+
+    def spend(self) -> None:
+        """An iteration is about to be used."""
+        if self.termination.asked:
+            raise Terminated
+        self.since = time.monotonic()
+        self.budget.begins(self.state.position, self.crew.iteration, self.crew.published)
+
+    def await_ranks(self, ranks: frozenset[int]) -> frozenset[int]:
+        """Wait for ranks that are being restarted. Returns those that have not come."""
+        if not ranks:
+            return ranks
+        crew: Any = self.crew
+        seconds = self.rejoin_timeout.total_seconds()
+        logger.info("waiting up to %g s for ranks %s to come back", seconds, sorted(ranks))
+        with self.termination:
+            away: frozenset[int] = crew.await_return(ranks, self.rejoin_timeout)
+        if away:
+            logger.warning("ranks %s have not come back, and are not waited for any longer", sorted(away))
+        return away
+
+    def keep_final(self) -> None:
+        """Keep the state with which a call ends."""
+        self.journal.final = None
+        if self.machine.holds:
+            with suppress(Exception):  # a state that cannot be sent was told after its update
+                self.journal.final = FinalState(self.state.state_dict())
+
+    def checkpoint(self) -> dict[str, Any]:
+        """What a checkpoint holds."""
+        return self.journal.beside(self.state_dict())
+
+    def rescue(self) -> None:
+        """Save the state, if this rank is the one to do that: all holders may end now."""
+        if not may_save(self.machine):
+            return
+        if self.journal.final is None:
+            self.storage.rescue(self.checkpoint, final=False)
+        elif (state := self.journal.at_last_call()) is not None:
+            self.storage.rescue(partial(dict, state), final=True)
+
+    @abstractmethod
+    def suspend(self, error: CollectiveError, need: Need, collectives: int) -> None:
+        """Advance the crew until the attempt is resumed or given up."""

@@ -1,0 +1,111 @@
+"""The effects that involve the whole crew: vote, rendezvous, wait and sync."""
+
+from __future__ import annotations
+
+import logging
+
+from coxless.errors import (
+    CrewEndedError,
+)
+from coxless.training.driver import recovery
+from coxless.training.driver.context import Context
+from coxless.training.group.crew_interface import IterationLike
+from coxless.training.machine import rendezvous
+from coxless.training.machine import state as machine
+from coxless.training.machine.state import Ballot, Event, Kind, Replica
+from coxless.training.machine.steps import counts
+
+logger = logging.getLogger(__name__)
+
+
+def vote(rank: Context) -> Event:
+    """Advance the crew."""
+    now, before = rank.machine, rank.iteration
+    iteration = rank.crew.iteration
+    if iteration is None or iteration.number == now.number:  # else an interrupted call has the decision already
+        try:
+            iteration = _advance(rank)
+        except CrewEndedError:
+            if now.holds or now.kind is Kind.CLOSE:
+                raise
+            return recovery.too_late(rank)
+    ranks = [member.rank for member in iteration.participants]
+    stayed = () if before is None else {*before.participants} & {*iteration.participants}
+    decided = machine.Decided(
+        iteration.number,
+        frozenset(ranks),
+        frozenset(member.rank for member in stayed),
+        frozenset(each for each, holds in zip(ranks, iteration.holders, strict=True) if holds),
+        committed=iteration.committed,
+        rejoined=iteration.rejoined,
+        same_epoch=before is not None and before.epoch == iteration.epoch,
+    )
+    if not counts(now, decided):
+        rank.budget.failed()
+        if now.dirty and now.need is None and rank.policy.keeps_ranks:
+            rank.snapshot.secure()
+    rank.tell("decided", committed=counts(now, decided) and now.ballot is Ballot.UPDATE)
+    rank.iteration = iteration
+    return decided
+
+
+def _advance(rank: Context) -> IterationLike:
+    now, saver = rank.machine, rank.storage.saver
+    with rank.termination:
+        if now.ballot is Ballot.UPDATE and saver is not None:
+            assert rank.attempt is not None and rank.attempt.update is not None
+            saver.keep_up(rank.state.position + rank.attempt.update.positions)
+        yes = now.ballot in (Ballot.UPDATE, Ballot.WORK)
+        iteration: IterationLike = rank.crew.advance(yes, holds=yes or now.holds)
+    return iteration
+
+
+def meet(rank: Context) -> Event:
+    """Make a new process group, and exchange the status."""
+    now = rank.machine
+    rank.spend()
+    if rank.storage.saver is not None and now.kind is not Kind.CLOSE:
+        rank.storage.saver.claim(rank.crew.run_id, begins=False)
+    compares = now.holds and now.kind is not Kind.CLOSE
+    return machine.Met(rank.participants.rendezvous(rank.crew.iteration, rendezvous.status(now), compares=compares))
+
+
+def wait(rank: Context) -> Event:
+    """Wait for the ranks that this one misses."""
+    rank.budget.excuse()
+    return machine.Waited(rank.await_ranks(rendezvous.awaited(rank.machine)))
+
+
+def sync(rank: Context) -> Event:
+    """Bring all to the source's state, and into the attempt that it has suspended."""
+    now, plan = rank.machine, rank.plan
+    del rank.journal.entries[now.call :]  # it has left a loop that the others have not
+    rank.parcel = None
+    if now.kind is Kind.CLOSE:
+        return machine.Done()
+    if now.kind is not Kind.SUM:
+        rank.journal.final = None
+    _tell_of_losses(rank)
+    rank.participants.sync(rank.crew.iteration, plan, rank.state_dict, rank.load)
+    if plan.source.suspended:
+        rank.parcel = rank.participants.broadcast(lambda: rank.attempt and rank.attempt.parcel(), plan.source.rank)
+        if now.need is not None and rank.attempt is not None and rank.parcel is not None:
+            rank.attempt.resume(rank.parcel)
+            rank.parcel = None
+    return machine.Done()
+
+
+def _tell_of_losses(rank: Context) -> None:
+    now, source = rank.machine, rank.plan.source
+    if source.replica != Replica.CURRENT and (reached := rank.progress.furthest()):
+        logger.warning(
+            "nobody holds the state any more, which had come to position %d at least; going on from position %d, "
+            "which rank %d brings",
+            *(reached, source.position, source.rank),
+        )
+    if source.position and now.first and not now.holds and not rank.state.values.state_dict():
+        rank.warn_once(
+            "this rank is the first participant from position %d on, and the variables of its script have begun "
+            "anew. Give those that last, such as the best score or a patience, to keep()",
+            source.position,
+        )

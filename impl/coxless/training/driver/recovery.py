@@ -1,0 +1,168 @@
+"""The effects by which a rank without the state comes back, or learns that it cannot."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+from typing import Any, NoReturn
+
+from coxless.errors import (
+    CollectiveError,
+    StateLostError,
+    StateMismatchError,
+    TrainingFinishedError,
+    UnfinishedJobError,
+)
+from coxless.events import happened
+from coxless.training.driver.attempt import incomplete_sum
+from coxless.training.driver.context import CALLS, Context
+from coxless.training.driver.journal import FinalState
+from coxless.training.driver.progress import Ending
+from coxless.training.machine import state as machine
+from coxless.training.machine.state import Event, Failure, Kind, Replica
+
+logger = logging.getLogger(__name__)
+
+
+def restore(rank: Context) -> Event:
+    """Load the furthest checkpoint, and find out how far the job had come."""
+    if rank.storage.saver is not None:
+        rank.storage.saver.claim(rank.crew.run_id, begins=True)
+    ending = _ending(rank)
+    if (behind := _take_checkpoint(rank, ending)) is not None:
+        return behind
+    if ending is not None:  # after an early stop no checkpoint has what the scripts ended with
+        return machine.Restored(floor=ending.position if ending.position >= ending.total else ending.total + 1)
+    return machine.Restored(floor=int(rank.progress.furthest() > rank.policy.start_over_until))
+
+
+def _ending(rank: Context) -> Ending | None:
+    """How the job has ended, unless this script trains on from there."""
+    ending, now = rank.progress.ending(), rank.machine
+    return None if ending is None or (now.kind is Kind.LOOP and now.total > ending.total) else ending
+
+
+def _take_checkpoint(rank: Context, ending: Ending | None) -> Event | None:
+    now = rank.machine
+    found = rank.storage.furthest(beyond=now.position if now.replica is Replica.STALE else -1)
+    calls = now.call if found is None else len(found.get("calls", ())) or now.call * (now.replica != Replica.TORN)
+    if found is None or calls < now.call:  # a script cannot go back
+        return None
+    position = found["position"]
+    message = "this rank brings the checkpoint of position %d"
+    happened("checkpoint_loaded", logger, logging.INFO, message, position, position=position)
+    if calls == now.call:
+        rank.load(found)
+        return None
+    ended = ending is not None and "final" in found and position == ending.position
+    owner, roster = ending[2:] if ending is not None and ended else (min(now.ranks, default=now.rank), now.ranks)
+    rank.journal.read(found | {"owner": owner, "roster": roster})
+    return machine.Behind(detached=ended)
+
+
+def too_late(rank: Context) -> Event:
+    """The crew has ended, and this rank has no state. Called while the CrewEndedError is handled."""
+    with suppress(CollectiveError):
+        if (ending := _ending(rank)) is not None:
+            behind = _take_checkpoint(rank, ending)
+            return behind if isinstance(behind, machine.Behind) and behind.detached else _late(rank, ending)
+    raise
+
+
+def _late(rank: Context, ending: Ending) -> NoReturn:
+    told = f"the others have made all {ending.position} updates and are gone"
+    if rank.machine.rank in {*ending.roster, 0}:
+        raise UnfinishedJobError(
+            f"{told}, but rank {rank.machine.rank} has not come through its code after the loop, and nobody has "
+            "the trained state. Check the files that it should have written. Code inside of the crew's `with` "
+            "block is run again, and so is all code with a checkpoint folder. To train anew, take another run id"
+        )
+    logger.warning("%s: this rank ends without a trained model", told)  # the error ends the process without a word
+    raise TrainingFinishedError(told)
+
+
+def catch_up(rank: Context) -> Event:
+    """Send the journal from the source to those whose script is at an earlier call."""
+    rank.budget.excuse()
+    now, source = rank.machine, rank.plan.source
+
+    def parcel() -> dict[str, Any]:
+        state = rank.journal.at_last_call() or rank.journal.beside({"model": rank.state.model.state_dict()})
+        return state | {"owner": now.owner, "roster": sorted(now.roster), "closing": now.kind is Kind.CLOSE}
+
+    came = rank.participants.broadcast(parcel, source.rank)
+    if now.call >= source.call:
+        return machine.Done()
+    rank.journal.read(came)
+    return machine.Behind()
+
+
+def skip(rank: Context) -> Event:
+    """Answer the script's call from the journal."""
+    now, journal = rank.machine, rank.journal
+    assert now.kind is not None
+    pending, index = journal.pending, journal.find(now.call, now.kind, now.total)
+    if index is None:
+        if now.kind is Kind.CLOSE and now.call < len(journal.entries):
+            raise StateMismatchError(
+                f"this script ends after {now.call} calls of steps(), evaluate() and once(), and the job has made "
+                f"{len(journal.entries)}: let no variable decide about them unless it is given to keep(). For "
+                "another script, take another checkpoint folder"
+            )
+        if "position" in pending:
+            rank.load(pending)
+        journal.pending = {}
+        return machine.CaughtUp(len(journal.entries))
+    entry, last = journal.entries[index], index == len(journal.entries) - 1
+    exact = last and "final" in pending
+    if exact:
+        rank.load(pending)
+        journal.pending, journal.final = {}, FinalState(rank.state.state_dict())
+    elif last and pending.get("closing") and pending["owner"] == now.rank:
+        raise UnfinishedJobError(
+            "this rank has to run its code after the loop again, and the others have changed their models in "
+            "theirs. Save the model with once(), or give a checkpoint folder"
+        )
+    elif not pending.get("shown"):  # the code between the calls may look at the weights
+        own, pending["shown"] = rank.state.model.state_dict(), True
+        fitting = {name: each for name, each in pending["model"].items() if _shape(own.get(name)) == _shape(each)}
+        rank.state.model.load_state_dict(fitting, strict=False)
+    rank.state.position, rank.result = entry.position, entry.result
+    rank.seed("after", index + 1)
+    owner = pending["owner"] if exact else None
+    return machine.Skipped(index + 1, entry.position, entry.stopped, owner, frozenset(pending["roster"]))
+
+
+def fail(rank: Context) -> NoReturn:
+    """Raise the error for the machine's failure."""
+    now = rank.machine
+    if now.failure is Failure.PART_MISSING:
+        raise incomplete_sum(now.position, f"ranks {sorted(now.roster - now.ranks)}")
+    if now.failure is Failure.FIRST_LOST:
+        raise UnfinishedJobError(
+            f"rank {now.owner}, the first participant, has ended before its script did, and has not come back: "
+            "what it does after the loop, such as saving the model, may be missing. With once() another rank "
+            "takes that over"
+        )
+    if now.failure is Failure.OTHER_CALL:
+        assert now.kind is not None
+        raise StateMismatchError(
+            f"this rank has come to {CALLS[now.kind]}, and rank {rank.plan.source.rank} to "
+            f"{CALLS[Kind(rank.plan.source.kind)]}: make these calls on all ranks, in the same order"
+        )
+    if (ending := _ending(rank)) is not None:
+        _late(rank, ending)
+    if rank.plan.source.replica == Replica.TORN:
+        raise StateLostError(
+            "an update was interrupted half-way and nobody holds the state: load_state_dict a checkpoint"
+        )
+    raise StateLostError(
+        "every rank that held the state is gone. The training had come to position "
+        f"{rank.progress.furthest()} or further. Start the job with a checkpoint folder (coxless run "
+        "--checkpoint), or give a checkpoint to load_state_dict, before steps, on one rank at least; or pass "
+        "start_over=True to begin again from nothing"
+    )
+
+
+def _shape(value: object) -> object:
+    return getattr(value, "shape", None)

@@ -1,0 +1,160 @@
+"""The effects of an update, and those that end a call."""
+
+from __future__ import annotations
+
+import logging
+import time
+
+from coxless.errors import (
+    CollectiveError,
+    NoProgressError,
+)
+from coxless.training.driver.attempt import Attempt
+from coxless.training.driver.context import FLUSH, Context
+from coxless.training.driver.journal import Entry
+from coxless.training.driver.progress import Ending
+from coxless.training.machine import state as machine
+from coxless.training.machine.state import Ballot, Event, Kind
+from coxless.training.machine.steps import may_save
+from coxless.training.state.several import drop_gradients
+
+logger = logging.getLogger(__name__)
+
+_NOT_FINITE = "the gradients are NaN or infinite. Lower the learning rate, or look for a bad sample"
+_EMPTY = (
+    "no rank has a gradient for its samples. If they do not fit into memory while ranks are missing, use "
+    "micro_batches() or --min-ranks; to skip a batch on purpose, set step.weight = 0"
+)
+
+
+def begin(rank: Context) -> Event:
+    """Take the snapshot, and begin an attempt."""
+    state, saver = rank.state, rank.storage.saver
+    if rank.machine.ballot is Ballot.UNUSED:
+        rank.spend()
+    drop_gradients(state.optimizer)
+    rank.snapshot.snapshot()
+    digest = None
+    if state.position % rank.policy.compare_every == 0:  # now: the forward pass changes the buffers
+        digest = state.weights_digest()
+        _check_weights(rank)
+    if saver is not None and saver.due(state.position, first=may_save(rank.machine)):
+        saver.copy(state.position, rank.checkpoint, state.structure().fixed)
+    rank.seed()
+    parcel, rank.parcel = rank.parcel, None
+    rank.attempt = Attempt(rank, digest, rank.policy.on_error, parcel)
+    rank.since = time.monotonic()
+    return machine.Began(frozenset(rank.attempt.roster))
+
+
+def reduce(rank: Context) -> Event:
+    """End the attempt, and judge its gradients."""
+    attempt, position = rank.attempt, rank.state.position
+    assert attempt is not None
+    if slow := rank.budget.took(position, rank.crew.iteration, time.monotonic() - rank.since):
+        rank.crew.publish(*slow)
+    rank.since = time.monotonic()
+    rank.snapshot.note_writes()
+    update = attempt.finish()
+    if update.total > 0:
+        rank.own_steps.check_gradients()
+    scaled = rank.state.scaler is not None and rank.state.scaler.scaler.is_enabled()
+    if update.total > 0 and rank.policy.check_finite and not scaled and not rank.participants.averager.finite():
+        if rank.budget.retries(position):
+            raise CollectiveError("the gradients are NaN or infinite")
+        rank.budget.void(position, _NOT_FINITE)
+        rank.snapshot.buffers.roll_back()
+        attempt.update = update._replace(total=0.0)
+    elif update.empty and attempt.step._cut is not None:
+        missing = rank.machine.expected - rank.machine.ranks
+        if missing and rank.await_ranks(missing) != missing:  # their samples may be too much for those that are left
+            raise CollectiveError("no rank has a gradient, and ranks that were missing have come back")
+        rank.feed(machine.Waited(missing))
+        rank.budget.void(position, _EMPTY)
+    elif update.total > 0:
+        rank.budget.void(position, None)
+    return machine.Reduced(early=update.early and not rank.policy.keeps_ranks)
+
+
+def apply(rank: Context) -> Event:
+    """Make the optimizer's step."""
+    assert rank.attempt is not None and rank.attempt.update is not None
+    state, update = rank.state, rank.attempt.update
+    if rank.tuned_at == state.position and not rank.snapshot.hyperparameters.changed():
+        logger.warning(
+            "position %d: a failed attempt had changed a hyperparameter, such as the learning rate. It was put "
+            "back, and the next attempt did not change it again. Set it by the position, not by a variable",
+            state.position,
+        )
+    state.apply(update.total, update.metric, update.positions)
+    return machine.Applied(state.position)
+
+
+def applied(rank: Context) -> Event:
+    """Tell the observers, publish the progress, and check that the state can be sent."""
+    state, first, rank.trained = rank.state, not rank.trained, True
+    rank.tell("applied", position=state.position)  # first, since it may change what is registered
+    if rank.machine.first:
+        rank.progress.reached(state.position, rank.policy.start_over_until)
+    try:
+        state.check()
+    except TypeError as error:
+        if first and rank.attempt is not None and not rank.attempt.step.position:
+            raise  # nothing is lost yet
+        logger.error("from position %d on the state cannot be sent, so no rank can join: %s", state.position, error)
+    return machine.Done()
+
+
+def roll_back(rank: Context) -> Event:
+    """Drop the gradients, and restore the snapshot."""
+    rank.state.optimizer.zero_grad()
+    if rank.snapshot.hyperparameters.changed():
+        rank.tuned_at = rank.state.position
+    rank.snapshot.roll_back()
+    return machine.Done()
+
+
+def work(rank: Context) -> Event:
+    """Do what the call is for; at the end of a loop, save the checkpoint."""
+    now = rank.machine
+    rank.result = None
+    if now.kind is Kind.LOOP:
+        _check_weights(rank)
+        if may_save(now):
+            rank.storage.save(rank.checkpoint)
+    elif now.kind is Kind.CLOSE:
+        if rank.journal.final is not None and rank.journal.final.copied:
+            rank.rescue()  # for a rank that dies after it has left the crew
+        loops = [entry for entry in rank.journal.entries if entry.kind == Kind.LOOP]
+        total = loops[-1].total if loops else 0
+        rank.progress.ended(Ending(now.position, total, now.owner, now.roster | now.ranks))
+    else:
+        rank.result = rank.work()
+    return machine.Done()
+
+
+def complete(rank: Context) -> Event:
+    """Write the call into the journal, and keep the state that it has ended with."""
+    now = rank.machine
+    assert now.kind is not None
+    rank.journal.entries[now.call :] = [Entry(int(now.kind), now.total, now.position, now.stopped, rank.result)]
+    if not rank.broke:
+        rank.keep_final()
+    rank.seed("after", now.call + 1)
+    if now.stopped:  # others may still need the group for a collective that is complete here
+        rank.participants.drop_averager()
+    else:
+        rank.participants.part(rank.crew.iteration, flush=FLUSH)
+    if now.kind is Kind.LOOP:
+        rank.state.optimizer.zero_grad()
+        if not now.stopped:
+            rank.progress.finished(now.position)
+    return machine.Done()
+
+
+def _check_weights(rank: Context) -> None:
+    if name := rank.state.first_nan():
+        told = f"position {rank.state.position}: parameter {name!r} has values that are NaN, on all ranks"
+        if rank.policy.check_finite:
+            raise NoProgressError(f"{told}. Go on from the last finite checkpoint, with a lower learning rate")
+        logger.error("%s. The last finite checkpoint is kept", told)
