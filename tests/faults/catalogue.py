@@ -1,6 +1,7 @@
 """All faults."""
 
 from tests.faults import (
+    in_distributed,
     in_launcher,
     in_protocol,
     in_runtime,
@@ -8,7 +9,6 @@ from tests.faults import (
     in_stores,
     in_training,
     in_training_group,
-    in_training_restart,
     in_training_state,
 )
 from tests.faults.fault import Fault
@@ -22,5 +22,5 @@ FAULTS: tuple[Fault, ...] = (
     *in_training.FAULTS,
     *in_training_group.FAULTS,
     *in_training_state.FAULTS,
-    *in_training_restart.FAULTS,
+    *in_distributed.FAULTS,
 )
