@@ -7,8 +7,10 @@ from coxless.protocol.values import LONGEST_PUBLISHED, parse_member
 
 FINISHED = "training_finished"
 """`coxless.training` publishes under this name at which position a crew ended its training."""
+LOOP_ENDED = "training_loop_ended"
+"""The same with the ranks that were there."""
 ENDED = "training_ended"
-"""That the scripts of a crew have come to their end, and which ranks were there."""
+"""That their scripts have come to their end, too."""
 REACHED = "training_position"
 """Now and then, the position of a crew that trains."""
 SLOW = "training_slow"

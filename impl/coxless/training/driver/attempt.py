@@ -156,6 +156,8 @@ class Attempt:
                 "decide about a collective, unless it is given to keep()"
             )
         self._log.append((name, result))
+        if name == AVERAGE:  # the others have compared their weights there
+            self._digest = self._begun = None
         if result is None:
             self.failure = CollectiveError(f"{name} has failed on another rank")
         elif name == AVERAGE and all(later != AVERAGE for later, _ in self._parcel["log"][len(self._log) :]):

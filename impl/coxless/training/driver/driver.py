@@ -21,6 +21,7 @@ from coxless.training.data.generators import Generators
 from coxless.training.driver import crew_effects, recovery, step_effects
 from coxless.training.driver.attempt import Attempt
 from coxless.training.driver.context import CALLS, FLUSH, Context
+from coxless.training.driver.journal import scalars
 from coxless.training.driver.loop import is_unwinding
 from coxless.training.machine import state as machine
 from coxless.training.machine.state import Ballot, Event, Kind, Need, Phase, Waiting
@@ -92,6 +93,7 @@ class Driver(Context):
             self.broke = True
             self.own_steps.release()
             self.termination.ignore()
+            self.result = scalars(self.state.values.state_dict())
             self.keep_final()
 
     def settle(self, *, by_error: bool = False) -> None:
@@ -120,7 +122,7 @@ class Driver(Context):
         if not now.roster:
             raise RuntimeError("there is no first participant before the first loop: use once()")
         ranks = [*sorted(now.roster), *{now.rank} - now.roster]
-        return ranks.index(now.rank), len(ranks), now.owner == now.rank if now.gap or now.behind else now.first
+        return ranks.index(now.rank), len(ranks), now.owner == now.rank
 
     def together(self, kind: Kind, work: Callable[[], Any]) -> Any:
         """Do some work with any participants, and return its result; in a loop body None if there are none."""

@@ -24,6 +24,12 @@ class Entry(NamedTuple):
     position: int
     stopped: bool
     result: Any
+    """Of a loop, the `scalars` of its kept values."""
+
+
+def scalars(values: Mapping[str, Any]) -> dict[str, Any]:
+    """The kept values that are small enough to be recorded with each loop."""
+    return {name: each for name, each in values.items() if isinstance(each, int | float | str | None)}
 
 
 class FinalState:

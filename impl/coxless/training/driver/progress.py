@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from coxless.errors import CollectiveError, CorruptStoreError, StoreUnreachableError
 from coxless.protocol import keys
-from coxless.protocol.notes import ENDED, FINISHED, REACHED
+from coxless.protocol.notes import ENDED, FINISHED, LOOP_ENDED, REACHED
 from coxless.protocol.values import parse_counter
 from coxless.training.group.crew_interface import CrewLike
 
@@ -16,7 +16,7 @@ TELL_EVERY = 5.0
 
 
 class Ending(NamedTuple):
-    """How the scripts of a crew have ended."""
+    """How a loop, or the scripts of a crew, have ended."""
 
     position: int
     total: int
@@ -25,6 +25,15 @@ class Ending(NamedTuple):
     """The first participant."""
     roster: frozenset[int]
     """The ranks that ran the code after the last call."""
+
+    @property
+    def floor(self) -> int:
+        """The position of a checkpoint that has the result. None has it after an early stop."""
+        return self.position if self.position >= self.total else self.total + 1
+
+    def is_owed_by(self, rank: int) -> bool:
+        """Whether a new process of this rank has to run the code after the loop: a script may save on rank 0."""
+        return rank in self.roster or rank == 0
 
 
 class Progress:
@@ -41,29 +50,35 @@ class Progress:
             self._told, self._told_at = position, now
             self._crew.publish(REACHED, str(position))
 
-    def finished(self, position: int) -> None:
-        """Publish that a loop has ended here."""
-        self._crew.publish(FINISHED, str(position))
+    def finished(self, ending: Ending) -> None:
+        """Publish that a loop has made all its updates."""
+        self.ended(ending, LOOP_ENDED)
+        self._crew.publish(FINISHED, str(ending.position))
 
     def furthest(self) -> int:
         """How far the training had come at least; 0 if nothing was published."""
         return max(parse_counter(keys.published(name), self._read(name) or "0") for name in (REACHED, FINISHED))
 
-    def ended(self, ending: Ending) -> None:
+    def ended(self, ending: Ending, name: str = ENDED) -> None:
         """Publish that the scripts have ended."""
         mask = sum(1 << rank for rank in ending.roster)
-        self._crew.publish(ENDED, " ".join(f"{number:x}" for number in (*ending[:3], mask)))
+        self._crew.publish(name, " ".join(f"{number:x}" for number in (*ending[:3], mask)))
 
-    def ending(self) -> Ending | None:
+    def ending(self, name: str = ENDED) -> Ending | None:
         """What `ended` has published."""
-        text = self._read(ENDED)
+        text = self._read(name)
         if text is None:
             return None
         try:
             position, total, owner, mask = (int(word, 16) for word in text.split())
         except ValueError:
-            raise CorruptStoreError(f"no member wrote {text[:60]!r} to the key {keys.published(ENDED)!r}") from None
+            raise CorruptStoreError(f"no member wrote {text[:60]!r} to the key {keys.published(name)!r}") from None
         return Ending(position, total, owner, frozenset(at for at in range(mask.bit_length()) if mask >> at & 1))
+
+    def loop_ending(self, total: int) -> Ending | None:
+        """What `finished` has published, if that loop has reached `total` and the training has not gone on since."""
+        ending = self.ending(LOOP_ENDED)
+        return ending if ending is not None and total <= ending.position == self.furthest() else None
 
     def _read(self, name: str) -> str | None:
         try:

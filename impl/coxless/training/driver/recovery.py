@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import logging
 from contextlib import suppress
 from typing import Any, NoReturn
@@ -16,7 +17,7 @@ from coxless.errors import (
 from coxless.events import happened
 from coxless.training.driver.attempt import incomplete_sum
 from coxless.training.driver.context import CALLS, Context
-from coxless.training.driver.journal import FinalState
+from coxless.training.driver.journal import FinalState, scalars
 from coxless.training.driver.progress import Ending
 from coxless.training.machine import state as machine
 from coxless.training.machine.state import Event, Failure, Kind, Replica
@@ -31,9 +32,10 @@ def restore(rank: Context) -> Event:
     ending = _ending(rank)
     if (behind := _take_checkpoint(rank, ending)) is not None:
         return behind
-    if ending is not None:  # after an early stop no checkpoint has what the scripts ended with
-        return machine.Restored(floor=ending.position if ending.position >= ending.total else ending.total + 1)
-    return machine.Restored(floor=int(rank.progress.furthest() > rank.policy.start_over_until))
+    if ending is not None:
+        return machine.Restored(ending.floor)
+    finished = rank.progress.loop_ending(rank.machine.total) is not None
+    return machine.Restored(floor=int(finished or rank.progress.furthest() > rank.policy.start_over_until))
 
 
 def _ending(rank: Context) -> Ending | None:
@@ -63,7 +65,7 @@ def _take_checkpoint(rank: Context, ending: Ending | None) -> Event | None:
 def too_late(rank: Context) -> Event:
     """The crew has ended, and this rank has no state. Called while the CrewEndedError is handled."""
     with suppress(CollectiveError):
-        if (ending := _ending(rank)) is not None:
+        if ending := _ending(rank) or rank.progress.loop_ending(rank.machine.total):
             behind = _take_checkpoint(rank, ending)
             return behind if isinstance(behind, machine.Behind) and behind.detached else _late(rank, ending)
     raise
@@ -71,7 +73,7 @@ def too_late(rank: Context) -> Event:
 
 def _late(rank: Context, ending: Ending) -> NoReturn:
     told = f"the others have made all {ending.position} updates and are gone"
-    if rank.machine.rank in {*ending.roster, 0}:
+    if ending.is_owed_by(rank.machine.rank):
         raise UnfinishedJobError(
             f"{told}, but rank {rank.machine.rank} has not come through its code after the loop, and nobody has "
             "the trained state. Check the files that it should have written. Code inside of the crew's `with` "
@@ -87,7 +89,8 @@ def catch_up(rank: Context) -> Event:
     now, source = rank.machine, rank.plan.source
 
     def parcel() -> dict[str, Any]:
-        state = rank.journal.at_last_call() or rank.journal.beside({"model": rank.state.model.state_dict()})
+        shown = {"model": rank.state.model.state_dict(), "values": rank.state.values.state_dict()}
+        state = rank.journal.at_last_call() or rank.journal.beside(shown)
         return state | {"owner": now.owner, "roster": sorted(now.roster), "closing": now.kind is Kind.CLOSE}
 
     came = rank.participants.broadcast(parcel, source.rank)
@@ -123,14 +126,24 @@ def skip(rank: Context) -> Event:
             "this rank has to run its code after the loop again, and the others have changed their models in "
             "theirs. Save the model with once(), or give a checkpoint folder"
         )
-    elif not pending.get("shown"):  # the code between the calls may look at the weights
-        own, pending["shown"] = rank.state.model.state_dict(), True
-        fitting = {name: each for name, each in pending["model"].items() if _shape(own.get(name)) == _shape(each)}
-        rank.state.model.load_state_dict(fitting, strict=False)
+    else:
+        _show(rank, entry.result if now.kind is Kind.LOOP else {})
     rank.state.position, rank.result = entry.position, entry.result
     rank.seed("after", index + 1)
     owner = pending["owner"] if exact else None
     return machine.Skipped(index + 1, entry.position, entry.stopped, owner, frozenset(pending["roster"]))
+
+
+def _show(rank: Context, recorded: dict[str, Any]) -> None:
+    """Give the code after a skipped call what is known of the state then, and else the crew's present one."""
+    pending, values = rank.journal.pending, rank.state.values
+    present = pending.get("values", {})
+    others = {name: present[name] for name in present.keys() - scalars(present)}
+    values.load_state_dict(values.state_dict() | copy.deepcopy(others) | recorded)
+    if not pending.get("shown"):
+        own, pending["shown"] = rank.state.model.state_dict(), True
+        fitting = {name: each for name, each in pending["model"].items() if _shape(own.get(name)) == _shape(each)}
+        rank.state.model.load_state_dict(fitting, strict=False)
 
 
 def fail(rank: Context) -> NoReturn:
@@ -150,7 +163,7 @@ def fail(rank: Context) -> NoReturn:
             f"this rank has come to {CALLS[now.kind]}, and rank {rank.plan.source.rank} to "
             f"{CALLS[Kind(rank.plan.source.kind)]}: make these calls on all ranks, in the same order"
         )
-    if (ending := _ending(rank)) is not None:
+    if ending := _ending(rank) or rank.progress.loop_ending(now.total):
         _late(rank, ending)
     if rank.plan.source.replica == Replica.TORN:
         raise StateLostError(

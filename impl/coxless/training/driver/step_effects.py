@@ -11,7 +11,7 @@ from coxless.errors import (
 )
 from coxless.training.driver.attempt import Attempt
 from coxless.training.driver.context import FLUSH, Context
-from coxless.training.driver.journal import Entry
+from coxless.training.driver.journal import Entry, scalars
 from coxless.training.driver.progress import Ending
 from coxless.training.machine import state as machine
 from coxless.training.machine.state import Ballot, Event, Kind
@@ -137,6 +137,8 @@ def complete(rank: Context) -> Event:
     """Write the call into the journal, and keep the state that it has ended with."""
     now = rank.machine
     assert now.kind is not None
+    if now.kind is Kind.LOOP and not rank.broke:
+        rank.result = scalars(rank.state.values.state_dict())
     rank.journal.entries[now.call :] = [Entry(int(now.kind), now.total, now.position, now.stopped, rank.result)]
     if not rank.broke:
         rank.keep_final()
@@ -148,7 +150,7 @@ def complete(rank: Context) -> Event:
     if now.kind is Kind.LOOP:
         rank.state.optimizer.zero_grad()
         if not now.stopped:
-            rank.progress.finished(now.position)
+            rank.progress.finished(Ending(now.position, now.total, now.owner, now.roster))
     return machine.Done()
 
 
