@@ -78,6 +78,18 @@ def test_the_training_goes_on_from_a_folder_of_checkpoints(stored, tmp_path):
         assert_goes_on_as_plain_torch(trainer, torch.load(stored.parent / "state_dict.pt"))
 
 
+@pytest.mark.slow
+@each_stored("checkpoints")
+def test_a_checkpoint_opens_in_a_script_that_has_since_begun_to_keep_values(stored, tmp_path):
+    folder = shutil.copytree(stored, tmp_path / "checkpoints")
+    with coxless.join(HashStore(), rank=0, world_size=1) as crew:
+        trainer = DataParallel(crew, *job.build(), checkpoint=folder)
+        kept = trainer.keep(best=9.0, losses=[])
+        assert_goes_on_as_plain_torch(trainer, torch.load(stored.parent / "state_dict.pt"))
+    assert (kept.best, kept.losses) == (9.0, [])
+    assert torch.load(max(folder.glob("position-*.pt")))["values"] == {"best": 9.0, "losses": []}
+
+
 @each_stored("events.jsonl")
 def test_stored_events_have_todays_names_and_fields(stored):
     events = lines_of(stored)

@@ -18,6 +18,8 @@ import coxless
 from coxless.training import Background, DataParallel, EpochGroup, Step, batch_at, open_group, shard
 
 TIMEOUT = timedelta(seconds=20)
+OVERHEAD = 2
+"""The iterations of a loop that are no attempts: the one in which the ranks join, and the vote on its end."""
 seeding = threading.Lock()  # the ranks are threads, and torch's default generator is one for all
 
 
@@ -129,6 +131,16 @@ class Crew:
 
     def published(self, name: str) -> str | None:
         return self.harbour.published.get(name)
+
+
+def break_connection(trainer: DataParallel) -> None:
+    """The next collective of this rank fails."""
+    trainer._driver.participants.group.close()
+
+
+def leave(trainer: DataParallel) -> None:
+    """What a real crew has its trainer do at the end of its `with` block."""
+    trainer._driver.close(None)
 
 
 class Killed(BaseException):

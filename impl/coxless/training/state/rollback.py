@@ -8,7 +8,6 @@ import zlib
 from collections.abc import Iterator, Mapping
 from typing import Any, Protocol
 
-import torch
 from torch import Tensor
 
 from coxless.training.state.several import Optimizers, optimizers_of
@@ -44,7 +43,7 @@ class StepSnapshot:
         self.buffers = _Buffers(state)
         self.hyperparameters = _Hyperparameters(state)
         self._frozen = _Object("frozen parameters", _Frozen(state), "model")
-        self._values = _Object("a kept value", state.values, "values")
+        self._values = _Values("a kept value", state.values, "values")
         self._registered: dict[str, _Object] = {}
         self._parts: list[Part] = []
 
@@ -161,11 +160,14 @@ class _Frozen:
 class _Object:
     """Anything with a state dict. Large tensors are kept by reference, which is enough where they are replaced."""
 
+    independent = False
+    """Whether the other entries are restored when one cannot be."""
+
     def __init__(self, told: str, thing: Stateful, section: str, name: str | None = None) -> None:
         self._told, self._thing, self._section, self._name = told, thing, section, name
         self.copies = False
         self._kept: dict[str, Any] | None = None
-        self._shared: list[tuple[Tensor, int]] = []
+        self._shared: list[tuple[Tensor, int]] = []  # the tensors that are not copied, with their versions
 
     def snapshot(self) -> None:
         self._kept, self._shared = None, []
@@ -173,16 +175,28 @@ class _Object:
             state = self._thing.state_dict()
         except Exception:  # noqa: BLE001  (the user's own; the rank that gives the state to another one tells it)
             return
-        if not self.copies and sum(tensor.nbytes for tensor in _tensors(state)) > SMALL:
-            self._shared = [(tensor, tensor._version) for tensor in _tensors(state)]
-        self._kept = _copied(state, tensors=not self._shared)
+        if not self.copies:
+            self._shared = [(tensor, _version(tensor)) for tensor in self._too_large(state)]
+        self._kept = self._copied(state)
+
+    def _too_large(self, state: dict[str, Any]) -> list[Tensor]:
+        return _if_large(state)
+
+    def _copied(self, state: dict[str, Any]) -> dict[str, Any]:
+        if not state:
+            return {}
+        # By itself deepcopy would copy the whole memory that a tensor may be a small part of.
+        memo = {id(tensor): tensor for tensor, _ in self._shared}
+        memo |= {id(tensor): tensor.detach().clone() for tensor in _tensors(state) if id(tensor) not in memo}
+        return copy.deepcopy(state, memo)
 
     def written(self) -> bool:
-        return any(tensor._version != version for tensor, version in self._shared)
+        return any(_version(tensor) != version for tensor, version in self._shared)
 
     def secure(self) -> None:
         if self._kept is not None and self._shared and not self.written():
-            self._kept, self._shared = _copied(self._kept, tensors=True), []
+            self._shared = []
+            self._kept = self._copied(self._kept)
 
     def roll_back(self) -> None:
         if self.written():
@@ -192,20 +206,38 @@ class _Object:
                 "Change it after the update, in an observer at 'applied'",
                 self._told,
             )
-        elif self._kept is not None:
-            self._thing.load_state_dict(_copied(self._kept, tensors=not self._shared))
-        self._shared = [(tensor, tensor._version) for tensor, _ in self._shared]
+        if self._kept is not None and (self.independent or not self.written()):
+            self._thing.load_state_dict(self._copied(self._kept))
+        self._shared = [(tensor, _version(tensor)) for tensor, _ in self._shared]
 
     def put_into(self, state: dict[str, Any]) -> None:
         if self._kept is None:
             return
-        kept = _copied(self._kept, tensors=not self._shared)
+        kept = self._copied(self._kept)
         if self._name is not None:
             state[self._section][self._name] = kept
         elif self._section == "model":
             state["model"].update({name: value for name, value in kept.items() if name in state["model"]})
         elif self._section in state:
             state[self._section] = kept
+
+
+class _Values(_Object):
+    """Each value counts by itself: a large one does not keep a counter from being rolled back."""
+
+    independent = True
+
+    def _too_large(self, state: dict[str, Any]) -> list[Tensor]:
+        return [tensor for value in state.values() for tensor in _if_large(value)]
+
+
+def _if_large(state: object) -> list[Tensor]:
+    tensors = list(_tensors(state))
+    return tensors if sum(tensor.nbytes for tensor in tensors) > SMALL else []
+
+
+def _version(tensor: Tensor) -> int:
+    return 0 if tensor.is_inference() else tensor._version  # such as a copy that an evaluation has made
 
 
 def _cloned(value: Any) -> Any:
@@ -222,11 +254,3 @@ def _tensors(state: object) -> Iterator[Tensor]:
         case list() | tuple():
             for value in state:
                 yield from _tensors(value)
-
-
-def _copied(state: dict[str, Any], *, tensors: bool) -> dict[str, Any]:
-    if not state:
-        return {}
-    # By itself deepcopy would copy the whole memory that a tensor may be a small part of.
-    with torch.no_grad():
-        return copy.deepcopy(state, {id(each): each.clone() if tensors else each for each in _tensors(state)})

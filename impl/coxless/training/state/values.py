@@ -1,9 +1,8 @@
 """Plain values of a script that travel with the state."""
 
-import copy
 from typing import Any
 
-from coxless.training.state.transfer import pack
+from coxless.training.state.transfer import pack, unpack
 
 
 class Values:
@@ -22,7 +21,7 @@ class Values:
     def __setattr__(self, name: str, value: Any) -> None:
         if hasattr(Values, name):
             raise ValueError(f"{name!r} cannot be the name of a value: choose another one")
-        if type(value).__module__ == "numpy" and value.ndim == 0:
+        if type(value).__module__ == "numpy" and hasattr(value, "item") and value.ndim == 0:
             value = value.item()
         try:
             pack(value)
@@ -38,10 +37,10 @@ class Values:
 
     def _declare(self, initial: dict[str, Any]) -> None:
         for name, value in initial.items():
-            loaded = name in vars(self) and name not in self._initial
-            if not loaded:
-                setattr(self, name, value)
-            self._initial[name] = None if loaded else copy.copy(vars(self)[name])
+            loaded = {name: vars(self)[name]} if name in vars(self) and name not in self._initial else {}
+            setattr(self, name, value)
+            self._initial[name] = _copied(vars(self)[name])
+            vars(self).update(loaded)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the values by name."""
@@ -50,4 +49,9 @@ class Values:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Take these values. One that they lack gets its initial value."""
         vars(self).clear()
-        vars(self).update(state | {name: copy.copy(each) for name, each in self._initial.items() if name not in state})
+        vars(self).update(state | {name: _copied(each) for name, each in self._initial.items() if name not in state})
+
+
+def _copied(value: Any) -> Any:
+    shape, tensors = pack(value)
+    return unpack(shape, [tensor.clone() for tensor in tensors])
