@@ -15,15 +15,16 @@ logger = logging.getLogger(__name__)
 class RecoveryTimes:
     """An observer that logs one event when the training can go on after a failure.
 
-    A recovery begins with a step that failed, or with an advance after which others take part. It ends when the
-    participants have a process group, and all of them hold the state.
+    A recovery begins with a step that failed, here or elsewhere, or with an advance after which others take part. A new
+    epoch alone begins none: a `break` causes one, too. It ends when the participants have a process group, and all of
+    them hold the state.
     """
 
     def __init__(self) -> None:
         self._last = time.monotonic()
         """When the last event was."""
-        self._epoch: str | None = None
-        """That of the last iteration."""
+        self._iteration: IterationLike | None = None
+        """The last one that was decided."""
         self._parts: dict[str, float] | None = None
         """The seconds of each part so far; None: no recovery goes on."""
 
@@ -36,15 +37,22 @@ class RecoveryTimes:
         elif name == "decided":
             if iteration.rejoined:  # this rank comes, and recovers from nothing
                 self._parts = None
-            elif self._parts is not None or iteration.epoch != self._epoch:
+            elif self._parts is not None or self._is_disturbed(iteration, ready=bool(details.get("ready"))):
                 self._add("agreement", since)
-            self._epoch = iteration.epoch
+            self._iteration = iteration
         elif name in ("opened", "received", "shared") and self._parts is not None:
             self._add("group" if name == "opened" else "transfer", since)
             if name == "shared" or all(iteration.holders):
                 self._end(iteration)
         if name == "received" and details["source"] != iteration.index:  # else it begins with its own
             self._received(iteration, details)
+
+    def _is_disturbed(self, iteration: IterationLike, *, ready: bool) -> bool:
+        """ready: this rank has voted yes."""
+        before = self._iteration
+        if before is None or before.epoch == iteration.epoch:
+            return False
+        return ready or before.participants != iteration.participants
 
     def _received(self, iteration: IterationLike, details: Mapping[str, object]) -> None:
         position, source = details["position"], iteration.participants[int(str(details["source"]))].rank
