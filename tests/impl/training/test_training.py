@@ -14,10 +14,12 @@ import pytest
 import torch
 from torch import nn
 
+from coxless.errors import UnfinishedJobError
 from coxless.training import DataParallel, Step, TrainingFinishedError, batch_at
 from coxless.training.group.epoch_group import Cleaner, make_gloo
 from tests.impl.training.ranks import (
     BATCH,
+    OVERHEAD,
     SAMPLES,
     TIMEOUT,
     Crew,
@@ -25,8 +27,10 @@ from tests.impl.training.ranks import (
     Killed,
     Run,
     assert_same_weights,
+    break_connection,
     build,
     digest,
+    leave,
     loss_of,
     together,
     train,
@@ -41,8 +45,7 @@ def test_a_crew_trains_like_one_process(store: Any, size: int) -> None:
     harbour = Harbour(store, size)
     runs = together([partial(train, harbour, rank, 12) for rank in range(size)])
     assert_same_weights(runs, 12, seed=100)
-    # Founding, and one iteration for each update.
-    assert harbour.number == 13
+    assert harbour.number == OVERHEAD + 12
     crews: list[Any] = [run.trainer.crew for run in runs]
     assert [len(crew.waits) for crew in crews] == [12] * size, "each tells how long it has waited for the others"
     assert [key for key in store.list_keys() if "epoch" in key] == []
@@ -207,14 +210,25 @@ def test_when_all_holders_are_lost_the_furthest_state_goes_on(store: Any, caplog
     assert "nobody holds the state" in caplog.text
 
 
-def test_a_rank_that_comes_after_the_end_is_told(store: Any) -> None:
+@pytest.mark.parametrize("start_over", [False, True])
+@pytest.mark.parametrize("left", [True, False], ids=["the crew has ended", "the loop has ended"])
+def test_a_rank_that_comes_after_the_end_is_told(store, left, start_over):
+    """Only one that had no part in the end owes nothing."""
     harbour = Harbour(store, 2)
-    first = together([lambda: train(harbour, 0, 3), lambda: train(harbour, 1, 3)])
+
+    def rank(number, incarnation):
+        trainer = DataParallel(Crew(harbour, number, incarnation), *build(number), start_over=start_over)
+        for step in trainer.steps(3):
+            loss_of(trainer.model, step.shard(torch.arange(BATCH))).backward()
+        if left:
+            leave(trainer)
+        return trainer.position
+
+    assert together([partial(rank, 0, 1), partial(rank, 1, 1)]) == [3, 3]
     for member in list(harbour.members):
         harbour.kill(member)
-    late = together([lambda: train(harbour, 0, 3, number=2), lambda: train(harbour, 1, 3, number=2)])
-    assert [type(error) for error in late] == [TrainingFinishedError, TrainingFinishedError]
-    assert first[0].trainer.position == 3
+    late = together([partial(rank, 1, 2), partial(rank, 2, 2)])
+    assert [type(error) for error in late] == [UnfinishedJobError, TrainingFinishedError]
 
 
 def test_a_failed_step_leaves_the_buffers_as_they_were(store: Any) -> None:
@@ -229,7 +243,7 @@ def test_a_failed_step_leaves_the_buffers_as_they_were(store: Any) -> None:
 
         def refuse(name: str, iteration: Any, details: Any) -> None:
             if name == "bucket" and iteration.number == 3 and number == 1:
-                trainer._participants.group.close()  # what a broken connection does
+                break_connection(trainer)
 
         trainer = DataParallel(crew, model, optimizer, observer=refuse, timeout=TIMEOUT)
         for step in trainer.steps(5):
@@ -248,7 +262,7 @@ def test_a_backend_that_is_not_gloo_gets_its_numbers_where_the_model_lies(store:
     for backend, device in (("gloo", "cpu"), (make_gloo, "meta")):
         trainer = DataParallel(Crew(Harbour(store, 1), 0), *build(0), backend=backend)
         trainer.model.to("meta")
-        assert trainer._participants.device.type == device
+        assert trainer._driver.participants.device.type == device
 
 
 def test_attempts_that_fail_again_and_again_are_told(store: Any, caplog: pytest.LogCaptureFixture) -> None:

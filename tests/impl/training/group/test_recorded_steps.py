@@ -33,7 +33,9 @@ def test_the_wait_for_a_rank_that_dies_is_recorded(store: Any, tmp_path: Path, m
         (failed,) = [line for line in lines if line["t"] == "failed"]
         assert failed["k"] == 5
         assert failed["b"] < failed["e"], "it waited from the moment at which its gradients were sent"
-        assert [line["k"] for line in lines if line["t"] == "opened"] == [1, 6]
+        assert [line["k"] for line in lines if line["t"] == "opened"] == [1, 6, 10], (
+            "at the start, after the death, at the end"
+        )
         averaged = [line["k"] for line in lines if line["t"] == "averaged"]
         assert averaged[:4] == [1, 2, 3, 4] and 5 not in averaged
 

@@ -166,7 +166,7 @@ def test_a_store_that_is_lost_while_a_process_group_is_made_costs_no_update(
             for step in rank.trainer.steps(TOTAL):
                 rank.learn(step)
                 if step.position == 3 and number == 2 and made == 1:
-                    rank.trainer._participants.group.close()  # another group has to be made
+                    rank.trainer._driver.participants.group.close()  # another group has to be made
         return rank
 
     same_as_alone(in_threads(3, body), TOTAL)
@@ -194,7 +194,7 @@ def test_a_store_that_is_gone_at_the_end_does_not_spoil_it(server: StoreServer) 
         if name == "applied" and rank.trainer.position == TOTAL:
             server.kill()
 
-    with crew_of(server.address, 0, 1) as crew:
+    with crew_of(server.address, 0, 1, timeout=timedelta(seconds=2)) as crew:
         rank = Rank(crew, at=strike)
         rank.train(TOTAL)
     same_as_alone([rank], TOTAL)

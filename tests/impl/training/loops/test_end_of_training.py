@@ -17,10 +17,10 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 import coxless
 from coxless.training import AttemptsFailedError, CollectiveError, DataParallel, Step, TrainingFinishedError
-from coxless.training.update import Averager
+from coxless.training.driver.participants import Participants
 from coxless_traces.testkit import RunCrew, kill_at
 from tests.impl.training.joining import COMES_AT, TOTAL, Trained, learn, same, train, with_a_joiner
-from tests.impl.training.ranks import Crew, Harbour, Killed, build, together
+from tests.impl.training.ranks import OVERHEAD, Crew, Harbour, Killed, break_connection, build, together
 
 pytestmark = pytest.mark.usefixtures("loopback")
 
@@ -74,7 +74,7 @@ def test_another_try_after_the_error_has_as_many_attempts_again(store: Any) -> N
         for step in trainer.steps(3):
             learn(trainer, step, 0)
             if broken:
-                trainer._participants.group.close()  # what a broken connection does
+                break_connection(trainer)
 
     with pytest.raises(AttemptsFailedError, match="position 0: 2 attempts in"):
         run(broken=True)
@@ -169,13 +169,18 @@ def test_a_trainer_that_could_not_be_made_is_not_in_the_way(store: Any) -> None:
 # ----------------------------------------------------------------------------------------------------------
 
 
-def late(min_ranks: int, done: Path) -> int:
-    """Returns how many updates there were. The second process of rank 1 comes when the others have made all."""
+def late(min_ranks: int, done: Path) -> tuple[int, float]:
+    """Returns the position and how far the bias has moved.
+
+    The second process of rank 1 comes when the others have left the crew.
+    """
     rank, again = int(os.environ["RANK"]), int(os.environ["TORCHELASTIC_RESTART_COUNT"])
+    os.environ["COXLESS_REJOIN_TIMEOUT"] = "1"
     while rank == 1 and again and not done.exists():
         time.sleep(0.02)
     torch.manual_seed(0)
     model = nn.Linear(2, 1)
+    initial = model.bias.item()
     timing: dict[str, Any] = {"heartbeat_interval": timedelta(seconds=0.2), "heartbeat_timeout": timedelta(seconds=2)}
     with coxless.join_from_env(min_ranks=min_ranks, **timing) as crew:
         trainer = DataParallel(crew, model, torch.optim.SGD(model.parameters(), lr=0.1))
@@ -183,17 +188,16 @@ def late(min_ranks: int, done: Path) -> int:
             model(torch.ones(1, 2)).sum().backward()
     if rank == 0:
         done.touch()
-    return trainer.position
+    return trainer.position, model.bias.item() - initial
 
 
 @pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.parametrize("min_ranks", [1, 2])
 def test_a_rank_that_comes_back_as_the_others_finish_ends_well(crew: RunCrew, tmp_path: Path, min_ranks: int) -> None:
-    """TrainingFinishedError was a traceback and exit code 1, and the whole run was called failed."""
-    others = [6] * min_ranks
+    """It runs its code after the loop on the final state, which the others have left in the launcher's folder."""
     results = crew(1 + min_ranks, partial(late, min_ranks, tmp_path / "done"), kill_at("bucket@3", rank=1)).results
-    assert results == (6, None, *others[1:]), "what follows the loop has no trained model on rank 1"
+    assert results == ((6, pytest.approx(-0.6)),) * (1 + min_ranks)
 
 
 def test_what_ends_a_late_rank_is_an_error_of_coxless_and_exit_code_0() -> None:
@@ -213,30 +217,30 @@ def test_a_rank_that_comes_after_the_last_update_gets_the_state_before_the_other
     assert same(first, second, third)
 
 
-def test_a_rank_whose_last_comparison_failed_does_not_go_on_alone_when_the_others_have_ended(
+def test_when_the_last_comparison_fails_on_one_rank_all_make_it_again_and_end_together(
     store: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The other has compared its weights with ours, then, and has left."""
-    compare = Averager.compare_at_the_end
+    """The other has compared its weights with ours by then."""
+    sync, cuts = Participants.sync, [CollectiveError("connection reset")]
 
-    def cut_off(averager: Averager, iteration: Any) -> None:
-        compare(averager, iteration)
-        if iteration.index == 0:
-            raise CollectiveError("connection reset")
+    def cut_off(participants: Participants, iteration: Any, plan: Any, *rest: Any) -> None:
+        sync(participants, iteration, plan, *rest)
+        if iteration.index == 0 and plan.source.position == TOTAL and cuts:
+            raise cuts.pop()
 
-    monkeypatch.setattr(Averager, "compare_at_the_end", cut_off)
+    monkeypatch.setattr(Participants, "sync", cut_off)
     harbour = Harbour(store, 2)
     ranks = together([partial(train, harbour, rank, build) for rank in range(2)])
-    assert [rank.trainer.position for rank in ranks] == [TOTAL, TOTAL]
+    assert [rank.positions for rank in ranks] == [list(range(1, TOTAL + 1))] * 2
     assert ranks[0].failed == ["connection reset"]
-    assert harbour.number == 1 + TOTAL
+    assert harbour.number == OVERHEAD + TOTAL + 1
+    assert len(harbour.members) == 2
 
 
-def test_a_rank_that_was_asked_for_fewer_updates_ends_and_the_others_go_on(store: Any) -> None:
-    """What they exchange at the end has the size of what they exchange in a step."""
+def test_a_rank_that_was_asked_for_fewer_updates_ends_and_the_others_go_on(store: Any, caplog) -> None:
     harbour = Harbour(store, 3)
     ranks = together([partial(train, harbour, rank, build, total=4 if rank == 1 else TOTAL) for rank in range(3)])
     assert [rank.trainer.position for rank in ranks] == [TOTAL, 4, TOTAL]
-    told = ["rank 1 made all updates that were asked for, and leaves"]
-    assert ranks[0].failed[:1] == ranks[2].failed[:1] == told
+    assert ranks[0].positions == ranks[2].positions == list(range(1, TOTAL + 1))
+    assert any("1" in told and "made all updates that were asked for" in told for told in caplog.messages)
     assert same(ranks[0], ranks[2])

@@ -67,6 +67,7 @@ def rank(address: str, folder: Path, number: int, life: int) -> None:
             elif ended < len(ENDS) and ended % RANKS == number:
                 end = ENDS[ended]
                 if end == "leave":
+                    crew.leave()
                     return
                 observe("begun", step.iteration, {})
             model(numbers[:, None].expand(-1, 6).float()).square().mean().backward()

@@ -23,6 +23,7 @@ from tests.impl.training.ranks import (
     TIMEOUT,
     Crew,
     Harbour,
+    break_connection,
     build_with_sgd,
     loss_of,
     same_as,
@@ -153,7 +154,7 @@ def test_an_attempt_that_fails_after_unscaling_can_be_made_again(store: Any) -> 
         scaler.unscale_(optimizer)
         if step.position in fails:
             fails.clear()
-            trainer._participants.group.close()  # what a broken connection does
+            break_connection(trainer)
             trainer.sum(1)
     assert trainer.position == TOTAL
 
@@ -226,7 +227,8 @@ def test_an_optimizer_with_a_zero_grad_of_its_own_gets_the_call(store: Any) -> N
 
 def test_a_number_is_not_exchanged_while_gradients_are_on_their_way(store: Any) -> None:
     trainer = DataParallel(Crew(Harbour(store, 1), 0), *build_with_sgd(0))
-    next(trainer.steps(1))
+    steps = trainer.steps(1)
+    next(steps)
     with pytest.raises(RuntimeError, match=r"call step.average\(\) first"):
         trainer.sum(1)
 
@@ -291,13 +293,14 @@ def test_an_error_that_comes_every_time_ends_all_ranks_and_says_whose_it_was(sto
 
 
 def test_a_loss_that_was_nan_is_told(store: Any, caplog: pytest.LogCaptureFixture) -> None:
-    """No error is raised, and nothing else tells it."""
-    trainer = DataParallel(Crew(Harbour(store, 1), 0), *build_with_sgd(0), compare_every=2)
+    """Without `check_finite` no error is raised, and nothing else tells it."""
+    trainer = DataParallel(Crew(Harbour(store, 1), 0), *build_with_sgd(0), compare_every=2, check_finite=False)
     for step in trainer.steps(3):
         loss = loss_of(trainer.model, step.shard(rows_at(step.position)))
         (loss * (torch.nan if step.position == 1 else 1)).backward()
-    (told,) = [record.getMessage() for record in caplog.records if "NaN" in record.getMessage()]
-    assert told.startswith("position 2: parameter '0.weight' has values that are NaN or infinite, on all ranks")
+    assert [told.partition(". ")[0] for told in caplog.messages if "NaN" in told] == [
+        f"position {position}: parameter '0.weight' has values that are NaN, on all ranks" for position in (2, 3)
+    ]
 
 
 def test_a_rank_may_leave_with_its_error_instead(store: Any) -> None:

@@ -14,12 +14,14 @@ from torch.utils.checkpoint import checkpoint
 from coxless.training import DataParallel, batch_at
 from tests.impl.training.ranks import (
     BATCH,
+    OVERHEAD,
     SAMPLES,
     TIMEOUT,
     Crew,
     Harbour,
     X,
     Y,
+    break_connection,
     build_with_sgd,
     same_as,
     seeding,
@@ -205,7 +207,7 @@ def test_a_crew_trains_it_like_one_process_although_a_step_fails(store: Any, mak
             loop(model, step.shard(batch_at(step.position, samples=SAMPLES, batch_size=BATCH)), optimizer)
             if step.position in fails:
                 fails.clear()
-                trainer._participants.group.close()  # what a broken connection does
+                break_connection(trainer)
         return model
 
     first, second = together([partial(rank, 0), partial(rank, 1)])
@@ -214,7 +216,7 @@ def test_a_crew_trains_it_like_one_process_although_a_step_fails(store: Any, mak
         torch.testing.assert_close(mine, alone, rtol=1e-4, atol=1e-5)
     for mine, others in zip(first.buffers(), second.buffers(), strict=True):
         assert torch.equal(mine, others)
-    assert harbour.number == 1 + TOTAL + 1, "no other attempt failed"
+    assert harbour.number == OVERHEAD + TOTAL + 1, "no other attempt failed"
 
 
 @pytest.mark.slow

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import math
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -14,7 +15,7 @@ from coxless.training import DataParallel, Step
 from coxless.training.state.buffers import Snapshot
 from coxless.training.state.contents import Contents
 from tests.impl.training.joining import TOTAL, Trained, learn, same, train, with_a_joiner
-from tests.impl.training.ranks import Crew, Harbour, seeding, together
+from tests.impl.training.ranks import OVERHEAD, Crew, Harbour, break_connection, seeding, together
 
 pytestmark = pytest.mark.usefixtures("loopback")
 
@@ -240,26 +241,28 @@ def test_a_checkpoint_that_is_written_in_the_loop_body_goes_on_as_if_nothing_had
     assert whole.model.seen.item() == 6
 
 
-def test_what_is_done_to_the_buffers_after_a_loop_was_left_stays(store: Any) -> None:
-    """The next call of `steps` put them back to the beginning of the step that was left.
-
-    It did so even with those of a checkpoint that was loaded in between.
-    """
+@pytest.mark.parametrize("by_error", [True, False], ids=["by an exception", "by break"])
+def test_what_is_done_to_the_buffers_after_a_loop_was_left_stays(store: Any, by_error: bool) -> None:
+    """An exception rolls its step back at once, and a `break` rolls nothing back. The next loop does neither."""
     trainer = DataParallel(Crew(Harbour(store, 1), 0), *make(0))
 
     def run(total: int, stop_at: int = -1) -> None:
-        for step in trainer.steps(total):
-            learn(trainer, step, 0)
-            if step.position == stop_at:
-                break
+        with suppress(KeyError):
+            for step in trainer.steps(total):
+                learn(trainer, step, 0)
+                if step.position == stop_at and by_error:
+                    raise KeyError
+                if step.position == stop_at:
+                    break
 
+    stays = 0 if by_error else 1
     run(2)
     checkpoint = copy.deepcopy(trainer.state_dict())
     run(9, stop_at=5)
-    assert trainer.model.seen.item() == 5, "the step that was left is no step"
+    assert trainer.model.seen.item() == 5 + stays
     trainer.model.seen += 100  # as an evaluation would that computes the means anew
     run(7, stop_at=6)
-    assert trainer.model.seen.item() == 106
+    assert trainer.model.seen.item() == 106 + 2 * stays
     trainer.load_state_dict(checkpoint)
     run(4)
     assert trainer.model.seen.item() == 4
@@ -274,7 +277,7 @@ def test_a_checkpoint_loaded_in_the_loop_body_is_what_a_failed_step_goes_back_to
         if step.position == 1 and next(fails, False):
             trainer.load_state_dict({**checkpoint, "position": 1})
             learn(trainer, step, 0)
-            trainer._participants.group.close()  # what a broken connection does
+            break_connection(trainer)
         else:
             learn(trainer, step, 0)
     assert trainer.model.seen.item() == 50 + 2
@@ -334,6 +337,6 @@ def test_an_iteration_in_which_nobody_has_samples_is_committed_and_changes_nothi
     assert same(*ranks)
     assert states[0] == states[1]
     assert states[0][2] == states[0][3] != states[0][4]
-    assert harbour.number == 1 + 5, "no iteration failed"
+    assert harbour.number == OVERHEAD + 5, "no iteration failed"
     assert ranks[0].trainer.scheduler.last_epoch == 4
     assert ranks[0].model.seen.item() == 4

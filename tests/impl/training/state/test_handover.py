@@ -1,16 +1,17 @@
-"""Whose state counts, by what the participants say of themselves. Without any process group."""
+"""Whose state counts, by what the participants say of themselves."""
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 
-from coxless.training import DivergedError, StateLostError
-from coxless.training.group.agreement import Meeting, halves, odd_ones
-from coxless.training.state.handover import choose_source, compare
+from coxless.training import DivergedError
+from coxless.training.group.agreement import halves, odd_ones
+from coxless.training.machine.rendezvous import plan, status
+from coxless.training.machine.state import Kind, Plan, Replica, State, Verdict
+from coxless.training.state.handover import compare
 from coxless.training.state.structure import differences
-from tests.impl.training.ranks import Iteration, Member
+from tests.impl.training.joining import COMES_AT, same, with_a_joiner
+from tests.impl.training.ranks import Iteration, Member, build
 
 
 def participants(*holders: int) -> Iteration:
@@ -19,68 +20,57 @@ def participants(*holders: int) -> Iteration:
     return Iteration(9, "e", members, 0, tuple(index in holders for index in range(3)), committed=False, rejoined=False)
 
 
-def says(position: int = 0, **other: Any) -> Meeting:
-    return Meeting(
-        **{
-            "torn": False,
-            "known": False,
-            "fixed": (1, 1),
-            "carried": (1, 1),
-            "weights": (0, 0),
-            "reached": -1,
-            **other,
-        },
-        position=position,
-    )
+def says(position: int = 0, replica: Replica = Replica.FRESH, floor: int = 0) -> State:
+    return State(rank=0, kind=Kind.LOOP, total=100, position=position, replica=replica, floor=floor)
 
 
-NEW, TORN, LOADED = says(), says(8, torn=True, known=True), says(5, known=True)
+def planned(*states: State) -> Plan:
+    return plan([status(state._replace(rank=rank)) for rank, state in enumerate(states)])
+
+
+NEW, TORN, LOADED, HOLDS = says(), says(8, Replica.TORN), says(5, Replica.STALE), says(5, Replica.CURRENT)
 
 
 @pytest.mark.parametrize(
-    ("rows", "holders", "source"),
+    ("states", "source"),
     [
-        ([NEW, NEW, NEW], (), 0),
-        ([NEW, LOADED, says(7, known=True)], (), 2),
-        ([TORN, LOADED, NEW], (), 1),
-        ([NEW, says(known=True), says(known=True)], (), 1),
-        ([says(9, known=True), LOADED, LOADED], (1, 2), 1),
-        ([NEW, says(5, carried=(2, 2)), LOADED], (1, 2), 1),
-        ([NEW, TORN, LOADED], (2,), 2),
+        ([NEW, NEW, NEW], 0),
+        ([NEW, LOADED, says(7, Replica.STALE)], 2),
+        ([TORN, LOADED, NEW], 1),
+        ([NEW, says(0, Replica.STALE), says(0, Replica.STALE)], 1),
+        ([says(9, Replica.STALE), HOLDS, HOLDS], 1),
+        ([NEW, TORN, HOLDS], 2),
+        ([NEW, HOLDS._replace(since=7), HOLDS._replace(since=1)], 2),
     ],
 )
-def test_the_state_comes_from_whoever_holds_it_or_else_from_the_furthest(
-    rows: list[Meeting], holders: tuple[int, ...], source: int
-) -> None:
-    assert choose_source(participants(*holders), rows, start_over=False) == source
+def test_the_state_comes_from_whoever_holds_it_or_else_from_the_furthest(states: list[State], source: int) -> None:
+    assert (planned(*states).verdict, planned(*states).source.rank) == (Verdict.GO, source)
 
 
-@pytest.mark.parametrize("reached", [1, 3])
-def test_where_the_training_had_begun_only_a_state_that_somebody_trained_or_loaded_goes_on(reached: int) -> None:
-    """This holds also where a new model claims to be further, and where only one rank has heard of the training."""
-    new, heard = says(6), says(reached=reached)
-    with pytest.raises(StateLostError, match=f"The training had come to position {reached} or further"):
-        choose_source(participants(), [new, heard, new], start_over=False)
-    assert choose_source(participants(), [new, heard, new], start_over=True) == 0
-    assert choose_source(participants(), [new, heard, says(2, known=True)], start_over=False) == 2
+def test_where_the_training_had_begun_only_a_state_that_somebody_trained_or_loaded_goes_on() -> None:
+    """This holds also where only one rank has heard of the training."""
+    heard = says(floor=1)
+    assert planned(NEW, heard, NEW).verdict is Verdict.LOST
+    outcome = planned(NEW, heard, says(1, Replica.STALE))
+    assert (outcome.verdict, outcome.source.rank) == (Verdict.GO, 2)
 
 
-def test_a_state_that_is_further_than_that_of_the_crew_is_not_dropped_without_a_word(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
+@pytest.mark.usefixtures("loopback")
+@pytest.mark.parametrize("position", [2, 40])
+def test_a_state_that_is_further_than_that_of_the_crew_is_not_dropped_without_a_word(store, caplog, position) -> None:
     """One rank alone had a checkpoint, and came after the others had begun without it."""
-    choose_source(participants(0, 1), [LOADED, LOADED, says(3, known=True)], start_over=False)
-    assert not caplog.records
-    choose_source(participants(0, 1), [LOADED, LOADED, says(40, known=True)], start_over=False)
-    (told,) = caplog.messages
-    assert told.startswith(
-        "rank 6 brings a state of position 40, and the others go on from position 5: what it brings is dropped"
-    )
+
+    def load(trainer):
+        if trainer.crew.member.rank == 2:
+            trainer.load_state_dict({**trainer.state_dict(), "position": position})
+
+    assert same(*with_a_joiner(store, build, prepare=load))
+    told = f"rank 2 brings a state of position 40, and the others go on from position {COMES_AT}: what it brings is"
+    assert {each.partition(" dropped")[0] for each in caplog.messages} == ({told} if position == 40 else set())
 
 
 def test_half_an_update_is_no_state() -> None:
-    with pytest.raises(StateLostError, match="an update was interrupted half-way and nobody holds the state"):
-        choose_source(participants(), [TORN, TORN, TORN], start_over=True)
+    assert planned(TORN, TORN, TORN).verdict is Verdict.LOST
 
 
 def test_the_same_weights_at_another_position_are_another_state() -> None:

@@ -15,7 +15,7 @@ from torch import nn
 
 from coxless.training import DataParallel, Step
 from tests.impl.training.joining import TOTAL, Trained, learn, same, train
-from tests.impl.training.ranks import Harbour, build_with_sgd, seeding, together
+from tests.impl.training.ranks import OVERHEAD, Harbour, build_with_sgd, seeding, together
 
 pytestmark = pytest.mark.usefixtures("loopback")
 
@@ -45,7 +45,7 @@ def test_a_parameter_that_was_replaced_is_trained(store: Any, who: set[int], aft
 
         harbour = Harbour(store, 2)
         trained = together([partial(train, harbour, rank, build_with_sgd, body, bucket_bytes=32) for rank in range(2)])
-        assert harbour.number == 1 + TOTAL, "no attempt more"
+        assert harbour.number == OVERHEAD + TOTAL, "no attempt more"
         return trained
 
     assert same(*ranks(who), *ranks(set()))

@@ -23,7 +23,7 @@ from coxless.training import (
 )
 from coxless.training.state import transfer
 from tests.impl.training.joining import TOTAL, Trained, learn, refused, same, train, with_a_joiner
-from tests.impl.training.ranks import Crew, Harbour, Killed, X, build, together, with_groups
+from tests.impl.training.ranks import Crew, Harbour, Killed, X, break_connection, build, together, with_groups
 
 pytestmark = pytest.mark.usefixtures("loopback")
 
@@ -240,7 +240,7 @@ def test_what_is_registered_is_put_back_when_a_step_fails(store: Any) -> None:
             written.append((step.position, len(trainer.state_dict()["registered"]["random"]["drawn"])))
             if step.position in left:
                 left.remove(step.position)
-                trainer._participants.group.close()  # what a broken connection does
+                break_connection(trainer)
         return trainer, random, written
 
     (_, smooth, _), (trainer, random, written) = run(False), run(True)
@@ -268,7 +268,7 @@ def test_a_teacher_that_follows_the_model_does_so_once_for_each_position(store: 
             written.append(trainer.state_dict()["model"]["teacher.weight"].clone())
             if step.position in left:
                 left.remove(step.position)
-                trainer._participants.group.close()  # what a broken connection does
+                break_connection(trainer)
         return model.teacher, written
 
     (smooth, written), (teacher, again) = run(False), run(True)
@@ -291,7 +291,7 @@ def test_what_is_too_large_to_be_put_back_is_told_when_it_has_changed(
                 large.bias += 1
         if step.position in fails:
             fails.remove(step.position)
-            trainer._participants.group.close()  # what a broken connection does
+            break_connection(trainer)
     assert (
         len([told for told in caplog.messages if "changed what is registered as 'average', which is too much" in told])
         == 1
@@ -386,10 +386,8 @@ def lost(store: Any, **options: Any) -> list[Any]:
 def test_when_every_rank_that_held_the_state_is_gone_nobody_trains_on_from_nothing(store: Any) -> None:
     for error in lost(store):
         assert type(error) is StateLostError
-        assert (
-            "every rank that held the state is gone. The training had come to position 1 or further. Give a checkpoint"
-            in str(error)
-        )
+        assert "every rank that held the state is gone. The training had come to position 1 or further." in str(error)
+        assert "give a checkpoint to load_state_dict" in str(error)
 
 
 def test_starting_over_has_to_be_asked_for(store: Any) -> None:

@@ -10,10 +10,11 @@ from torch import nn
 from torch.optim.lr_scheduler import ReduceLROnPlateau, StepLR
 
 from coxless.errors import CorruptStoreError
-from coxless.training import Step
+from coxless.training import DataParallel, Step
 from coxless.training.group.sealed_store import NamedPrefix, SealedStore
 from coxless.training.state.training_state import TrainingState
-from tests.impl.training.ranks import Iteration, Member
+from coxless.training.state.transfer import digest_of
+from tests.impl.training.ranks import Crew, Harbour, Iteration, Member
 
 
 class Model(nn.Module):  # type: ignore[misc]  # torch's types are not followed
@@ -63,18 +64,18 @@ def test_a_metric_of_0_counts_and_none_does_not() -> None:
 # ---------------------------------------------------------------------------------------------------------------
 
 
-def test_a_state_that_could_not_be_loaded_is_a_mixture_until_one_is() -> None:
+def test_a_state_that_could_not_be_loaded_is_a_mixture_until_one_is(store) -> None:
     training, other = state(scheduler=stepping), state(scheduler=stepping)
+    trainer = DataParallel(Crew(Harbour(store, 1), 0), training.model, training.optimizer, training.scheduler)
     learned(other, 1)
     whole = other.state_dict()
     with pytest.raises(KeyError, match="the state has something registered as 'x', and here is nothing of that name"):
-        training.load_state_dict({**whole, "registered": {"x": {}}})
-    assert not training.known
+        trainer.load_state_dict({**whole, "registered": {"x": {}}})
     with pytest.raises(RuntimeError, match="interrupted half-way: this state is a mixture"):
-        training.state_dict()
-    training.load_state_dict(whole)
-    assert (training.known, training.position) == (True, 1)
-    assert training.digests() == other.digests()
+        trainer.state_dict()
+    trainer.load_state_dict(whole)
+    assert trainer.position == 1
+    assert digest_of(trainer.state_dict()) == digest_of(whole)
     assert learned(training, 1) == pytest.approx(0.5)
 
 

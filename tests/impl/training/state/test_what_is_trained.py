@@ -13,7 +13,7 @@ from torch import nn
 from coxless.training import DataParallel, DivergedError, StateMismatchError, StateTransferError, Step
 from coxless.training.group.agreement import weights_digest
 from tests.impl.training.joining import TOTAL, Trained, learn, refused, same, train, with_a_joiner
-from tests.impl.training.ranks import Harbour, build, seeding, together
+from tests.impl.training.ranks import OVERHEAD, Harbour, build, seeding, together
 
 pytestmark = pytest.mark.usefixtures("loopback")
 
@@ -93,7 +93,7 @@ def test_a_rank_whose_buffers_are_in_another_order_is_refused(store: Any) -> Non
         return model, optimizer
 
     first, second, third = with_a_joiner(store, make)
-    assert "buffers are not as they are on the rank that sent them" in refused(third, StateTransferError, first, second)
+    assert "buffers are not as on that rank" in refused(third, StateTransferError, first, second)
 
 
 def test_what_the_optimizer_does_not_train_is_looked_at_as_well_when_somebody_comes(store: Any) -> None:
@@ -224,7 +224,7 @@ def test_groups_that_all_ranks_add_at_the_same_position_cost_no_iteration(store:
     harbour = Harbour(store, 3)
     ranks = together([partial(train, harbour, rank, make, body) for rank in range(3)])
     assert same(*ranks)
-    assert harbour.number == 1 + TOTAL
+    assert harbour.number == OVERHEAD + TOTAL
 
 
 # --- weights that differ

@@ -12,7 +12,18 @@ from torch import nn
 
 from coxless.training import DataParallel, Step, batch_at
 from tests.impl.training.joining import Trained
-from tests.impl.training.ranks import BATCH, SAMPLES, TIMEOUT, Crew, Harbour, build_with_sgd, loss_of, same_as, together
+from tests.impl.training.ranks import (
+    BATCH,
+    OVERHEAD,
+    SAMPLES,
+    TIMEOUT,
+    Crew,
+    Harbour,
+    build_with_sgd,
+    loss_of,
+    same_as,
+    together,
+)
 
 pytestmark = pytest.mark.usefixtures("loopback")
 
@@ -197,7 +208,7 @@ def test_where_a_rank_skips_its_samples_the_mean_is_that_of_the_others(store: An
 
     reference = by_itself(lambda position: BATCH // 2 if position == 3 else BATCH)
     same_as(reference, together([partial(rank, 0), partial(rank, 1)]))
-    assert harbour.number == 1 + TOTAL
+    assert harbour.number == OVERHEAD + TOTAL
 
 
 def test_a_training_of_one_update_ends_well(store: Any) -> None:
@@ -211,4 +222,4 @@ def test_a_training_of_one_update_ends_well(store: Any) -> None:
         return trainer.position
 
     assert together([partial(rank, 0), partial(rank, 1)]) == [1, 1]
-    assert harbour.number == 2
+    assert harbour.number == OVERHEAD + 1
