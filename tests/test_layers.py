@@ -46,6 +46,7 @@ LAYERS: dict[str, set[str]] = {
     "coxless.training.machine": set(),
     "coxless.training.driver": {
         "coxless",
+        "coxless.stores",
         "coxless.protocol",
         "coxless.runtime",
         "coxless.training",

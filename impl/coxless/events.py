@@ -19,6 +19,7 @@ EVENTS = {
     "left_behind": "The others have gone on without this rank, and it comes back.",
     "suspected": "This rank takes another one, `suspect`, for dead: it was silent for the `heartbeat_timeout`.",
     "superseded": "A newer process of this rank has replaced this one, which ends.",
+    "update_skipped": "The update at a position is skipped: its gradients are not finite, or no rank has any.",
     "update_failed": "The update of an iteration does not count: a rank voted so, or none that made it is left.",
     "attempt_failed": "A step of `DataParallel` failed on this rank, with the reason.",
     "recovered": "`DataParallel` can train again after a failure, or after a rank has joined. The seconds of each "

@@ -311,10 +311,11 @@ class Supervisor:
     def _clean_up(self, folder: Path) -> None:
         """Delete the temporary folder, except for the state that the ranks of a failed run have saved there."""
         rescue = folder / _RESCUE_FOLDER
-        if self._outcome() == ALL_ENDED_WELL or not any(rescue.glob("position-*.pt")):
+        newest = max(rescue.rglob("position-*.pt"), key=os.path.getmtime, default=None)  # each crew has a folder
+        if self._outcome() == ALL_ENDED_WELL or newest is None:
             shutil.rmtree(folder, ignore_errors=True)
             return
-        self.rescued = rescue
+        self.rescued = newest.parent
         for entry in set(folder.iterdir()) - {rescue}:
             shutil.rmtree(entry, ignore_errors=True)
             with contextlib.suppress(OSError):

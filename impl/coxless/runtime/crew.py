@@ -96,6 +96,7 @@ class Crew:
         self._iteration: Iteration | None = None
         self._fast: FastPath | None = None
         self._vote: tuple[bool, bool | None] = (True, None)
+        self._without_update: Iteration | None = None
         self._left = False
         self._pid = os.getpid()
         self._before_leave = LeaveCallbacks()
@@ -237,6 +238,10 @@ class Crew:
         self._housekeeper.alive()
         self._housekeeper.beat_now()
 
+    def expect_no_update(self) -> None:
+        """Say that the present iteration is not meant to commit, as after a `break`: it is no failed update then."""
+        self._without_update = self._iteration
+
     def waited(self, seconds: float) -> None:
         """Say that this rank has waited for the others, outside of `advance`.
 
@@ -350,7 +355,7 @@ class Crew:
         housekeeper.iteration = iteration.number
         if iteration.rejoined:
             housekeeper.first, housekeeper.failed = iteration.number, 0
-        elif not iteration.committed:
+        elif not iteration.committed and previous is not self._without_update:
             housekeeper.failed += 1
             failed = iteration.number - 1
             message = "the update of iteration %d does not count"

@@ -176,7 +176,7 @@ class DataParallel:
             self._state,
             Transport(backend, timeout, bucket_bytes, reduce_dtype),
             Policy(max_attempts, compare_every, math.inf if start_over else 0, on_error, check_finite, seed_generators),
-            Storage(self._state, saver),
+            Storage(self._state, saver, crew),
             OwnSteps(optimizers, schedulers, scaler),
             _all(RecoveryTimes(), RecordedSteps(), *([] if observer is None else [observer]), *observers_of_training()),
         )

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from difflib import get_close_matches
+from importlib.metadata import entry_points
 from typing import Any
 
 import click
@@ -11,6 +12,7 @@ from coxless_model.runs.configuration import BUDGETS, configured
 from coxless_model.runs.configuration import configuration as configuration_of
 from coxless_model.spec.mutants import EQUIVALENT, MUTANTS, Mutant, by_name
 
+SYSTEMS = "coxless.systems"
 FAULTS = tuple(dict.fromkeys(budget for budgets in BUDGETS.values() for budget in budgets))
 USUAL = {"drawn": {"crashes": 1}, "hardened": {"crashes": 1, "restarts": 1}, "two-phase-commit": {}}
 """The faults that happen when none are asked for."""
@@ -68,6 +70,14 @@ def system_asked_for(what: str, options: dict[str, Any]) -> System:
     bounds: dict[str, Any] = {
         name: options[name] for name in ("ranks", "iterations", "min_ranks", "lag") if options[name] is not None
     }
+    if offered := _offered(what):
+        try:
+            system: System = offered(
+                what.partition(":")[2], given | bounds | ({"beyond": 1} if options["beyond"] else {})
+            )
+        except ValueError as error:
+            raise click.UsageError(str(error)) from None
+        return system
     if what in BUDGETS:
         given = given or dict(USUAL[what])
         bounds = {"ranks": 2, "iterations": 2} | bounds
@@ -88,6 +98,16 @@ def system_asked_for(what: str, options: dict[str, Any]) -> System:
         return configured(configuration)
     except ValueError as error:
         raise click.UsageError(str(error)) from None
+
+
+def _offered(what: str) -> Callable[..., Any] | None:
+    """What makes a system of another package, such as `training`: the model cannot import the library."""
+    return next((each.load() for each in entry_points(group=SYSTEMS, name=what.partition(":")[0])), None)
+
+
+def needs_liveness(what: str) -> bool:
+    """Whether a plain `coxless check` of this has to look at fair runs, too."""
+    return what not in BUDGETS and (_offered(what) is not None or mutant_named(what).liveness)
 
 
 def mutant_named(name: str) -> Mutant:

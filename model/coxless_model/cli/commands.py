@@ -25,9 +25,8 @@ from coxless_model.checker.simulation import simulate
 from coxless_model.checker.symmetry import NotSymmetric
 from coxless_model.checker.system import System
 from coxless_model.cli import report
-from coxless_model.cli.bounds import bounds, mutant_named, system_asked_for
+from coxless_model.cli.bounds import bounds, mutant_named, needs_liveness, system_asked_for
 from coxless_model.runs import corpus, itf
-from coxless_model.runs.configuration import BUDGETS
 from coxless_model.runs.mutant_runs import MutantResult, check_mutant
 from coxless_model.runs.random_faults import KINDS, fault_scenarios
 from coxless_model.spec.mutants import EQUIVALENT, MUTANTS
@@ -46,7 +45,7 @@ def _deprecated(context: click.Context, option: click.Parameter, value: object) 
 
 
 @click.command()
-@click.argument("what", metavar="[drawn|hardened|two-phase-commit|MUTANT]", default="hardened")
+@click.argument("what", metavar="[drawn|hardened|training|two-phase-commit|MUTANT]", default="hardened")
 @bounds
 @click.option(
     "--symmetry/--no-symmetry", default=True, help="Treat ranks as interchangeable (safety only).  [default: on]"
@@ -78,6 +77,10 @@ def check(context: click.Context, /, what: str, **options: Any) -> None:
     the name of a mutant, or `two-phase-commit` (to test the checker). If no fault is given, one rank may crash (and
     restart, in the hardened protocol). A violation is printed with a shortest run that leads to it.
 
+    `training` is the library's training machine, with the properties T1 to T5; `training:GUARD` is one of its mutants.
+    If no fault is given, any one may happen. There `--crashes` counts SIGTERM too, and `--failed-votes` counts
+    exceptions and failed collectives, transfers and saves.
+
     Exit code: 0 all properties hold, 1 violated, 2 wrong usage, 3 undetermined because a limit was reached.
     """
     system = system_asked_for(what, options)
@@ -90,7 +93,7 @@ def check(context: click.Context, /, what: str, **options: Any) -> None:
     # Everything that is asked for by name, or for the drawn protocol one counterexample of each of its promises.
     each = what == "drawn" and not asked
     safety = tuple(asked) or ((*DRAWN_PROMISES, DEADLOCK) if each else None)
-    fair = options["liveness"] or bool(goals & set(asked)) or (what not in BUDGETS and mutant_named(what).liveness)
+    fair = options["liveness"] or bool(goals & set(asked)) or needs_liveness(what)
     try:
         with _progress() as on_progress:
             if options["walks"]:

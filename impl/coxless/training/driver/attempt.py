@@ -24,7 +24,7 @@ from coxless.training.driver.retry_budget import first_line
 from coxless.training.group.agreement import exchange_rows
 from coxless.training.group.bucket import with_strides_of
 from coxless.training.group.crew_interface import CrewLike
-from coxless.training.machine.state import Need, Plan
+from coxless.training.machine.state import Need, Plan, Verdict
 from coxless.training.state.buffers import put_buffers
 from coxless.training.state.rollback import StepSnapshot
 from coxless.training.state.training_state import TrainingState
@@ -54,7 +54,7 @@ class Host(Protocol):
     def plan(self) -> Plan:
         """The outcome of the last rendezvous."""
 
-    def suspend(self, error: CollectiveError, need: Need, collectives: int) -> None:
+    def suspend(self, error: CollectiveError, need: Need, reach: int) -> None:
         """Advance the crew until the attempt is resumed or given up."""
 
     def averaged(self, seconds: float) -> None:
@@ -109,6 +109,12 @@ class Attempt:
         """How many the loop body has come through."""
         return len(self._log)
 
+    @property
+    def reach(self) -> int:
+        """How many collectives the loop body has come to before any of them failed, the one at its end included."""
+        failed = [number for number, (_, result) in enumerate(self._log, start=1) if result is None]
+        return failed[0] if failed else len(self._log) + (not self.unwound)
+
     # -- suspension
 
     def parcel(self) -> dict[str, Any]:
@@ -135,16 +141,16 @@ class Attempt:
             except CollectiveError as error:
                 self._connected, self._pending = False, name
                 if need is not None and not self.unwinds:
-                    self._host.suspend(error, need, len(self._log))
+                    self._host.suspend(error, need, len(self._log) + 1)
                 if self._connected:
                     continue
                 self._fail(error)
-                if self.unwinds:
-                    raise _Unwind from None
                 result = None
             else:
                 self.first = self._host.plan.first  # until here a rank that came back has played its old part
             self._log.append((name, result))
+            if self.unwinds and not self._connected:
+                raise _Unwind
             return result
         return self._replayed(name)
 
@@ -221,6 +227,11 @@ class Attempt:
         """The sum of a tensor over the roster. Raises IncompleteSumError."""
         self._host.sums = True
         total = self.all_reduce(tensor, Need.ROSTER)
+        if total is None and (self._host.crew.iteration.rejoined or self._host.plan.verdict is Verdict.CATCH_UP):
+            raise IncompleteSumError(
+                f"position {self.step.position}: the others have gone on without this rank, which waited for a sum. "
+                "Start it again, and it follows them"
+            )
         if total is None:
             raise incomplete_sum(self.step.position, str(self.failure))
         return total

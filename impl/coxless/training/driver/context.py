@@ -206,5 +206,5 @@ class Context(ABC):
             self.storage.rescue(partial(dict, state), final=True)
 
     @abstractmethod
-    def suspend(self, error: CollectiveError, need: Need, collectives: int) -> None:
+    def suspend(self, error: CollectiveError, need: Need, reach: int) -> None:
         """Advance the crew until the attempt is resumed or given up."""

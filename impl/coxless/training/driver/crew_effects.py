@@ -44,7 +44,8 @@ def vote(rank: Context) -> Event:
         rank.budget.failed()
         if now.dirty and now.need is None and rank.policy.keeps_ranks:
             rank.snapshot.secure()
-    rank.tell("decided", committed=counts(now, decided) and now.ballot is Ballot.UPDATE)
+    ready = now.ballot in (Ballot.UPDATE, Ballot.WORK)
+    rank.tell("decided", committed=counts(now, decided) and now.ballot is Ballot.UPDATE, ready=ready)
     rank.iteration = iteration
     return decided
 
@@ -55,6 +56,8 @@ def _advance(rank: Context) -> IterationLike:
         if now.ballot is Ballot.UPDATE and saver is not None:
             assert rank.attempt is not None and rank.attempt.update is not None
             saver.keep_up(rank.state.position + rank.attempt.update.positions)
+        if now.stopped and now.gap and hasattr(rank.crew, "expect_no_update"):
+            rank.crew.expect_no_update()
         yes = now.ballot in (Ballot.UPDATE, Ballot.WORK)
         iteration: IterationLike = rank.crew.advance(yes, holds=yes or now.holds)
     return iteration
@@ -103,6 +106,9 @@ def _tell_of_losses(rank: Context) -> None:
             "which rank %d brings",
             *(reached, source.position, source.rank),
         )
+    if now.kind is Kind.LOOP and rank.plan.uneven:
+        ended = [row.rank for row in rank.participants.rows if source.position >= row.total]
+        rank.warn_once("ranks %s made all updates that were asked for, and leave", ended)
     if source.position and now.first and not now.holds and not rank.state.values.state_dict():
         rank.warn_once(
             "this rank is the first participant from position %d on, and the variables of its script have begun "

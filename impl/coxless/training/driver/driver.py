@@ -82,7 +82,7 @@ class Driver(Context):
             except RuntimeError:
                 self.settle(by_error=True)
                 raise
-            phase = self._run(machine.Continued())
+            phase = self._run(machine.Continued(self.attempt.reach))
         self._loop = None
 
     def leave(self, token: object, by_error: bool) -> None:
@@ -101,7 +101,8 @@ class Driver(Context):
         self._loop = None
         self.own_steps.release()
         if self.machine.phase in (Phase.COMPUTE, Phase.SETTLED):
-            self._run(machine.Left(by_error=by_error and not self.broke))
+            assert self.attempt is not None
+            self._run(machine.Left(by_error and not self.broke, self.attempt.collectives))
         elif self.machine.phase in _EFFECTS:
             self._run(machine.Raised())
         self.broke = False
@@ -135,15 +136,15 @@ class Driver(Context):
         self._run(machine.Called(kind))
         return self.result
 
-    def suspend(self, error: CollectiveError, need: Need, collectives: int) -> None:
+    def suspend(self, error: CollectiveError, need: Need, reach: int) -> None:
         """Advance the crew until the attempt is resumed or given up."""
         self._note_failure(error)
-        self._run(machine.Suspended(need, collectives))
+        self._run(machine.Suspended(need, reach))
 
     def close(self, error: BaseException | None) -> None:
         """The script leaves the crew: wait until all have come through theirs, or else save what would be lost."""
         try:
-            self.settle(by_error=error is not None)
+            self.settle(by_error=True)  # within a loop body this rank leaves, and decides nothing
             if error is None and not self._advanced_outside():
                 self._run(machine.Called(Kind.CLOSE))
             elif isinstance(error, Exception) and not isinstance(error, DivergedError):

@@ -57,7 +57,8 @@ class Progress:
 
     def furthest(self) -> int:
         """How far the training had come at least; 0 if nothing was published."""
-        return max(parse_counter(keys.published(name), self._read(name) or "0") for name in (REACHED, FINISHED))
+        texts = {keys.published(name): self._read(name) for name in (REACHED, FINISHED)}
+        return max(0 if text is None else parse_counter(key, text) for key, text in texts.items())
 
     def ended(self, ending: Ending, name: str = ENDED) -> None:
         """Publish that the scripts have ended."""

@@ -21,6 +21,7 @@ from coxless.training.driver.journal import FinalState, scalars
 from coxless.training.driver.progress import Ending
 from coxless.training.machine import state as machine
 from coxless.training.machine.state import Event, Failure, Kind, Replica
+from coxless.training.machine.steps import heir
 
 logger = logging.getLogger(__name__)
 
@@ -57,7 +58,7 @@ def _take_checkpoint(rank: Context, ending: Ending | None) -> Event | None:
         rank.load(found)
         return None
     ended = ending is not None and "final" in found and position == ending.position
-    owner, roster = ending[2:] if ending is not None and ended else (min(now.ranks, default=now.rank), now.ranks)
+    owner, roster = ending[2:] if ending is not None and ended else (heir(now), now.ranks)
     rank.journal.read(found | {"owner": owner, "roster": roster})
     return machine.Behind(detached=ended)
 
@@ -96,6 +97,12 @@ def catch_up(rank: Context) -> Event:
     came = rank.participants.broadcast(parcel, source.rank)
     if now.call >= source.call:
         return machine.Done()
+    if now.holds and source.stopped:
+        logger.warning(
+            "rank %d has left the loop at position %d, and this rank follows it, since it came later and lacks the "
+            "variables of that script. A rank that is to leave alone calls crew.leave() in the loop body",
+            *(source.rank, source.position),
+        )
     rank.journal.read(came)
     return machine.Behind()
 

@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import logging
 import os
+import zlib
 from collections.abc import Callable, Mapping
+from pathlib import Path
 from typing import Any
 
 from coxless.runtime.config import RESCUE
+from coxless.stores.torch_stores import address
+from coxless.training.group.crew_interface import CrewLike
 from coxless.training.restart.checkpoints import Checkpoints
 from coxless.training.restart.saver import Saver
 from coxless.training.state.training_state import TrainingState
+from coxless.training.state.transfer import pack, unpack
 
 logger = logging.getLogger(__name__)
 
@@ -18,15 +23,20 @@ logger = logging.getLogger(__name__)
 class Storage:
     """Saves and finds states. A save that fails is logged, and ends nothing."""
 
-    def __init__(self, state: TrainingState, saver: Saver | None) -> None:
+    def __init__(self, state: TrainingState, saver: Saver | None, crew: CrewLike) -> None:
         self._state = state
         self.saver = saver
-        self._rescue = Checkpoints(os.environ[RESCUE], keep=1) if os.environ.get(RESCUE) else None
+        # A script may train several crews, one after the other.
+        name = f"{zlib.crc32(f'{crew.run_id} {address(crew.store)}'.encode()):08x}"
+        self._rescue = Checkpoints(Path(os.environ[RESCUE], name), keep=1) if os.environ.get(RESCUE) else None
 
     def save(self, state: Callable[[], Mapping[str, Any]], *, wait: bool = True) -> None:
         """Write a checkpoint now, if there is a folder for them."""
         if self.saver is not None:
-            self._write(self.saver, state, wait=wait)
+            self.saver.copy(self._state.position, state, self._state.structure().fixed)
+            self.saver.write()
+            if wait:
+                self.saver.finish()
 
     def rescue(self, state: Callable[[], Mapping[str, Any]], *, final: bool) -> None:
         """Save a state whose holders may all end now.
@@ -37,17 +47,16 @@ class Storage:
         if self.saver is not None and not final:
             self.save(state)
         elif self._rescue is not None:
-            self._write(Saver(self._rescue, 1, patience=0), state, wait=True)
-
-    def _write(self, saver: Saver, state: Callable[[], Mapping[str, Any]], *, wait: bool) -> None:
-        saver.copy(self._state.position, state, self._state.structure().fixed)
-        saver.write()
-        if wait:
-            saver.finish()
+            try:
+                self._rescue.write(unpack(*pack(state())), self._state.structure().fixed)
+            except Exception as error:  # noqa: BLE001  (it must not hide the error that ends the script)
+                logger.warning("the state cannot be saved to %s: %s", self._rescue.folder, error)
 
     def furthest(self, beyond: int) -> dict[str, Any] | None:
         """The furthest state on disk after a position. Raises what `Checkpoints.furthest` does."""
-        folders = [each for each in (self._rescue, self.saver and self.saver.checkpoints) if each]
+        # A first process finds there only what it has saved itself, for an earlier training of the same name.
+        restarted = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
+        folders = [each for each in (restarted and self._rescue, self.saver and self.saver.checkpoints) if each]
         found = [folder.furthest(self._state.structure().fixed, beyond=beyond) for folder in folders]
         best = max(filter(None, found), key=lambda state: state["position"], default=None)
         if best is not None and self.saver is not None and best is found[-1]:

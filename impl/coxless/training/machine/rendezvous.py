@@ -28,9 +28,10 @@ def status(state: State) -> Status:
         position=state.position,
         gap=state.gap,
         stopped=state.stopped,
+        reach=state.reach,
         floor=state.floor,
         waits=bool(awaited(state)),
-        suspended=0 if state.need is None else state.collectives + 1,
+        suspended=0 if state.need is None else state.reach,
         resumable=state.need is Need.ANYBODY or state.roster <= state.ranks,
     )
 
@@ -60,9 +61,13 @@ def plan(rows: Sequence[Status]) -> Plan:
 def _source(rows: Sequence[Status], holders: Sequence[Status]) -> Status:
     if not holders:
         return max(rows, key=lambda row: (row.replica != Replica.TORN, row.call, row.position, row.replica, -row.rank))
-    # A loop ends early for the crew when all holders that have been there longest have left it. A junior lacks the
-    # variables that such a decision goes by, and a single senior may have a reason of its own.
-    senior = min(holders, key=lambda row: (row.since, row.call, row.rank))
+    # A loop ends early for the crew when a holder that has been there longest has left it, unless another such holder
+    # has passed that place. A junior lacks the variables that decide it, and a single senior may have its own reason.
+    since = min(row.since for row in holders)
+    seniors = [row for row in holders if row.since == since]
+    ahead = max(seniors, key=lambda row: row.call)
+    passed = [row for row in seniors if not ahead.stopped or (row.position, row.reach) > (ahead.position, ahead.reach)]
+    senior = min((ahead, *passed), key=lambda row: row.call)
     return max((senior, *(row for row in holders if row.call == senior.call)), key=lambda row: row.suspended)
 
 

@@ -96,6 +96,7 @@ class Status(NamedTuple):
     position: int
     gap: int
     stopped: int
+    reach: int
     floor: int
     waits: int
     """It waits for a rank that is missing."""
@@ -158,6 +159,8 @@ class State(NamedTuple):
     """The last call has ended with an exception."""
     stopped: bool = False
     """The last call was a loop that the script has left early."""
+    reach: int = 0
+    """How many collectives the last loop body at this position has come to, the one at its end included."""
     gap: bool = False
     """No rendezvous has shown yet that the roster came through the code after the last call."""
     owner: int = -1
@@ -166,13 +169,13 @@ class State(NamedTuple):
     """The ranks that began the present attempt, or ended the last call."""
     need: Need | None = None
     """Set while the loop body is suspended in a collective."""
-    collectives: int = 0
-    """How many it had completed before that one."""
 
     number: int = 0
     """Of the present iteration."""
     ranks: frozenset[int] = frozenset()
     """Its participants."""
+    newcomers: frozenset[int] = frozenset()
+    """Where nobody holds the state: those that did not take part in the iteration before."""
     since: int = 0
     """The iteration from which on this rank takes part without a break."""
     listed: bool = False
@@ -217,18 +220,21 @@ class Called(NamedTuple):
 class Continued(NamedTuple):
     """It has come to the end of the loop body, or of the code after a decision."""
 
+    reach: int = 0
+
 
 class Left(NamedTuple):
     """It has left the loop."""
 
     by_error: bool
+    reach: int = 0
 
 
 class Suspended(NamedTuple):
     """A collective inside the loop body has failed, and the body waits for its result."""
 
     need: Need
-    collectives: int
+    reach: int
 
 
 # --- What came of an effect

@@ -51,6 +51,14 @@ def may_save(state: State) -> bool:
     return state.holds and state.first
 
 
+def heir(state: State) -> int:
+    """The first participant for the code after a final state that this rank has read from disk.
+
+    A rank that was there before may be past that code already.
+    """
+    return min(state.newcomers) if state.rank in state.newcomers else state.rank
+
+
 def counts(state: State, decided: Decided) -> bool:
     """Whether what this rank has voted for counts."""
     return decided.committed and not decided.rejoined and state.witnesses <= decided.stayed
@@ -87,7 +95,7 @@ def _abandon(state: State) -> State:
 
 def _give_up(state: State) -> State:
     """Let a suspended loop body go on without its collective."""
-    return _abandon(state)._replace(phase=Phase.COMPUTE, need=None, collectives=0)
+    return _abandon(state)._replace(phase=Phase.COMPUTE, need=None)
 
 
 # --- The script
@@ -106,15 +114,18 @@ def _left(state: State, event: Left) -> State:
         state = _abandon(state)
     if event.by_error:
         return _next(state._replace(kind=None, interrupted=True, grouped=False))
+    if state.behind:  # the crew has ended this loop already
+        return _next(state._replace(dirty=False))
     # What the script did before its `break` is meant to stay.
     owner = -1 if state.plan is None else state.plan.first
-    return state._replace(phase=Phase.COMPLETE, dirty=False, stopped=True, owner=owner)
+    reach = event.reach if state.phase is Phase.COMPUTE else -1  # all others have come through the same decision
+    return state._replace(phase=Phase.COMPLETE, dirty=False, stopped=True, owner=owner, reach=reach)
 
 
 def _suspended(state: State, event: Suspended) -> State:
     if state.behind or not state.holds:
         return _give_up(state)
-    return _next(_abandon(state)._replace(need=event.need, collectives=event.collectives))
+    return _next(_abandon(state)._replace(need=event.need, reach=event.reach))
 
 
 def _raised(state: State, event: Raised) -> State:
@@ -143,6 +154,7 @@ def _decided(state: State, event: Decided) -> State:
     state = state._replace(
         number=event.number,
         ranks=event.ranks,
+        newcomers=frozenset() if event.holders else event.ranks - event.stayed,
         since=event.number if event.rejoined or not state.since else state.since,
         listed=listed,
         orphaned=not event.holders,
@@ -208,7 +220,7 @@ def _synced(state: State, _: Done) -> State:
     if state.kind is Kind.LOOP and uneven:
         return _end_alone(state) if state.position >= state.total else _next(state)
     if state.need is not None:
-        return state._replace(phase=Phase.COMPUTE, need=None, collectives=0)
+        return state._replace(phase=Phase.COMPUTE, need=None)
     trains = state.kind is Kind.LOOP and state.position < state.total
     return state._replace(phase=Phase.BEGIN if trains else Phase.WORK)
 
@@ -225,7 +237,7 @@ def _reduced(state: State, event: Reduced) -> State:
 
 
 def _applied(state: State, event: Applied) -> State:
-    return state._replace(phase=Phase.APPLIED, replica=Replica.CURRENT, position=event.position)
+    return state._replace(phase=Phase.APPLIED, replica=Replica.CURRENT, position=event.position, reach=0)
 
 
 # --- The end of a call
@@ -300,9 +312,9 @@ STEPS: dict[tuple[Phase | None, type], Callable[[State, Any], State]] = {
     (Phase.SYNC, Done): _synced,
     (Phase.SYNC, Failed): _failed,
     (Phase.BEGIN, Began): lambda state, event: state._replace(
-        phase=Phase.COMPUTE, dirty=True, ballot=Ballot.NO, roster=event.roster
+        phase=Phase.COMPUTE, dirty=True, ballot=Ballot.NO, roster=event.roster, reach=0
     ),
-    (Phase.COMPUTE, Continued): lambda state, _: state._replace(phase=Phase.REDUCE),
+    (Phase.COMPUTE, Continued): lambda state, event: state._replace(phase=Phase.REDUCE, reach=event.reach),
     (Phase.COMPUTE, Suspended): _suspended,
     (Phase.COMPUTE, Left): _left,
     (Phase.REDUCE, Waited): _waited,

@@ -1,0 +1,66 @@
+"""The training machine without one of its guards. The mutants are made from its source, so none can be forgotten."""
+
+import ast
+import inspect
+from collections.abc import Iterator
+from difflib import get_close_matches
+from types import ModuleType
+from typing import NamedTuple
+
+from coxless.training.machine import rendezvous, steps
+from coxless_traces.training.world import Machine
+
+_MODULES = (rendezvous, steps)
+
+
+class Guard(NamedTuple):
+    """A condition in the machine."""
+
+    name: str
+    """The function, and the number of the condition in it: "due.3"."""
+    text: str
+    """The function, and the condition as it is written."""
+
+
+def _conditions(tree: ast.Module) -> Iterator[tuple[Guard, ast.expr, bool]]:
+    """Each operand of `and` and `or` and each other test, with the constant that removes it."""
+    for function in (node for node in tree.body if isinstance(node, ast.FunctionDef)):
+        found: list[tuple[ast.expr, bool]] = []
+        for node in ast.walk(function):
+            test = node.guard if isinstance(node, ast.match_case) else getattr(node, "test", None)
+            if isinstance(node, ast.BoolOp):
+                found += [(each, isinstance(node.op, ast.And)) for each in node.values]
+            if test is not None and not isinstance(node, ast.Assert):
+                found.append((test, False))
+        found.sort(key=lambda each: (each[0].lineno, each[0].col_offset))
+        for number, (test, constant) in enumerate(found, start=1):
+            name = function.name.lstrip("_")
+            yield Guard(f"{name}.{number}", f"{name}: {ast.unparse(test)} -> {constant}"), test, constant
+
+
+def guards() -> list[Guard]:
+    """All guards."""
+    return [guard for module in _MODULES for guard, *_ in _conditions(ast.parse(inspect.getsource(module)))]
+
+
+def mutated(name: str) -> Machine:
+    """The machine without this guard. Raises ValueError for an unknown name."""
+    if name not in (names := [guard.name for guard in guards()]):
+        near = get_close_matches(name, names, cutoff=0)
+        raise ValueError(f"the training machine has no guard {name!r}; it has {len(names)}, such as {', '.join(near)}")
+    meeting, stepping = (_without(module, name) for module in _MODULES)
+    vars(stepping)["rendezvous"] = meeting
+    return Machine(stepping.transition, stepping.may_save, stepping.heir, meeting.status, meeting.awaited)
+
+
+def _without(module: ModuleType, name: str) -> ModuleType:
+    tree = ast.parse(inspect.getsource(module))
+    removed = {test: constant for guard, test, constant in _conditions(tree) if guard.name == name}
+
+    class Remove(ast.NodeTransformer):
+        def visit(self, node: ast.AST) -> ast.AST:
+            return ast.Constant(removed[node]) if node in removed else self.generic_visit(node)
+
+    copy = ModuleType(module.__name__)
+    exec(compile(ast.fix_missing_locations(Remove().visit(tree)), f"<mutant {name}>", "exec"), vars(copy))
+    return copy

@@ -1,0 +1,342 @@
+"""A training job as a system for the checker. The crew is taken for what S1 to S8 promise: one atomic decision.
+
+A step that concerns one process alone commutes with those of the others, so only the lowest such rank moves.
+"""
+
+from collections.abc import Hashable, Iterable, Iterator, Mapping
+from typing import Any
+
+from coxless.training.machine import state as events
+from coxless.training.machine.state import Kind, Phase, Replica
+from coxless.training.machine.state import State as MachineState
+from coxless_model.checker.system import ENVIRONMENT, Action, Goal, Invariant, Situation, State, Step
+from coxless_traces.training.effects import Effects
+from coxless_traces.training.mutants import mutated
+from coxless_traces.training.world import SCRIPTS, Budgets, Copy, Machine, Process, Saved, Script, World
+
+Move = tuple[Action, World]
+PROPERTIES = {
+    "T1": "A committed update is applied once, an aborted one is rolled back once, and nothing else is. Torn state is "
+    "never sent or saved.",
+    "T2": "The job exits 0 only if it has finished, the code after the loop included.",
+    "T3": "A collective in the script has the part of every rank among which its work was divided.",
+    "T4": "The training never begins again from nothing, and never drops the state of a holder.",
+    "T5": "A run with faults ends as the run without, unless it fails loudly for want of a rank or of the state.",
+}
+ONE_FAULT = Budgets(crashes=1, restarts=2, suspicions=1, failed_votes=1, in_all=1)
+_PRIVATE = {Phase.BEGIN, Phase.APPLIED, Phase.SETTLED, Phase.ROLL_BACK, Phase.SKIP, Phase.COMPLETE, Phase.COMPUTE}
+_FAULT = "fault"
+
+
+class Training:
+    """See `coxless_model.checker.system.System`. The whole job is the shared part."""
+
+    def __init__(
+        self,
+        ranks: int,
+        iterations: int,
+        budgets: Budgets,
+        *,
+        machine: Machine = Machine(),  # noqa: B008  (immutable)
+        scripts: Iterable[Script] = SCRIPTS,
+    ) -> None:
+        self._ranks, self._budgets, self._scripts = ranks, budgets, tuple(scripts)
+        self._machine, self._effects = machine, Effects(machine, iterations)
+        limits = {name: count for name, count in budgets._asdict().items() if count != Budgets._field_defaults[name]}
+        faults = ", ".join(f"{name.replace('_', ' ')} {count}" for name, count in limits.items())
+        self.name = f"training, {ranks} ranks, {iterations} iterations, {faults or 'no faults'}"
+        self.invariants = tuple(_invariant(name, meaning) for name, meaning in PROPERTIES.items())
+        self.goals = (Goal("L1", _has_ended, lambda state: False),)
+        self.situations = (Situation("the job exits 0", lambda _, __, after: _succeeded(after.shared)),)
+
+    def initial(self) -> State:
+        return State(World(self._budgets), (None,))
+
+    def local_steps(self, rank: int, shared: Any, local: Any) -> Iterable[Step]:
+        return ()
+
+    def permute_shared(self, shared: Any, perm: tuple[int, ...]) -> Any:
+        return shared
+
+    def permute_local(self, local: Any, perm: tuple[int, ...]) -> Any:
+        return local
+
+    def permute_action(self, action: Action, perm: tuple[int, ...]) -> Action:
+        return action
+
+    def fair(self, action: Action) -> Hashable | None:
+        return None if action.note == _FAULT else action.rank
+
+    def shared_steps(self, shared: World) -> Iterator[Move]:
+        if shared.script is None:
+            for script in self._scripts:
+                processes = tuple(Process(MachineState(rank, script.waiting)) for rank in range(self._ranks))
+                yield _action(ENVIRONMENT, f"run {script.name}"), shared._replace(script=script, processes=processes)
+        elif not shared.ghost.wrong:
+            yield from ((action, self._judged(after)) for action, after in self._moves(shared))
+
+    def _moves(self, world: World) -> Iterator[Move]:
+        living = world.living()
+        own = {rank: list(self._effects.steps(world, rank)) for rank in living}
+        private = [rank for rank, each in living.items() if own[rank] and _is_private(each)]
+        for rank in private[:1] or living:
+            yield from ((_action(rank, name), after) for name, after in own[rank])
+            yield from self._faults(world, rank)
+        if not private:
+            yield from self._decisions(world)
+            yield from self._collectives(world)
+
+    # -- faults
+
+    def _faults(self, world: World, rank: int) -> Iterator[Move]:
+        effects, process = self._effects, world.of(rank)
+        machine = process.machine
+        phase = machine.phase
+        if world.budgets.crashes:
+            spent = world.spend("crashes")
+            yield _action(rank, "SIGKILL", _FAULT), effects.ends(spent, rank, 137)
+            if machine.kind is Kind.LOOP and phase in (Phase.VOTE, Phase.WAIT, Phase.RENDEZVOUS, Phase.BEGIN):
+                yield _action(rank, "SIGTERM", _FAULT), effects.ends(effects.save(spent, rank), rank, 143)
+        if not world.budgets.failed_votes:
+            return
+        spent = world.spend("failed_votes")
+        if phase is Phase.APPLY:
+            spent = spent.but(rank, copy=process.copy._replace(torn=True))
+        if phase in (Phase.COMPUTE, Phase.APPLY, Phase.APPLIED, Phase.VOTE) or process.at == "gap":
+            yield _action(rank, "exception", _FAULT), effects.raises(spent, rank)
+            if machine.kind is Kind.LOOP:
+                caught = effects.raises(spent, rank, caught=True)
+                lost = not any(each.machine.holds for each in caught.living().values())
+                yield (
+                    _action(rank, "exception, steps() again", _FAULT),
+                    caught.note(excused=world.ghost.excused or lost),
+                )
+        if phase is Phase.VOTE and process.vote is not None and machine.kind in (Kind.LOOP, Kind.CLOSE):
+            yield _action(rank, "time out", _FAULT), effects.raises(spent, rank, caught=True, unreachable=True)
+        if phase is Phase.WAIT:
+            in_vain = events.Waited(self._machine.awaited(machine))
+            yield _action(rank, "wait in vain", _FAULT), effects.feed(spent, rank, in_vain).note(excused=True)
+        if phase is Phase.WORK and machine.kind in (Kind.LOOP, Kind.CLOSE):
+            for _, after in effects.steps(spent, rank):
+                unsaved = after._replace(checkpoint=world.checkpoint, rescued=world.rescued)
+                yield _action(rank, "failed save", _FAULT), unsaved.note(excused=True)
+
+    # -- the crew
+
+    def _decisions(self, world: World) -> Iterator[Move]:
+        living = world.living()
+        silent = [rank for rank, each in living.items() if each.member and each.vote is None]
+        voters = {rank: each for rank, each in living.items() if each.vote is not None}
+        if not voters or (not world.joins and len(voters) < len(living)):
+            return
+        if not silent:
+            yield _action(ENVIRONMENT, "decide"), _decided(world, voters)
+        elif len(silent) == 1 and world.budgets.suspicions:
+            after = world.spend("suspicions").but(silent[0], member=False, veteran=False).note(excused=True)
+            yield _action(silent[0], "be left behind", _FAULT), _decided(after, voters)
+
+    def _collectives(self, world: World) -> Iterator[Move]:
+        living = world.living()
+        waiting = {rank: name for rank, each in living.items() if (name := self._collective_of(each))}
+        members = sorted(world.members)
+        there = [rank for rank in members if rank in living and living[rank].member and living[rank].vote is None]
+        names = {waiting[rank] for rank in there if rank in waiting}
+        broken = len(there) < len(members) or len(names) > 1
+        for rank, name in waiting.items():
+            if broken or rank not in there or living[rank].decision:
+                yield _action(rank, f"{name} fails"), self._fails(world, rank)
+                return
+            if world.budgets.failed_votes and not waiting.keys() >= {*members}:
+                yield _action(rank, f"{name} times out", _FAULT), self._fails(world.spend("failed_votes"), rank)
+        if names and waiting.keys() >= {*members}:
+            (name,) = names
+            complete = getattr(self, f"_{name}")
+            yield _action(ENVIRONMENT, name), complete(world, members, members)
+            for rank in members if world.budgets.failed_votes and len(members) > 1 else ():
+                after = complete(world.spend("failed_votes"), members, [each for each in members if each != rank])
+                yield _action(rank, f"{name} fails only here", _FAULT), self._fails(after, rank)
+                if name == "sync" and not living[rank].machine.holds:
+                    torn = self._effects.feed(after, rank, events.Loading()).but(rank, copy=Copy(torn=True))
+                    yield _action(rank, "failed transfer", _FAULT), self._effects.raises(torn, rank, caught=True)
+
+    def _collective_of(self, process: Process) -> str | None:
+        machine = process.machine
+        if machine.phase is Phase.COMPUTE:
+            return "body" if process.at == "collective" else None
+        if machine.phase is Phase.REDUCE:
+            return None if process.doomed else "reduce"
+        if machine.phase is Phase.WORK:
+            return "work" if machine.kind in (Kind.EVALUATE, Kind.SUM) else None
+        together = (Phase.RENDEZVOUS, Phase.CATCH_UP, Phase.SYNC)
+        return machine.phase.name.lower() if machine.phase in together else None
+
+    def _fails(self, world: World, rank: int) -> World:
+        effects, process = self._effects, world.of(rank)
+        if process.machine.phase is not Phase.COMPUTE:
+            return effects.feed(world, rank, events.Failed())
+        return effects.suspends(world, rank)
+
+    def _rendezvous(self, world: World, members: list[int], done: list[int]) -> World:
+        met = events.Met(tuple(self._machine.status(world.of(rank).machine) for rank in members))
+        for rank in done:
+            world = self._effects.feed(world, rank, met)
+        return world
+
+    def _source(self, world: World, members: list[int]) -> Process:
+        plan = world.of(members[0]).machine.plan
+        assert plan is not None
+        return world.of(plan.source.rank)
+
+    def _catch_up(self, world: World, members: list[int], done: list[int]) -> World:
+        source = self._source(world, members)
+        sent = Saved(source.final, source.journal, bool(source.final), source.machine.owner, source.machine.roster)
+        for rank in done:
+            behind = world.of(rank).machine.call < source.machine.call
+            if behind:
+                world = world.but(rank, journal=sent.journal, pending=sent, final=None)
+            world = self._effects.feed(world, rank, events.Behind() if behind else events.Done())
+        return world
+
+    def _sync(self, world: World, members: list[int], done: list[int]) -> World:
+        effects, source = self._effects, self._source(world, members)
+        plan, closes = source.machine.plan, source.machine.kind is Kind.CLOSE
+        assert plan is not None
+        sent, rank = effects.state_of(source), source.machine.rank
+        holders = [world.of(each) for each in members if world.of(each).machine.holds]
+        if not closes:
+            world = effects.checked(world, rank, sent, "sends")
+            dropped = any(each.copy.updates > sent.updates for each in holders)
+            anew = world.reached and source.machine.replica is Replica.FRESH
+            world = world.require(not (dropped or anew), "T4", f"all go on from {sent} of rank {rank}")
+            if not plan.overwrite and len({effects.state_of(each) for each in holders}) > 1:
+                world = effects.loud(world, rank, "the replicas differ")
+        for each in done:
+            process = world.of(each)
+            world = world.but(each, journal=process.journal[: process.machine.call])
+            if not closes and process.machine.need is None:
+                world = effects.load(world, each, sent).but(
+                    each, roster=source.roster if source.machine.need else frozenset()
+                )
+            elif not closes:
+                world = world.but(each, doomed=not process.roster <= {*members})
+            if source.machine.kind not in (Kind.CLOSE, Kind.SUM):
+                world = world.but(each, final=None)
+            world = effects.feed(world, each, events.Done())
+        return world
+
+    def _body(self, world: World, members: list[int], done: list[int]) -> World:
+        rosters = {world.of(rank).roster for rank in members}
+        whole = len(rosters) == 1 and rosters.pop() <= {*members}
+        if world.script is not None and world.script.body == "sum":
+            world = world.require(whole, "T3", f"ranks {members} complete a sum that was divided otherwise")
+        for rank in done:
+            world = world.but(rank, at="end")
+        return world
+
+    def _reduce(self, world: World, members: list[int], done: list[int]) -> World:
+        copies = {world.of(rank).copy._replace(shard=-1) for rank in members}
+        world = world.require(len(copies) == 1, "T1", f"ranks {members} average the gradients of {sorted(copies)}")
+        for rank in done:
+            early = bool(world.script and world.script.body)
+            world = self._effects.feed(world.but(rank, copy=min(copies)), rank, events.Reduced(early))
+        return world
+
+    def _work(self, world: World, members: list[int], done: list[int]) -> World:
+        for rank in done:
+            process = world.of(rank)
+            whole = process.machine.kind is not Kind.SUM or process.machine.roster <= {*members}
+            world = world.require(whole, "T3", f"ranks {members} complete a sum that was divided otherwise")
+            world = self._effects.feed(
+                self._effects.checked(world, rank, process.copy, "evaluates"), rank, events.Done()
+            )
+        return world
+
+    # -- after each step
+
+    def _judged(self, world: World) -> World:
+        for rank, process in world.living().items():
+            given_up = process.machine.phase is Phase.COMPUTE and process.at == "collective" and process.doomed
+            if given_up and not self._resumed(process):
+                assert world.script is not None
+                if world.script.body == "evaluate":  # it computes all batches by itself
+                    world = world.but(rank, at="end")
+                else:
+                    # Behind: the others have had this sum, and have left the loop. Its next process follows them.
+                    world = world if process.machine.behind else self._effects.loud(world, rank, "a sum lacks a part")
+                    world = self._effects.raises(world, rank)
+        return self._ended(world) if _succeeded(world) else world
+
+    def _resumed(self, process: Process) -> bool:
+        plan = process.machine.plan
+        return process.machine.holds and plan is not None and plan.verdict is events.Verdict.GO
+
+    def _ended(self, world: World) -> World:
+        script, iterations = world.script, self._effects.iterations
+        assert script is not None
+        kinds = [kind for kind, _ in script.calls]
+        results = [*world.ghost.saved, *[world.ghost.once] * (Kind.ONCE in kinds)]
+        world = world.require(all(results), "T2", "the job exits 0, and has not saved its model")
+        total = iterations + kinds.count(Kind.LOOP) - 1
+        wanted = {(total, total + (script.breaks == "all"))}
+        if script.breaks == "variable":  # the decision is lost with the last script that knows of it
+            wanted = {(total - 1, total), *([(total, total)] if world.ghost.excused else [])}
+        elif script.breaks == "rank 0" and len(kinds) == 1:  # alone in the crew, it decides for it
+            wanted |= {(total - 1, total - 1)} if world.budgets != self._budgets else set()
+        for copy in filter(None, results):
+            right = not copy.torn and copy[:2] in wanted
+            world = world.require(right, "T5", f"the job exits 0 with {copy}")
+        return world
+
+
+def _decided(world: World, voters: Mapping[int, Process]) -> World:
+    votes = {rank: each.vote for rank, each in voters.items() if each.member and each.vote}
+    committed = bool(votes) and all(yes for yes, _ in votes.values())
+    ranks, stayed = frozenset(voters), frozenset(votes)
+    holders = frozenset(rank for rank, (_, holds) in votes.items() if holds)
+    same_epoch = committed and ranks == stayed == world.members
+    world = world._replace(members=ranks, joins=world.joins + (ranks != stayed))
+    for rank in ranks:
+        decision = events.Decided(world.joins, ranks, stayed, holders, committed, rank not in stayed, same_epoch)
+        world = world.but(rank, vote=None, decision=decision, member=True)
+    return world
+
+
+def _is_private(process: Process) -> bool:
+    machine = process.machine
+    reads = machine.phase is Phase.VOTE and process.decision is not None
+    return reads or machine.phase in _PRIVATE or (machine.phase is Phase.SCRIPT and process.at == "call")
+
+
+def _action(rank: int, name: str, note: str = "") -> Action:
+    return Action(rank, name, None, None, note)
+
+
+def _succeeded(world: World) -> bool:
+    return bool(world.processes) and all(each == 0 for each in world.processes)
+
+
+def _has_ended(state: State) -> bool:
+    """Every rank's script ends."""
+    world: World = state.shared
+    return world.script is not None and (not world.living() or world.ghost.wrong is not None)
+
+
+def _invariant(name: str, meaning: str) -> Invariant:
+    def check(state: State) -> str | None:
+        wrong = state.shared.ghost.wrong
+        return str(wrong[1]) if wrong is not None and wrong[0] == name else None
+
+    check.__doc__ = meaning
+    return Invariant(name, check)
+
+
+def configured(variant: str, options: Mapping[str, int]) -> Training:
+    """The system for `coxless check training` and `training:MUTANT`. Raises ValueError for an unknown option."""
+    faults = Budgets._fields[:-1]
+    if unknown := sorted(options.keys() - {"ranks", "iterations", *faults}):
+        known = ", ".join(f"--{name.replace('_', '-')}" for name in ("ranks", "iterations", *faults))
+        raise ValueError(f"training has no --{unknown[0].replace('_', '-')}; it has {known}")
+    given = {name: options[name] for name in faults if name in options}
+    machine = mutated(variant) if variant else Machine()
+    budgets = Budgets(**given) if given else ONE_FAULT
+    return Training(options.get("ranks", 2), options.get("iterations", 2), budgets, machine=machine)

@@ -1,0 +1,175 @@
+"""The state of a modelled job. A model is two counters here, so that every lost or doubled change shows."""
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from coxless.training.driver.journal import Entry
+from coxless.training.driver.progress import Ending
+from coxless.training.machine import rendezvous, steps
+from coxless.training.machine.state import Decided, Event, Kind, State, Status, Waiting
+
+
+class Machine(NamedTuple):
+    """The functions under test."""
+
+    transition: Callable[[State, Event], State] = steps.transition
+    may_save: Callable[[State], bool] = steps.may_save
+    heir: Callable[[State], int] = steps.heir
+    status: Callable[[State], Status] = rendezvous.status
+    awaited: Callable[[State], frozenset[int]] = rendezvous.awaited
+
+
+class Script(NamedTuple):
+    """What all ranks run. After its calls the first participant saves the model, inside the crew and outside."""
+
+    name: str
+    calls: tuple[tuple[Kind, int], ...]
+    """Each with the number of updates by which its total exceeds the bound on iterations."""
+    waiting: Waiting = Waiting.BETWEEN_CALLS
+    folder: bool = True
+    """There is a folder for checkpoints."""
+    body: str = ""
+    """A collective in the loop body: "sum" or "evaluate". The first participant logs its result."""
+    breaks: str = ""
+    """Who leaves the first loop in its last step: "all"; those with a "variable" of all steps; or "rank 0"."""
+
+
+_LOOP, _MORE = (Kind.LOOP, 0), (Kind.LOOP, 1)
+SCRIPTS = (
+    Script("a plain loop", (_LOOP,), folder=False),
+    Script("a loop without restarts to wait for", (_LOOP,), Waiting.NEVER, body="sum"),
+    Script("a sum in the loop body", (_LOOP,), body="sum"),
+    Script("an evaluation in the loop body", (_LOOP,), body="evaluate"),
+    Script("fixed ranks", (_LOOP, (Kind.SUM, 0)), Waiting.ALWAYS, folder=False),
+    Script("two phases", (_LOOP, _MORE), breaks="all"),
+    Script("an early stop by a variable", (_LOOP,), breaks="variable"),
+    Script("a rank that leaves its loop alone", (_LOOP,), breaks="rank 0"),
+    Script("a rank that begins its next loop alone", (_LOOP, _MORE), breaks="rank 0"),
+    Script("a phase that ends by a sum", (_LOOP, _MORE), body="sum", breaks="all"),
+    Script("a final test and save", (_LOOP, (Kind.EVALUATE, 0), (Kind.ONCE, 0))),
+)
+
+
+class Copy(NamedTuple):
+    """A replica."""
+
+    updates: int = 0
+    """Steps of the optimizer."""
+    passes: int = 0
+    """Forward passes, as a BatchNorm counts them."""
+    shard: int = -1
+    """The rank whose own samples have changed the buffers since the last all-reduce."""
+    torn: bool = False
+
+
+class Saved(NamedTuple):
+    """A state with its journal, on disk or on its way to a rank."""
+
+    copy: Copy | None
+    """None: only weights to look at."""
+    journal: tuple[Entry, ...]
+    final: bool
+    owner: int = -1
+    roster: frozenset[int] = frozenset()
+
+
+class Process(NamedTuple):
+    """One life of a rank."""
+
+    machine: State
+    line: int = 0
+    """The next call of its script."""
+    at: str = "call"
+    """Where its script is: before a "call", in the "gap" after one, or in a loop body: "top", "collective", "end"."""
+    copy: Copy = Copy()
+    snapshot: Copy | None = None
+    roster: frozenset[int] = frozenset()
+    """Among whom its attempt divides the batch."""
+    doomed: bool = False
+    journal: tuple[Entry, ...] = ()
+    final: Copy | None = None
+    pending: Saved | None = None
+    vote: tuple[bool, bool] | None = None
+    """Yes, and whether it holds the state."""
+    decision: Decided | None = None
+    """Made, and not read yet."""
+    member: bool = False
+    veteran: bool = False
+    """Its variables have seen every step."""
+
+
+class Budgets(NamedTuple):
+    """How often each fault may still happen."""
+
+    crashes: int = 0
+    """SIGKILL or SIGTERM."""
+    restarts: int = 0
+    suspicions: int = 0
+    failed_votes: int = 0
+    """A collective, a transfer or a save fails, or the script raises an exception."""
+    in_all: int = 100
+    """All of these together, restarts apart."""
+
+
+class Ghost(NamedTuple):
+    """What the properties remember."""
+
+    wrong: tuple[str, str] | None = None
+    saved: tuple[Copy | None, Copy | None] = (None, None)
+    """What the script has saved after its calls: inside the crew, and after leaving it."""
+    once: Copy | None = None
+    logged: frozenset[int] = frozenset()
+    """The positions whose result a first participant has logged."""
+    excused: bool = False
+    """A rank was waited for in vain, a save has failed, or all holders were lost: the job may fail loudly."""
+
+
+class World(NamedTuple):
+    """A job."""
+
+    budgets: Budgets
+    script: Script | None = None
+    processes: tuple[Process | int, ...] = ()
+    """An integer is the exit code of a rank that has ended for good."""
+    members: frozenset[int] = frozenset()
+    """Of the present iteration; some may be dead."""
+    joins: int = 0
+    """Stands for the iteration number, of which the machine needs only the order of the ranks' arrivals."""
+    reached: int = 0
+    ending: Ending | None = None
+    checkpoint: Saved | None = None
+    rescued: Saved | None = None
+    ghost: Ghost = Ghost()
+
+    def living(self) -> dict[int, Process]:
+        """The processes, by rank."""
+        return {rank: each for rank, each in enumerate(self.processes) if isinstance(each, Process)}
+
+    def of(self, rank: int) -> Process:
+        """The process of a rank that has one."""
+        process = self.processes[rank]
+        assert isinstance(process, Process)
+        return process
+
+    def put(self, rank: int, process: Process | int) -> "World":
+        """With another process of a rank."""
+        return self._replace(processes=(*self.processes[:rank], process, *self.processes[rank + 1 :]))
+
+    def but(self, rank: int, **fields: Any) -> "World":
+        """With other fields of a rank's process."""
+        return self.put(rank, self.of(rank)._replace(**fields))
+
+    def note(self, **fields: Any) -> "World":
+        """With other fields of the ghost."""
+        return self._replace(ghost=self.ghost._replace(**fields))
+
+    def require(self, holds: object, name: str, wrong: str) -> "World":
+        """Note the first violation of a property."""
+        return self if holds or self.ghost.wrong else self.note(wrong=(name, wrong))
+
+    def spend(self, budget: str) -> "World":
+        """With one fault less to come."""
+        left = self.budgets._replace(**{budget: getattr(self.budgets, budget) - 1})
+        if budget != "restarts":
+            left = left._replace(in_all=left.in_all - 1) if left.in_all > 1 else Budgets(restarts=left.restarts)
+        return self._replace(budgets=left)
