@@ -34,6 +34,7 @@ SEEDS = {
     Setup(): (range(1, 7), 300.0),
     Setup(3, "etcd"): (range(1, 5), 60.0),
     Setup(4, loop="training"): (range(1, 5), 60.0),
+    Setup(3, loop="job"): (range(1, 9), 30.0),
     Setup(4, hosts=2): (range(1, 5), 100.0),
 }
 
@@ -170,9 +171,9 @@ def test_only_a_run_that_has_covered_something_new_is_varied() -> None:
 
 
 def test_a_schedule_is_a_function_of_the_seed_and_can_be_kept_in_a_file(tmp_path: Path) -> None:
-    schedule = plan(7, Setup(), 3600.0)
+    schedule, whole_job = plan(7, Setup(), 3600.0), EVERYTHING._replace(loop="job")
     assert schedule == plan(7, Setup(), 3600.0) != plan(8, Setup(), 3600.0)
-    assert {fault.kind for seed in range(60) for fault in plan(seed, EVERYTHING, 3600.0)} == set(KINDS)
+    assert {fault.kind for seed in range(60) for fault in plan(seed, whole_job, 3600.0)} == set(KINDS)
     write(tmp_path / "faults.json", schedule)
     assert read(tmp_path / "faults.json", Setup()) == schedule
 

@@ -47,7 +47,7 @@ EVERY = 10.0
     type=click.Choice(tuple(LOOPS)),
     default="numbers",
     show_default=True,
-    help="What the ranks run: the bare crew, or DataParallel with a small model.",
+    help="What the ranks run: the bare crew, DataParallel with a small model, or a whole script with checkpoints.",
 )
 @click.option("--hosts", type=click.IntRange(min=2), help="Make it a crew of so many hosts, which share the ranks.")
 @click.option("--guided", is_flag=True, help="Vary the runs that cover something new, in place of two in three seeds.")
@@ -94,8 +94,8 @@ def simulate(
         raise click.UsageError(f"--minutes {minutes} has no end: give a number.")
     if hosts and ranks % hosts:
         raise click.UsageError(f"{ranks} ranks cannot be shared evenly among {hosts} hosts: take --ranks {2 * hosts}.")
-    if loop == "training" and ranks > BATCH:
-        raise click.UsageError(f"--loop training has samples for {BATCH} ranks at most, not for {ranks}.")
+    if loop != "numbers" and ranks > BATCH:
+        raise click.UsageError(f"--loop {loop} has samples for {BATCH} ranks at most, not for {ranks}.")
     if store == "etcd" and find_spec("aetcd") is None:
         raise click.UsageError("--store etcd needs the extra 'etcd': pip install 'coxless[etcd]'")
     setup = Setup(ranks, store, loop, hosts or 0)

@@ -11,7 +11,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
-from coxless_traces.simulation.faults import NOBODYS, Fault
+from coxless_traces.simulation.faults import NOBODYS, OF_A_JOB, Fault
 from coxless_traces.simulation.machine.scheduler import Process
 from coxless_traces.simulation.world import Place, World
 
@@ -87,6 +87,8 @@ class Director:
         self._settling = False
         if fault.kind in ("lose store", "lose local store"):
             return all_train
+        if fault.kind == "kill all":
+            return world.disk.newest > 0
         if fault.kind in (*NOBODYS, "slow rank", "fail", "clock"):
             return True
         struck = self._struck(fault)
@@ -117,8 +119,24 @@ class Director:
         self._acting.append((fault.kind, over))
         self._changes = 0.0
         do = self._to_the_store if fault.kind in (*NOBODYS, "lose local store") else self._to_a_rank
-        for undo in do(fault, over):
+        for undo in (self._to_the_job if fault.kind in OF_A_JOB else do)(fault, over):
             world.scheduler.call_at(over, undo)
+
+    def _to_the_job(self, fault: Fault, over: float) -> Iterator[Callable[[], object]]:
+        """Do the fault, and yield what ends it."""
+        world = self._world
+        if fault.kind != "kill all":
+            condition = fault.kind.removesuffix(" disk")
+            setattr(world.disk, condition, True)
+            yield partial(setattr, world.disk, condition, False)
+            return
+        world.disk.all_died()
+        world.orphaned.update(world.server.held())
+        for place in world.places:
+            place.touched = max(place.touched, over + world.pace.heartbeat_interval)
+            place.restart = fault.lasts * world.scheduler.random.uniform(0.5, 1.0)
+            if place.process is not None:
+                world.scheduler.kill(place.process)
 
     def _to_the_store(self, fault: Fault, over: float) -> Iterator[Callable[[], object]]:
         """Do the fault, and yield what ends it."""
@@ -190,5 +208,5 @@ class Director:
                 for link in world.links_of(process):
                     link.silent = True
                     # A host that is back resets the connection. Nothing else ends that of a group's meeting.
-                    if world.setup.store == "tcp" and world.setup.loop == "training":
+                    if world.setup.store == "tcp" and world.setup.loop != "numbers":
                         yield link.close

@@ -30,6 +30,9 @@ KINDS = {
     "slow network": "all messages take longer",
     "fail": "the steps of a rank fail",
     "clock": "the wall clock of a rank jumps",
+    "kill all": "in a job: all ranks are killed at once, and started again",
+    "slow disk": "in a job: a checkpoint takes up to 20 s",
+    "full disk": "in a job: no checkpoint can be written",
     "hang store": "the store does not answer",
     "lose store": "the store is killed, and comes back empty",
     "lose store at will": "the same at any moment, also where the store-loss clause does not hold",
@@ -38,8 +41,10 @@ KINDS = {
     "stale member": "a member of etcd answers reads with the past",
 }
 """The kinds of faults, and what they do."""
-NOBODYS = ("slow network", "hang store", "lose store", "lose store at will", "lose leader", "stale member")
-"""Those that strike no rank. Their `rank` only says at whose message they strike."""
+OF_A_JOB = ("kill all", "slow disk", "full disk")
+"""Those that need checkpoints."""
+NOBODYS = ("slow network", "hang store", "lose store", "lose store at will", "lose leader", "stale member", *OF_A_JOB)
+"""Those that strike no single rank. Their `rank` only says at whose message they strike."""
 
 
 class Fault(NamedTuple):
@@ -67,7 +72,8 @@ class Fault(NamedTuple):
 
 def kinds_in(setup: Setup) -> list[str]:
     """The kinds of faults that such a world has."""
-    lacks = () if setup.store == "etcd" else ("lose leader", "stale member")
+    lacks: tuple[str, ...] = () if setup.store == "etcd" else ("lose leader", "stale member")
+    lacks += () if setup.loop == "job" else OF_A_JOB
     return [kind for kind in KINDS if kind not in lacks and (setup.hosts or kind != "lose local store")]
 
 

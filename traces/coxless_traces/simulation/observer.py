@@ -42,6 +42,10 @@ class Observer:
         self._agreed: dict[int, Agreed] = {}
         self._state: dict[int, tuple[int, ...]] = {}
         """For each iteration, the state of training that it begins with: here, the updates that it contains."""
+        self._since: dict[Member, int] = {}
+        """The iteration from which on a member takes part without a break."""
+        self._witness: dict[int, Member] = {}
+        """The member without which the update of an iteration does not count, where there is one."""
         self._votes: dict[tuple[Member, int], bool] = {}
         self._seen: dict[int, tuple[int, Process]] = {}
         """For each rank, the last iteration that it was told, and the process that was."""
@@ -87,11 +91,14 @@ class Observer:
             self._broken(now, f"S6: {process.name} takes part in iteration {number}, and so does {owner.name}")
         self._seen[me.rank] = (number, process)
         self.rejoined += iteration.rejoined
+        if iteration.rejoined or me not in self._since:
+            self._since[me] = number
         last = self._agreed.get(number - 1)
         if first is agreed and last is not None:
             self._check_commit(now, number, agreed, last)
         self._agreed.pop(number - KEPT, None)
         self._state.pop(number - KEPT, None)
+        self._witness.pop(number - KEPT, None)
 
     def _check_commit(self, now: float, number: int, agreed: Agreed, last: Agreed) -> None:
         staying = [member for member in agreed.participants if member in last.participants]
@@ -108,16 +115,25 @@ class Observer:
             for key in [key for key in self._votes if key[1] < iteration.number - 50]:
                 del self._votes[key]
 
-    def trains(self, now: float, process: Process, number: int, state: Sequence[int]) -> None:
-        """Note with which state a rank begins an iteration (S7: all begin with the same)."""
+    def trains(self, now: float, process: Process, number: int, state: Sequence[int], *, early: bool = False) -> None:
+        """Note with which state a rank begins an iteration (S7: all begin with the same).
+
+        early: its loop body goes on after `step.average()`. Then the most senior participant has to stay.
+        """
         before, agreed = self._state.get(number - 1), self._agreed.get(number)
-        if before and agreed and any(agreed.holders) and state[0] != before[0] + agreed.committed:
+        if early and agreed and number not in self._witness:
+            self._witness[number] = min(agreed.participants, key=lambda one: (self._since.get(one, number), one.rank))
+        if before and agreed and any(agreed.holders) and state[0] != before[0] + self._counts(number - 1, agreed):
             self._broken(now, f"S8: {process.name} begins iteration {number} with {state[0]} updates after {before[0]}")
         first = self._state.setdefault(number, tuple(state))
         if first != tuple(state):
             self._broken(
                 now, f"S7: {process.name} begins iteration {number} with update {state[-1:]}, another with {first[-1:]}"
             )
+
+    def _counts(self, number: int, following: Agreed) -> bool:
+        witness = self._witness.get(number)
+        return following.committed and (witness is None or witness in following.participants)
 
     def state_of(self, number: int) -> tuple[int, ...] | None:
         """The state that a holder has brought into this iteration; None: no holder has come yet."""

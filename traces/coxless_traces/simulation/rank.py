@@ -11,6 +11,7 @@ import coxless.hosts
 from coxless import CrewEndedError, Iteration, IterationTimeoutError, StoreUnreachableError
 from coxless.runtime.crew import LEAVE_PATIENCE
 from coxless.stores.torch_stores import CONNECT_TIMEOUT, close_store
+from coxless.training.restart import saver
 from coxless_traces.simulation.machine.scheduler import Process
 from coxless_traces.simulation.world import RUN, Place, World
 
@@ -69,16 +70,23 @@ def main(loop: Loop, world: World, place: Place) -> None:
             crew = _join(world, place)
     except StoreUnreachableError:  # the store was away for longer than a rank waits to join
         raise SystemExit(NO_STORE) from None
-    with crew:
+    process, finished, leaving = world.scheduler.running(), False, 0.0
+
+    def leaves(error: BaseException | None) -> None:
+        """Called after the callback of a trainer, which waits for the others. Faults may strike until here."""
+        nonlocal leaving
+        place.finished, leaving = finished and error is None, world.scheduler.now
+
+    with _writes_to_the_end(world), crew:
+        crew.before_leave(leaves)
         try:
             finished = loop(world, place, WatchedCrew(world, place, crew))
         except CrewEndedError:
             if not any(other.finished for other in world.places):
                 raise
             return
-        place.finished = finished
-        with _within(world, "leave", LEAVE_PATIENCE):
-            crew.leave()
+        crew.leave()
+        _check_time(world, process, "leave", leaving, LEAVE_PATIENCE)
     if not finished:
         raise SystemExit(LEFT_ALONE)
     close_store(crew.store)
@@ -94,6 +102,17 @@ def _join(world: World, place: Place) -> Any:
         return coxless.join(world.address, **times)
     local, hosts = environment["COXLESS_STORE"], len(world.hosts)
     return coxless.hosts.join(world.address, host=place.host, hosts=hosts, run_id=RUN, local_store=local, **times)
+
+
+@contextlib.contextmanager
+def _writes_to_the_end(world: World) -> Iterator[None]:
+    """A process does not end before the thread that writes its checkpoint, which is no daemon."""
+    tasks = world.scheduler.running().tasks
+    try:
+        yield
+    finally:
+        while any(task.name == saver.THREAD and not task.done for task in tasks):
+            world.scheduler.sleep(0.1)
 
 
 @contextlib.contextmanager

@@ -3,6 +3,8 @@
 import contextlib
 import gc
 import logging
+import sys
+import traceback
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -14,7 +16,8 @@ from coxless_traces.simulation.coverage import Line, Point, lines_of_this_thread
 from coxless_traces.simulation.director import Director
 from coxless_traces.simulation.faults import Fault
 from coxless_traces.simulation.loops import LOOPS
-from coxless_traces.simulation.machine.scheduler import Scheduler
+from coxless_traces.simulation.machine.generators import OwnGenerators
+from coxless_traces.simulation.machine.scheduler import Killed, Scheduler
 from coxless_traces.simulation.machine.standins import simulated
 from coxless_traces.simulation.rank import main
 from coxless_traces.simulation.world import Pace, Setup, World
@@ -83,6 +86,7 @@ def run(
         for line in lines_of_this_thread(director.situation()):
             outcome.covered.setdefault(line, scheduler.now)
 
+    scheduler.on_switch = OwnGenerators().switch if setup.loop == "job" else None
     scheduler.on_block = cover_lines if lines else None
     recorder = noting(scheduler, cover, writes=recorded)
 
@@ -95,7 +99,12 @@ def run(
         (recorder_from_env, record),
         (wanted_run, lambda given, environment=None: wanted_run(given, scheduler.running().environment)),
     ]
-    with _collected(scheduler), simulated(scheduler, [*world.standins, *instead]), _logged(scheduler, outcome.log):
+    with (
+        _collected(scheduler),
+        _finalizers_watched(world),
+        simulated(scheduler, [*world.standins, *instead]),
+        _logged(scheduler, outcome.log),
+    ):
         try:
             outcome.wrong = _watch(world)
         finally:
@@ -128,7 +137,7 @@ def _watch(world: World) -> list[str]:
                 return [f"L2: rank {place.rank} has taken no part since {place.entered:.0f} s"]
     # In etcd each process leaves a receipt for each of its threads that wrote, until the run ends.
     receipts = [key for key in world.server.held() if "/slot/" in key]
-    left = sorted(set(world.server.held()) - set(receipts[: RECEIPTS * len(scheduler.processes)]))
+    left = sorted(set(world.server.held()) - world.orphaned - set(receipts[: RECEIPTS * len(scheduler.processes)]))
     if len(left) > KEYS * len(world.places) and not observer.void:
         return [f"L3: {len(left)} keys are left after {observer.last} iterations, such as {left[len(left) // 2]}"]
     return []
@@ -151,6 +160,22 @@ def _collected(scheduler: Scheduler) -> Iterator[None]:
     finally:
         gc.enable()
         gc.unfreeze()
+
+
+@contextlib.contextmanager
+def _finalizers_watched(world: World) -> Iterator[None]:
+    """Python only prints an error of a finalizer, such as that of a loop which is left. Here it is a fault."""
+
+    def note(unraisable: "sys.UnraisableHookArgs") -> None:
+        if not world.scheduler.over and not isinstance(unraisable.exc_value, Killed):
+            told = "".join(traceback.format_exception(unraisable.exc_value))
+            world.observer.say(world.scheduler.now, f"a finalizer has swallowed an error: {told}")
+
+    before, sys.unraisablehook = sys.unraisablehook, note
+    try:
+        yield
+    finally:
+        sys.unraisablehook = before
 
 
 @contextlib.contextmanager

@@ -16,7 +16,9 @@ from coxless.launcher.events import RestartPolicy
 from coxless.launcher.output import OutputForwarder
 from coxless.launcher.rank_process import RankProcess
 from coxless.launcher.supervisor import Supervisor
+from coxless.runtime.config import REJOIN_TIMEOUT
 from coxless.stores.connect import connect
+from coxless_traces.simulation.disk import Disk
 from coxless_traces.simulation.machine.scheduler import Process, Scheduler
 from coxless_traces.simulation.network.gloo import Gloo
 from coxless_traces.simulation.network.links import Link, Network
@@ -24,6 +26,8 @@ from coxless_traces.simulation.network.tcp_store import Server, SimulatedStore
 from coxless_traces.simulation.observer import Observer
 
 RUN = "simulated"
+REJOINS = 3600
+"""How long (s) a job waits for a rank. Each one comes back, so a wait in vain is a fault, and breaks L1."""
 
 
 class Setup(NamedTuple):
@@ -102,8 +106,11 @@ class World:
         self.collective_timeout = 60.0 + 15 * pace.step
         self.calm = 0.0
         """When (s) the last fault that was done is over."""
+        self.orphaned: set[str] = set()
+        """The keys that were in the store when all ranks died. Only those knew which ones were to be deleted."""
         self.observer = Observer()
         self.network = Network(scheduler)
+        self.disk = Disk(scheduler, self.observer, folder / "checkpoints", pace.step)
         hosts = setup.hosts or 2
         self.places = [Place(rank, rank * hosts // setup.ranks) for rank in range(setup.ranks)]
         self.hosts = [[place for place in self.places if place.host == host] for host in range(hosts)]
@@ -113,6 +120,7 @@ class World:
             (OutputForwarder, Forwarder),
             (connect, self._connect),
             *Gloo(self.network).standins(),
+            *self.disk.standins(),
         ]
         """What the library has to find in place of its own."""
         self.server: Any
@@ -134,8 +142,9 @@ class World:
 
     def start(self, host: int) -> None:
         """Start the supervisor of a host, which starts its ranks."""
+        environment = {"HOST": str(host)} | ({REJOIN_TIMEOUT: str(REJOINS)} if self.setup.loop == "job" else {})
         self.supervisors[host] = self.scheduler.process(
-            f"supervisor{host}", partial(self._supervise, host), {"HOST": str(host)}
+            f"supervisor{host}", partial(self._supervise, host), environment
         )
 
     def _supervise(self, host: int) -> None:
@@ -170,6 +179,12 @@ class World:
                 if self.scheduler.now >= until:
                     raise StoreUnreachableError(f"no store at {address}: {error}") from None
             self.scheduler.block(0.1)
+
+    def computes(self, place: Place) -> bool:
+        """Take the time of a step. Returns whether it has worked."""
+        chance = self.scheduler.random
+        self.scheduler.sleep(chance.uniform(0.5, 1.5) * self.pace.step * place.slowness)
+        return not (place.fails and chance.random() < 0.5)
 
     def is_last(self, iteration: Iteration) -> bool:
         """Whether a loop without an end of its own ends with this iteration. All ranks get the same answer."""

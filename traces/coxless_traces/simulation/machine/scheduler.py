@@ -94,6 +94,8 @@ class Scheduler:
         """How many times a thread ran."""
         self.on_block: Callable[[], object] | None = None
         """Called in each thread that is about to let others run."""
+        self.on_switch: Callable[[Process], object] | None = None
+        """Called with the process whose main thread is about to run."""
         self._queue: list[tuple[float, int, Task | None, int | Callable[[], object], bool]] = []
         self._number = 0
         self._hub = getcurrent()
@@ -244,6 +246,8 @@ class Scheduler:
         task.turn += 1
         self.turns += 1
         self.current = task
+        if self.on_switch is not None and task is task.process.tasks[0]:
+            self.on_switch(task.process)
         assert task.greenlet is not None
         task.greenlet.switch(woken)
         self.current = None

@@ -78,6 +78,9 @@ class Threading(Overlay):
     def get_ident(self) -> int:
         return self.current_thread().ident
 
+    def _register_atexit(self, *_: object, **__: object) -> None:
+        """A simulated rank always leaves its crew, and must not do so again when the real process ends."""
+
 
 class Os(Overlay):
     """`os`: the number, the environment and the dice of the simulated process. A dead one writes nothing."""
@@ -98,6 +101,9 @@ class Os(Overlay):
         if self._process.code is not None:
             raise Killed
         return os.write(descriptor, data)
+
+    def fsync(self, descriptor: int) -> None:
+        """The real disk survives all simulated faults."""
 
     def sched_setscheduler(self, *_: object) -> None:
         """All simulated threads are one real thread, which keeps its policy."""

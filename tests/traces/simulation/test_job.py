@@ -1,0 +1,65 @@
+"""A whole script in the simulated world: it survives the death of all ranks, and each of its checks can fail."""
+
+import re
+
+import pytest
+
+from coxless.training.driver import step_effects
+from coxless.training.driver.attempt import sum_of
+from coxless.training.driver.evaluation import Evaluation
+from coxless.training.machine.steps import counts
+from coxless.training.restart.saver import Saver
+from coxless.training.state.values import Values
+from coxless.training.trainer import DataParallel
+from coxless_traces.simulation.faults import Fault
+from coxless_traces.simulation.sweep import Task
+from coxless_traces.simulation.world import Setup
+from tests.traces.simulation.apart import apart
+from tests.traces.simulation.old_bugs import Bug
+from tests.traces.simulation.test_runs import QUICK, outcomes
+
+pytestmark = pytest.mark.slow
+
+FAULTS = (Fault(0.5, "kill", 1, 0.3), Fault(2.0, "slow disk", -1, 3.0), Fault(5.0, "kill all", -1, 0.5))
+
+
+def job(seed: int) -> Task:
+    return Task(seed, Setup(2, loop="job"), 24.0, FAULTS)
+
+
+def test_a_job_goes_on_from_its_checkpoint_and_the_seed_decides_how() -> None:
+    first, again = apart(outcomes, [job(QUICK), job(QUICK)])
+    assert first.wrong == [] and first.faults == {"kill": 1, "slow disk": 1, "kill all": 1}
+    assert any("brings the checkpoint" in line for line in first.log)
+    without_folders = [[re.sub(r"/\S+", "", line) for line in each.log] for each in (first, again)]
+    assert without_folders[0] == without_folders[1] and first.turns == again.turns
+
+
+def first_dies(message: int) -> Task:
+    return Task(QUICK, Setup(2, loop="training"), 3.0, (Fault(0.5, "kill", 0, 0.1, message),))
+
+
+CHECKS = {
+    "sees a sum": Bug(sum_of, "participants.group.all_reduce", "id", job),
+    "sees an evaluation": Bug(Evaluation.total, "group.all_reduce(flat)", "pass", job),
+    "sees kept values": Bug(Values.load_state_dict, "update(state | {", "update(state | self._initial | {", job),
+    "sees a draw": Bug(step_effects.begin, "rank.seed()", "pass", job),
+    "falls back": Bug(Saver.keep_up, "writing is None", "True", job),
+    "without the final save": Bug(DataParallel.once, "driver.machine.first", "False", job),
+}
+"""What a check says -> a mistake that it has to notice."""
+
+
+def complaints() -> dict[str, str]:
+    said = {}
+    for words, bug in CHECKS.items():
+        with bug.put_back():
+            said[words] = " ".join(bug.task(QUICK).run().wrong)
+    with Bug(counts, " and state.witnesses <= decided.stayed", "", first_dies).put_back():
+        said["S8"] = next((wrong[0] for message in range(1, 12) if (wrong := first_dies(message).run().wrong)), "")
+    return said
+
+
+@pytest.mark.long
+def test_each_check_of_a_job_can_fail() -> None:
+    assert {words: said for words, said in apart(complaints).items() if words not in said} == {}

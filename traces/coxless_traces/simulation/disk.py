@@ -1,0 +1,80 @@
+"""The disk of a job: real checkpoints that take simulated time or fail, and the check that no progress is lost."""
+
+from collections.abc import Mapping
+from errno import ENOSPC
+from pathlib import Path
+from typing import Any
+
+from coxless.training.restart.checkpoints import Checkpoints
+from coxless.training.state.structure import Words
+from coxless_traces.simulation.machine.scheduler import Scheduler
+from coxless_traces.simulation.observer import Observer
+
+EVERY = 4
+"""So many updates may be lost when all ranks die."""
+SLOWEST = 20.0
+"""The time (s) that a slow disk may take. The training waits longer than that."""
+
+
+class Disk:
+    """All ranks share it."""
+
+    def __init__(self, scheduler: Scheduler, observer: Observer, folder: Path, step: float) -> None:
+        """folder: for the checkpoints. step: the time (s) of a step, and about that of a checkpoint."""
+        self._scheduler, self._observer, self._step = scheduler, observer, step
+        self.folder = folder
+        self.slow = self.full = False
+        self.newest = 0
+        """The position of the furthest checkpoint."""
+        self.result: list[float] | None = None
+        """The weights that the script has saved at its end."""
+        self._failed = 0
+        """The furthest position whose checkpoint has failed."""
+        self._iteration = self._position = 0
+        """The latest iteration with a known position, and that position."""
+        self._floor: int | None = None
+        """After the death of all ranks: the lowest position from which they may go on."""
+
+    def standins(self) -> list[tuple[object, object]]:
+        """What the library has to find in place of its own."""
+        return [(Checkpoints, type("Checkpoints", (_Checkpoints,), {"disk": self}))]
+
+    def takes_time(self) -> None:
+        """Wait as long as a write takes."""
+        self._scheduler.sleep(self._scheduler.random.uniform(0.0, SLOWEST if self.slow else 2 * self._step))
+
+    def written(self, position: int, *, whole: bool) -> None:
+        """Note that a checkpoint is complete, or has failed."""
+        if whole:
+            self.newest = max(self.newest, position)
+        else:
+            self._failed = max(self._failed, position)
+
+    def all_died(self) -> None:
+        """Note that nobody holds the state any more."""
+        promised = self._position - EVERY if self._failed <= self.newest else 0
+        self._floor = max(self.newest, promised)
+
+    def reached(self, iteration: int, position: int) -> None:
+        """Note the position of a rank in an iteration, and check that the job has not fallen back."""
+        if iteration <= self._iteration:
+            return
+        floor = self._position if self._floor is None else self._floor
+        if position < floor and not self._observer.void:
+            told = f"the job falls back from position {self._position} to {position}, and may go back to {floor}"
+            self._observer.say(self._scheduler.now, told)
+        self._iteration, self._position, self._floor = iteration, position, None
+
+
+class _Checkpoints(Checkpoints):
+    disk: Disk
+
+    def write(self, state: Mapping[str, Any], trains: Words) -> None:
+        disk = self.disk
+        disk.takes_time()
+        if not (full := disk.full):
+            super().write(state, trains)
+        if self.folder == disk.folder:  # and not a supervisor's rescue folder
+            disk.written(state["position"], whole=not full)
+        if full:
+            raise OSError(ENOSPC, "No space left on device")
