@@ -6,14 +6,14 @@ BUFFERS = "impl/training/state/test_buffers.py::"
 END = "impl/training/loops/test_end_of_training.py::"
 EPOCH_GROUP = "impl/training/group/test_epoch_group.py::"
 HANDOVER = "impl/training/state/test_handover.py::"
-OVERLAP = "impl/training/test_overlap.py::"
+OVERLAP = "impl/training/update/test_overlap.py::"
 PENDING_WORK = "impl/training/group/test_pending_work.py::"
 STATE_AS_NUMBERS = "impl/training/state/test_state_as_numbers.py::"
 TRAINING = "impl/training/test_training.py::"
-TRAINING_AGAIN = "impl/training/loops/test_training_again.py::"
 TRAINING_PARTS = "impl/training/test_training_parts.py::"
 TRAINING_STATE = "impl/training/state/test_training_state.py::"
 WHAT_IS_TRAINED = "impl/training/state/test_what_is_trained.py::"
+RECOVERY_TIMES = "impl/training/group/test_recovery_times.py::"
 
 # The formatter would need twice as many lines.
 # fmt: off
@@ -24,10 +24,6 @@ FAULTS: tuple[Fault, ...] = (
         "torch.zeros(group.size * width + len(flags), dtype=torch.float32)",
         "digests lose their last bits in the exchange: different ranks count as equal, or equal ranks as different",
         (f"{BUFFERS}test_constants_stay_as_they_are_to_the_bit_whatever_their_type",)),
-    Fault("training.group.agreement:meet",
-        "mine.torn", "False",
-        "a state with half of an update is sent to the others",
-        (f"{TRAINING_AGAIN}test_a_rank_alone_whose_update_was_interrupted_needs_a_checkpoint",)),
     Fault("training.group.agreement:odd_ones",
         "counts[values[index]] == most", "counts[values[index]] >= 1",
         "if only the first rank has frozen a layer, most of the other ranks end instead of it",
@@ -184,4 +180,8 @@ FAULTS: tuple[Fault, ...] = (
         "self._pending.popleft().then()", "self._pending.popleft()",
         "each rank of a small model keeps its own gradients",
         ("impl/training/group/test_direct_sum.py",)),
+    Fault("training.group.recovery_times:RecoveryTimes._is_disturbed",
+        "ready or before.participants != iteration.participants", "True",
+        "an early stop is reported as a recovery",
+        (f"{RECOVERY_TIMES}test_an_undisturbed_job_reports_no_recovery_and_no_failure",)),
 )
