@@ -35,10 +35,7 @@ with coxless.join_from_env() as crew:
         for step in trainer.steps(40):
             with step:
                 inputs, wanted = read(step.shard(batch_at(step.position, samples=len(x), batch_size=64)))
-                loss = nn.functional.mse_loss(model(inputs), wanted)
-                if not loss.isfinite():  # otherwise the update would spoil the model on all ranks
-                    raise FloatingPointError(f"the loss is {loss:g}")
-                loss.backward()
+                nn.functional.mse_loss(model(inputs), wanted).backward()
     except AttemptsFailedError as error:
         torch.save(trainer.state_dict(), f"position-{trainer.position}.pt")  # the model is still whole
         raise SystemExit(str(error)) from None

@@ -18,7 +18,7 @@ from pydoc_data.topics import topics
 from typing import NamedTuple
 
 import coxless  # before torch, which is otherwise loud about a store that does not answer
-from coxless.training import DataParallel, batch_at, generator, shard
+from coxless.training import DataParallel, batch_at, generator
 from coxless.training.state.transfer import digest_of
 from coxless.training.trainer import IterationLike
 
@@ -109,10 +109,10 @@ def loss_of(model: Writer, windows: Tensor) -> Tensor:
     return functional.cross_entropy(guesses.float().flatten(0, 1), windows[:, 1:].flatten())
 
 
-def evaluate(model: Writer, windows: Tensor) -> float:
-    """The sum of the losses of all windows."""
-    with torch.no_grad():
-        return sum(float(loss_of(model, part)) * len(part) for part in windows.split(64))
+def evaluate(trainer: DataParallel, model: Writer, windows: Tensor) -> float:
+    """The mean loss of the windows, which the ranks share."""
+    total: float = trainer.evaluate(lambda part: loss_of(model, part) * len(part), windows, batch_size=64)
+    return total / len(windows)
 
 
 def write(model: Writer, characters: str, length: int = 400) -> str:
@@ -123,6 +123,10 @@ def write(model: Writer, characters: str, length: int = 400) -> str:
             guess = model(text[None, -CONTEXT:])[0, -1] / 0.6  # below 1, the likely characters come more often
         text = torch.cat([text, torch.multinomial(guess.softmax(0), 1, generator=chance)])
     return "".join(characters[number] for number in text).strip()
+
+
+def tell(model: Writer, text: Text, result: str) -> None:
+    print(f"{result} The model writes:\n\n{write(model, text.characters)}", flush=True)
 
 
 class Log:
@@ -157,27 +161,23 @@ def main() -> None:
             crew, model, optimizer, scheduler, checkpoint=folder, every=options.every, observer=log.observe
         )
         for step in trainer.steps(options.updates):
-            rows = step.shard(batch_at(step.position, samples=len(text.windows), batch_size=BATCH))
-            loss = loss_of(model, text.windows[rows])
-            loss.backward()
-            step.average()
-            nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-            ranks = [member.rank for member in step.iteration.participants]
-            mean = trainer.mean(loss.item(), step.weight)
-            log.attempt = {"position": step.position, "ranks": ranks, "loss": mean}
-            if step.position % (options.every // 4) == 0:
-                mine = shard(text.held_out, step.index, step.size)
-                held_out = trainer.sum(evaluate(model, mine)) / len(text.held_out)
-                log.attempt["held_out"] = held_out
-                if step.first:
-                    told = f"{step.position} updates, ranks {ranks}: loss {mean:.2f}, on held-out text {held_out:.2f}"
-                    print(told, flush=True)
-        first = crew.iteration is not None and crew.iteration.index == 0
-    held_out = evaluate(model, text.held_out) / len(text.held_out)
-    log.write(weights=digest_of(model.state_dict()), held_out=held_out)
-    if first:
-        print(f"{trainer.position} updates: loss {held_out:.2f} on held-out text. The model writes:\n")
-        print(write(model, text.characters), flush=True)
+            with step:  # when a rank dies, the others repeat the step without it, and do not wait for its part of a sum
+                rows = step.shard(batch_at(step.position, samples=len(text.windows), batch_size=BATCH))
+                loss = loss_of(model, text.windows[rows])
+                loss.backward()
+                step.average()
+                nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+                ranks = [member.rank for member in step.iteration.participants]
+                mean = trainer.mean(loss.item(), step.weight)
+                log.attempt = {"position": step.position, "ranks": ranks, "loss": mean}
+                if step.position % (options.every // 4) == 0:
+                    log.attempt["held_out"] = held_out = evaluate(trainer, model, text.held_out)
+                    if step.first:
+                        told = f"loss {mean:.2f}, on held-out text {held_out:.2f}"
+                        print(f"{step.position} updates, ranks {ranks}: {told}", flush=True)
+        held_out = evaluate(trainer, model, text.held_out)
+        log.write(weights=digest_of(model.state_dict()), held_out=held_out)
+        trainer.once(tell, model, text, f"{trainer.position} updates: loss {held_out:.2f} on held-out text.")
 
 
 if __name__ == "__main__":
