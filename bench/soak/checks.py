@@ -76,7 +76,7 @@ def barrier(history: History) -> Iterator[str]:
 
 
 def _attempts(lines: tuple[dict[str, object], ...]) -> list[dict[str, object]]:
-    return [line for line in lines if line["event"] in ("averaged", "failed")]
+    return [line for line in lines if line["event"] in ("averaged", "failed", "closing")]
 
 
 def membership(history: History) -> Iterator[str]:
@@ -133,7 +133,8 @@ def state(history: History) -> Iterator[str]:
 def commit(history: History) -> Iterator[str]:
     """S8: an update counts only if it succeeded on every member that continues."""
     records = history.records()
-    worked = {(line["me"], line["iteration"]) for life in history.lives for line in life.of("averaged")}
+    done = (line for life in history.lives for line in (*life.of("averaged"), *life.of("closing")))
+    worked = {(line["me"], line["iteration"]) for line in done}
     for number, line in records.items():
         if not line["record"] or number - 1 not in records:
             continue

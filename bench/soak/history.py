@@ -67,7 +67,9 @@ class History:
 
     def committed(self) -> list[int]:
         """The iterations whose update was committed."""
-        return [number - 1 for number, line in self.records().items() if line["record"] and number > 1]
+        closing = {line["iteration"] for life in self.lives for line in life.of("closing")}
+        numbers = (number - 1 for number, line in self.records().items() if line["record"] and number > 1)
+        return [number for number in numbers if number not in closing]
 
 
 def lines_of(path: Path) -> tuple[Line, ...]:

@@ -182,6 +182,7 @@ def main() -> None:
     ledger = Ledger()
     faults = TransferFaults(f"{os.environ['SOAK_SEED']} {rank} {restarts}")
     faults.install(log)
+    closing = False
 
     def observe(name: str, iteration: IterationLike, details: Mapping[str, object]) -> None:
         if name == "bucket":
@@ -201,6 +202,8 @@ def main() -> None:
             what["record"] = iteration.committed
             what["winner"] = str(getattr(iteration, "winner", None))
         log.write(name, **what)
+        if name == "opened" and closing:
+            log.write("closing", **what)
 
     crew = coxless.join_from_env(
         heartbeat_interval=timedelta(seconds=0.4),
@@ -228,6 +231,7 @@ def main() -> None:
             rows = step.shard(batch_at(step.position, samples=SAMPLES, batch_size=BATCH))
             model.touch(rows)
             model.weights.grad = gradient(model.weights, rows, iteration, member, step.size)
+        closing = True  # the vote on leaving the crew commits an iteration, too, and no update
     log.write("finished", position=trainer.position, weights=digest(model, ledger))
 
 
