@@ -23,6 +23,8 @@ ALLOWED = {
     ("protocol/values.py", "__str__"): "this label is written out",
     ("metrics/sharing.py", "_read"): "whether a file is another one than at the last look",
     ("training/restart/checkpoints.py", "_clean_up"): "the age of half-written files that a dead process has left",
+    ("training/restart/checkpoints.py", "write"): "whether a file is another one than at the last look",
+    ("training/restart/checkpoints.py", "_non_finite_at"): "the same",
     ("status/report.py", "_process"): "`coxless status` passes the label on",
     ("status/screen.py", "_heartbeat"): "`coxless status` shows how old the label is",
 }

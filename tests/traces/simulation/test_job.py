@@ -42,7 +42,7 @@ def first_dies(message: int) -> Task:
 CHECKS = {
     "sees a sum": Bug(sum_of, "participants.group.all_reduce", "id", job),
     "sees an evaluation": Bug(Evaluation.total, "group.all_reduce(flat)", "pass", job),
-    "sees kept values": Bug(Values.load_state_dict, "update(state | {", "update(state | self._initial | {", job),
+    "sees kept values": Bug(Values.load_state_dict, "vars(self).clear()", "return", job),
     "sees a draw": Bug(step_effects.begin, "rank.seed()", "pass", job),
     "falls back": Bug(Saver.keep_up, "writing is None", "True", job),
     "without the final save": Bug(DataParallel.once, "driver.machine.first", "False", job),
@@ -55,7 +55,7 @@ def complaints() -> dict[str, str]:
     for words, bug in CHECKS.items():
         with bug.put_back():
             said[words] = " ".join(bug.task(QUICK).run().wrong)
-    with Bug(counts, " and state.witnesses <= decided.stayed", "", first_dies).put_back():
+    with Bug(counts, "state.witnesses <= decided.stayed", "True", first_dies).put_back():
         said["S8"] = next((wrong[0] for message in range(1, 12) if (wrong := first_dies(message).run().wrong)), "")
     return said
 
