@@ -118,7 +118,7 @@ class DistributedDataParallel(nn.Module):  # type: ignore[misc]  # torch's types
             compare_every=positions,  # at the beginning of each epoch
         )
         # Within the first epoch the script has no checkpoint of its own, and begins again as it does without us.
-        until = math.inf if start_over else positions
+        until = math.inf if start_over else len(loader)
         trainer._driver.serve(self._values, start_over_until=until)
         scheduled = any(getattr(each, "optimizer", None) is optimizer for each in others)
         if not scheduled and hasattr(optimizer.step, "_wrapped_by_lr_sched"):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Generator
+from contextlib import suppress
 from typing import Any
 
 import torch
@@ -14,6 +15,7 @@ from coxless.training.data.loading import Part
 from coxless.training.driver.attempt import Attempt
 from coxless.training.driver.loop import Loop, is_unwinding
 from coxless.training.machine.state import Phase
+from coxless.training.restart.termination import Terminated
 
 logger = logging.getLogger(__name__)
 
@@ -56,16 +58,20 @@ class Epochs:
         self._token = object()
         self._turns = trainer._turns(stop * (batches + 1), self._token)
         self._epoch = -1  # that of the script's loop
+        self._start = self._position()[0]
+        self._came_back = False  # into another epoch than the one that the variables of its script are ready for
         self._given = 0  # the batches that this rank's loop has had in it
         self._taken = 0  # batches, in this attempt
         self._own, self._whole = 0, 0  # samples since the gradients were last averaged
 
     def loop(self) -> Loop[int]:
         """Yields each epoch that the ranks come to. This rank has the state then."""
-        return Loop(self._epochs(), lambda by_error: self._driver.leave(self._token, by_error))
+        return Loop(self._epochs(), self._leave)
 
     def _epochs(self) -> Generator[int, None, None]:
         while (attempt := self._next_attempt()) is not None:
+            if self._epoch < 0:
+                self._came_back = self._position()[0] != self._start or self._cursor.closed == self._start
             self._epoch, self._given = self._position()[0], 0
             if self._cursor.closed == self._epoch:  # all have come through it, and only the decision is missing
                 attempt.step.weight = 0
@@ -74,10 +80,19 @@ class Epochs:
                 try:
                     yield self._epoch
                 except GeneratorExit:
-                    self._driver.leave(self._token, is_unwinding())
+                    self._leave(is_unwinding())
                     self._turns.close()
                     raise
             self._end()
+
+    def _leave(self, by_error: bool) -> None:
+        attempt = None if by_error or self._driver.broke else self._evaluating()
+        try:
+            if attempt is not None:  # a rank that dies before its own `break` has to make up for the rest of the epoch
+                with suppress(Terminated):  # a finalizer cannot raise it; the next call does
+                    self._come_through(attempt)
+        finally:
+            self._driver.leave(self._token, by_error)
 
     @property
     def left(self) -> int:
@@ -194,6 +209,8 @@ class Epochs:
 
     def check_exchange(self) -> None:
         """Raise RuntimeError where a rank that comes back would not meet the others in a collective."""
+        if self._driver.broke:  # a progress bar still holds the iterator of the epochs
+            self._driver.settle()
         if self._driver.machine.phase is not Phase.SCRIPT and (self._whole or not (self._taken or self._evaluating())):
             raise RuntimeError(
                 "the ranks exchange nothing at this place: call this between backward() and step(), when the loop over "
@@ -222,17 +239,29 @@ class Epochs:
                 f"the loop over the batches of epoch {self._epoch} was left before the last one. A rank that comes "
                 "back could not know that: give the loader fewer samples instead"
             )
-        first = attempt.first
-        if attempt.update is not None and not attempt.unwound and attempt.barrier():
+        if self._come_through(attempt):
             self._cursor.closed = self._epoch
             self._driver.snapshot.snapshot()  # it is not made again, whatever the decision
-            if first not in self._driver.machine.ranks:
-                logger.error(
-                    "rank 0 is gone after the batches of epoch %d, and what only it does there may be missing: use "
-                    "model.once()",
-                    self._epoch,
-                )
         self._decide()
+
+    def _come_through(self, attempt: Attempt) -> bool:
+        """Waits until all have run the code after the last batch. Returns whether they have."""
+        first = attempt.first
+        if first == attempt.rank and self._came_back and not self._driver.state.values.state_dict():
+            self._driver.warn_once(
+                "epoch %d: this rank is rank 0 after a restart, and the variables of its script do not fit the epoch. "
+                "Give those that last, such as the best score or a patience, to model.keep()",
+                self._epoch,
+            )
+        if attempt.update is None or attempt.unwound or not attempt.barrier():
+            return False
+        if first not in self._driver.machine.ranks:
+            logger.error(
+                "rank 0 is gone after the batches of epoch %d, and what only it does there may be missing: use "
+                "model.once()",
+                self._epoch,
+            )
+        return True
 
     def _position(self) -> tuple[int, int]:
         """The epoch, and the number of its batches that are in the model."""

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import math
-from collections.abc import Callable, Iterator
+import copy
+from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import dataclass, field
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -17,19 +16,15 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import coxless.distributed as dist
 from coxless.distributed import DistributedDataParallel, DistributedSampler, TrainingLoader
-from coxless.distributed.epochs import Epochs
 from coxless.distributed.process_group import ProcessGroup
-from coxless.errors import StateMismatchError
-from coxless.training import Step
+from coxless.errors import IncompleteSumError, StateMismatchError
 from tests.impl.distributed.conftest import mine
 from tests.impl.training.ranks import (
     SAMPLES,
     TIMEOUT,
     Crew,
     Harbour,
-    Iteration,
     Killed,
-    Member,
     X,
     Y,
     build_with_sgd,
@@ -55,6 +50,9 @@ class Script:
     batch_size: int = BATCH
     limit: int | None = None
     scaled: bool = False
+    evaluates: bool = False
+    saved: dict[str, Any] | None = None
+    stop: int = EPOCHS
     counts: dict[int, list[float]] = field(default_factory=dict)
     made: int = 0
 
@@ -68,7 +66,12 @@ class Script:
         scaler = torch.amp.GradScaler("cpu", init_scale=8.0, enabled=self.scaled)
         scalers = {"scaler": scaler} if self.scaled else {}
         self.model = model = DistributedDataParallel(net, optimizer, self.scheduler, **scalers)
-        for epoch in model.epochs(0, EPOCHS, self.loader):
+        self.stateful, start = (net, optimizer, self.scheduler), 0
+        if self.saved is not None:
+            start = self.saved["epochs"]
+            for each, state in zip(self.stateful, self.saved["states"], strict=True):
+                each.load_state_dict(state)
+        for epoch in model.epochs(start, self.stop, self.loader):
             self.sampler.set_epoch(epoch)
             self.at("epoch", epoch, self)
             for number, (x, y) in enumerate(self.loader, start=1):
@@ -88,8 +91,11 @@ class Script:
             if self.limit is not None:
                 continue
             self.at("evaluation", epoch, self)
-            count = torch.tensor([float(sum(len(x) for x, _ in DataLoader(DATA, 7, sampler=DistributedSampler(X))))])
-            dist.all_reduce(count)
+            if self.evaluates:
+                count = model.evaluate(lambda batch: len(batch[0]), DATA, batch_size=7)
+            else:
+                count = torch.tensor(sum(len(x) for x, _ in DataLoader(DATA, 7, sampler=DistributedSampler(X))))
+                dist.all_reduce(count)
             self.counts.setdefault(epoch, []).append(float(count))
         return self
 
@@ -137,16 +143,23 @@ class Countdown:
 @pytest.mark.parametrize("no_sync", [False, True])
 def test_the_loss_of_a_rank_at_any_place_changes_no_update(store: Any, place: str, no_sync: bool) -> None:
     harbour = Harbour(store, 3)
-    scripts = [Script(harbour, rank, no_sync=no_sync) for rank in range(2)]
-    dying = Script(harbour, 2, at=Countdown(place, 2), no_sync=no_sync)
+    options = {"no_sync": no_sync, "evaluates": place == "evaluation"}
+    scripts = [Script(harbour, rank, **options) for rank in range(2)]
+    dying = Script(harbour, 2, at=Countdown(place, 2), **options)
     *ended, killed = together([script.run for script in (*scripts, dying)])
     assert isinstance(killed, Killed)
     same_as(alone(seed=10), [script.model.module for script in ended])
     for script in scripts:
         assert script.made == EPOCHS * SAMPLES // BATCH // ACCUMULATE == script.scheduler.last_epoch
-        assert all(
-            counts[-1] == SAMPLES and not any(map(math.isfinite, counts[:-1])) for counts in script.counts.values()
-        )
+        assert script.counts == {epoch: [SAMPLES] for epoch in range(EPOCHS)}
+
+
+def test_a_sum_that_lacks_the_part_of_a_dead_rank_raises_and_is_never_seen(store: Any) -> None:
+    harbour = Harbour(store, 2)
+    script = Script(harbour, 0)
+    error, _ = together([script.run, Script(harbour, 1, at=Countdown("evaluation", 2)).run])
+    assert isinstance(error, IncompleteSumError)
+    assert script.counts == {0: [SAMPLES]}
 
 
 def wait_for_the_next_life(place: str, epoch: int, script: Script) -> None:
@@ -160,31 +173,34 @@ def wait_for_the_next_life(place: str, epoch: int, script: Script) -> None:
 @pytest.mark.parametrize("place", ["epoch", "backward", "updated", "evaluation"])
 def test_a_rank_that_comes_back_goes_on_in_the_middle_of_the_epoch(store: Any, place: str) -> None:
     harbour = Harbour(store, 2)
-    back = Script(harbour, 1, number=2)
+    back = Script(harbour, 1, number=2, evaluates=True)
 
     def dies_and_comes_back() -> Script:
         with pytest.raises(Killed):
-            Script(harbour, 1, at=Countdown(place, 2)).run()
+            Script(harbour, 1, at=Countdown(place, 2), evaluates=True).run()
         return back.run()
 
-    scripts = together([Script(harbour, 0, at=wait_for_the_next_life).run, dies_and_comes_back])
+    scripts = together([Script(harbour, 0, at=wait_for_the_next_life, evaluates=True).run, dies_and_comes_back])
     same_as(alone(seed=10), [script.model.module for script in scripts])
     assert 0 < back.made < scripts[0].made
     assert back.scheduler.last_epoch == scripts[0].made == EPOCHS * SAMPLES // BATCH // ACCUMULATE
 
 
 @pytest.mark.parametrize(("dies", "times"), [("epoch", 2), ("updated", 6), ("evaluation", 2)])
-@pytest.mark.parametrize("halves", ["epoch", "evaluation"])
+@pytest.mark.parametrize(("halves", "scheduled"), [("epoch", False), ("evaluation", False), ("epoch", True)])
+@pytest.mark.filterwarnings("ignore:Detected call of `lr_scheduler.step")
 def test_a_rate_that_the_script_changes_in_each_epoch_changes_once(
-    store: Any, halves: str, dies: str, times: int
+    store: Any, halves: str, scheduled: bool, dies: str, times: int
 ) -> None:
     def script(rank: int, number: int, then: Callable[[str, int, Script], object]) -> Script:
         def at(place: str, epoch: int, script: Script) -> None:
-            if place == halves:
+            if place == halves and scheduled:
+                script.scheduler.step()
+            elif place == halves:
                 script.scheduler.optimizer.param_groups[0]["lr"] /= 2
             then(place, epoch, script)
 
-        return Script(harbour, rank, number, at)
+        return Script(harbour, rank, number, at, evaluates=True)
 
     def dies_and_comes_back() -> Script:
         with pytest.raises(Killed):
@@ -196,6 +212,50 @@ def test_a_rate_that_the_script_changes_in_each_epoch_changes_once(
     harbour = Harbour(store, 2)
     scripts = together([script(0, 1, wait_for_the_next_life).run, dies_and_comes_back])
     same_as(expected, [each.model.module for each in scripts])
+
+
+@pytest.mark.parametrize("no_sync", [False, True])
+@pytest.mark.parametrize(("ranks", "batch_size"), [(2, 7), (3, 7), (3, 11)])
+def test_uneven_batches_and_shards_are_accumulated_by_their_samples(
+    store: Any, ranks: int, batch_size: int, no_sync: bool
+) -> None:
+    """The last batch is smaller than the one before it, and the ranks get other fractions of it."""
+    net, optimizer = build_with_sgd(10)
+    scheduler = StepLR(optimizer, 3, 0.7)
+    for epoch in range(EPOCHS):
+        order = torch.randperm(SAMPLES, generator=torch.Generator().manual_seed(epoch))
+        for rows in order.split(batch_size * ACCUMULATE):
+            optimizer.zero_grad()
+            batches = rows.split(batch_size)
+            for rank in range(ranks):
+                shards = [batch[rank::ranks] for batch in batches]
+                for shard, batch in zip(shards, batches, strict=True):
+                    # Under no_sync a rank has one sum of gradients, and so one weight.
+                    share = sum(map(len, shards)) / len(rows) if no_sync else len(shard) / len(batch)
+                    (nn.functional.mse_loss(net(X[shard]), Y[shard]) * share / ACCUMULATE).backward()
+            nn.utils.clip_grad_norm_(net.parameters(), 0.5)
+            optimizer.step()
+            scheduler.step()
+    harbour = Harbour(store, ranks)
+    scripts = together([Script(harbour, rank, no_sync=no_sync, batch_size=batch_size).run for rank in range(ranks)])
+    same_as(net, [script.model.module for script in scripts])
+
+
+@pytest.mark.parametrize("start", [1, 2])
+@pytest.mark.parametrize("loaded", [{0, 1}, {1}])
+def test_a_script_that_has_loaded_its_checkpoint_makes_exactly_the_later_epochs(
+    store: Any, start: int, loaded: set[int]
+) -> None:
+    first = Script(Harbour(store, 1), 0, stop=start).run()
+    saved = {"epochs": start, "states": [each.state_dict() for each in first.stateful]}
+    harbour = Harbour(store, 2, epochs=100)  # other keys in the same store
+    scripts = [
+        Script(harbour, rank, number=2, saved=copy.deepcopy(saved) if rank in loaded else None) for rank in (0, 1)
+    ]
+    same_as(alone(seed=10), [script.model.module for script in together([script.run for script in scripts])])
+    for script in scripts:
+        assert list(script.counts) == list(range(start, EPOCHS))
+        assert script.made == (EPOCHS - start) * SAMPLES // BATCH // ACCUMULATE
 
 
 @pytest.mark.slow
@@ -246,27 +306,14 @@ def test_ranks_that_load_other_batches_do_not_train_together(store: Any) -> None
     same_as(alone(seed=10), [script.model.module])
 
 
-class LeftBehind:
-    """The trainer of a rank that hangs in its first update, and gets the state of a later epoch from the others."""
+def test_a_rank_that_comes_back_to_another_epoch_does_not_go_on_with_the_old_loop(store: Any) -> None:
+    def gets_a_later_state(place: str, epoch: int, script: Script) -> None:
+        if place == "updated":
+            trainer = script.model._epochs.trainer
+            trainer.load_state_dict(trainer.state_dict() | {"position": 2 * (SAMPLES // BATCH + 1)})
 
-    position = 0
-    optimizer = SimpleNamespace(param_groups=[])
-
-    def turns(self, total: int) -> Iterator[Step | None]:
-        iteration = Iteration(1, "e", (Member(0, 1, "x"),), 0, (True,), committed=False, rejoined=True)
-        yield Step(self.position, iteration)
-        yield None
-        self.position = 2 * (SAMPLES + 1)
-        yield Step(self.position, iteration)
-
-
-def test_a_rank_that_comes_back_to_another_epoch_does_not_go_on_with_the_old_loop() -> None:
-    epochs = Epochs(LeftBehind(), stop=EPOCHS, batches=SAMPLES)  # type: ignore[arg-type]
-    assert epochs.begin() == 0
-    epochs.take()
-    assert not epochs.update()
-    with pytest.raises(RuntimeError, match=r"the others have gone on without this rank, .* and left epoch 0"):
-        epochs.take()
+    with pytest.raises(RuntimeError, match="the others have gone on without this rank, and left epoch 0"):
+        Script(Harbour(store, 1), 0, at=gets_a_later_state).run()
 
 
 def own_step(place: str, epoch: int, script: Script) -> None:
@@ -282,19 +329,14 @@ def step_at(wanted: str) -> Callable[[str, int, Script], None]:
     return at
 
 
-def scheduled_early(place: str, epoch: int, script: Script) -> None:
-    if place == "epoch":
-        script.scheduler.step()
-
-
 def reduced_late(place: str, epoch: int, script: Script) -> None:
     if place == "updated":
         dist.all_reduce(torch.zeros(1))
 
 
-def integers(place: str, epoch: int, script: Script) -> None:
+def mean_of_integers(place: str, epoch: int, script: Script) -> None:
     if place == "backward":
-        dist.all_reduce(torch.zeros(1, dtype=torch.int64))
+        dist.all_reduce(torch.zeros(1, dtype=torch.int64), dist.ReduceOp.AVG)
 
 
 def loaded_twice(place: str, epoch: int, script: Script) -> None:
@@ -309,9 +351,8 @@ def loaded_twice(place: str, epoch: int, script: Script) -> None:
         (step_at("epoch"), "there is no batch for an update"),
         (step_at("updated"), "there is no batch for an update"),
         (step_at("evaluation"), "there is no batch for an update"),
-        (scheduled_early, "make this step after the last batch"),
         (reduced_late, "the ranks exchange nothing at this place"),
-        (integers, "take torch.float64"),
+        (mean_of_integers, "take torch.float64"),
         (loaded_twice, "take a DataLoader of torch"),
     ],
 )

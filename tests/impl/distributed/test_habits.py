@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import re
 import tracemalloc
 from collections.abc import Callable
 from functools import partial
@@ -96,8 +97,8 @@ def test_a_change_of_the_dataset_reaches_the_workers_as_in_torch(store: Any, per
 
 
 def first_batch(loader: TrainingLoader, rank: int, model: DistributedDataParallel) -> Any:
-    next(model.epochs(0, 1, loader))
-    return next(iter(loader))
+    for _ in model.epochs(0, 1, loader):
+        return next(iter(loader))
 
 
 def test_another_seed_gives_another_augmentation(store: Any) -> None:
@@ -111,7 +112,7 @@ def test_a_batch_costs_no_more_in_a_large_dataset(store: Any) -> None:
 
     def script(rank: int, model: DistributedDataParallel) -> int:
         loader = loader_of(range(samples))
-        next(model.epochs(0, 1, loader))
+        next(epochs := model.epochs(0, 1, loader))
         batches = iter(loader)
         next(batches)
         tracemalloc.start()
@@ -120,6 +121,7 @@ def test_a_batch_costs_no_more_in_a_large_dataset(store: Any) -> None:
             return tracemalloc.get_traced_memory()[1]
         finally:
             tracemalloc.stop()
+            epochs.close()
 
     assert run(store, script)[0] < samples, "a copy of the order has 8 bytes for each sample"
 
@@ -127,8 +129,9 @@ def test_a_batch_costs_no_more_in_a_large_dataset(store: Any) -> None:
 def test_a_look_at_the_first_batch_is_refused_since_nobody_would_learn_from_it(store: Any) -> None:
     def script(rank: int, model: DistributedDataParallel) -> None:
         loader = loader_of()
-        first_batch(loader, rank, model)
-        next(iter(loader))
+        for _ in model.epochs(0, 1, loader):
+            next(iter(loader))
+            next(iter(loader))
 
     with pytest.raises(RuntimeError, match=r"would be lost.*loader\.dataset\[0\]"):
         run(store, script)
@@ -172,7 +175,7 @@ def test_a_rank_whose_sampler_is_in_another_epoch_is_told(store: Any) -> None:
         return model.module
 
     net, error = run(store, script, 2)
-    assert "Here: batch 0 after set_epoch(1). There: batch 0 after set_epoch(0)." in str(error)
+    assert re.search(r"Here: batch 0 after set_epoch\(1\).* There: batch 0 after set_epoch\(0\)", str(error))
     same_as(alone(), [net])
 
 
@@ -224,6 +227,45 @@ def test_all_reduce_takes_the_operations_of_torch_that_are_sums(store: Any) -> N
     assert run(store, script, 2) == [[3.0, 1.5]] * 2
     with pytest.raises(ValueError, match="MAX"):
         dist.all_reduce(torch.zeros(1), dist.ReduceOp.MAX)
+
+
+def test_all_reduce_sums_integers_exactly_and_after_the_epochs(store: Any) -> None:
+    def script(rank: int, model: DistributedDataParallel) -> Tensor:
+        skipping(set(), 0, rank, model)
+        dist.all_reduce(count := torch.tensor([2**60 + rank, 1]))
+        return count
+
+    assert [count.tolist() for count in run(store, script, 2)] == [[2**61 + 1, 2]] * 2
+
+
+def test_micro_batches_learn_what_the_whole_batch_does(store: Any) -> None:
+    def script(rank: int, model: DistributedDataParallel) -> nn.Module:
+        loader = loader_of()
+        for _ in model.epochs(0, 1, loader):
+            for batch in loader:
+                for x, y in model.micro_batches(batch, 2):
+                    assert len(x) <= 2
+                    nn.functional.mse_loss(model(x), y).backward()
+                nn.utils.clip_grad_norm_(model.parameters(), 0.5)
+                model.step()
+        return model.module
+
+    same_as(alone(), run(store, script, 2))
+
+
+def test_a_sampler_gives_its_own_order_or_is_refused(store: Any) -> None:
+    class Backwards(DistributedSampler):
+        def order(self) -> list[int]:
+            return list(reversed(range(SAMPLES)))
+
+    class OwnIter(DistributedSampler):
+        def __iter__(self) -> Any:
+            return reversed(range(SAMPLES))
+
+    loader = TrainingLoader(range(SAMPLES), BATCH, sampler=Backwards(X))
+    assert run(store, partial(first_batch, loader))[0].tolist() == [39, 38, 37, 36, 35]
+    with pytest.raises(TypeError, match=r"OwnIter has an __iter__ of its own.*override order\(\)"):
+        TrainingLoader(DATA, BATCH, sampler=OwnIter(X))
 
 
 def test_the_loader_has_the_dataset_and_the_sampler_as_that_of_torch() -> None:

@@ -131,7 +131,8 @@ def test_the_port_goes_on_through_three_kills(tmp_path: Path, request: pytest.Fi
     # The rank that dies for the third time stays dead.
     told = run(tmp_path, "coxless", "run", "--ranks=2", "--restarts=2", *store, *scripts, code=1)
     assert len(list(tmp_path.glob("death-*"))) == 3
-    known = [line for line in results(told) if "nan" not in line]
+    known = results(told)
+    assert "nan" not in "".join(known)
     assert [line.split(":")[0] for line in known] == [f"epoch {number}" for number in range(6)]
     assert float(re.findall(r"([\d.]+)% right", known[-1])[0]) > 94
     saved: dict[str, Any] = torch.load(tmp_path / "checkpoint.pt")
