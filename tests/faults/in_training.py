@@ -175,7 +175,7 @@ FAULTS: tuple[Fault, ...] = (
     Fault("training.driver.crew_effects:_advance",
         "now.ballot in (Ballot.UPDATE, Ballot.WORK)", "True",
         "a rank whose step failed votes that it succeeded",
-        (f"{TRAINING}test_a_step_whose_collective_fails_is_tried_again",)),
+        (f"{UPDATES}test_an_update_that_fails_on_one_rank_after_the_average_is_made_by_none_and_repeated",)),
     Fault("training.driver.crew_effects:_advance",
         "yes or now.holds", "True",
         "a rank that lacks the state says that it holds it",

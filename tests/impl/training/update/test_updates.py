@@ -1,4 +1,4 @@
-"""Updates that are not finite, that are empty, or that are made of micro-batches: each against plain torch."""
+"""Updates that are not finite, fail late, are empty, or are made of micro-batches: each against plain torch."""
 
 from functools import partial
 
@@ -152,6 +152,19 @@ def test_a_scaler_that_is_switched_off_leaves_the_check_on(store):
         make_scaler=partial(torch.amp.GradScaler, "cpu", enabled=False),
     )
     job.equals(plain(3), failed=1)
+
+
+def test_an_update_that_fails_on_one_rank_after_the_average_is_made_by_none_and_repeated(store):
+    fails = [3]
+
+    def body(model, step, rank):
+        with step:
+            loss_of(model, step.shard(rows_at(step.position))).backward()
+            step.average()
+            if rank == 1 and step.position in fails:
+                raise MemoryError(fails.pop())
+
+    Job(store, body).equals(plain(), failed=1)
 
 
 def without_backward(positions, *, on_purpose=False):
