@@ -1,9 +1,12 @@
 """A whole script in the simulated world: it survives the death of all ranks, and each of its checks can fail."""
 
 import re
+from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
+from coxless.cli import main
 from coxless.training.driver import step_effects
 from coxless.training.driver.attempt import sum_of
 from coxless.training.driver.evaluation import Evaluation
@@ -33,6 +36,20 @@ def test_a_job_goes_on_from_its_checkpoint_and_the_seed_decides_how() -> None:
     assert any("brings the checkpoint" in line for line in first.log)
     without_folders = [[re.sub(r"/\S+", "", line) for line in each.log] for each in (first, again)]
     assert without_folders[0] == without_folders[1] and first.turns == again.turns
+
+
+def test_an_undisturbed_job_shows_no_failed_update_and_no_recovery() -> None:
+    outcome = apart(Task(QUICK, Setup(2, loop="job"), 8.0, ()).run)
+    assert outcome.wrong == []
+    assert [line for line in outcome.log if re.search("does not count|failed|recovered|waiting", line)] == []
+
+
+@pytest.mark.long
+def test_the_recording_of_a_job_is_valid_and_can_be_shown(tmp_path: Path) -> None:
+    assert apart(job(QUICK).run, tmp_path).wrong == []
+    for command in (["validate"], ["report", "-o", str(tmp_path / "report.html")]):
+        result = CliRunner().invoke(main, [*command, str(tmp_path)])
+        assert result.exit_code == 0, result.output
 
 
 def first_dies(message: int) -> Task:

@@ -16,6 +16,8 @@ from coxless.launcher.events import RestartPolicy
 from coxless.launcher.output import OutputForwarder
 from coxless.launcher.rank_process import RankProcess
 from coxless.launcher.supervisor import Supervisor
+from coxless.protocol import keys
+from coxless.protocol.notes import ENDED
 from coxless.runtime.config import REJOIN_TIMEOUT
 from coxless.stores.connect import connect
 from coxless_traces.simulation.disk import Disk
@@ -107,7 +109,7 @@ class World:
         self.calm = 0.0
         """When (s) the last fault that was done is over."""
         self.orphaned: set[str] = set()
-        """The keys that were in the store when all ranks died. Only those knew which ones were to be deleted."""
+        """Keys that nobody has to delete: they were there when all ranks died, or one did after the job's end."""
         self.observer = Observer()
         self.network = Network(scheduler)
         self.disk = Disk(scheduler, self.observer, folder / "checkpoints", pace.step)
@@ -198,6 +200,11 @@ class World:
         """Whether all ranks and their supervisors have ended well."""
         return all(supervisor.code == 0 for supervisor in self.supervisors.values())
 
+    def ended(self, process: Process) -> None:
+        """A rank that dies never makes its deletions, and after the end of the job no epoch sweeps for it."""
+        if process.code and any(key.endswith(keys.published(ENDED)) for key in self.server.held()):
+            self.orphaned.update(self.server.held())
+
     def errors(self) -> list[str]:
         """The threads that have ended with an error."""
         return [f"{process.name}: {process.error}" for process in self.scheduler.processes if process.error]
@@ -229,7 +236,7 @@ class SimulatedRank:
         name = f"rank{place.rank} process {len(scheduler.processes)}"
         self._process = scheduler.process(name, partial(world.main, world, place), own)
         supervisor.at_end += [partial(scheduler.kill, self._process), partial(shutil.rmtree, folder, True)]
-        self._process.at_end.append(partial(scheduler.wake, supervisor.tasks[0]))
+        self._process.at_end += [partial(scheduler.wake, supervisor.tasks[0]), partial(world.ended, self._process)]
         place.finished = False
         place.process, place.iteration, place.marked, place.leaves = self._process, None, True, False
 
