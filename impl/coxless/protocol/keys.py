@@ -33,7 +33,7 @@ def incarnation(rank: int) -> str:
 
 
 def abandoned(rank: int) -> str:
-    """The mark of a rank that nobody will start again (abandoned_ranks.py). Read while the crew is founded."""
+    """The mark of a rank that nobody will start again (abandoned_ranks.py). Nobody waits for it."""
     return f"given_up_{rank}"
 
 

@@ -107,7 +107,7 @@ def _offered(what: str) -> Callable[..., Any] | None:
 
 def needs_liveness(what: str) -> bool:
     """Whether a plain `coxless check` of this has to look at fair runs, too."""
-    return what not in BUDGETS and (_offered(what) is not None or mutant_named(what).liveness)
+    return what not in BUDGETS and _offered(what) is None and mutant_named(what).liveness
 
 
 def mutant_named(name: str) -> Mutant:

@@ -64,7 +64,8 @@ def call(action: Action) -> str:
 
 def changes(before: State, after: State) -> Iterator[str]:
     """What a step changed, without the model's own bookkeeping."""
-    yield from _changes("", before.shared, after.shared)
+    own = getattr(before.shared, "changes", None)
+    yield from own(after.shared) if own else _changes("", before.shared, after.shared)
     for rank, (was, now) in enumerate(zip(before.ranks, after.ranks, strict=True)):
         yield from _changes(f"rank {rank}", was, now)
 

@@ -15,6 +15,7 @@ The format has no null. Readers in Python make a class of each variant and name 
 import json
 import re
 from collections.abc import Mapping
+from enum import Enum
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -96,6 +97,8 @@ def encode(value: Any) -> Any:
     if isinstance(value, Mapping):
         pairs = [[encode(key), encode(part)] for key, part in value.items()]
         return {"#map": in_order(pairs)}
+    if isinstance(value, Enum):
+        return value.name
     raise TypeError(f"{type(value).__name__} has no place in a trace: {value!r}")
 
 

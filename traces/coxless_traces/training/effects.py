@@ -38,7 +38,7 @@ class Effects:
         process = world.of(rank)
         assert world.script is not None
         stopped = process.machine.stopped or any(entry.stopped for entry in process.journal)
-        passes = copy.updates + (stopped and world.script.breaks != "rank 0")
+        passes = copy.updates + (stopped and not world.script.uneven)
         right = not copy.torn and (copy.updates, copy.passes) == (process.machine.position, passes)
         return world.require(right, "T1", f"rank {rank} {what} {copy} at position {process.machine.position}")
 
@@ -108,10 +108,15 @@ class Effects:
         process, script = world.of(rank), world.script
         assert script is not None
         if process.at == "gap":
-            if process.line == len(script.calls) and process.machine.owner == rank:
-                world = world.note(saved=(process.copy, world.ghost.saved[1]))
+            if process.machine.owner == rank:
+                world = world.note(gaps=world.ghost.gaps | {process.line})
+                if process.line == len(script.calls):
+                    world = world.note(saved=(process.copy, world.ghost.saved[1]))
+                elif script.calls[process.line][0] is Kind.EVALUATE:  # it loads the best buffers for all
+                    world = world.but(rank, copy=process.copy._replace(shard=rank))
             return world.but(rank, at="call")
         kind, more = (*script.calls, (Kind.CLOSE, 0))[process.line]
+        more -= script.breaks == "rank 0 by its total" and rank == 0
         return self.feed(world, rank, events.Called(kind, self.iterations + more if kind is Kind.LOOP else 0))
 
     def _exited(self, world: World, rank: int) -> World:
@@ -126,7 +131,7 @@ class Effects:
         process = world.of(rank)
         world = self.checked(world, rank, process.copy, "begins a step with")
         world = world.require(process.machine.holds, "T1", f"rank {rank} trains a replica that is not the crew's")
-        if world.ending is not None:
+        if world.ending is not None and process.machine.total <= world.ending.total:
             world = world.require(False, "T2", f"rank {rank} trains on after the job has ended")
         roster = process.roster or process.machine.ranks
         doomed = not roster <= process.machine.ranks
@@ -207,8 +212,13 @@ class Effects:
         return self.feed(world.but(rank, at="gap", line=process.line + 1), rank, events.Done())
 
     def _wait(self, world: World, rank: int) -> World | None:
-        awaited = self.machine.awaited(world.of(rank).machine)
-        living = world.living()
+        process, living, script = world.of(rank), world.living(), world.script
+        awaited = self.machine.awaited(process.machine)
+        assert script is not None
+        between = script.waiting is Waiting.BETWEEN_CALLS and (process.final or process.machine.kind is Kind.CLOSE)
+        sums = process.machine.kind is Kind.SUM or (process.at == "collective" and script.body == "sum")
+        if awaited and not (script.waiting is Waiting.ALWAYS or between or (sums and script.waiting)):
+            return world.require(False, "T5", f"rank {rank} waits for {sorted(awaited)}, and could go on")
         if any(each in living and living[each].vote is None for each in awaited):
             return None
         return self.feed(world, rank, events.Waited(awaited - living.keys()))
@@ -218,6 +228,7 @@ class Effects:
         own = machine.position if machine.replica is Replica.STALE else -1
         found = [each for each in (world.rescued, world.checkpoint) if each and each.copy and each.copy.updates > own]
         saved, ending = max(found, key=lambda each: each.copy.updates if each.copy else 0, default=None), world.ending
+        ending = None if ending is None or machine.total > ending.total else ending
         if saved is not None and saved.copy is not None and len(saved.journal) == machine.call:
             world = self.load(world, rank, saved.copy)
         elif saved is not None and saved.copy is not None and len(saved.journal) > machine.call:
@@ -250,14 +261,19 @@ class Effects:
 
     def _fail(self, world: World, rank: int) -> World:
         machine, ending = world.of(rank).machine, world.ending
-        if machine.failure is Failure.STATE_LOST and ending is not None and not ending.is_owed_by(rank):
+        if (
+            machine.failure is Failure.STATE_LOST
+            and ending
+            and machine.total <= ending.total
+            and not ending.is_owed_by(rank)
+        ):
             return self.ends(world, rank, 0)
         return self.raises(self.loud(world, rank, str(machine.failure)), rank)
 
     def loud(self, world: World, rank: int, why: str) -> World:
         """A rank may fail only if the faults have left it no way."""
         assert world.script is not None
-        excused = world.ghost.excused or world.script.waiting is Waiting.NEVER or world.script.breaks == "rank 0"
+        excused = world.ghost.excused or world.script.waiting < Waiting.BETWEEN_CALLS or world.script.uneven
         return world.require(excused, "T5", f"rank {rank} fails needlessly: {why}")
 
 

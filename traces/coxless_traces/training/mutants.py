@@ -28,8 +28,10 @@ def _conditions(tree: ast.Module) -> Iterator[tuple[Guard, ast.expr, bool]]:
         found: list[tuple[ast.expr, bool]] = []
         for node in ast.walk(function):
             test = node.guard if isinstance(node, ast.match_case) else getattr(node, "test", None)
-            if isinstance(node, ast.BoolOp):
-                found += [(each, isinstance(node.op, ast.And)) for each in node.values]
+            if isinstance(node, ast.BoolOp):  # a list is a default, and no condition
+                found += [
+                    (each, isinstance(node.op, ast.And)) for each in node.values if not isinstance(each, ast.List)
+                ]
             if test is not None and not isinstance(node, ast.Assert):
                 found.append((test, False))
         found.sort(key=lambda each: (each[0].lineno, each[0].col_offset))
@@ -62,5 +64,6 @@ def _without(module: ModuleType, name: str) -> ModuleType:
             return ast.Constant(removed[node]) if node in removed else self.generic_visit(node)
 
     copy = ModuleType(module.__name__)
-    exec(compile(ast.fix_missing_locations(Remove().visit(tree)), f"<mutant {name}>", "exec"), vars(copy))
+    Remove().visit(tree)
+    exec(compile(ast.fix_missing_locations(tree), f"<mutant {name}>", "exec"), vars(copy))
     return copy

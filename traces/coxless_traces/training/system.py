@@ -7,7 +7,7 @@ from collections.abc import Hashable, Iterable, Iterator, Mapping
 from typing import Any
 
 from coxless.training.machine import state as events
-from coxless.training.machine.state import Kind, Phase, Replica
+from coxless.training.machine.state import Kind, Phase, Replica, Waiting
 from coxless.training.machine.state import State as MachineState
 from coxless_model.checker.system import ENVIRONMENT, Action, Goal, Invariant, Situation, State, Step
 from coxless_traces.training.effects import Effects
@@ -24,7 +24,9 @@ PROPERTIES = {
     "T5": "A run with faults ends as the run without, unless it fails loudly for want of a rank or of the state.",
 }
 ONE_FAULT = Budgets(crashes=1, restarts=2, suspicions=1, failed_votes=1, in_all=1)
-_PRIVATE = {Phase.BEGIN, Phase.APPLIED, Phase.SETTLED, Phase.ROLL_BACK, Phase.SKIP, Phase.COMPLETE, Phase.COMPUTE}
+_PRIVATE = {Phase.BEGIN, Phase.COMPUTE, Phase.APPLY, Phase.APPLIED}
+_SILENT = {Phase.SETTLED, Phase.ROLL_BACK, Phase.SKIP, Phase.COMPLETE}
+_MOST_SILENT_STEPS = 50
 _FAULT = "fault"
 
 
@@ -78,7 +80,7 @@ class Training:
     def _moves(self, world: World) -> Iterator[Move]:
         living = world.living()
         own = {rank: list(self._effects.steps(world, rank)) for rank in living}
-        private = [rank for rank, each in living.items() if own[rank] and _is_private(each)]
+        private = [rank for rank, each in living.items() if own[rank] and each.machine.phase in _PRIVATE]
         for rank in private[:1] or living:
             yield from ((_action(rank, name), after) for name, after in own[rank])
             yield from self._faults(world, rank)
@@ -236,12 +238,17 @@ class Training:
     def _reduce(self, world: World, members: list[int], done: list[int]) -> World:
         copies = {world.of(rank).copy._replace(shard=-1) for rank in members}
         world = world.require(len(copies) == 1, "T1", f"ranks {members} average the gradients of {sorted(copies)}")
+        if world.script is not None and world.script.waiting is Waiting.ALWAYS:
+            whole = len(members) == self._ranks or world.ghost.excused
+            world = world.require(whole, "T5", f"ranks {members} go on, and have not waited for the others")
         for rank in done:
             early = bool(world.script and world.script.body)
             world = self._effects.feed(world.but(rank, copy=min(copies)), rank, events.Reduced(early))
         return world
 
     def _work(self, world: World, members: list[int], done: list[int]) -> World:
+        copies = {world.of(rank).copy for rank in members}
+        world = world.require(len(copies) == 1, "T3", f"ranks {members} evaluate different models")
         for rank in done:
             process = world.of(rank)
             whole = process.machine.kind is not Kind.SUM or process.machine.roster <= {*members}
@@ -254,17 +261,31 @@ class Training:
     # -- after each step
 
     def _judged(self, world: World) -> World:
+        world = self._given_up(world)
+        for rank in range(self._ranks):
+            for _ in range(_MOST_SILENT_STEPS):
+                process = world.processes[rank]
+                if world.ghost.wrong or isinstance(process, int) or not _is_silent(process):
+                    break
+                world = self._given_up(next(self._effects.steps(world, rank))[1])
+            else:
+                world = world.require(False, "T2", f"rank {rank} goes round in its phases, and never ends")
+        return self._ended(world) if _succeeded(world) else world
+
+    def _given_up(self, world: World) -> World:
+        """Let the loop bodies go on whose collective cannot be had."""
         for rank, process in world.living().items():
             given_up = process.machine.phase is Phase.COMPUTE and process.at == "collective" and process.doomed
             if given_up and not self._resumed(process):
                 assert world.script is not None
                 if world.script.body == "evaluate":  # it computes all batches by itself
-                    world = world.but(rank, at="end")
+                    alone = process.machine.holds and not process.machine.behind
+                    world = world.require(not alone, "T5", f"rank {rank} evaluates alone").but(rank, at="end")
                 else:
                     # Behind: the others have had this sum, and have left the loop. Its next process follows them.
                     world = world if process.machine.behind else self._effects.loud(world, rank, "a sum lacks a part")
                     world = self._effects.raises(world, rank)
-        return self._ended(world) if _succeeded(world) else world
+        return world
 
     def _resumed(self, process: Process) -> bool:
         plan = process.machine.plan
@@ -276,11 +297,13 @@ class Training:
         kinds = [kind for kind, _ in script.calls]
         results = [*world.ghost.saved, *[world.ghost.once] * (Kind.ONCE in kinds)]
         world = world.require(all(results), "T2", "the job exits 0, and has not saved its model")
-        total = iterations + kinds.count(Kind.LOOP) - 1
+        if script.waiting >= Waiting.BETWEEN_CALLS and not (world.ghost.excused or script.uneven):
+            world = world.require(len(world.ghost.gaps) == len(kinds), "T2", "the code after a call was left out")
+        total = iterations + max(more for _, more in script.calls)
         wanted = {(total, total + (script.breaks == "all"))}
         if script.breaks == "variable":  # the decision is lost with the last script that knows of it
             wanted = {(total - 1, total), *([(total, total)] if world.ghost.excused else [])}
-        elif script.breaks == "rank 0" and len(kinds) == 1:  # alone in the crew, it decides for it
+        elif script.uneven and len(kinds) == 1:  # alone in the crew, it decides for it
             wanted |= {(total - 1, total - 1)} if world.budgets != self._budgets else set()
         for copy in filter(None, results):
             right = not copy.torn and copy[:2] in wanted
@@ -301,10 +324,11 @@ def _decided(world: World, voters: Mapping[int, Process]) -> World:
     return world
 
 
-def _is_private(process: Process) -> bool:
-    machine = process.machine
-    reads = machine.phase is Phase.VOTE and process.decision is not None
-    return reads or machine.phase in _PRIVATE or (machine.phase is Phase.SCRIPT and process.at == "call")
+def _is_silent(process: Process) -> bool:
+    """Whether its next step is taken at once: a fault just before it is the same as one just after."""
+    phase = process.machine.phase
+    votes = phase is Phase.VOTE and (process.vote is None or process.decision is not None)
+    return votes or phase in _SILENT or (phase is Phase.SCRIPT and process.at == "call" and process.member)
 
 
 def _action(rank: int, name: str, note: str = "") -> Action:

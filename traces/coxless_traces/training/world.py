@@ -1,6 +1,6 @@
 """The state of a modelled job. A model is two counters here, so that every lost or doubled change shows."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 from coxless.training.driver.journal import Entry
@@ -31,7 +31,12 @@ class Script(NamedTuple):
     body: str = ""
     """A collective in the loop body: "sum" or "evaluate". The first participant logs its result."""
     breaks: str = ""
-    """Who leaves the first loop in its last step: "all"; those with a "variable" of all steps; or "rank 0"."""
+    """Who leaves the first loop in its last step: "all"; those with a "variable" of all steps; or "rank 0" alone."""
+
+    @property
+    def uneven(self) -> bool:
+        """Whether the ranks run different scripts."""
+        return self.breaks.startswith("rank 0")
 
 
 _LOOP, _MORE = (Kind.LOOP, 0), (Kind.LOOP, 1)
@@ -47,6 +52,8 @@ SCRIPTS = (
     Script("a rank that begins its next loop alone", (_LOOP, _MORE), breaks="rank 0"),
     Script("a phase that ends by a sum", (_LOOP, _MORE), body="sum", breaks="all"),
     Script("a final test and save", (_LOOP, (Kind.EVALUATE, 0), (Kind.ONCE, 0))),
+    Script("a final sum without a launcher", (_LOOP, (Kind.SUM, 0)), Waiting.IN_COLLECTIVES),
+    Script("a rank that is asked for fewer updates", (_MORE,), breaks="rank 0 by its total"),
 )
 
 
@@ -118,6 +125,8 @@ class Ghost(NamedTuple):
     saved: tuple[Copy | None, Copy | None] = (None, None)
     """What the script has saved after its calls: inside the crew, and after leaving it."""
     once: Copy | None = None
+    gaps: frozenset[int] = frozenset()
+    """The calls after which a first participant has run the code."""
     logged: frozenset[int] = frozenset()
     """The positions whose result a first participant has logged."""
     excused: bool = False
@@ -167,9 +176,25 @@ class World(NamedTuple):
         """Note the first violation of a property."""
         return self if holds or self.ghost.wrong else self.note(wrong=(name, wrong))
 
+    def changes(self, after: "World") -> Iterator[str]:
+        """What a step has changed, for a counterexample."""
+        for rank, now in enumerate(after.processes):
+            if _told(now) != (self.processes and _told(self.processes[rank])):
+                yield f"rank {rank}: {_told(now)}"
+        for name in ("ending", "checkpoint", "rescued"):
+            if getattr(self, name) != (new := getattr(after, name)):
+                yield f"{name}: {getattr(new, 'copy', new)}"
+
     def spend(self, budget: str) -> "World":
         """With one fault less to come."""
         left = self.budgets._replace(**{budget: getattr(self.budgets, budget) - 1})
         if budget != "restarts":
             left = left._replace(in_all=left.in_all - 1) if left.in_all > 1 else Budgets(restarts=left.restarts)
         return self._replace(budgets=left)
+
+
+def _told(process: Process | int) -> str:
+    if isinstance(process, int):
+        return f"exit code {process}"
+    now = process.machine
+    return f"{now.phase.name}, call {now.call}, {now.replica.name.lower()} at position {now.position}"

@@ -264,6 +264,7 @@ def open_group(
             with ExitStack() as opened:
                 own = fresh_clone(store)
                 opened.callback(close_store, own)
+                own.set_timeout(timeout)  # else a `get` of a deleted address waits for five minutes
                 made.append(leak_in_forks(make(NamedPrefix(_prefix(epoch), own), index, size, timeout)))
                 # The backend may use its store as long as it lives. An EtcdStore does not close itself.
                 weakref.finalize(made[0], background.call, opened.pop_all().close).atexit = False

@@ -66,8 +66,8 @@ def _source(rows: Sequence[Status], holders: Sequence[Status]) -> Status:
     since = min(row.since for row in holders)
     seniors = [row for row in holders if row.since == since]
     ahead = max(seniors, key=lambda row: row.call)
-    passed = [row for row in seniors if not ahead.stopped or (row.position, row.reach) > (ahead.position, ahead.reach)]
-    senior = min((ahead, *passed), key=lambda row: row.call)
+    passed = [row for row in seniors if (row.position, row.reach) > (ahead.position, ahead.reach)]
+    senior = min((ahead, *(passed if ahead.stopped else holders)), key=lambda row: row.call)
     return max((senior, *(row for row in holders if row.call == senior.call)), key=lambda row: row.suspended)
 
 

@@ -182,7 +182,7 @@ def _met(state: State, event: Met) -> State:
         case Verdict.LOST:
             return _fail(state, Failure.STATE_LOST)
         case Verdict.SPLIT if rendezvous.is_odd(mine, plan.source):
-            leaves = state.kind is Kind.CLOSE and state.stopped
+            leaves = state.kind is Kind.CLOSE and state.call > plan.source.call
             return state._replace(phase=Phase.EXITED) if leaves else _fail(state, Failure.OTHER_CALL)
         case Verdict.CATCH_UP:
             return state._replace(phase=Phase.CATCH_UP)

@@ -1,6 +1,7 @@
 """How a value differs from that of the undisturbed run."""
 
 import math
+from collections import OrderedDict
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
@@ -32,7 +33,7 @@ def _short(value: object) -> str:
 
 def differences(where: str, got: Any, usual: Any, tolerance: Tolerance, depth: int = 0) -> Iterator[str]:
     """Each difference in words, which begin with `where` and the keys that lead to it."""
-    if type(got) is not type(usual):
+    if type(got) is not type(usual) and {type(got), type(usual)} != {dict, OrderedDict}:  # a transfer gives a dict
         yield instead(where, got, usual)
     elif isinstance(usual, Tensor):
         yield from _of_tensors(where, got, usual, tolerance)
