@@ -245,7 +245,7 @@ def timeline(history: History) -> Table:
     """A table with one row for each epoch: who took part, and why it began."""
     table = Table("iterations", "epoch", "participants", "what happened", title="Timeline")
     before: set[str] = set()
-    faults = history.faults()
+    faults, steps = history.faults(), history.plan.steps
     for decisions in history.epochs():
         first, last = decisions[0], decisions[-1]
         now = set(first.participants)
@@ -256,7 +256,9 @@ def timeline(history: History) -> Table:
         for member in sorted(before - now):
             fault = next((fault for fault in faults if member in fault.life.members), None)
             words.append(f"rank {_name(member)} {_how(fault)}")
-        if previous is not None:
+        if previous is not None and previous.number > history.last_update and len(history.committed) == steps:
+            words.append("all updates are made; the ranks agree on the end")
+        elif previous is not None:
             words.append(f"update of {previous.number} {'counts' if previous.committed else 'dropped and tried again'}")
         words += [f"rank {_name(member)} received the state" for member in sorted(now - before) if before]
         span = str(first.number) if first is last else f"{first.number}-{last.number}"

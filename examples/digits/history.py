@@ -92,6 +92,11 @@ class History:
         return [decision for _, decision in sorted(self.decisions.items()) if decision.committed]
 
     @property
+    def last_update(self) -> int:
+        """The iteration of the last update. In those after it the ranks agree that the job has ended."""
+        return max((decision.number for decision in self.committed), default=0)
+
+    @property
     def survivors(self) -> list[Life]:
         return [life for life in self.lives if life.finished is not None]
 

@@ -36,7 +36,7 @@ def checks(history: History, folder: Path, *, accuracy: float) -> Iterator[Check
     yield Check(
         "every update is committed exactly once",
         count == steps,
-        f"{count} of {steps}, {len(numbers) - 1 - count} tried again",
+        f"{count} of {steps}, {history.last_update - count} tried again",
     )
 
     ends = {life.rank: life.finished for life in history.survivors}
