@@ -9,6 +9,7 @@ from typing import Any
 import coxless
 import coxless.hosts
 from coxless import CrewEndedError, Iteration, IterationTimeoutError, StoreUnreachableError
+from coxless.errors import UnfinishedJobError
 from coxless.runtime.crew import LEAVE_PATIENCE
 from coxless.stores.torch_stores import CONNECT_TIMEOUT, close_store
 from coxless.training.restart import saver
@@ -85,7 +86,18 @@ def main(loop: Loop, world: World, place: Place) -> None:
             if not any(other.finished for other in world.places):
                 raise
             return
-        crew.leave()
+        except UnfinishedJobError:
+            # Without checkpoints, only the supervisor of the first participant has the final state.
+            if world.setup.loop == "job" or not world.job_has_ended:
+                raise
+            finished = True
+        try:
+            crew.leave()
+        except UnfinishedJobError:
+            # A crew of hosts does not wait for a first participant that has died after its last call.
+            if not world.setup.hosts or world.job_has_ended:
+                raise
+            raise SystemExit(LEFT_ALONE) from None
         _check_time(world, process, "leave", leaving, LEAVE_PATIENCE)
     if not finished:
         raise SystemExit(LEFT_ALONE)

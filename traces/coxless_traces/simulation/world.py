@@ -200,9 +200,14 @@ class World:
         """Whether all ranks and their supervisors have ended well."""
         return all(supervisor.code == 0 for supervisor in self.supervisors.values())
 
+    @property
+    def job_has_ended(self) -> bool:
+        """Whether the store has the note that the scripts of a training have come to their end."""
+        return any(key.endswith(keys.published(ENDED)) for key in self.server.held())
+
     def ended(self, process: Process) -> None:
         """A rank that dies never makes its deletions, and after the end of the job no epoch sweeps for it."""
-        if process.code and any(key.endswith(keys.published(ENDED)) for key in self.server.held()):
+        if process.code and self.job_has_ended:
             self.orphaned.update(self.server.held())
 
     def errors(self) -> list[str]:
