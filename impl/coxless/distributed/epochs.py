@@ -105,6 +105,8 @@ class Epochs:
         if not now.roster:
             return None
         ranks = [*sorted(now.roster), *{now.rank} - now.roster]
+        if now.behind:  # rank 0 has run this code already, and would now save weights that are of a later time
+            return max(ranks.index(now.rank), 1), max(len(ranks), 2)
         first = attempt.first if attempt is not None and now.kind is not None else now.owner
         if first in ranks:
             at = ranks.index(first)

@@ -208,10 +208,11 @@ def test_a_rate_that_the_script_changes_in_each_epoch_changes_once(
         return script(1, 2, lambda *_: None).run()
 
     harbour = Harbour(store, 1)
-    expected = script(0, 1, lambda *_: None).run().model.module
+    expected = script(0, 1, lambda *_: None).run()
     harbour = Harbour(store, 2)
     scripts = together([script(0, 1, wait_for_the_next_life).run, dies_and_comes_back])
-    same_as(expected, [each.model.module for each in scripts])
+    same_as(expected.model.module, [each.model.module for each in scripts])
+    assert [each.scheduler.last_epoch for each in scripts] == [expected.scheduler.last_epoch] * 2
 
 
 @pytest.mark.parametrize("no_sync", [False, True])

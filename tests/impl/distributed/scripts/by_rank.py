@@ -62,6 +62,8 @@ for epoch in model.epochs(0, 20, loader):
     if kept.patience == 2:
         break
 
+if dist.get_rank() == 0:
+    save(net.state_dict(), "last.pt")
 net.load_state_dict(kept.weights)
 score = mean_loss(test)
 if dist.get_rank() == 0:
