@@ -5,12 +5,13 @@ from __future__ import annotations
 import logging
 import os
 import zlib
+from collections import Counter
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
 from coxless.runtime.config import RESCUE
-from coxless.stores.torch_stores import address
+from coxless.stores.torch_stores import address, base_of
 from coxless.training.group.crew_interface import CrewLike
 from coxless.training.restart.checkpoints import Checkpoints
 from coxless.training.restart.saver import Saver
@@ -19,6 +20,8 @@ from coxless.training.state.transfer import pack, unpack
 
 logger = logging.getLogger(__name__)
 
+_named: Counter[str] = Counter()
+
 
 class Storage:
     """Saves and finds states. A save that fails is logged, and ends nothing."""
@@ -26,9 +29,7 @@ class Storage:
     def __init__(self, state: TrainingState, saver: Saver | None, crew: CrewLike) -> None:
         self._state = state
         self.saver = saver
-        # A script may train several crews, one after the other.
-        name = f"{zlib.crc32(f'{crew.run_id} {address(crew.store)}'.encode()):08x}"
-        self._rescue = Checkpoints(Path(os.environ[RESCUE], name), keep=1) if os.environ.get(RESCUE) else None
+        self._rescue = Checkpoints(Path(os.environ[RESCUE], _name_of(crew)), keep=1) if os.environ.get(RESCUE) else None
 
     def save(self, state: Callable[[], Mapping[str, Any]], *, wait: bool = True) -> None:
         """Write a checkpoint now, if there is a folder for them."""
@@ -54,11 +55,16 @@ class Storage:
 
     def furthest(self, beyond: int) -> dict[str, Any] | None:
         """The furthest state on disk after a position. Raises what `Checkpoints.furthest` does."""
-        # A first process finds there only what it has saved itself, for an earlier training of the same name.
-        restarted = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
-        folders = [each for each in (restarted and self._rescue, self.saver and self.saver.checkpoints) if each]
+        folders = [each for each in (self._rescue, self.saver and self.saver.checkpoints) if each]
         found = [folder.furthest(self._state.structure().fixed, beyond=beyond) for folder in folders]
         best = max(filter(None, found), key=lambda state: state["position"], default=None)
         if best is not None and self.saver is not None and best is found[-1]:
             self.saver.loaded(best["position"])
         return best
+
+
+def _name_of(crew: CrewLike) -> str:
+    """Tells the crews of one script apart, and is the same in each of its processes."""
+    name = f"{crew.run_id} {address(crew.store)} {getattr(base_of(crew.store), 'path', '')}"
+    _named[name] += 1
+    return f"{zlib.crc32(name.encode()):08x}-{_named[name]}"
