@@ -1,0 +1,194 @@
+"""Hypothesis drives real drivers through faults, beside a reference and beside the searched model."""
+
+import os
+import threading
+from functools import cache
+from itertools import count
+
+import pytest
+import torch
+from hypothesis import HealthCheck, settings
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_state_machine_as_test
+
+import coxless
+from coxless.stores.listening import bind, listen
+from coxless.training import DataParallel
+from coxless.training.driver import context
+from coxless.training.machine.steps import transition
+from coxless_model.checker.search import explore
+from coxless_traces.training.system import ONE_FAULT, Training
+from coxless_traces.training.world import Machine
+from tests.impl.crews import QUICK
+from tests.impl.training.ranks import Killed
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("loopback")]
+
+RANKS = (0, 1)
+ROWS = torch.arange(4)
+
+
+def noting(edges):
+    def noted(state, event):
+        after = transition(state, event)
+        edges.add((state.phase.name, type(event).__name__, after.phase.name))
+        return after
+
+    return noted
+
+
+@cache
+def searched_edges():
+    edges = set()
+    explore(Training(2, 2, ONE_FAULT, machine=Machine(transition=noting(edges))))
+    return edges
+
+
+class Tally(torch.nn.Module):
+    """Its weight falls by the mean of its inputs, and its buffer counts the forward passes."""
+
+    def __init__(self):
+        super().__init__()
+        self.weight = torch.nn.Parameter(torch.zeros((), dtype=torch.float64))
+        self.register_buffer("passes", torch.zeros((), dtype=torch.int64))
+
+    def forward(self, x):
+        self.passes += 1
+        return (self.weight * x).mean()
+
+
+def reference(position):
+    """Weight, passes and the kept sum after so many updates."""
+    return -sum(each + 1.5 for each in range(position)), position, sum(4 * each + 6 for each in range(position))
+
+
+class Job(RuleBasedStateMachine):
+    """The ranks are threads. They stand at the top of a loop body until a rule lets them make one update."""
+
+    def __init__(self):
+        super().__init__()
+        self.store, self.changed = listen(bind("127.0.0.1", 0), "127.0.0.1"), threading.Condition()
+        self.position, self.stops, self.ends = 0, [], False
+        self.faults, self.standing, self.errors, self.saved = {}, {}, [], []
+        self.threads = [threading.Thread(target=self.supervise, args=(rank,), daemon=True) for rank in RANKS]
+        for thread in self.threads:
+            thread.start()
+
+    def supervise(self, rank):
+        while True:
+            try:
+                with coxless.join(self.store.clone(), rank=rank, world_size=len(RANKS), **QUICK) as crew:
+                    self.script(crew, rank)
+                return
+            except Killed:
+                continue
+            except BaseException as error:  # noqa: BLE001
+                with self.changed:
+                    self.errors.append(error)
+                    self.changed.notify_all()
+                return
+
+    def script(self, crew, rank):
+        def strike(place, position):
+            fault = self.faults.pop((rank, place, position), None)
+            if fault == "cut":
+                trainer._driver.participants.group.close()
+            elif fault is not None:
+                raise fault
+
+        model = Tally()
+        optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+        trainer = DataParallel(crew, model, optimizer, observer=lambda name, *_: strike(name, trainer.position))
+        kept = trainer.keep(total=0)
+        for phase in count():
+            while self.loop(trainer, kept, phase, strike) is InterruptedError:
+                pass
+            if self.ends and phase == len(self.stops) - 1:
+                break
+        strike("after the loop", None)
+        if trainer.first:
+            self.saved.append((model.weight.item(), model.passes.item(), kept.total))
+
+    def loop(self, trainer, kept, phase, strike):
+        model, rank = trainer.model, trainer.crew.rank
+        try:
+            for step in trainer.steps(1000 + phase):
+                with self.changed:
+                    self.standing[rank] = step.position, (model.weight.item(), model.passes.item(), kept.total)
+                    self.changed.notify_all()
+                    assert self.changed.wait_for(lambda at=step.position: at < self.position or self.stops[phase:], 60)
+                if self.stops[phase : phase + 1] == [step.position]:
+                    break
+                mine = step.shard(ROWS + step.position)
+                model(mine).backward()
+                strike("backward", step.position)
+                step.average()
+                kept.total += trainer.sum(mine.sum().item())
+                strike("sum", step.position)
+        except InterruptedError:
+            return InterruptedError
+
+    def holders(self):
+        """The ranks that stand before the present position, once there is one."""
+
+        def standing():
+            return [rank for rank, (position, _) in self.standing.items() if position == self.position]
+
+        with self.changed:
+            assert self.changed.wait_for(lambda: standing() or self.errors, 60), "no rank comes to the next step"
+            assert not self.errors
+            return standing()
+
+    def change(self, **fields):
+        with self.changed:
+            vars(self).update(fields)
+            self.changed.notify_all()
+
+    @rule()
+    def update(self):
+        self.change(position=self.position + 1)
+
+    @rule(
+        rank=st.sampled_from(RANKS),
+        place=st.sampled_from(["backward", "bucket", "averaged", "sum", "decided", "applied"]),
+        fault=st.sampled_from([Killed, "cut", InterruptedError]),
+    )
+    def update_with_a_fault(self, rank, place, fault):
+        if set(self.holders()) - {rank} and (fault != "cut" or place in ("backward", "sum")):
+            self.faults[rank, place, self.position + (place == "applied")] = fault
+        self.update()
+
+    @rule()
+    def end_the_phase(self):
+        self.holders()
+        self.change(stops=[*self.stops, self.position])
+        self.update()
+
+    @invariant()
+    def each_rank_has_each_update_once(self):
+        self.holders()
+        for position, found in list(self.standing.values()):
+            assert found == reference(position)
+
+    def teardown(self):
+        if self.position % 2:
+            self.faults[self.holders()[0], "after the loop", None] = Killed
+        self.change(ends=True, stops=[*self.stops, self.position])
+        for thread in self.threads:
+            thread.join(60)
+        assert not self.errors
+        assert not any(thread.is_alive() for thread in self.threads)
+        assert set(self.saved) == {reference(self.position)}
+
+
+@pytest.mark.parametrize("examples", [4, pytest.param(60, marks=pytest.mark.long)])
+def test_the_driver_keeps_the_properties_and_takes_only_transitions_that_are_searched(examples, monkeypatch):
+    edges = set()
+    monkeypatch.setattr(context, "transition", noting(edges))
+    monkeypatch.setitem(os.environ, "COXLESS_REJOIN_TIMEOUT", "30")
+    chosen = settings(
+        max_examples=examples, stateful_step_count=8, deadline=None, derandomize=True, suppress_health_check=HealthCheck
+    )
+    run_state_machine_as_test(Job, settings=chosen)
+    assert ("VOTE", "Decided", "APPLY") in edges
+    assert edges - searched_edges() == set()
