@@ -88,7 +88,7 @@ SECTIONS = (
         "One cut in each run: see [soak.md](../explanation/soak.md#every-point-of-a-short-run).",
         ("cut_points",),
     ),
-    Section("Faults that the tests notice", "See [faults.md](../explanation/faults.md).", ("faults",)),
+    Section("Faults that the tests notice", "See [Add a fault](../how-to/add-a-fault.md).", ("faults",)),
     Section("Transitions that were replayed", "See [conformance.md](../explanation/conformance.md).", ("cover",)),
     Section(
         "Random steps, and steps that are new",
