@@ -204,7 +204,13 @@ class Epochs:
             self._driver.warn_once(
                 "epoch %d: a rank has missed or repeated batches. If all_reduce gets what a variable has added up over "
                 "the batches, its result is inexact: add that up in model.keep(), from an all_reduce after each "
-                "backward pass. The result of an evaluation is exact",
+                "backward pass",
+                self._epoch,
+            )
+        if mean and 0 < parts < len(evaluating.roster):
+            self._driver.warn_once(
+                "epoch %d: a rank that came back after the batches gives only zeros to all_reduce, and is left out of "
+                "the mean. If zero is its true part, take ReduceOp.SUM and divide",
                 self._epoch,
             )
         return total / max(parts, 1) if mean else total

@@ -104,7 +104,9 @@ class Context(ABC):
         """Prepare for a front end whose script has these values, and counts on a fixed set of ranks."""
         self.state.values, self.policy = (
             values,
-            self.policy._replace(start_over_until=start_over_until, keeps_ranks=True),
+            self.policy._replace(
+                start_over_until=max(start_over_until, self.policy.start_over_until), keeps_ranks=True
+            ),
         )
         self.snapshot = StepSnapshot(self.state)
 
