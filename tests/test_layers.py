@@ -108,8 +108,10 @@ LAYERS: dict[str, set[str]] = {
     "coxless_traces.validate": {"coxless_traces", "coxless_traces.recordings", "coxless_traces.store_check"},
     "coxless_traces.report": {"coxless_traces.recordings", "coxless_traces.validate"},
     "coxless_traces.explorer": {"coxless_traces", "coxless_traces.replay", "coxless_traces.drawn"},
+    "coxless_traces.training": set(),
     "coxless_traces.simulation": {
         "coxless_traces",
+        "coxless_traces.fuzz",
         "coxless_traces.validate",
         "coxless_traces.simulation.machine",
         "coxless_traces.simulation.network",

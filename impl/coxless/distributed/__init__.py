@@ -4,6 +4,9 @@ The functions have the names that they have in torch.distributed. They speak of 
 docs/how-to/port-a-loop.md shows a script before and after.
 """
 
+from typing import TYPE_CHECKING
+
+import torch.distributed
 from torch.distributed import ReduceOp
 
 from coxless.distributed.data_parallel import DistributedDataParallel
@@ -27,3 +30,14 @@ __all__ = [
     "get_world_size",
     "init_process_group",
 ]
+
+if not TYPE_CHECKING:  # a type checker would accept every name
+
+    def __getattr__(name: str) -> object:
+        told = f"module {__name__!r} has no attribute {name!r}"
+        if not name.startswith("_") and hasattr(torch.distributed, name):
+            told += (
+                ". Of the collectives it has only all_reduce. The ranks meet at the end of each epoch, so leave a "
+                "barrier out, or have them wait for one rank by model.once()"
+            )
+        raise AttributeError(told)

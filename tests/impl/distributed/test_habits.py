@@ -284,3 +284,8 @@ def test_a_list_of_optimizers_is_refused_with_the_way_out():
     model = torch.nn.Linear(1, 1)
     with pytest.raises(TypeError, match=r"optimizer is a list.*coxless\.training\.DataParallel"):
         DistributedDataParallel(model, [torch.optim.SGD(model.parameters())])
+
+
+def test_a_function_of_torch_that_is_not_there_names_the_way_out():
+    with pytest.raises(AttributeError, match=r"no attribute 'barrier'.*model\.once\(\)"):
+        dist.barrier()

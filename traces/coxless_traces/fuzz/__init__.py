@@ -4,4 +4,5 @@ run.py        one run: the model, and the library in lockstep
 coverage.py   what the runs have shown so far
 chance.py     chooses the next step
 search.py     makes run after run, and shortens one that fails
+shrink.py     finds a small part of a list that still fails
 """

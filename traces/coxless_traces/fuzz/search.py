@@ -8,8 +8,8 @@ from coxless_model.spec.environment import Hardened
 from coxless_traces.fuzz.chance import Chance
 from coxless_traces.fuzz.coverage import Coverage
 from coxless_traces.fuzz.run import Failure, Option, Run
+from coxless_traces.fuzz.shrink import smallest
 from coxless_traces.replay.targets import Target
-from coxless_traces.shrink import smallest
 
 
 class Search:

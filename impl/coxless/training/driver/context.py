@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
@@ -24,7 +25,7 @@ from coxless.training.driver.retry_budget import RetryBudget
 from coxless.training.driver.storage import Storage
 from coxless.training.group.crew_interface import CrewLike, IterationLike
 from coxless.training.machine import state as machine
-from coxless.training.machine.state import Event, Kind, Need, Plan, Replica, Waiting
+from coxless.training.machine.state import Event, Kind, Need, Phase, Plan, Replica, Waiting
 from coxless.training.machine.steps import may_save, transition
 from coxless.training.requirements import OwnSteps
 from coxless.training.restart.termination import Terminated, Termination
@@ -102,12 +103,8 @@ class Context(ABC):
 
     def serve(self, values: Values, *, start_over_until: float) -> None:
         """Prepare for a front end whose script has these values, and counts on a fixed set of ranks."""
-        self.state.values, self.policy = (
-            values,
-            self.policy._replace(
-                start_over_until=max(start_over_until, self.policy.start_over_until), keeps_ranks=True
-            ),
-        )
+        until = max(start_over_until, self.policy.start_over_until)
+        self.state.values, self.policy = values, self.policy._replace(start_over_until=until, keeps_ranks=True)
         self.snapshot = StepSnapshot(self.state)
 
     def state_dict(self) -> dict[str, Any]:
@@ -200,7 +197,9 @@ class Context(ABC):
 
     def rescue(self) -> None:
         """Save the state, if this rank is the one to do that: all holders may end now."""
-        if not may_save(self.machine):
+        # Each launcher has a folder of its own, and a final state is small.
+        for_host = self.machine.phase is Phase.WORK and self.machine.holds and os.environ.get("LOCAL_RANK") == "0"
+        if not (may_save(self.machine) or for_host):
             return
         if self.journal.final is None:
             self.storage.rescue(self.checkpoint, final=False)

@@ -9,6 +9,7 @@ from typing import Any, NoReturn
 
 from coxless.errors import (
     CollectiveError,
+    CrewEndedError,
     StateLostError,
     StateMismatchError,
     TrainingFinishedError,
@@ -159,6 +160,9 @@ def fail(rank: Context) -> NoReturn:
     if now.failure is Failure.PART_MISSING:
         raise incomplete_sum(now.position, f"ranks {sorted(now.roster - now.ranks)}")
     if now.failure is Failure.FIRST_LOST:
+        with suppress(CollectiveError):
+            if (ending := rank.progress.ending()) and (ending.position, ending.owner) == (now.position, now.owner):
+                raise CrewEndedError("the first participant has come through its script, and has left")
         raise UnfinishedJobError(
             f"rank {now.owner}, the first participant, has ended before its script did, and has not come back: "
             "what it does after the loop, such as saving the model, may be missing. With once() another rank "
