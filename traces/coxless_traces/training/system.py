@@ -75,7 +75,10 @@ class Training:
                 processes = tuple(Process(MachineState(rank, script.waiting)) for rank in range(self._ranks))
                 yield _action(ENVIRONMENT, f"run {script.name}"), shared._replace(script=script, processes=processes)
         elif not shared.ghost.wrong:
-            yield from ((action, self._judged(after)) for action, after in self._moves(shared))
+            try:
+                yield from ((action, self._judged(after)) for action, after in self._moves(shared))
+            except Exception as error:  # the machine has asked for an effect that makes no sense in this state
+                yield _action(ENVIRONMENT, "raise"), shared.require(False, "T1", f"an effect raises {error!r}")
 
     def _moves(self, world: World) -> Iterator[Move]:
         living = world.living()
