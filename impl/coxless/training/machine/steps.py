@@ -88,6 +88,11 @@ def _due(state: State) -> Phase:
     return Phase.RESTORE if state.orphaned and state.kind is not Kind.CLOSE else Phase.RENDEZVOUS
 
 
+def _settle(state: State) -> State:
+    """An attempt is decided. After an interrupt another call may learn that, and it has no loop body to tell."""
+    return state._replace(phase=Phase.SETTLED) if state.kind is Kind.LOOP else _next(state)
+
+
 def _abandon(state: State) -> State:
     """Nothing more can be done in this iteration."""
     return state._replace(ballot=Ballot.NO, grouped=False)
@@ -104,7 +109,8 @@ def _give_up(state: State) -> State:
 def _called(state: State, event: Called) -> State:
     if event.kind is Kind.CLOSE and (state.interrupted or not state.call):
         return state._replace(phase=Phase.EXITED)
-    if state.ballot is Ballot.WORK and not (state.interrupted and event.kind is Kind.LOOP):
+    same_loop = state.interrupted and event.kind is Kind.LOOP and event.total == state.total
+    if state.ballot is Ballot.WORK and not same_loop:
         state = _abandon(state)  # that vote was for another call
     return _next(state._replace(kind=event.kind, total=event.total, interrupted=False, failure=None))
 
@@ -171,7 +177,7 @@ def _decided(state: State, event: Decided) -> State:
         return state._replace(phase=Phase.EXITED if state.kind is Kind.CLOSE else Phase.COMPLETE)
     if state.need is not None:
         return _next(state) if state.holds else _give_up(state)
-    return state._replace(phase=Phase.SETTLED) if state.dirty else _next(state)
+    return _settle(state) if state.dirty else _next(state)
 
 
 def _met(state: State, event: Met) -> State:
@@ -321,7 +327,7 @@ STEPS: dict[tuple[Phase | None, type], Callable[[State, Any], State]] = {
     (Phase.REDUCE, Reduced): _reduced,
     (Phase.REDUCE, Failed): _failed,
     (Phase.APPLY, Applied): _applied,
-    (Phase.APPLIED, Done): lambda state, _: state._replace(phase=Phase.SETTLED),
+    (Phase.APPLIED, Done): lambda state, _: _settle(state),
     (Phase.SETTLED, Continued): lambda state, _: _next(state),
     (Phase.SETTLED, Left): _left,
     (Phase.ROLL_BACK, Done): lambda state, _: _next(state._replace(dirty=False)),
