@@ -67,6 +67,7 @@ LAYERS: dict[str, set[str]] = {
         "coxless.training",
         "coxless.training.data",
         "coxless.training.state",
+        "coxless.training.restart",
         "coxless.training.machine",
         "coxless.training.driver",
     },
@@ -115,7 +116,9 @@ LAYERS: dict[str, set[str]] = {
         "coxless_traces.validate",
         "coxless_traces.simulation.machine",
         "coxless_traces.simulation.network",
+        "coxless_traces.simulation.loops",
     },
+    "coxless_traces.simulation.loops": {"coxless_traces.simulation"},
     "coxless_traces.simulation.machine": set(),
     "coxless_traces.simulation.network": {"coxless_traces.simulation.machine"},
     "coxless_traces.simulation.scale": {"coxless_traces.simulation.network"},
@@ -128,6 +131,7 @@ LAYERS: dict[str, set[str]] = {
         "coxless_traces.validate",
         "coxless_traces.report",
         "coxless_traces.simulation",
+        "coxless_traces.simulation.loops",
     },
 }
 """Folder -> other folders of its package that it may import."""

@@ -105,6 +105,11 @@ class DistributedDataParallel(nn.Module):  # type: ignore[misc]  # torch's types
         """
         if self._training is None:
             raise RuntimeError("this is a copy, without an optimizer: give its module to a new DistributedDataParallel")
+        if self._epochs is not None:
+            raise RuntimeError(
+                "epochs() is called a second time, and a training has one loop over its epochs: begin the next phase "
+                "inside of it, with `if epoch == N:`, or take coxless.training.DataParallel, which has several loops"
+            )
         group = process_group.current()
         optimizer, others, scaler, start_over = self._training
         positions = len(loader) + 1
@@ -141,7 +146,9 @@ class DistributedDataParallel(nn.Module):  # type: ignore[misc]  # torch's types
         If not, a rank is gone, or the gradients are not finite. The loader gives the same batches again, and what the
         loop changes before that in the scheduler, or in anything else that was given to this object, is rolled back.
         """
-        return self._begun("step").update()
+        epochs = self._begun("step")
+        process_group.current().warn_of_old_answers()
+        return epochs.update()
 
     def keep(self, **initial: Any) -> Values:
         """Adds plain values to the state, such as the best score: see `DataParallel.keep`."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from dataclasses import dataclass
 from datetime import timedelta
 
@@ -11,6 +12,8 @@ from torch.distributed import ReduceOp
 
 from coxless.distributed.epochs import Epochs
 from coxless.runtime.crew import Crew, join_from_env
+
+logger = logging.getLogger(__name__)
 
 
 @dataclass
@@ -22,6 +25,20 @@ class ProcessGroup:
     timeout: timedelta
     epochs: Epochs | None = None
     """The training, once it has begun."""
+    asked_early: bool = False
+    """The script has asked for its rank or the world size before the first batch, and may have kept the answer."""
+
+    def warn_of_old_answers(self) -> None:
+        """Say so if these answers no longer hold."""
+        place = self.asked_early and self.epochs is not None and self.epochs.place()
+        if place and place[1] != self.crew.world.world_size:
+            self.asked_early = False
+            logger.error(
+                "%d ranks train now, and the script has asked for its rank or the world size when there were %d. If it "
+                "keeps them in variables, its shards, means and saves are wrong from here on: call get_rank() and "
+                "get_world_size() where they are needed, or start the job with --min-ranks",
+                *(place[1], self.crew.world.world_size),
+            )
 
 
 _group: ProcessGroup | None = None
@@ -61,7 +78,9 @@ def destroy_process_group() -> None:
 
 def _place() -> tuple[int, int]:
     group = current()
-    return (group.epochs and group.epochs.place()) or (group.crew.rank, group.crew.world.world_size)
+    place = group.epochs and group.epochs.place()
+    group.asked_early |= not place
+    return place or (group.crew.rank, group.crew.world.world_size)
 
 
 def get_rank() -> int:

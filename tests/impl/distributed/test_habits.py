@@ -7,6 +7,7 @@ import re
 import tracemalloc
 from collections.abc import Callable
 from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -289,3 +290,23 @@ def test_a_list_of_optimizers_is_refused_with_the_way_out():
 def test_a_function_of_torch_that_is_not_there_names_the_way_out():
     with pytest.raises(AttributeError, match=r"no attribute 'barrier'.*model\.once\(\)"):
         dist.barrier()
+
+
+def test_a_second_loop_over_epochs_is_refused_with_the_way_out(store):
+    def script(rank, model):
+        skipping(set(), 0, rank, model)
+        model.epochs(1, 2, loader_of())
+
+    with pytest.raises(RuntimeError, match=r"a second time.*if epoch == N"):
+        run(store, script)
+
+
+@pytest.mark.parametrize(("started", "warnings"), [(1, 0), (2, 1)])
+def test_a_world_size_from_before_the_training_that_no_longer_holds_is_told_once(store, caplog, started, warnings):
+    def script(rank, model):
+        mine.group.crew.rank, mine.group.crew.world = 0, SimpleNamespace(world_size=started)
+        assert dist.get_world_size() == started
+        skipping(set(), 0, rank, model)
+
+    run(store, script)
+    assert caplog.text.count("1 ranks train now, and the script has asked") == warnings

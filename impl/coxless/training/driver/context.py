@@ -96,6 +96,7 @@ class Context(ABC):
         self.parcel: dict[str, Any] | None = None  # of an attempt that others have suspended
         self.work: Callable[[], Any] = type(None)
         self.result: Any = None
+        self.versions: list[int] = []  # of the parameters when the attempt began, if this rank saves
         self.trained = False  # this rank has applied an update
         self.tuned_at = -1  # the last position at which a failed attempt had changed a hyperparameter
         self._warned: set[str] = set()

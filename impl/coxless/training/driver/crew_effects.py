@@ -70,7 +70,15 @@ def meet(rank: Context) -> Event:
     if rank.storage.saver is not None and now.kind is not Kind.CLOSE:
         rank.storage.saver.claim(rank.crew.run_id, begins=False)
     compares = now.holds and now.kind is not Kind.CLOSE
-    return machine.Met(rank.participants.rendezvous(rank.crew.iteration, rendezvous.status(now), compares=compares))
+    rows = rank.participants.rendezvous(rank.crew.iteration, rendezvous.status(now), compares=compares)
+    source = rendezvous.plan(rows).source
+    if alone := [row.rank for row in rows if row.stopped and row.call > source.call]:
+        rank.warn_once(
+            "ranks %s have left the loop at position %d, and the others train on. To stop the job, break on all ranks "
+            "in the same step: decide it by a sum over the ranks, not by one rank's clock or loss",
+            *(alone, source.position),
+        )
+    return machine.Met(rows)
 
 
 def wait(rank: Context) -> Event:

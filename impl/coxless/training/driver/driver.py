@@ -69,7 +69,8 @@ class Driver(Context):
                 yield self.attempt.step if phase is Phase.COMPUTE else None
             except GeneratorExit:
                 if self._loop is token:
-                    self.settle(by_error=not self.broke and is_unwinding())
+                    self.leave(token, by_error=not self.broke and is_unwinding())
+                    self.settle()
                 raise
             if self._loop is not token:
                 raise RuntimeError("steps() was called again while this call of it went on")
@@ -90,6 +91,9 @@ class Driver(Context):
         if self._loop is token and by_error:
             self.settle(by_error=True)
         elif self._loop is token and not self.broke:
+            # After `load_state_dict(best); break` the state of this position is gone.
+            if may_save(self.machine) and (not self.machine.dirty or self.versions == self.state.versions()):
+                self.storage.save(self.checkpoint, wait=False)
             self.broke = True
             self.own_steps.release()
             self.termination.ignore()

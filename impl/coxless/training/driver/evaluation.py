@@ -53,7 +53,7 @@ class Evaluation:
         batches = [list(self._batches[number]) for number in numbers]
         loader = iter(DataLoader(self._dataset, batch_sampler=batches, **self._options))
         sums: list[Tensor] = []
-        self._model.eval()
+        self._model.train(False)
         try:
             for number in numbers:
                 self._seed(number)

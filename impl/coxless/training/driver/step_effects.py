@@ -38,6 +38,7 @@ def begin(rank: Context) -> Event:
     if state.position % rank.policy.compare_every == 0:  # now: the forward pass changes the buffers
         digest = state.weights_digest()
         _check_weights(rank)
+    rank.versions = state.versions() if saver is not None and may_save(rank.machine) else []
     if saver is not None and saver.due(state.position, first=may_save(rank.machine)):
         saver.copy(state.position, rank.checkpoint, state.structure().fixed)
     rank.seed()
@@ -137,7 +138,7 @@ def complete(rank: Context) -> Event:
     """Write the call into the journal, and keep the state that it has ended with."""
     now = rank.machine
     assert now.kind is not None
-    if now.kind is Kind.LOOP and not rank.broke:
+    if now.kind is Kind.LOOP and not rank.broke:  # else both are of the `break`
         rank.result = scalars(rank.state.values.state_dict())
     rank.journal.entries[now.call :] = [Entry(int(now.kind), now.total, now.position, now.stopped, rank.result)]
     if not rank.broke:

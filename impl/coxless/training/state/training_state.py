@@ -74,6 +74,10 @@ class TrainingState:
         """What the optimizer trains, in its order; frozen ones as well."""
         return [parameter for group in self.optimizer.param_groups for parameter in group["params"]]
 
+    def versions(self) -> list[int]:
+        """Changes when something writes into a parameter, unless it goes through `.data`."""
+        return [parameter._version for parameter in self.parameters()]
+
     def buffers_now(self) -> Snapshot:
         """Returns the buffers of the model as they are now. The next call takes the memory of this one."""
         if self._buffers is None:

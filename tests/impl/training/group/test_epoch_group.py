@@ -68,19 +68,16 @@ def test_a_pending_collective_is_given_up_and_parked(store: Any) -> None:
 
     def body(group: EpochGroup) -> float:
         if group.index == 2:
-            gone.wait(10)  # alive, but never comes: no socket is ever closed
+            gone.wait(2)  # alive, but never comes: no socket is closed meanwhile
             return 0
         started = time.monotonic()
+        group._watch = lambda: "the others gave up" if time.monotonic() - started > 0.3 else None
         with pytest.raises(CollectiveError, match="the others gave up"):
             group.all_reduce(torch.ones(1000))
         assert group.closed
         return time.monotonic() - started
 
-    began = time.monotonic()
-    options = {"background": parked, "timeout": timedelta(seconds=3)}
-    watch = lambda: "the others gave up" if time.monotonic() - began > 0.3 else None  # noqa: E731
-    threading.Timer(2, gone.set).start()
-    times = with_groups(store, 3, body, watch=watch, **options)
+    times = with_groups(store, 3, body, background=parked, timeout=timedelta(seconds=3))
     assert max(times) < 1.5
     assert parked.settle(10), "the pending work must end with the timeout of its group"
 
