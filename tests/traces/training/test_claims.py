@@ -97,7 +97,7 @@ APPLY = (Applied(4), Done())
 
 
 def test_an_illegal_event_raises(machine):
-    with pytest.raises(RuntimeError, match="cannot take Applied.* in phase SCRIPT"):
+    with pytest.raises(RuntimeError, match=r"cannot take Applied.* in phase SCRIPT"):
         machine.transition(State(0), Applied(1))
 
 
@@ -214,17 +214,17 @@ def savers(machine, *states):
 
 
 def test_only_the_first_saves_and_only_if_it_holds_the_state(machine):
-    assert savers(machine, holder(0, gap=True, owner=0), holder(1, gap=True, owner=0)) == [0]
+    assert savers(machine, holder(0), holder(1)) == [0]
     assert savers(machine, holder(0, replica=Replica.TORN), holder(1)) == []
 
 
 def test_until_all_are_known_to_be_through_their_scripts_the_first_has_one_deputy(machine):
-    def deputies(**fields):
-        state = ending(machine)._replace(kind=Kind.CLOSE, roster=THREE, **fields)
+    def deputies(kind=Kind.CLOSE, **fields):
+        state = ending(machine)._replace(kind=kind, roster=THREE, **fields)
         return [rank for rank in THREE if machine.may_save(state._replace(rank=rank))]
 
     assert deputies(gap=True) == [0, 1]
-    assert deputies(gap=False) == [0]
+    assert deputies(gap=False) == deputies(Kind.LOOP, gap=True) == [0]
     assert deputies(gap=True, replica=Replica.TORN) == []
 
 
@@ -346,8 +346,8 @@ def test_a_body_goes_on_without_its_collective_when_its_rank_cannot_resume_it(ma
         assert (state.phase, state.need, state.ballot) == (Phase.COMPUTE, None, Ballot.NO)
 
 
-def test_a_body_whose_loop_the_crew_has_ended_takes_part_in_nothing_whatever_it_has_loaded(machine):
-    state = after(machine, suspended(machine), Behind(), Loaded(3, holds=True))
+def test_a_body_whose_loop_the_crew_has_ended_takes_part_in_nothing(machine):
+    state = after(machine, suspended(machine), Behind())
     assert after(machine, state, Suspended(Need.ROSTER, 3)).phase is Phase.COMPUTE
     assert after(machine, state, Continued(3), Reduced(early=False)).ballot is Ballot.NO
 

@@ -152,9 +152,9 @@ class State(NamedTuple):
     kind: Kind | None = None
     """The call that it is in."""
     total: int = 0
-    """The position at which that loop ends."""
+    """The position at which that loop ends; 0 in any other call."""
     behind: bool = False
-    """The journal has calls that the script has not made yet."""
+    """The journal has calls that the script has not made yet. Such a rank is no holder."""
     interrupted: bool = False
     """The last call has ended with an exception."""
     stopped: bool = False

@@ -83,7 +83,7 @@ def _due(state: State) -> Phase:
     # A rank that has lost the state says so in a vote: until then the others may count on it.
     if state.ballot is not Ballot.UNUSED or (state.listed and not state.holds):
         return Phase.VOTE
-    if state.grouped and state.kind is Kind.LOOP and state.position < state.total:
+    if state.grouped and state.position < state.total:
         return Phase.BEGIN
     return Phase.RESTORE if state.orphaned and state.kind is not Kind.CLOSE else Phase.RENDEZVOUS
 
@@ -116,20 +116,18 @@ def _called(state: State, event: Called) -> State:
 
 
 def _left(state: State, event: Left) -> State:
-    if state.phase is Phase.COMPUTE:
-        state = _abandon(state)
     if event.by_error:
         return _next(state._replace(kind=None, interrupted=True, grouped=False))
     if state.behind:  # the crew has ended this loop already
         return _next(state._replace(dirty=False))
     # What the script did before its `break` is meant to stay.
-    owner = -1 if state.plan is None else state.plan.first
+    assert state.plan is not None
     reach = event.reach if state.phase is Phase.COMPUTE else -1  # all others have come through the same decision
-    return state._replace(phase=Phase.COMPLETE, dirty=False, stopped=True, owner=owner, reach=reach)
+    return state._replace(phase=Phase.COMPLETE, dirty=False, stopped=True, owner=state.plan.first, reach=reach)
 
 
 def _suspended(state: State, event: Suspended) -> State:
-    if state.behind or not state.holds:
+    if not state.holds:
         return _give_up(state)
     return _next(_abandon(state)._replace(need=event.need, reach=event.reach))
 
@@ -220,15 +218,15 @@ def _waited(state: State, event: Waited) -> State:
 
 
 def _synced(state: State, _: Done) -> State:
-    uneven = state.plan is not None and state.plan.uneven
+    assert state.plan is not None
+    uneven = state.plan.uneven
     if state.kind is not Kind.CLOSE:
         state = state._replace(replica=Replica.CURRENT, stopped=False)
-    if state.kind is Kind.LOOP and uneven:
+    if uneven:
         return _end_alone(state) if state.position >= state.total else _next(state)
     if state.need is not None:
         return state._replace(phase=Phase.COMPUTE, need=None)
-    trains = state.kind is Kind.LOOP and state.position < state.total
-    return state._replace(phase=Phase.BEGIN if trains else Phase.WORK)
+    return state._replace(phase=Phase.BEGIN if state.position < state.total else Phase.WORK)
 
 
 # --- An update
@@ -236,7 +234,7 @@ def _synced(state: State, _: Done) -> State:
 
 def _reduced(state: State, event: Reduced) -> State:
     assert state.plan is not None
-    if not state.holds or state.behind:
+    if not state.holds:
         return _failed(state, Failed())
     witnesses = frozenset([state.plan.first] if event.early else [])
     return state._replace(phase=Phase.VOTE, ballot=Ballot.UPDATE, witnesses=witnesses)
@@ -262,8 +260,8 @@ def _worked(state: State, _: Done) -> State:
 
 
 def _end_alone(state: State) -> State:
-    owner = state.rank if state.plan is None else state.plan.first
-    return state._replace(phase=Phase.COMPLETE, roster=state.ranks, owner=owner)
+    assert state.plan is not None
+    return state._replace(phase=Phase.COMPLETE, roster=state.ranks, owner=state.plan.first)
 
 
 def _completed(state: State, _: Done) -> State:
