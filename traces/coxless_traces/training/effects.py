@@ -21,7 +21,7 @@ class Effects:
         """Let a rank's machine take an event."""
         try:
             return world.but(rank, machine=self.machine.transition(world.of(rank).machine, event))
-        except Exception as error:
+        except Exception as error:  # noqa: BLE001  (a mutant may raise anything)
             return world.require(False, "T1", f"the machine of rank {rank} raises {error!r}")
 
     def load(self, world: World, rank: int, copy: Copy) -> World:

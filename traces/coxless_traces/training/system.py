@@ -77,7 +77,7 @@ class Training:
         elif not shared.ghost.wrong:
             try:
                 yield from ((action, self._judged(after)) for action, after in self._moves(shared))
-            except Exception as error:  # the machine has asked for an effect that makes no sense in this state
+            except Exception as error:  # noqa: BLE001  (a mutant may ask for an effect that makes no sense)
                 yield _action(ENVIRONMENT, "raise"), shared.require(False, "T1", f"an effect raises {error!r}")
 
     def _moves(self, world: World) -> Iterator[Move]:

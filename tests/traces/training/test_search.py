@@ -1,0 +1,120 @@
+"""The search of the training machine, and the command `coxless check training`."""
+
+import json
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from coxless.cli import main
+from coxless.training.machine import state as events
+from coxless.training.machine.steps import transition
+from coxless_model.checker.liveness import check_liveness
+from coxless_model.checker.results import Verdict
+from coxless_model.checker.search import explore
+from coxless_traces.training.mutants import guards
+from coxless_traces.training.system import ONE_FAULT, Training
+from coxless_traces.training.world import SCRIPTS, Machine
+
+SCHEMA = Path(__file__).parents[3] / "docs" / "reference" / "schemas" / "check.schema.json"
+FAULTS = {
+    "SIGKILL",
+    "SIGTERM",
+    "exception",
+    "exception, steps() again",
+    "time out",
+    "wait in vain",
+    "failed save",
+    "failed transfer",
+    "be left behind",
+    *(f"{collective} times out" for collective in ("rendezvous", "reduce")),
+    *(f"{collective} fails only here" for collective in ("rendezvous", "sync", "body", "reduce", "work")),
+}
+"""A collective times out only while a rank is not in it yet. A catch-up follows a fault, so its own is a second one."""
+ROLLS_BACK_ALWAYS = next(guard.name for guard in guards() if guard.text == "due: state.dirty -> True")
+
+
+@pytest.mark.slow
+def test_two_ranks_survive_any_one_fault_and_come_to_every_phase_verdict_and_fault():
+    phases, verdicts = set(), set()
+
+    # The search takes some steps at once, so its states do not show all phases.
+    def watched(state, event):
+        state = transition(state, event)
+        phases.add(state.phase)
+        if state.plan is not None:
+            verdicts.add(state.plan.verdict)
+        return state
+
+    result = explore(Training(2, 2, ONE_FAULT, machine=Machine(transition=watched)))
+    assert (result.verdict, result.counterexamples) == (Verdict.HOLDS, ())
+    assert result.reached == {"the job exits 0": True}
+    assert phases == set(events.Phase)
+    assert verdicts == set(events.Verdict)
+    assert FAULTS - result.taken.keys() == set()
+
+
+@pytest.mark.long
+def test_every_script_of_two_ranks_ends_after_any_one_fault():
+    result = check_liveness(Training(2, 2, ONE_FAULT))
+    assert (result.verdict, result.lassos) == (Verdict.HOLDS, ())
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("script", SCRIPTS, ids=lambda script: script.name)
+def test_three_ranks_survive_any_one_fault(script):
+    result = explore(Training(3, 3, ONE_FAULT, scripts=[script]))
+    assert (result.verdict, result.counterexamples) == (Verdict.HOLDS, ())
+    assert result.reached == {"the job exits 0": True}
+
+
+# --- The command
+
+
+def check(*words):
+    return CliRunner().invoke(main, ["check", *words], catch_exceptions=False, env={"COLUMNS": "200"})
+
+
+def test_the_intact_machine_exits_0():
+    result = check("training", "--crashes", "0", "--iterations", "1")
+    assert result.exit_code == 0
+    assert "training, 2 ranks, 1 iterations, no faults: holds" in result.stdout
+
+
+def test_a_mutant_exits_1_with_a_table_of_what_each_step_has_changed():
+    result = check(f"training:{ROLLS_BACK_ALWAYS}")
+    assert result.exit_code == 1
+    assert "T1 is violated after 2 steps: rank 0 rolls back, and has no attempt to roll back" in result.stdout
+    assert "run a plain loop" in result.stdout
+    assert "rank 0: ROLL_BACK, call 0, fresh at position 0" in result.stdout
+    assert f"To reproduce: coxless check training:{ROLLS_BACK_ALWAYS}" in result.stdout
+
+
+def test_a_counterexample_as_json_fits_the_schema():
+    jsonschema = pytest.importorskip("jsonschema", reason="jsonschema is not installed")
+    result = check(f"training:{ROLLS_BACK_ALWAYS}", "--json")
+    told = json.loads(result.stdout)
+    jsonschema.validate(told, json.loads(SCHEMA.read_text(encoding="utf-8")))
+    assert result.exit_code == told["exit_code"] == 1
+    assert [each["property"] for each in told["counterexamples"]] == ["T1"]
+
+
+@pytest.mark.parametrize(
+    ("words", "error"),
+    [
+        (["training:due.99"], "the training machine has no guard 'due.99'"),
+        (["training", "--store-losses", "1"], "training has no --store-losses; it has --ranks"),
+    ],
+)
+def test_wrong_usage_gives_one_error(words, error):
+    result = check(*words)
+    assert result.exit_code == 2
+    assert result.output.count("Error:") == 1
+    assert error in result.output
+
+
+def test_random_walks_prove_nothing_and_find_a_violation():
+    intact, mutant = (check(what, "--simulate", "5") for what in ("training", f"training:{ROLLS_BACK_ALWAYS}"))
+    assert (intact.exit_code, mutant.exit_code) == (3, 1)
+    assert "5 random walks prove nothing" in intact.stdout
+    assert "T1 is violated" in mutant.stdout
