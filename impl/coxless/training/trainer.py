@@ -289,7 +289,7 @@ class DataParallel:
         Raises:
             IncompleteSumError: The rank has not come back.
         """
-        return float(self._sum(torch.tensor(value, dtype=torch.float64)))
+        return float(self._sum(torch.tensor(float(value), dtype=torch.float64)))
 
     def mean(self, value: float, weight: float = 1.0) -> float:
         """Returns the mean of a number over the participants, each by its weight. See `sum`."""

@@ -460,3 +460,8 @@ def test_a_failed_rendezvous_is_followed_by_a_no(machine):
 def test_nobody_is_the_first_for_the_code_after_a_call_that_is_not_the_last_in_the_journal(machine):
     state = after(machine, State(0), Called(Kind.LOOP, TOTAL), Behind(), Skipped(1, TOTAL, False, None, BOTH))
     assert (state.owner, state.behind) == (-1, True)
+
+
+def test_ranks_that_have_come_to_the_end_of_their_scripts_need_no_holder(machine):
+    followers = [holder(rank, Kind.CLOSE, replica=Replica.STALE, floor=TOTAL + 1) for rank in BOTH]
+    assert [state.phase for state in meet(machine, *followers)] == [Phase.SYNC] * 2

@@ -22,6 +22,7 @@ FAULTS = {
     "SIGTERM",
     "exception",
     "exception, steps() again",
+    "exception after the update",
     "time out",
     "wait in vain",
     "failed save",
@@ -66,6 +67,13 @@ def test_three_ranks_survive_any_one_fault(script):
     result = explore(Training(3, 3, ONE_FAULT, scripts=[script]))
     assert (result.verdict, result.counterexamples) == (Verdict.HOLDS, ())
     assert result.reached == {"the job exits 0": True}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("script", SCRIPTS, ids=lambda script: script.name)
+def test_two_ranks_survive_any_two_faults(script):
+    result = explore(Training(2, 2, ONE_FAULT._replace(crashes=2, failed_votes=2, in_all=2), scripts=[script]))
+    assert (result.verdict, result.counterexamples) == (Verdict.HOLDS, ())
 
 
 # --- The command

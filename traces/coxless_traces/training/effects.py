@@ -50,7 +50,11 @@ class Effects:
         again = code and world.budgets.restarts
         world = world.put(rank, Process(State(rank, world.script.waiting)) if again else code)
         held = any(each.machine.holds and each.member for each in world.living().values())
-        if world.reached and not held and not (world.ending and world.rescued):
+        knows = any(each.veteran or each.journal for each in world.living().values())
+        if world.script.breaks == "variable" and world.reached and not knows:  # the variable is gone with its scripts
+            world = world.note(excused=True)
+        torn = any(each.copy.torn for each in world.living().values())
+        if (world.reached or torn) and not held and not (world.ending and world.rescued):
             world = world.note(excused=True)
         return world.spend("restarts") if again else world.note(excused=world.ghost.excused or bool(code))
 
@@ -198,7 +202,10 @@ class Effects:
         elif machine.kind is Kind.CLOSE:
             total = max(entry.total for entry in process.journal)
             ending = Ending(machine.position, total, machine.owner, machine.roster | machine.ranks)
-            world = (self.rescue(world, rank) if process.final else world)._replace(ending=ending)
+            if process.final and (machine.first or rank == 0):
+                saved = Saved(process.final, process.journal, True)
+                world = self.checked(world, rank, process.final, "rescues")._replace(rescued=saved)
+            world = world._replace(ending=ending)
         else:
             return None
         return self.feed(world, rank, events.Done())
@@ -219,7 +226,7 @@ class Effects:
         sums = process.machine.kind is Kind.SUM or (process.at == "collective" and script.body == "sum")
         if awaited and not (script.waiting is Waiting.ALWAYS or between or (sums and script.waiting)):
             return world.require(False, "T5", f"rank {rank} waits for {sorted(awaited)}, and could go on")
-        if any(each in living and living[each].vote is None for each in awaited):
+        if process.member and any(each in living and living[each].vote is None for each in awaited):
             return None
         return self.feed(world, rank, events.Waited(awaited - living.keys()))
 
@@ -238,7 +245,13 @@ class Effects:
                 rank, journal=saved.journal, final=None, pending=saved._replace(owner=owner, roster=roster)
             )
             return self.feed(world, rank, events.Behind(detached=ended))
-        return self.feed(world, rank, events.Restored(world.reached if ending is None else ending.floor))
+        if ending is not None:
+            return self.feed(world, rank, events.Restored(ending.floor))
+        waits = machine.waiting is Waiting.ALWAYS and not world.of(rank).restored
+        restarting = frozenset(range(len(world.processes)) if waits else ())
+        return self.feed(
+            world.but(rank, restored=waits or world.of(rank).restored), rank, events.Restored(world.reached, restarting)
+        )
 
     def _skip(self, world: World, rank: int) -> World:
         process, journal = world.of(rank), Journal()
@@ -268,6 +281,8 @@ class Effects:
             and not ending.is_owed_by(rank)
         ):
             return self.ends(world, rank, 0)
+        if machine.failure is Failure.FIRST_LOST and ending and ending[::2] == (machine.position, machine.owner):
+            return self.raises(world, rank, unreachable=True)
         return self.raises(self.loud(world, rank, str(machine.failure)), rank)
 
     def loud(self, world: World, rank: int, why: str) -> World:

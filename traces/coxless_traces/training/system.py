@@ -107,6 +107,9 @@ class Training:
         spent = world.spend("failed_votes")
         if phase is Phase.APPLY:
             spent = spent.but(rank, copy=process.copy._replace(torn=True))
+        if phase is Phase.APPLIED:
+            half = effects.feed(spent, rank, events.Loading()).but(rank, copy=process.copy._replace(torn=True))
+            yield _action(rank, "exception after the update", _FAULT), effects.raises(half, rank)
         if phase in (Phase.COMPUTE, Phase.APPLY, Phase.APPLIED, Phase.VOTE) or process.at == "gap":
             yield _action(rank, "exception", _FAULT), effects.raises(spent, rank)
             if machine.kind is Kind.LOOP:
@@ -160,7 +163,7 @@ class Training:
             for rank in members if world.budgets.failed_votes and len(members) > 1 else ():
                 after = complete(world.spend("failed_votes"), members, [each for each in members if each != rank])
                 yield _action(rank, f"{name} fails only here", _FAULT), self._fails(after, rank)
-                if name == "sync" and not living[rank].machine.holds:
+                if name == "sync" and not living[rank].machine.holds and living[rank].machine.kind is not Kind.CLOSE:
                     torn = self._effects.feed(after, rank, events.Loading()).but(rank, copy=Copy(torn=True))
                     yield _action(rank, "failed transfer", _FAULT), self._effects.raises(torn, rank, caught=True)
 

@@ -101,6 +101,8 @@ class Process(NamedTuple):
     decision: Decided | None = None
     """Made, and not read yet."""
     member: bool = False
+    restored: bool = False
+    """It has found no holder before, and has expected all ranks then."""
     veteran: bool = False
     """Its variables have seen every step."""
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import os
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
@@ -25,7 +24,7 @@ from coxless.training.driver.retry_budget import RetryBudget
 from coxless.training.driver.storage import Storage
 from coxless.training.group.crew_interface import CrewLike, IterationLike
 from coxless.training.machine import state as machine
-from coxless.training.machine.state import Event, Kind, Need, Phase, Plan, Replica, Waiting
+from coxless.training.machine.state import Event, Kind, Need, Plan, Replica, Waiting
 from coxless.training.machine.steps import may_save, transition
 from coxless.training.requirements import OwnSteps
 from coxless.training.restart.termination import Terminated, Termination
@@ -97,6 +96,7 @@ class Context(ABC):
         self.work: Callable[[], Any] = type(None)
         self.result: Any = None
         self.versions: list[int] = []  # of the parameters when the attempt began, if this rank saves
+        self.unmet: frozenset[int] = frozenset()  # ranks to wait for, should nobody hold the state
         self.trained = False  # this rank has applied an update
         self.tuned_at = -1  # the last position at which a failed attempt had changed a hyperparameter
         self._warned: set[str] = set()
@@ -198,9 +198,7 @@ class Context(ABC):
 
     def rescue(self) -> None:
         """Save the state, if this rank is the one to do that: all holders may end now."""
-        # Each launcher has a folder of its own, and a final state is small.
-        for_host = self.machine.phase is Phase.WORK and self.machine.holds and os.environ.get("LOCAL_RANK") == "0"
-        if not (may_save(self.machine) or for_host):
+        if not may_save(self.machine):
             return
         if self.journal.final is None:
             self.storage.rescue(self.checkpoint, final=False)

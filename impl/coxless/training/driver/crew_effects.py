@@ -110,9 +110,9 @@ def _tell_of_losses(rank: Context) -> None:
     now, source = rank.machine, rank.plan.source
     if source.replica != Replica.CURRENT and (reached := rank.progress.furthest()):
         logger.warning(
-            "nobody holds the state any more, which had come to position %d at least; going on from position %d, "
+            "nobody holds the state any more, which had come to position %d or further; going on from position %d, "
             "which rank %d brings",
-            *(reached, source.position, source.rank),
+            *(max(reached, source.position), source.position, source.rank),
         )
     if now.kind is Kind.LOOP and rank.plan.uneven:
         ended = [row.rank for row in rank.participants.rows if source.position >= row.total]

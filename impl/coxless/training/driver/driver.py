@@ -106,6 +106,8 @@ class Driver(Context):
         self.own_steps.release()
         if self.machine.phase in (Phase.COMPUTE, Phase.SETTLED):
             assert self.attempt is not None
+            if by_error and not self.broke:
+                self._note_half_an_update()
             self._run(machine.Left(by_error and not self.broke, self.attempt.collectives))
         elif self.machine.phase in _EFFECTS:
             self._run(machine.Raised())
@@ -170,10 +172,22 @@ class Driver(Context):
         elif not os.environ.get(REJOIN_TIMEOUT):  # nobody has promised a restart
             waiting = Waiting.IN_COLLECTIVES
         self.machine = self.machine._replace(rank=rank, waiting=waiting)
+        if waiting is Waiting.ALWAYS:
+            self.unmet = frozenset(range(crew.world.world_size))
         if self.policy.seeds:
             self.generators = Generators(self.state.parameters()[0].device)
         if hasattr(crew, "before_leave"):
             crew.before_leave(self.close)
+
+    def _note_half_an_update(self) -> None:
+        """An error has ended code that follows an update. What it was to change, such as a moving average, is torn."""
+        own = self.policy.keeps_ranks + (self.state.scaler is not None)  # the data cursor and the scaler
+        changes = len(self.state.registered) > own or self.state.values.state_dict()
+        if changes and not self.machine.dirty:
+            logger.warning(
+                "position %d: the code after the update has not ended, so this state is lost", self.state.position
+            )
+            self.feed(machine.Loading())
 
     def _advanced_outside(self) -> bool:
         return self.machine.ballot is Ballot.UNUSED and self.crew.iteration.number != self.machine.number
@@ -199,6 +213,8 @@ class Driver(Context):
 
     def _goes_on_after(self, error: BaseException) -> bool:
         before = self.machine
+        if before.phase is Phase.APPLIED:
+            self._note_half_an_update()
         if isinstance(error, Terminated):
             logger.warning("SIGTERM: this rank leaves at position %d", self.state.position)
             if may_save(before):  # the others may leave, too; it is written while the process ends

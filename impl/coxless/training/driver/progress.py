@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from contextlib import suppress
 from typing import NamedTuple
 
 from coxless.errors import CollectiveError, CorruptStoreError, StoreUnreachableError
@@ -13,6 +14,8 @@ from coxless.training.group.crew_interface import CrewLike
 
 TELL_EVERY = 5.0
 """Minimum interval between progress reports, in seconds."""
+WRITTEN_WITHIN = 1.0
+"""How long (s) the training waits, once, until the store has the report that forbids beginning again."""
 
 
 class Ending(NamedTuple):
@@ -46,9 +49,13 @@ class Progress:
     def reached(self, position: int, mark: float) -> None:
         """Publish the position now and then, and as soon as it has passed a mark."""
         now = time.monotonic()
-        if now - self._told_at >= TELL_EVERY or self._told <= mark < position:
+        passed = self._told <= mark < position
+        if now - self._told_at >= TELL_EVERY or passed:
             self._told, self._told_at = position, now
             self._crew.publish(REACHED, str(position))
+        with suppress(CollectiveError):  # it is written in the background, and this rank may die the next moment
+            while passed and self._read(REACHED) != str(position) and time.monotonic() < now + WRITTEN_WITHIN:
+                time.sleep(0.001)
 
     def finished(self, ending: Ending) -> None:
         """Publish that a loop has made all its updates."""

@@ -37,7 +37,9 @@ def restore(rank: Context) -> Event:
     if ending is not None:
         return machine.Restored(ending.floor)
     finished = rank.progress.loop_ending(rank.machine.total) is not None
-    return machine.Restored(floor=int(finished or rank.progress.furthest() > rank.policy.start_over_until))
+    floor = int(finished or rank.progress.furthest() > rank.policy.start_over_until)
+    restarting, rank.unmet = rank.unmet, frozenset()
+    return machine.Restored(floor, restarting)
 
 
 def _ending(rank: Context) -> Ending | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 import time
 
 from coxless.errors import (
@@ -124,8 +125,10 @@ def work(rank: Context) -> Event:
         if may_save(now):
             rank.storage.save(rank.checkpoint)
     elif now.kind is Kind.CLOSE:
-        if rank.journal.final is not None and rank.journal.final.copied:
-            rank.rescue()  # for a rank that dies after it has left the crew
+        # For a rank that dies after it has left the crew. Each launcher has a folder of its own.
+        final = rank.journal.final
+        if final is not None and final.copied and (now.first or os.environ.get("LOCAL_RANK") == "0"):
+            rank.storage.rescue(lambda: rank.journal.at_last_call() or {}, final=True)
         loops = [entry for entry in rank.journal.entries if entry.kind == Kind.LOOP]
         total = loops[-1].total if loops else 0
         rank.progress.ended(Ending(now.position, total, now.owner, now.roster | now.ranks))

@@ -72,7 +72,8 @@ def _source(rows: Sequence[Status], holders: Sequence[Status]) -> Status:
 
 
 def _verdict(rows: Sequence[Status], source: Status) -> Verdict:
-    if source.replica == Replica.TORN or source.position < max(row.floor for row in rows):
+    too_old = source.kind != Kind.CLOSE and source.position < max(row.floor for row in rows)
+    if source.replica == Replica.TORN or too_old:
         return Verdict.LOST
     if any(is_odd(row, source) for row in rows):
         return Verdict.SPLIT

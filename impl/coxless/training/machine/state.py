@@ -257,6 +257,8 @@ class Restored(NamedTuple):
     """This rank has looked for a checkpoint."""
 
     floor: int
+    restarting: frozenset[int] = frozenset()
+    """Ranks that this one has never met, and that may be on their way back like itself."""
 
 
 class Met(NamedTuple):

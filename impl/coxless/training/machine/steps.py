@@ -273,6 +273,10 @@ def _completed(state: State, _: Done) -> State:
 # --- A rank whose script is at an earlier call than the crew
 
 
+def _restored(state: State, event: Restored) -> State:
+    return _next(state._replace(orphaned=False, floor=event.floor, expected=state.expected | event.restarting))
+
+
 def _behind(state: State, event: Behind) -> State:
     # The script will run on the crew's weights with the rest of its own state.
     state = state._replace(behind=True, detached=event.detached, replica=Replica.TORN, orphaned=False)
@@ -302,7 +306,7 @@ STEPS: dict[tuple[Phase | None, type], Callable[[State, Any], State]] = {
     (Phase.SCRIPT, Called): _called,
     (Phase.VOTE, Decided): _decided,
     (Phase.VOTE, Behind): _behind,
-    (Phase.RESTORE, Restored): lambda state, event: _next(state._replace(orphaned=False, floor=event.floor)),
+    (Phase.RESTORE, Restored): _restored,
     (Phase.RESTORE, Behind): _behind,
     (Phase.RESTORE, Failed): _failed,
     (Phase.RENDEZVOUS, Met): _met,

@@ -1,5 +1,7 @@
 """Plain values of a script that travel with the state."""
 
+from collections import Counter, OrderedDict
+from collections.abc import Mapping
 from typing import Any
 
 from coxless.training.state.transfer import pack, unpack
@@ -24,6 +26,7 @@ class Values:
         if type(value).__module__ == "numpy" and hasattr(value, "item") and value.ndim == 0:
             value = value.item()
         try:
+            _check_types(value)
             pack(value)
         except TypeError as error:
             raise TypeError(f"the value {name!r} cannot be kept: {error}") from None
@@ -55,3 +58,12 @@ class Values:
 def _copied(value: Any) -> Any:
     shape, tensors = pack(value)
     return unpack(shape, [tensor.clone() for tensor in tensors])
+
+
+def _check_types(value: Any) -> None:
+    """Refuse a container that would arrive as a plain one, such as a defaultdict or a named tuple."""
+    if isinstance(value, Mapping | list | tuple):
+        if type(value) not in (dict, OrderedDict, Counter, list, tuple):
+            raise TypeError(f"a {type(value).__name__} would arrive as a plain dict, list or tuple: use one of those")
+        for each in value.values() if isinstance(value, Mapping) else value:
+            _check_types(each)

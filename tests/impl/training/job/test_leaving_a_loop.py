@@ -1,7 +1,7 @@
 """`break` rolls nothing back and saves its position; an exception rolls the step back."""
 
 import copy
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from itertools import islice
 
 import pytest
@@ -117,3 +117,15 @@ def test_the_best_weights_that_are_loaded_before_a_break_stay_and_are_no_checkpo
     written()
     torch.testing.assert_close(trainer.model.state_dict(), best, rtol=0, atol=0)
     assert positions(tmp_path) == []
+
+
+@pytest.mark.parametrize("keeps", [False, True])
+def test_an_error_in_the_code_after_an_update_tears_what_that_code_was_to_change(store, keeps):
+    trainer = trainer_of(store)
+    if keeps:
+        trainer.keep(updates=0)
+    with suppress(KeyError):
+        for step in trainer.turns(9):
+            by_a_call() if step is None else learn(trainer)
+    with pytest.raises(RuntimeError, match="this state is a mixture") if keeps else nullcontext():
+        assert trainer.state_dict()["position"] == 1

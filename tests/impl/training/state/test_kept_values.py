@@ -1,6 +1,7 @@
 """What `keep` and `register` add to the state is rolled back, reaches a rank that joins, and is saved."""
 
 import copy
+from collections import defaultdict
 from contextlib import nullcontext
 
 import numpy as np
@@ -155,6 +156,7 @@ def test_a_number_of_numpy_is_kept_as_one_of_python(store):
         ({1, 2}, "a set cannot be sent"),
         ({"model": [nn.ReLU()]}, r"a ReLU cannot be sent \(at \['model'\]\[0\]\)"),
         (np.zeros(2), "a ndarray cannot be sent"),
+        ([defaultdict(list)], "a defaultdict would arrive as a plain dict"),
         (np.add, "a ufunc cannot be sent"),
     ],
 )
