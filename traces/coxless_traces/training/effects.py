@@ -51,8 +51,8 @@ class Effects:
         world = world.put(rank, Process(State(rank, world.script.waiting)) if again else code)
         held = any(each.machine.holds and each.member for each in world.living().values())
         knows = any(each.veteran or each.journal for each in world.living().values())
-        if world.script and world.script.breaks == "variable" and world.reached and not knows:  # the variable is gone with its scripts
-            world = world.note(excused=True)
+        if world.script and world.script.breaks == "variable" and world.reached and not knows:
+            world = world.note(excused=True)  # the variable is gone with its scripts
         torn = any(each.copy.torn for each in world.living().values())
         if (world.reached or torn) and not held and not (world.ending and world.rescued):
             world = world.note(excused=True)
