@@ -59,11 +59,12 @@ def test_the_command_lines_of_the_four_uses_run_from_a_wheel(tmp_path):
 
     told = {}
     for line, command in re.findall(r"^    ((?:\w+=\S+ )?coxless (\w+).*)$", USES, re.MULTILINE):
-        told[command] = run(line, shell=True, cwd=empty, env=environment)
+        told[command] = told.get(command, "") + run(line, shell=True, cwd=empty, env=environment)
 
     assert list(told) == ["fuzz", "check", "trace", "picture", "replay", "run", "validate"]
     assert "no run failed" in told["fuzz"]
     assert "hardened: holds" in told["check"]
+    assert re.search(r"^training, .*: holds$", told["check"], re.MULTILINE)
     assert "crashes" in (empty / "crash.svg").read_text(encoding="utf-8")
     assert "steps, no difference" in told["replay"]
     assert "admitted" in told["validate"]

@@ -73,7 +73,7 @@ def complaints() -> dict[str, str]:
         with bug.put_back():
             said[words] = " ".join(bug.task(QUICK).run().wrong)
     with Bug(counts, "state.witnesses <= decided.stayed", "True", first_dies).put_back():
-        said["S8"] = next((wrong[0] for message in range(1, 12) if (wrong := first_dies(message).run().wrong)), "")
+        said["S8"] = next((wrong[0] for message in range(1, 30) if (wrong := first_dies(message).run().wrong)), "")
     return said
 
 
