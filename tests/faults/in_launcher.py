@@ -99,7 +99,7 @@ FAULTS: tuple[Fault, ...] = (
         "a rank can cause any other rank to be marked dead",
         (f"{LAUNCHING}test_a_process_names_the_members_that_it_was_and_no_others",)),
     Fault("launcher.rank_process:RankProcess.__init__",
-        "full.setdefault('GLOO_SOCKET_IFNAME', 'lo')", "full.update(GLOO_SOCKET_IFNAME='lo')",
+        "set_default(full, 'GLOO_SOCKET_IFNAME', 'lo')", "full.update(GLOO_SOCKET_IFNAME='lo')",
         "the network interface that the user has chosen for Gloo is ignored",
         (f"{LAUNCHING}test_a_rank_is_told_where_it_is_and_what_the_user_has_set_wins",)),
     Fault("launcher.rank_process:rank_environment",
@@ -136,7 +136,7 @@ FAULTS: tuple[Fault, ...] = (
         "the ranks of the second machine look for GPUs that it does not have",
         (f"{LAUNCHING}test_each_rank_is_told_which_it_is_of_all_and_here",)),
     Fault("launcher.supervisor:Supervisor._launch",
-        "len(self._ranks) > 1 and 'OMP_NUM_THREADS' not in os.environ", "'OMP_NUM_THREADS' not in os.environ",
+        "len(self._ranks) > 1 and variable('OMP_NUM_THREADS') is None", "variable('OMP_NUM_THREADS') is None",
         "a single rank computes on one core",
         (f"{LAUNCHING}test_each_rank_is_told_which_it_is_of_all_and_here",)),
     Fault("launcher.supervisor:Supervisor._launch",
@@ -153,7 +153,7 @@ FAULTS: tuple[Fault, ...] = (
         (f"{LAUNCHING}test_a_program_that_is_gone_when_its_rank_is_started_again_is_given_up",)),
     # --- torch_environment
     Fault("launcher.torch_environment:quiet_torch",
-        "environment.setdefault(name, value)", "environment[name] = value",
+        "set_default(environment, name, value)", "environment[name] = value",
         "the log level that the user has set for torch is lost",
         (f"{SMALL_PARTS}test_what_the_user_has_set_for_torch_stays",)),
 )

@@ -164,7 +164,7 @@ FAULTS: tuple[Fault, ...] = (
         "a full disk leaves an incomplete line, and then the recording cannot be read",
         (f"{RECORDED_TROUBLE}test_a_disk_that_takes_half_a_line_leaves_no_half_line",)),
     Fault("runtime.recording:recorder_from_env",
-        "not folder", "folder is None",
+        "path_variable('COXLESS_TRACE', environment)", "environment.get('COXLESS_TRACE')",
         "with an empty COXLESS_TRACE the ranks record into their working directory",
         (f"{RECORDING}test_without_a_folder_nothing_is_recorded_and_a_folder_that_cannot_be_is_an_error",)),
     # --- runtime.run_identity

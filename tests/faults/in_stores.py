@@ -60,7 +60,7 @@ FAULTS: tuple[Fault, ...] = (
         (f"{BLOCKING}test_the_end_of_the_process_waits_for_threads_that_are_inside_torch",)),
     # --- stores.connect
     Fault("stores.connect:store_from_env",
-        "environment.get('TORCHELASTIC_USE_AGENT_STORE') == 'True'", "False",
+        "variable('TORCHELASTIC_USE_AGENT_STORE', environment) == 'True'", "False",
         "under torchrun rank 0 cannot start: its port is taken",
         (f"{STORE}test_under_torchrun_the_store_is_that_of_its_agent",)),
     Fault("stores.connect:embedded_store",

@@ -1,6 +1,7 @@
 """Every parser with arbitrary input: a well-formed value is parsed, anything else raises the documented error."""
 
 import json
+import re
 from collections.abc import Callable
 from contextlib import suppress
 from tempfile import TemporaryDirectory
@@ -252,8 +253,8 @@ def test_any_rank_in_the_environment_is_one_or_is_told_not_to_be(rank: str, size
         message = str(error)
         assert len(message) < 300
     else:
-        assert rank.isascii() and rank.removeprefix("-").isdigit()
-        assert world == World(int(rank), int(size), 1)
+        assert rank.strip().isascii() and rank.strip().removeprefix("-").isdigit()
+        assert world == World(int(rank.strip()), int(size.strip()), 1)
     with suppress(ValueError):
         fault_from(rank)
     with suppress(ValueError):
@@ -276,7 +277,7 @@ def test_any_durations_are_a_timing_or_are_told_not_to_be(durations: list[Any]) 
 def test_any_limit_of_a_recording_is_one_or_is_told_not_to_be(limit: str) -> None:
     with TemporaryDirectory() as folder, suppress(CoxlessError):
         assert recorder_from_env("rank0", {"COXLESS_TRACE": folder, "COXLESS_TRACE_LIMIT": limit}) is not None
-        assert limit.isascii() and int(limit) > 0
+        assert re.fullmatch(r"([0-9.]*[1-9][0-9.]* *[kmgtib]{0,3})?", limit.strip().lower())
 
 
 # --- the state of the training

@@ -13,6 +13,7 @@ import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from coxless.launcher.environment.variables import set_default, variable
 from coxless.launcher.output import OutputForwarder
 from coxless.launcher.torch_environment import quiet_torch
 from coxless.protocol.values import parse_member
@@ -64,7 +65,7 @@ def rank_environment(
         "TORCHELASTIC_RUN_ID": run_id or "none",  # as torchrun does for a run without a name
         **({"COXLESS_RUN_ID": run_id} if run_id else {}),
         "COXLESS_STORE": store,
-        REJOIN_TIMEOUT: os.environ.get(REJOIN_TIMEOUT) or ("60" if max_restarts > 0 else "0"),
+        REJOIN_TIMEOUT: variable(REJOIN_TIMEOUT) or ("60" if max_restarts > 0 else "0"),
     }
 
 
@@ -141,10 +142,10 @@ class RankProcess:
         self._group_terminated = False
         full = {**os.environ, "PYTHONUNBUFFERED": "1", **environment, "COXLESS_MEMBER_FILE": name}
         quiet_torch(full)
-        if sys.platform.startswith("linux") and is_local(full.get("COXLESS_STORE", "")):
+        if sys.platform.startswith("linux") and is_local(variable("COXLESS_STORE", full) or ""):
             # All ranks are on this machine. Gloo would look for an interface by the host name, which often has no
             # address.
-            full.setdefault("GLOO_SOCKET_IFNAME", "lo")
+            set_default(full, "GLOO_SOCKET_IFNAME", "lo")
         try:
             self._process = subprocess.Popen(
                 with_parent_death_signal(command),

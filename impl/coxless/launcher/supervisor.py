@@ -22,6 +22,7 @@ from typing import Self
 
 from coxless.events import happened
 from coxless.launcher.dead_marks import DeadMarker, expect_ranks, mark_dead
+from coxless.launcher.environment.variables import variable
 from coxless.launcher.events import NEVER_JOINED, Event, Exited, Kind, RestartPolicy, backoff
 from coxless.launcher.output import OnLine, OutputForwarder, print_line
 from coxless.launcher.rank_process import RankProcess, rank_environment
@@ -30,7 +31,7 @@ from coxless.launcher.store_server import SupervisedServer
 from coxless.runtime.config import RESCUE
 from coxless.runtime.recording import Recorder, recorder_from_env
 from coxless.runtime.run_identity import wanted_run, without_run
-from coxless.stores.address import parse
+from coxless.stores.address import normalized, parse
 from coxless_deprecated.signatures import with_max_restarts
 
 __all__ = ["INTERRUPTED", "Event", "Exited", "Kind", "RestartPolicy", "Supervisor", "backoff", "mark_dead"]
@@ -121,6 +122,7 @@ class Supervisor:
         if first_rank < 0:
             raise ValueError(f"first_rank is {first_rank}: ranks count from 0")
         if store is not None:
+            store = normalized(store)
             parse(store)
         self.world_size = world_size if world_size is not None else first_rank + ranks
         if self.world_size < first_rank + ranks:
@@ -334,7 +336,7 @@ class Supervisor:
 
     @property
     def store_address(self) -> str:
-        """The address of the store: as it was given, with its password, or "host:port" of the store server."""
+        """The address of the store: the given one, with its password, or "host:port" of the store server."""
         if self._given_store is not None:
             return self._given_store.removeprefix("tcp://")
         if self._server is None:
@@ -389,7 +391,7 @@ class Supervisor:
             run_id=self.run_id,
         )
         environment[RESCUE] = str(self._folder / _RESCUE_FOLDER)
-        if len(self._ranks) > 1 and "OMP_NUM_THREADS" not in os.environ:
+        if len(self._ranks) > 1 and variable("OMP_NUM_THREADS") is None:
             environment["OMP_NUM_THREADS"] = "1"  # as torchrun does; otherwise each rank uses all cores
         state.process = RankProcess(
             rank, self.command, {**environment, **self._environment}, self._forwarder, self._folder

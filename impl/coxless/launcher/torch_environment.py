@@ -10,6 +10,8 @@ slow resolver each lookup takes seconds.
 import os
 from collections.abc import MutableMapping
 
+from coxless.launcher.environment.variables import set_default
+
 QUIET = {
     # Without log lines there are no lookups. Otherwise wait(10 ms) took 5 s now and then.
     "TORCH_CPP_LOG_LEVEL": "ERROR",
@@ -23,4 +25,4 @@ QUIET = {
 def quiet_torch(environment: MutableMapping[str, str] = os.environ) -> None:
     """Set the variables in `environment`, unless the user has set them already."""
     for name, value in QUIET.items():
-        environment.setdefault(name, value)
+        set_default(environment, name, value)

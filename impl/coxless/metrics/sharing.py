@@ -15,6 +15,7 @@ import time
 from itertools import count
 from pathlib import Path
 
+from coxless.launcher.environment.variables import path_variable
 from coxless.metrics.catalogue import Key, Numbers
 
 logger = logging.getLogger(__name__)
@@ -30,12 +31,14 @@ _failed: set[str] = set()
 
 def leaves_numbers() -> bool:
     """Whether somebody wants the numbers of this process."""
-    return bool(os.environ.get(FOLDER))
+    return path_variable(FOLDER) is not None
 
 
 def leave(totals: Numbers, states: Numbers) -> None:
     """Write the numbers of this process, in place of those that it wrote before."""
-    folder = os.environ[FOLDER]
+    folder = path_variable(FOLDER)
+    if folder is None:
+        return
     path = os.path.join(folder, f"{_BEGAN:020}-{os.getpid()}.json")
     # A reader, or a kill, never sees half of a file. A signal handler may come in between and write one, too.
     draft = f"{path}.{next(_drafts)}"

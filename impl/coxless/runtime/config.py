@@ -6,12 +6,13 @@ So a bad value is one clear sentence before anything uses the store.
 import logging
 import os
 import re
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
+from coxless.launcher.environment import variables
 from coxless.protocol.values import MOST_RANKS
 
 logger = logging.getLogger(__name__)
@@ -146,22 +147,22 @@ def world_from(
 
 
 def _integer(argument: str, variable: str, environ: Mapping[str, str]) -> int:
-    text = environ.get(variable)
+    text = variables.variable(variable, environ)
     if text is None:
         raise ValueError(
             f"{argument} is not given and {variable} is not set: "
             f"pass {argument}=… or start under coxless run or torchrun"
         )
     if re.fullmatch("-?[0-9]{1,9}", text) is None:
-        raise ValueError(f"{variable}={text[:60]!r} is not a number")
+        raise variables.bad_value(variable, text, "a number", f"give a whole number, or pass {argument}=…")
     return int(text)
 
 
-# --- Settings from the launcher. A variable that is empty counts as not set.
+# --- Settings from the launcher.
 
 
 def duration_from_env(name: str, default: timedelta, *, zero: bool = False) -> timedelta:
-    """The duration in an environment variable, which holds seconds; `default` if it is not set, or empty.
+    """The duration in an environment variable, which holds seconds; `default` if it is not set.
 
     Args:
         name: The full name of the variable.
@@ -225,7 +226,7 @@ class Settings:
 
     def checkpoint(self) -> Path | None:
         """The absolute path of the checkpoint folder, which need not exist yet, or None."""
-        text = self._text(CHECKPOINT)
+        text = self._text(CHECKPOINT, variables.path_variable)
         if text is None:
             return None
         if not text:
@@ -272,9 +273,11 @@ class Settings:
                 f"dead: leave the interval out, or give a longer {_flag(variable)} ({variable})"
             )
 
-    def _text(self, variable: str) -> str | None:
-        text = self._environ.get(variable)
-        return text if text or variable in self._flags else None
+    def _text(
+        self, variable: str, read: Callable[[str, Mapping[str, str]], str | None] = variables.variable
+    ) -> str | None:
+        """The value. An empty flag is "", which is an error: unlike a variable, nobody inherits a flag."""
+        return read(variable, self._environ) or ("" if variable in self._flags else None)
 
     def _said(self, variable: str) -> str:
         text = self._environ[variable][:200]

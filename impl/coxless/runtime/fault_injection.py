@@ -10,6 +10,7 @@ import signal
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from coxless.launcher.environment.variables import variable
 from coxless.protocol import Operation, RankState
 from coxless.protocol.operations import CompareSet
 from coxless.runtime.driver import Observer
@@ -39,7 +40,7 @@ def observers_of_crew(environment: Mapping[str, str] = os.environ) -> list[Obser
     Raises:
         ValueError: COXLESS_FAULT has no fault that can strike.
     """
-    text = environment.get("COXLESS_FAULT")
+    text = variable("COXLESS_FAULT", environment)
     if text:
         what = "stop" if text.startswith("stop@") else "kill"
         logger.warning("COXLESS_FAULT=%s: this process is going to %s itself there", text, what)
@@ -52,7 +53,7 @@ def observers_of_training(environment: Mapping[str, str] = os.environ) -> list[E
 
 
 def _all(environment: Mapping[str, str]) -> list[tuple[str, Strike]]:
-    text = environment.get("COXLESS_FAULT")
+    text = variable("COXLESS_FAULT", environment)
     return [*planned, *([_plan_from(text)] if text else [])]
 
 

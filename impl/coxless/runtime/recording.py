@@ -22,7 +22,6 @@ file of its own, with what it saw of the processes, in lines of the kind event.
 import json
 import logging
 import os
-import re
 import threading
 import time
 from collections.abc import Mapping, Sequence
@@ -30,6 +29,7 @@ from pathlib import Path
 from typing import Any
 
 from coxless.errors import CoxlessError
+from coxless.launcher.environment.variables import path_variable, size_variable
 from coxless.protocol import Decision, Operation, RankState
 from coxless.protocol.values import encode_members
 
@@ -181,15 +181,18 @@ def recorder_from_env(name: str, environment: Mapping[str, str] = os.environ, *,
     """Make a recorder if COXLESS_TRACE names a folder. `below`: a folder inside of it to write to.
 
     Raises:
-        CoxlessError: The folder cannot be written to, or COXLESS_TRACE_LIMIT is not a number.
+        CoxlessError: The folder cannot be written to, or COXLESS_TRACE_LIMIT is not a size.
     """
-    folder = environment.get("COXLESS_TRACE")
-    if not folder:
+    folder = path_variable("COXLESS_TRACE", environment)
+    if folder is None:
         return None
-    limit = environment.get("COXLESS_TRACE_LIMIT", str(LIMIT))
-    if re.fullmatch("[1-9][0-9]{0,17}", limit) is None:
-        raise CoxlessError(f"COXLESS_TRACE_LIMIT={limit[:60]!r} is not a number of bytes")
     try:
-        return Recorder(Path(folder, below), name, limit=int(limit))
+        limit = size_variable("COXLESS_TRACE_LIMIT", LIMIT, environment)
+    except ValueError as error:
+        raise CoxlessError(str(error)) from None
+    try:
+        return Recorder(Path(folder, below), name, limit=limit)
     except (OSError, ValueError) as error:
-        raise CoxlessError(f"cannot record to COXLESS_TRACE={folder}: {error}") from None
+        raise CoxlessError(
+            f"cannot record to COXLESS_TRACE={folder}: {error}; give a folder that can be written to"
+        ) from None

@@ -17,6 +17,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from coxless.errors import CorruptStoreError, OtherRunError
+from coxless.launcher.environment.variables import variable
 from coxless.protocol import keys
 from coxless.protocol.values import (
     DEAD,
@@ -79,7 +80,7 @@ def wanted_run(argument: str | None, environ: Mapping[str, str] = os.environ) ->
     Raises:
         ValueError: This cannot be the name of a run.
     """
-    restarted = environ.get("TORCHELASTIC_RESTART_COUNT", "0") not in ("0", "")
+    restarted = variable("TORCHELASTIC_RESTART_COUNT", environ) not in ("0", None)
     return Wanted(_given(argument, environ), restarted)
 
 
@@ -88,13 +89,13 @@ def _given(argument: str | None, environ: Mapping[str, str]) -> str | None:
         if not isinstance(argument, str):
             raise TypeError(f"run_id is a str, not {argument!r}")
         return checked_run(argument, "run_id")
-    for variable in ("COXLESS_RUN_ID", "TORCHELASTIC_RUN_ID"):
-        if (run := environ.get(variable)) and run != "none":
-            return checked_run(run, variable)
-    if job := environ.get("SLURM_JOB_ID"):
+    for name in ("COXLESS_RUN_ID", "TORCHELASTIC_RUN_ID"):
+        if (run := variable(name, environ)) and run != "none":
+            return checked_run(run, name)
+    if job := variable("SLURM_JOB_ID", environ):
         # A job that is requeued keeps its number, and so do its steps.
         return checked_run(
-            f"slurm-{job}.{step}" if (step := environ.get("SLURM_STEP_ID")) else f"slurm-{job}", "SLURM_JOB_ID"
+            f"slurm-{job}.{step}" if (step := variable("SLURM_STEP_ID", environ)) else f"slurm-{job}", "SLURM_JOB_ID"
         )
     return None
 

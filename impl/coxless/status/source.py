@@ -14,7 +14,7 @@ from torch.distributed import DistStoreError
 
 from coxless.errors import CoxlessError, StoreUnreachableError
 from coxless.protocol.values import corrupt
-from coxless.stores.address import kind_at
+from coxless.stores.address import kind_at, normalized
 from coxless.stores.blocking_calls import Attempt
 from coxless.stores.kinds import Readable
 
@@ -60,6 +60,7 @@ class Source:
 
     def __init__(self, address: str) -> None:
         """Nothing is connected yet. Raises ValueError if the text is not an address."""
+        address = normalized(address)
         self._kind = kind_at(address)
         self._address = address
         self.where = str(self._kind.parse(address))

@@ -8,7 +8,7 @@ import ipaddress
 import re
 from dataclasses import dataclass
 
-from coxless.stores.kinds import Address, StoreKind, address_forms, kind_named
+from coxless.stores.kinds import Address, StoreKind, address_forms, kind_named, registered_scheme
 
 _HOST = re.compile(r"[A-Za-z0-9._-]{1,253}")
 
@@ -29,9 +29,18 @@ class TcpAddress:
         return is_loopback(self.host)
 
 
+def normalized(address: str) -> str:
+    """Return the address as a kind gets it: without space around it or a slash at its end, its scheme as registered."""
+    address = address.strip()
+    scheme, separator, rest = address.partition("://") if "://" in address else ("", "", address)
+    if "?" not in rest:  # else the slash belongs to an option
+        rest = rest.rstrip("/") or rest
+    return f"{registered_scheme(scheme)}://{rest}" if separator else rest
+
+
 def kind_at(address: str) -> StoreKind:
     """Return the kind of the store at the address. Raises ValueError if no kind has addresses like it."""
-    scheme, separator, _ = address.partition("://")
+    scheme, separator, _ = normalized(address).partition("://")
     kind = kind_named(scheme if separator else "tcp")
     if kind is None:
         raise not_an_address(address, f"it has the form {address_forms()}")
@@ -40,7 +49,7 @@ def kind_at(address: str) -> StoreKind:
 
 def parse(address: str) -> Address:
     """Parse the address of a store of any kind. Raises ValueError, whose message contains no password."""
-    return kind_at(address).parse(address)
+    return kind_at(address).parse(normalized(address))
 
 
 def is_local(address: str) -> bool:
@@ -55,7 +64,7 @@ def redacted(address: str) -> str:
     """Return the text without user, password and everything after a question mark: for messages and logs."""
     # Split at the last @: a password may contain a question mark, a line end, or what looks like a scheme.
     head, at, rest = address.rpartition("@")
-    scheme = re.match(r"[a-z0-9+.-]{1,20}://", head)
+    scheme = re.match(r"[A-Za-z0-9+.-]{1,20}://", head)
     return f"{scheme.group() if scheme else ''}{rest}".partition("?")[0] if at else address.partition("?")[0]
 
 
@@ -85,7 +94,7 @@ def host_and_port(text: str, default: int | None = None) -> TcpAddress | None:
 
 def is_loopback(host: str) -> bool:
     """Whether the host is a loopback address, or its usual name."""
-    return host in ("localhost", "::1") or host.startswith("127.")
+    return host.lower() in ("localhost", "::1") or host.startswith("127.")
 
 
 def _is_v6(host: str) -> bool:

@@ -8,7 +8,8 @@ from datetime import timedelta
 from torch.distributed import PrefixStore, Store
 
 from coxless.errors import UnfitStoreError
-from coxless.stores.address import TcpAddress, kind_at, parse
+from coxless.launcher.environment.variables import bad_value, variable
+from coxless.stores.address import TcpAddress, host_and_port, kind_at, normalized, parse, redacted
 from coxless.stores.kinds import UNREGISTERED
 from coxless.stores.listening import bind, listen
 from coxless.stores.torch_stores import CONNECT_TIMEOUT, base_of, kind_of
@@ -29,7 +30,7 @@ def connect(address: str, *, timeout: timedelta = CONNECT_TIMEOUT) -> Store:
         UnfitStoreError: A store answered that cannot carry the protocol.
         CoxlessError: The address is in etcd, and the extra `coxless[etcd]` is not installed.
     """
-    return kind_at(address).connect(address, timeout)
+    return kind_at(address).connect(normalized(address), timeout)
 
 
 def embedded_store(rank: int, host: str, port: int, *, timeout: timedelta = CONNECT_TIMEOUT) -> Store:
@@ -64,24 +65,38 @@ def store_from_env(*, timeout: timedelta = CONNECT_TIMEOUT, environment: Mapping
 
     Raises ValueError if the environment names no store, and what `connect` and `embedded_store` raise.
     """
-    if address := environment.get("COXLESS_STORE"):
+    if address := variable("COXLESS_STORE", environment):
+        try:
+            parse(address)
+        except ValueError as error:
+            raise ValueError(f"COXLESS_STORE={error}") from None
         return connect(address, timeout=timeout)
-    host, port = environment.get("MASTER_ADDR"), environment.get("MASTER_PORT")
+    host, port = variable("MASTER_ADDR", environment), variable("MASTER_PORT", environment)
     if not host or not port:
         raise ValueError(
             "no store is named: set COXLESS_STORE=host:port or etcd://… (or MASTER_ADDR and MASTER_PORT), "
             "or start this with 'coxless run'"
         )
-    host, number = parse_address(f"{host}:{port}" if ":" not in host else f"[{host}]:{port}")
-    if environment.get("TORCHELASTIC_USE_AGENT_STORE") == "True":
-        return connect(str(TcpAddress(host, number)), timeout=timeout)
-    rank = environment.get("RANK", "")
+    master = _master(host, port)
+    if variable("TORCHELASTIC_USE_AGENT_STORE", environment) == "True":
+        return connect(str(master), timeout=timeout)
+    rank = variable("RANK", environment) or ""
     if not re.fullmatch("[0-9]{1,6}", rank):
         raise ValueError(
             f"RANK is {rank!r}: it must be a number from 0 on, set by the launcher, "
             "to know which process runs the store"
         )
-    return embedded_store(int(rank), host, number, timeout=timeout)
+    return embedded_store(int(rank), master.host, master.port, timeout=timeout)
+
+
+def _master(host: str, port: str) -> TcpAddress:
+    if host_and_port(f"localhost:{port}") is None:
+        raise bad_value("MASTER_PORT", port, "a port", "give a number from 1 to 65535, such as 29400")
+    bare = normalized(host).removeprefix("tcp://")
+    found = host_and_port(f"[{bare}]:{port}" if ":" in bare and not bare.startswith("[") else f"{bare}:{port}")
+    if found is None:
+        raise bad_value("MASTER_ADDR", redacted(host), "a host", "give a name or an IP address, without the port")
+    return found
 
 
 def refuse_unfit(store: Store, *, timeout: timedelta = CONNECT_TIMEOUT) -> None:

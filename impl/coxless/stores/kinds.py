@@ -76,7 +76,10 @@ class StoreKind:
         return False
 
     def parse(self, address: str) -> Address:
-        """Parse an address of this kind. Raises ValueError for a text that is not one."""
+        """Parse an address of this kind. Raises ValueError for a text that is not one.
+
+        Here and in `connect` it has no space around it, no slash at its end, and the scheme as it is registered.
+        """
         raise NotImplementedError
 
     def connect(self, address: str, timeout: timedelta) -> "Store":
@@ -140,6 +143,11 @@ def kind_named(scheme: str) -> StoreKind | None:
             kind = _loaded(entry)
             return kind if kind.address_form else None
     return None
+
+
+def registered_scheme(scheme: str) -> str:
+    """Return the scheme as its kind spells it, since case does not count. One that no kind has is returned as it is."""
+    return next((entry.name for entry in _entries() if entry.name.lower() == scheme.lower()), scheme)
 
 
 def kind_owning(store_class: type) -> StoreKind:

@@ -1,12 +1,13 @@
 """The kinds of torch's stores without a server: FileStore, for processes, and HashStore, for threads."""
 
 import os
+import re
 import struct
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
-from urllib.parse import unquote
+from urllib.parse import quote, unquote
 
 from torch.distributed import DistStoreError, FileStore, HashStore, Store
 
@@ -22,7 +23,7 @@ class FileAddress:
     path: Path
 
     def __str__(self) -> str:
-        return f"file://{self.path}"
+        return re.sub(r"\s\Z", lambda space: quote(space[0]), f"file://{self.path}")
 
     @property
     def is_local(self) -> bool:

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from coxless.stores.address import TcpAddress, is_local, parse, redacted
+from coxless.stores.address import TcpAddress, is_local, normalized, parse, redacted
 from coxless.stores.etcd.address import EtcdAddress, parse_etcd
 from coxless.stores.local_stores import FileAddress
 
@@ -38,7 +38,7 @@ def test_only_the_files_make_it_tls() -> None:
     assert parse_etcd("etcd://h/r?ca=x").tls
 
 
-@pytest.mark.parametrize("form", ["h:1", "[::1]:1", "file:///a/b", "etcd://h:1,[::1]:2/run"])
+@pytest.mark.parametrize("form", ["h:1", "[::1]:1", "file:///a/b", "file:///a%20", "etcd://h:1,[::1]:2/run"])
 def test_an_address_is_written_as_it_is_read(form: str) -> None:
     assert str(parse(form)) == form
 
@@ -129,3 +129,21 @@ def test_the_members_of_a_cluster_stay_in_their_order() -> None:
     hosts = [f"h{number}:2379" for number in range(9)]
     address = parse(f"etcd://{','.join([*hosts, hosts[0]])}/r")
     assert str(address) == f"etcd://{','.join(hosts)}/r"
+
+
+SPELLINGS = [str.strip, lambda text: f"  {text}\r\n", lambda text: f"{text}/", lambda text: f"\t{text}// "]
+
+
+@pytest.mark.parametrize("spell", SPELLINGS)
+@pytest.mark.parametrize("case", [str.lower, str.upper, str.title])
+@pytest.mark.parametrize(
+    ("scheme", "rest"),
+    [("", "h:1"), ("tcp://", "[::1]:1"), ("etcd://", "User:Pass/@h1,h2/Run"), ("file://", "/Shared/Store")],
+)
+def test_the_case_of_the_scheme_a_last_slash_and_space_around_do_not_count(scheme, rest, case, spell) -> None:
+    assert normalized(spell(case(scheme) + rest)) == scheme + rest
+    assert parse(spell(case(scheme) + rest)) == parse(scheme + rest)
+
+
+def test_an_etcd_address_may_have_a_slash_before_its_options_and_space_between_its_members() -> None:
+    assert parse_etcd(" ETCD://h1, h2/r/?ca=/certs/ ") == EtcdAddress(("h1:2379", "h2:2379"), "r", ca="/certs/")

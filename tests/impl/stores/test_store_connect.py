@@ -232,9 +232,12 @@ def test_the_store_of_the_environment(server: StoreServer, free_port: int) -> No
     [
         ({}, "no store is named: set COXLESS_STORE=host:port"),
         ({"MASTER_ADDR": "127.0.0.1"}, "no store is named"),
-        ({"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "x", "RANK": "0"}, "'127.0.0.1:x' is not the address of a store"),
+        ({"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "x", "RANK": "0"}, "MASTER_PORT='x' is not a port: give a"),
+        ({"MASTER_ADDR": "127.0.0.1:1", "MASTER_PORT": "1"}, "MASTER_ADDR='127.0.0.1:1' is not a host: give a"),
+        ({"COXLESS_STORE": " ", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "\t"}, "no store is named"),
+        ({"COXLESS_STORE": "TCP://user:secret@127.0.0.1:1"}, "COXLESS_STORE='tcp://127.0.0.1:1' is not the address"),
         ({"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "29400"}, "RANK is ''"),
-        ({"COXLESS_STORE": "nonsense"}, "'nonsense' is not the address of a store"),
+        ({"COXLESS_STORE": "nonsense"}, "COXLESS_STORE='nonsense' is not the address of a store"),
     ],
 )
 def test_an_environment_that_names_no_store(environment: dict[str, str], message: str) -> None:

@@ -14,6 +14,7 @@ from types import TracebackType
 from typing import Any, Self
 
 from coxless.errors import CoxlessError, StoreUnreachableError
+from coxless.launcher.environment.variables import path_variable
 from coxless.launcher.rank_process import with_parent_death_signal
 from coxless.stores.listening import bind
 
@@ -25,7 +26,7 @@ _MEMORY = Path("/dev/shm")  # in memory, so measurements on it say nothing about
 
 def find_etcd() -> str | None:
     """The path of the program: COXLESS_ETCD, or `etcd` on the PATH; None if there is none."""
-    return shutil.which(os.environ.get("COXLESS_ETCD") or "etcd")
+    return shutil.which(path_variable("COXLESS_ETCD") or "etcd")
 
 
 class LocalEtcd:

@@ -4,7 +4,7 @@ import re
 from dataclasses import dataclass, field
 from urllib.parse import parse_qsl, unquote
 
-from coxless.stores.address import host_and_port, is_loopback, not_an_address
+from coxless.stores.address import host_and_port, is_loopback, normalized, not_an_address
 
 PORT = 2379
 DEFAULT_LEASE = 60
@@ -46,7 +46,7 @@ class EtcdAddress:
 
 def parse_etcd(address: str) -> EtcdAddress:
     """Parse an address that begins with etcd://. Raises ValueError, whose message contains no password."""
-    body, _, query = address.removeprefix("etcd://").partition("?")
+    body, _, query = normalized(address).removeprefix("etcd://").partition("?")
     if "@" in query:  # the text before it may be half of a password
         raise not_an_address(address, "a question mark in a password is written %3F, an @ in an option %40")
     # Split at the last @ and the first slash after it, so that no message shows the part of a password after an
@@ -56,13 +56,13 @@ def parse_etcd(address: str) -> EtcdAddress:
     user, _, password = map(unquote, login.partition(":"))
     endpoints = []
     for member in members.split(","):
-        found = host_and_port(member, PORT)
+        found = host_and_port(member.strip(), PORT)
         if found is None:
             raise not_an_address(
                 address, f"{member!r} is no member of etcd: each is host:2379, with commas between them"
             )
         endpoints.append(str(found))
-    run = unquote(run)
+    run = unquote(run.rstrip("/"))
     if not _RUN.fullmatch(run):
         raise not_an_address(
             address,

@@ -20,7 +20,7 @@ from typing import Any
 from aetcd import rpc
 from torch.distributed import DistNetworkError, DistStoreError, Store
 
-from coxless.stores.address import redacted
+from coxless.stores.address import normalized, redacted
 from coxless.stores.etcd.address import EtcdAddress, parse_etcd
 from coxless.stores.etcd.cells import OPS, Cell, came_at_least, nested, put
 from coxless.stores.etcd.cluster import GRACE, Deadline, Refused
@@ -62,7 +62,7 @@ class EtcdStore(Store):  # type: ignore[misc]  # torch's types are not followed
             DistNetworkError: No member of etcd answered in time.
             DistError: etcd refuses, for example the login.
         """
-        if not address.startswith("etcd://"):
+        if not normalized(address).startswith("etcd://"):
             raise ValueError(
                 f"{redacted(address)!r} is not the address of an etcd: it has the form etcd://host:2379,host:2379/run"
             )

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import logging
-import os
 import zlib
 from collections import Counter
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
+from coxless.launcher.environment.variables import path_variable
 from coxless.runtime.config import RESCUE
 from coxless.stores.torch_stores import address, base_of
 from coxless.training.group.crew_interface import CrewLike
@@ -29,7 +29,8 @@ class Storage:
     def __init__(self, state: TrainingState, saver: Saver | None, crew: CrewLike) -> None:
         self._state = state
         self.saver = saver
-        self._rescue = Checkpoints(Path(os.environ[RESCUE], _name_of(crew)), keep=1) if os.environ.get(RESCUE) else None
+        rescue = path_variable(RESCUE)
+        self._rescue = Checkpoints(Path(rescue, _name_of(crew)), keep=1) if rescue else None
 
     def save(self, state: Callable[[], Mapping[str, Any]], *, wait: bool = True) -> None:
         """Write a checkpoint now, if there is a folder for them."""

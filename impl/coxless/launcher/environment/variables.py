@@ -1,0 +1,50 @@
+"""Reads environment variables. Every variable of the library is read here, so all follow the same rules.
+
+An empty or blank variable is not set: that is what `NAME=$UNSET` in a job script or a template leaves. Space around a
+value, such as the carriage return of a file from Windows, is not part of it. Only a path is taken as it is.
+"""
+
+import os
+import re
+from collections.abc import Mapping, MutableMapping
+from fractions import Fraction
+
+_SIZE = re.compile(r"([0-9]{1,18}(?:\.[0-9]{1,9})?) *(?:([kmgt])(?:i?b|i)?|b)?", re.ASCII | re.IGNORECASE)
+
+
+def variable(name: str, environ: Mapping[str, str] | None = None) -> str | None:
+    """The value without the space around it, or None if it is not set. `environ`: instead of `os.environ`."""
+    return (os.environ if environ is None else environ).get(name, "").strip() or None
+
+
+def path_variable(name: str, environ: Mapping[str, str] | None = None) -> str | None:
+    """The value as it is, since the name of a file may end with a space, or None if it is not set."""
+    environ = os.environ if environ is None else environ
+    return environ[name] if variable(name, environ) else None
+
+
+def size_variable(name: str, default: int, environ: Mapping[str, str] | None = None) -> int:
+    """A number of bytes, such as 4096, 64M, 64MB, 64MiB or 1.5g. Every unit is a power of 1024.
+
+    Raises:
+        ValueError: The value is no size, or less than a byte.
+    """
+    text = variable(name, environ)
+    if text is None:
+        return default
+    match = _SIZE.fullmatch(text)
+    size = Fraction(match[1]) * 1024 ** " kmgt".index((match[2] or " ").lower()) if match else 0
+    if size < 1:
+        raise bad_value(name, text, "a number of bytes", "give a size of at least 1, such as 500000, 64M or 1GiB")
+    return int(size)
+
+
+def set_default(environ: MutableMapping[str, str], name: str, value: str) -> None:
+    """Set the variable, unless it is set."""
+    if variable(name, environ) is None:
+        environ[name] = value
+
+
+def bad_value(name: str, text: str, wanted: str, way_out: str) -> ValueError:
+    """The error for a variable whose value is not what is `wanted`."""
+    return ValueError(f"{name}={text[:60]!r} is not {wanted}: {way_out}")
