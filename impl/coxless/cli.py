@@ -16,6 +16,8 @@ from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from coxless.launcher.environment.variables import path_variable, variable
+
 if TYPE_CHECKING:
     from coxless.launcher import supervisor
 
@@ -54,6 +56,21 @@ def _as_time(context: click.Context, parameter: click.Parameter, seconds: float)
         return timedelta(seconds=seconds)
     except (OverflowError, ValueError):  # inf, nan
         raise click.BadParameter(f"{seconds} is not a valid number of seconds.") from None
+
+
+class _FromVariable(click.Parameter):
+    """Reads its variable as the library does: a blank one is not set."""
+
+    def resolve_envvar_value(self, ctx: click.Context) -> str | None:
+        return (path_variable if isinstance(self.type, click.Path) else variable)(str(self.envvar))
+
+
+class _Option(_FromVariable, click.Option):
+    pass
+
+
+class _Argument(_FromVariable, click.Argument):
+    pass
 
 
 class _Commands(click.Group):
@@ -150,7 +167,7 @@ def serve(host: str, port: int, log_file: Path | None) -> None:
 
 
 @main.command()
-@click.argument("address", envvar="COXLESS_STORE")
+@click.argument("address", cls=_Argument, envvar="COXLESS_STORE")
 @click.option("--watch", "-w", is_flag=True, help="Look again and again, until Ctrl-C.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON; with --watch an object in each line.")
 def status(address: str, watch: bool, as_json: bool) -> None:
@@ -163,12 +180,13 @@ def status(address: str, watch: bool, as_json: bool) -> None:
     store cannot be reached, or if no crew has used it.
     """
     from coxless import errors
+    from coxless.protocol.text import printable
     from coxless.status import command
 
     try:
         sys.exit(command.status(address, watch=watch, as_json=as_json))
     except errors.CoxlessError as error:
-        raise click.ClickException(str(error)) from None
+        raise click.ClickException(printable(str(error), lines=True)) from None
     except ValueError as error:
         raise click.UsageError(str(error)) from None
     except KeyboardInterrupt:
@@ -201,6 +219,7 @@ Exit code:
 @click.option(
     "--store",
     metavar="ADDRESS",
+    cls=_Option,
     envvar="COXLESS_STORE",
     show_envvar=True,
     help="The store to use: HOST:PORT (of 'coxless serve'), etcd://HOST:2379,…/RUN or file:///PATH. "
@@ -209,6 +228,7 @@ Exit code:
 @click.option(
     "--run-id",
     metavar="NAME",
+    cls=_Option,
     envvar="COXLESS_RUN_ID",
     show_envvar=True,
     help="Name of the run. Use the same name on all machines and for every restart of the job. "
@@ -278,6 +298,7 @@ Exit code:
 @click.option(
     "--events",
     metavar="FILE",
+    cls=_Option,
     envvar="COXLESS_EVENTS",
     show_envvar=True,
     type=click.Path(dir_okay=False, writable=True, path_type=Path),
@@ -349,6 +370,7 @@ def run(
         from coxless.metrics import serving
         from coxless.metrics.catalogue import RUN
         from coxless.metrics.counts import COUNTS
+        from coxless.protocol.text import printable
     except KeyboardInterrupt:  # from here on `run` handles the signal
         sys.exit(130)
     chosen = _variables(settings, world_size or first_rank + ranks)
@@ -377,7 +399,7 @@ def run(
                 COUNTS.tell(RUN, None, label=crew.run_id)
             code = crew.run(handle_signals=True)
     except (errors.CoxlessError, ValueError, OSError) as error:
-        click.echo(f"Error: {error}", err=True)
+        click.echo(printable(f"Error: {error}", lines=True), err=True)
         sys.exit(2)
     if crew.rescued is not None:
         folder = shlex.quote(str(crew.rescued))

@@ -32,7 +32,7 @@ FAULTS: tuple[Fault, ...] = (
         "a weight that is set too late does not count, and there is no error",
         (f"{LOOPS}test_a_weight_that_comes_after_the_averaging_is_an_error",)),
     Fault("training.driver.attempt:Attempt.failed",
-        "self._host.crew.publish(RAISED, told)", "pass",
+        "self._host.crew.publish(RAISED, encode_text(told))", "pass",
         "the other ranks end without knowing whose data was bad",
         (f"{LOOPS}test_an_error_that_comes_every_time_ends_all_ranks_and_says_whose_it_was",)),
     # --- training.attempts

@@ -15,6 +15,7 @@ from typing import NamedTuple, Protocol
 from coxless.errors import CorruptStoreError, CoxlessError, StoreUnreachableError
 from coxless.protocol import keys
 from coxless.protocol.operations import ConnectionBroken
+from coxless.protocol.text import printable
 from coxless.protocol.values import DEAD, LEFT
 from coxless.runtime.abandoned_ranks import mark_abandoned, unmark_abandoned
 from coxless.runtime.run_identity import parse_run, prefix_of, without_run
@@ -210,7 +211,7 @@ class DeadMarker:
             try:
                 return pending.write(self._connection)
             except CorruptStoreError as error:  # another attempt would not help
-                logger.warning("%s: %s", pending.failure, error)
+                logger.warning("%s: %s", pending.failure, printable(str(error)))
                 return True
             except (ConnectionBroken, CoxlessError):
                 continue

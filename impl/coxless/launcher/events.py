@@ -6,6 +6,8 @@ from dataclasses import dataclass
 from datetime import timedelta
 from enum import StrEnum
 
+from coxless.protocol.text import printable
+
 
 class Kind(StrEnum):
     """What can happen in a run."""
@@ -58,7 +60,7 @@ class Event:
         how = ""
         if self.kind is Kind.EXITED:
             how = f" by {_signal_name(self.signal)}" if self.signal is not None else f" with code {self.code}"
-        return f"{subject} {_TEXTS[self.kind]}{how}" + (f": {self.detail}" if self.detail else "")
+        return f"{subject} {_TEXTS[self.kind]}{how}" + (f": {printable(self.detail)}" if self.detail else "")
 
 
 _TEXTS = {

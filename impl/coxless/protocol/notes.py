@@ -16,7 +16,7 @@ REACHED = "training_position"
 SLOW = "training_slow"
 """The last rank whose loop body took longer than the timeout of a collective."""
 RAISED = "training_error"
-"""The last error in a loop body."""
+"""The last error in a loop body, by `encode_text`."""
 
 
 class ProcessNote(NamedTuple):

@@ -1,6 +1,8 @@
 """`coxless status`: looks at a store until there is an answer, or again and again."""
 
+import io
 import json
+import sys
 import time
 from collections.abc import Iterator
 from dataclasses import asdict
@@ -10,11 +12,12 @@ from rich.console import Console
 from rich.live import Live
 
 from coxless.errors import StoreUnreachableError
+from coxless.protocol.text import printable
 from coxless.status.diagnosis import STILL, report_on
 from coxless.status.look import look_at
 from coxless.status.observation import Observation, observe
 from coxless.status.report import Report
-from coxless.status.screen import screen_of
+from coxless.status.screen import plain, screen_of
 from coxless.status.source import Source
 
 PAUSE = 0.5
@@ -51,7 +54,7 @@ def status(address: str, *, watch: bool, as_json: bool) -> int:
     if as_json:
         click.echo(json.dumps(asdict(report), indent=2))
     else:
-        Console(highlight=False).print(screen_of(report))
+        _console().print(screen_of(report))
     return 1 if report.state == "empty" else 0
 
 
@@ -91,12 +94,18 @@ def reports(source: Source) -> Iterator[Report | StoreUnreachableError]:
         time.sleep(PAUSE)
 
 
+def _console() -> Console:
+    if isinstance(sys.stdout, io.TextIOWrapper):  # a terminal that is not UTF-8 lacks some letters
+        sys.stdout.reconfigure(errors="backslashreplace")
+    return Console(highlight=False)
+
+
 def _watch(source: Source, *, as_json: bool) -> None:
-    console = Console(highlight=False)
+    console = _console()
     if as_json or not console.is_terminal:
         for report in reports(source):
             if isinstance(report, StoreUnreachableError):
-                click.echo(f"Error: {report}", err=True)
+                click.echo(printable(f"Error: {report}"), err=True)
             elif as_json:
                 click.echo(json.dumps(asdict(report)))
             else:
@@ -107,7 +116,7 @@ def _watch(source: Source, *, as_json: bool) -> None:
         try:
             for report in reports(source):
                 if isinstance(report, StoreUnreachableError):
-                    live.update(f"{report}\n\nLooking for it again. Ctrl-C ends this.", refresh=True)
+                    live.update(plain(str(report)) + "\n\nLooking for it again. Ctrl-C ends this.", refresh=True)
                 else:
                     last = report
                     live.update(screen_of(report, lines=console.height), refresh=True)

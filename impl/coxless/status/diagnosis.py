@@ -1,6 +1,7 @@
 """Says in words what a crew does, what it waits for, and what somebody can do about it."""
 
 from coxless.protocol.notes import FINISHED, RAISED, REACHED
+from coxless.protocol.text import decode_text
 from coxless.status.observation import Observation
 from coxless.status.report import Process, Report, State, Waiting, processes_of, slowest_of
 
@@ -58,7 +59,7 @@ def report_on(seen: Observation, store: str) -> Report:
         processes=processes,
         waiting=waiting,
         slowest=slowest_of(seen),
-        last_error=look.told.get(RAISED),
+        last_error=decode_text(look.told[RAISED]) if RAISED in look.told else None,
     )
 
 

@@ -8,6 +8,7 @@ from rich.padding import Padding
 from rich.table import Table
 from rich.text import Text
 
+from coxless.protocol.text import printable
 from coxless.status.report import Process, Report
 
 _STYLES = {
@@ -30,22 +31,27 @@ def screen_of(report: Report, *, lines: int | None = None) -> RenderableType:
     """
     parts: list[RenderableType] = []
     if report.run is not None:
-        parts.append(Text(f"run {report.run} on {report.store}", style="bold"))
+        parts.append(plain(f"run {report.run} on {report.store}", style="bold"))
     if report.iteration:
         parts += _progress(report)
-    parts.append(Text.assemble((report.state, f"bold {_STYLES[report.state]}"), f": {report.summary}"))
+    parts.append(Text.assemble((report.state, f"bold {_STYLES[report.state]}"), plain(f": {report.summary}")))
     if report.waiting is not None:
-        parts += [Padding(line, (0, 0, 0, 2)) for line in report.waiting.advice]
+        parts += [Padding(plain(line), (0, 0, 0, 2)) for line in report.waiting.advice]
     if report.slowest is not None and report.state == "running":
         slow = report.slowest
         parts.append(
             f"rank {slow.rank} is slow: of {slow.step:.3g} s for each step, the others wait {slow.waited:.3g} s"
         )
     if report.last_error is not None and report.state != "ended":
-        parts.append(Text(f"The last error in a loop body, perhaps an old one: {report.last_error}"))
+        parts.append(plain(f"The last error in a loop body, perhaps an old one: {report.last_error}"))
     if report.processes:
         parts += ["", _table(report, None if lines is None else max(4, lines - len(parts) - 8))]
     return Group(*parts)
+
+
+def plain(text: str, style: str = "") -> Text:
+    """Text from a rank or a store, in which neither control characters nor the markup of rich have any effect."""
+    return Text(printable(text), style=style)
 
 
 def _progress(report: Report) -> Iterator[Text]:
@@ -79,7 +85,7 @@ def _table(report: Report, most: int | None) -> RenderableType:
         table.add_row(
             str(process.rank),
             process.incarnation,
-            "?" if process.pid is None else f"{process.host}:{process.pid}",
+            "?" if process.pid is None else plain(f"{process.host}:{process.pid}"),
             "" if process.iteration is None else str(process.iteration),
             Text(_heartbeat(process), style="" if process.heartbeat == "beating" else "red"),
             *[_barrier(process)] * barrier,

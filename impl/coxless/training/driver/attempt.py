@@ -18,6 +18,7 @@ from torch import Tensor
 
 from coxless.errors import CollectiveError, CoxlessError, IncompleteSumError
 from coxless.protocol.notes import RAISED
+from coxless.protocol.text import encode_text
 from coxless.training.data.micro_batches import micro_batches
 from coxless.training.driver.participants import Participants
 from coxless.training.driver.retry_budget import first_line
@@ -286,7 +287,7 @@ class Attempt:
         if self._on_error == "leave" or isinstance(error, CoxlessError) or not isinstance(error, Exception):
             return False
         told = f"rank {self.rank} at position {self.step.position}: {type(error).__name__}: {first_line(error)}"
-        self._host.crew.publish(RAISED, told)
+        self._host.crew.publish(RAISED, encode_text(told))
         # As text. With the error itself all that the loop body had in memory would live on, and the next attempt would
         # run out of memory again.
         logger.warning(

@@ -10,6 +10,7 @@ from datetime import timedelta
 from coxless.errors import AttemptsFailedError, NoProgressError, StoreUnreachableError
 from coxless.events import happened
 from coxless.protocol.notes import RAISED, SLOW
+from coxless.protocol.text import decode_text, printable
 from coxless.training.group.crew_interface import IterationLike
 
 logger = logging.getLogger(__name__)
@@ -19,8 +20,8 @@ TOLERATED = 3
 
 
 def first_line(error: Exception) -> str:
-    """Returns the first line of an error message, as text that can be published."""
-    return str(error).partition("\n")[0][:500].encode("ascii", "backslashreplace").decode()
+    """Returns the first line of an error message."""
+    return str(error).partition("\n")[0][:500]
 
 
 class RetryBudget:
@@ -128,11 +129,12 @@ class RetryBudget:
         except StoreUnreachableError:
             slow = raised = None
         told = self._reason
+        raised = raised and decode_text(raised)
         if raised is not None and f" at position {position}: " in raised and raised not in told:
             told += f". The last error in a loop body was on {raised}"
         ranks = ", ".join(str(member.rank) for member in iteration.participants)
         raise AttemptsFailedError(
             f"position {position}: {count} attempts in {time.monotonic() - self._since:.0f} s failed with the same "
-            f"participants, ranks {ranks}; the last one: {told}"
-            + (f". {slow}: give DataParallel a longer timeout" if slow else "")
+            f"participants, ranks {ranks}; the last one: {printable(told)}"
+            + (f". {printable(slow)}: give DataParallel a longer timeout" if slow else "")
         )
