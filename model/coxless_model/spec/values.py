@@ -5,6 +5,7 @@ from which it is valid. Both identify the content.
 """
 
 from collections.abc import Iterable
+from functools import cached_property
 from typing import Any, NamedTuple
 
 from coxless_model.spec.store import Key
@@ -63,10 +64,9 @@ Signatures = tuple[Signature, ...]
 
 def worst(signatures: Signatures) -> dict[Member, str]:
     """What each says of itself; the worse, where it said two things: j outweighs f, and f outweighs o."""
-    flags: dict[Member, str] = {}
-    for member, flag in signatures:
-        flags[member] = max(flag, flags.get(member, flag), key="ofj".index)
-    return flags
+    said = frozenset(signatures)
+    signers = dict.fromkeys(signature.member for signature in signatures)
+    return {member: "j" if (member, "j") in said else "f" if (member, "f") in said else "o" for member in signers}
 
 
 def genesis(generation: int) -> Record:
@@ -86,12 +86,25 @@ def listed_as(members: Members, member: Member) -> Listed | None:
     return next((listed for listed in members if listed.member == member), None)
 
 
+def newest_by_rank(members: Iterable[Member]) -> dict[int, Member]:
+    """The newest incarnation of each rank."""
+    return {member.rank: member for member in sorted(members)}
+
+
 def newest(members: Iterable[Member]) -> tuple[Member, ...]:
     """The newest incarnation of each rank, by rank."""
-    latest: dict[int, Member] = {}
-    for member in sorted(members):
-        latest[member.rank] = member
-    return tuple(latest[rank] for rank in sorted(latest))
+    return tuple(newest_by_rank(members).values())
+
+
+class Indexed(tuple[Member, ...]):
+    """A tuple for which `in` takes constant time."""
+
+    @cached_property
+    def _set(self) -> frozenset[Member]:
+        return frozenset(self)
+
+    def __contains__(self, member: object) -> bool:
+        return member in self._set
 
 
 def rename(thing: Any, perm: Perm) -> Any:
