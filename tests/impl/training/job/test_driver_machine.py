@@ -1,7 +1,9 @@
 """Hypothesis drives real drivers through faults, beside a reference and beside the searched model."""
 
 import os
+import random
 import threading
+from datetime import timedelta
 from functools import cache
 from itertools import count
 
@@ -16,9 +18,10 @@ from coxless.stores.listening import bind, listen
 from coxless.training import DataParallel
 from coxless.training.driver import context
 from coxless.training.machine.steps import transition
+from coxless_model.checker.results import Verdict
 from coxless_model.checker.search import explore
 from coxless_traces.training.system import ONE_FAULT, Training
-from coxless_traces.training.world import Machine
+from coxless_traces.training.world import SCRIPTS, Budgets, Machine
 from tests.impl.crews import QUICK
 from tests.impl.training.ranks import Killed
 
@@ -26,6 +29,14 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("loopback")]
 
 RANKS = (0, 1)
 ROWS = torch.arange(4)
+TIMING = QUICK | {"heartbeat_timeout": timedelta(seconds=50)}  # a killed thread leaves, and a slow one is to stay
+TWO_FAULTS = ONE_FAULT._replace(crashes=2, failed_votes=2, in_all=2)
+SEARCHES = (
+    (ONE_FAULT, ("a sum in the loop body", "a phase that ends by a sum")),
+    (ONE_FAULT, tuple(script.name for script in SCRIPTS)),
+    (TWO_FAULTS, ("a sum in the loop body",)),
+)
+"""The cheapest first. The recovery from one fault of a job may meet the next fault."""
 
 
 def noting(edges):
@@ -38,9 +49,16 @@ def noting(edges):
 
 
 @cache
-def searched_edges():
-    edges = set()
-    explore(Training(2, 2, ONE_FAULT, machine=Machine(transition=noting(edges))))
+def searched_edges(budgets, names):
+    edges, scripts = set(), [script for script in SCRIPTS if script.name in names]
+    result = explore(Training(2, 2, budgets, machine=Machine(transition=noting(edges)), scripts=scripts))
+    assert result.verdict is Verdict.HOLDS
+    return edges
+
+
+def not_searched(edges):
+    for search in SEARCHES:
+        edges = edges and edges - searched_edges(*search)
     return edges
 
 
@@ -77,7 +95,7 @@ class Job(RuleBasedStateMachine):
     def supervise(self, rank):
         while True:
             try:
-                with coxless.join(self.store.clone(), rank=rank, world_size=len(RANKS), **QUICK) as crew:
+                with coxless.join(self.store.clone(), rank=rank, world_size=len(RANKS), **TIMING) as crew:
                     self.script(crew, rank)
                 return
             except Killed:
@@ -172,7 +190,9 @@ class Job(RuleBasedStateMachine):
 
     def teardown(self):
         if self.position % 2:
-            self.faults[self.holders()[0], "after the loop", None] = Killed
+            with self.changed:  # a rank that has just lost the state does not come, and the last holder has to live
+                if self.changed.wait_for(lambda: len(self.holders()) == len(RANKS), 0.5):
+                    self.faults[self.holders()[0], "after the loop", None] = Killed
         self.change(ends=True, stops=[*self.stops, self.position])
         for thread in self.threads:
             thread.join(60)
@@ -181,14 +201,44 @@ class Job(RuleBasedStateMachine):
         assert set(self.saved) == {reference(self.position)}
 
 
-@pytest.mark.parametrize("examples", [4, pytest.param(60, marks=pytest.mark.long)])
-def test_the_driver_keeps_the_properties_and_takes_only_transitions_that_are_searched(examples, monkeypatch):
-    edges = set()
-    monkeypatch.setattr(context, "transition", noting(edges))
+@pytest.fixture
+def edges(monkeypatch):
+    """Those that the drivers take."""
+    taken = set()
+    monkeypatch.setattr(context, "transition", noting(taken))
     monkeypatch.setitem(os.environ, "COXLESS_REJOIN_TIMEOUT", "30")
+    return taken
+
+
+@pytest.mark.parametrize("examples", [4, pytest.param(60, marks=pytest.mark.long)])
+def test_the_driver_keeps_the_properties_and_takes_only_transitions_that_are_searched(examples, edges):
     chosen = settings(
         max_examples=examples, stateful_step_count=8, deadline=None, derandomize=True, suppress_health_check=HealthCheck
     )
     run_state_machine_as_test(Job, settings=chosen)
     assert ("VOTE", "Decided", "APPLY") in edges
-    assert edges - searched_edges() == set()
+    assert not_searched(edges) == set()
+
+
+@pytest.mark.parametrize("fault", [Killed, InterruptedError])
+def test_an_exception_in_the_vote_of_a_suspended_loop_body_rolls_its_step_back(fault, edges):
+    job = Job()
+    job.faults |= {(0, "sum", 0): "cut", (1, "decided", 1): fault}  # the average at position 1 finds the group closed
+    for _ in range(3):
+        job.update()
+        job.each_rank_has_each_update_once()
+    job.teardown()
+    assert {("VOTE", "Raised", "COMPUTE"), ("COMPUTE", "Left", "ROLL_BACK")} <= edges
+
+
+@pytest.mark.long
+def test_walks_with_many_faults_take_only_transitions_that_are_searched():
+    edges, draw = set(), random.Random(1)
+    system = Training(2, 2, Budgets(6, 8, 2, 8), machine=Machine(transition=noting(edges)))
+    for _ in range(300):
+        world, rate = system.initial().shared, draw.choice([0.05, 0.15, 0.3])
+        while moves := list(system.shared_steps(world)):
+            faults, others = ([move for move in moves if bool(move[0].note) is each] for each in (True, False))
+            _, world = draw.choice(faults if faults and (not others or draw.random() < rate) else others)
+    assert ("VOTE", "Raised", "COMPUTE") in edges - searched_edges(*SEARCHES[1])
+    assert not_searched(edges) == set()
