@@ -1,7 +1,7 @@
 """Records the steps of the training beside the operations of the crew: who waited for whom, and what recovery took.
 
 With COXLESS_TRACE=FOLDER, `DataParallel` writes one file more for each process, `training….jsonl`. `coxless report`
-shows it. `coxless validate` does not need it.
+shows these times. The driver adds the events of its machine, which `coxless validate` checks.
 """
 
 from __future__ import annotations
@@ -24,7 +24,8 @@ class RecordedSteps:
     """An observer of `DataParallel` that writes down when each part of a step began and ended."""
 
     def __init__(self) -> None:
-        self._recorder: Recorder | None = None
+        self.recorder: Recorder | None = None
+        """The file, from the first event on."""
         self._begun = False
         self._sent = (0, 0)
         """The iteration whose gradients were sent last, and when the last part of them was."""
@@ -34,22 +35,22 @@ class RecordedSteps:
         if not self._begun:
             self._begun = True
             self._begin(iteration.participants[iteration.index].rank)
-        if self._recorder is None:
+        if self.recorder is None:
             return
         ended = now()
         if name == "bucket":
             self._sent = (iteration.number, ended)
         elif name == "failed":  # it may have waited for a rank that was gone
             began = self._sent[1] if self._sent[0] == iteration.number else ended
-            self._recorder.write(name, k=iteration.number, b=began, e=ended, reason=str(details["reason"]))
+            self.recorder.write(name, k=iteration.number, b=began, e=ended, reason=str(details["reason"]))
         elif name in LASTING:
             began = ended - int(float(str(details["seconds"])) * 1e9)
-            self._recorder.write(name, k=iteration.number, b=began, e=ended)
+            self.recorder.write(name, k=iteration.number, b=began, e=ended)
 
     def _begin(self, rank: int) -> None:
         try:
-            self._recorder = recorder_from_env(f"training{rank}")
+            self.recorder = recorder_from_env(f"training{rank}")
         except CoxlessError as error:  # the crew could record a moment ago: this must not stop the training
             logger.warning("the steps of the training are not recorded: %s", error)
-        if self._recorder is not None:
-            weakref.finalize(self, self._recorder.close)
+        if self.recorder is not None:
+            weakref.finalize(self, self.recorder.close)

@@ -172,6 +172,7 @@ class DataParallel:
         patience = timeout.total_seconds() / 2  # the others wait for a rank that waits for its disk
         saver = None if checkpoint is None else Saver(Checkpoints(checkpoint, keep=keep), every, patience=patience)
         until = math.inf if start_over else 0 if saver is None else every  # the first checkpoint may still be due
+        recorded = RecordedSteps()
         self._driver = Driver(
             crew,
             self._state,
@@ -179,7 +180,8 @@ class DataParallel:
             Policy(max_attempts, compare_every, until, on_error, check_finite, seed_generators),
             Storage(self._state, saver, crew),
             OwnSteps(optimizers, schedulers, scaler),
-            _all(RecoveryTimes(), RecordedSteps(), *([] if observer is None else [observer]), *observers_of_training()),
+            _all(RecoveryTimes(), recorded, *([] if observer is None else [observer]), *observers_of_training()),
+            recorded,
         )
 
     @property

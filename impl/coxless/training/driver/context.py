@@ -20,12 +20,14 @@ from coxless.training.driver.attempt import Attempt, OnError
 from coxless.training.driver.journal import FinalState, Journal
 from coxless.training.driver.participants import Participants, Transport
 from coxless.training.driver.progress import Progress
+from coxless.training.driver.recorded_events import RecordedEvents
 from coxless.training.driver.retry_budget import RetryBudget
 from coxless.training.driver.storage import Storage
 from coxless.training.group.crew_interface import CrewLike, IterationLike
 from coxless.training.machine import state as machine
 from coxless.training.machine.state import Event, Kind, Need, Plan, Replica, Waiting
 from coxless.training.machine.steps import may_save, transition
+from coxless.training.recorded_steps import RecordedSteps
 from coxless.training.requirements import OwnSteps
 from coxless.training.restart.termination import Terminated, Termination
 from coxless.training.state.rollback import StepSnapshot
@@ -74,6 +76,7 @@ class Context(ABC):
         storage: Storage,
         own_steps: OwnSteps,
         observer: Observer,
+        recorded_steps: RecordedSteps,
     ) -> None:
         self.crew, self.state, self.policy = crew, state, policy
         self.storage, self.own_steps, self.observer = storage, own_steps, observer
@@ -86,6 +89,8 @@ class Context(ABC):
         self.sums = False
         """The loop bodies sum numbers of their own, which depend on the average before them."""
         self.machine = machine.State(rank=-1)
+        self.recorded_steps = recorded_steps
+        self.recorded_events: RecordedEvents | None = None
         self.rejoin_timeout = duration_from_env(REJOIN_TIMEOUT, REJOIN_PATIENCE, zero=True)
         self.budget = RetryBudget(policy.max_attempts, transport.timeout)
         self.progress = Progress(crew)
@@ -159,7 +164,10 @@ class Context(ABC):
 
     def feed(self, event: Event) -> None:
         """Let the machine take an event."""
-        self.machine = transition(self.machine, event)
+        before = self.machine
+        self.machine = transition(before, event)
+        if self.recorded_events is not None and not self.recorded_events.take(self, before, event):
+            self.recorded_events = None
 
     def tell(self, name: str, **details: object) -> None:
         """Tell the observers."""

@@ -23,6 +23,7 @@ from coxless.training.driver.attempt import Attempt
 from coxless.training.driver.context import CALLS, FLUSH, Context
 from coxless.training.driver.journal import scalars
 from coxless.training.driver.loop import is_unwinding
+from coxless.training.driver.recorded_events import RecordedEvents
 from coxless.training.machine import state as machine
 from coxless.training.machine.state import Ballot, Event, Kind, Need, Phase, Waiting
 from coxless.training.machine.steps import may_save
@@ -172,6 +173,8 @@ class Driver(Context):
         elif variable(REJOIN_TIMEOUT) is None:  # nobody has promised a restart
             waiting = Waiting.IN_COLLECTIVES
         self.machine = self.machine._replace(rank=rank, waiting=waiting)
+        if hasattr(crew, "member"):  # a rank of a crew of hosts is none, and has no rank file with these decisions
+            self.recorded_events = RecordedEvents(self, self.recorded_steps)
         if waiting is Waiting.ALWAYS:
             self.unmet = frozenset(range(crew.world.world_size))
         if self.policy.seeds:

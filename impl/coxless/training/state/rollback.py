@@ -46,6 +46,8 @@ class StepSnapshot:
         self._values = _Values("a kept value", state.values, "values")
         self._registered: dict[str, _Object] = {}
         self._parts: list[Part] = []
+        self.restores = 0
+        """How often it has restored all parts."""
 
     def snapshot(self) -> None:
         """Keep all parts as they are now."""
@@ -60,6 +62,7 @@ class StepSnapshot:
         """Restore all parts."""
         for part in self._parts:
             part.roll_back()
+        self.restores += 1
 
     def put_into(self, state: dict[str, Any]) -> None:
         """Make a state dict that of the beginning of the step."""
