@@ -111,6 +111,7 @@ LAYERS: dict[str, set[str]] = {
     "coxless_traces.report": {"coxless_traces.recordings", "coxless_traces.validate"},
     "coxless_traces.explorer": {"coxless_traces", "coxless_traces.replay", "coxless_traces.drawn"},
     "coxless_traces.training": set(),
+    "coxless_traces.training.recorded": {"coxless_traces.recordings"},
     "coxless_traces.simulation": {
         "coxless_traces",
         "coxless_traces.fuzz",
