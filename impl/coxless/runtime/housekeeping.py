@@ -291,7 +291,8 @@ class Housekeeper:
     def _write_note(self, now: float) -> None:
         if self._note is None or self._member is None:
             return
-        called = self.alive_at if math.isfinite(self.alive_at) else 0.0
+        alive_at = self.alive_at  # once: the training thread may enter a call at any moment
+        called = alive_at if math.isfinite(alive_at) else 0.0
         self._step = self.pace.step() or self._step
         taken, waited = (float(f"{seconds:.2g}") for seconds in self._step)  # so that a steady note stays the same
         note = self._note._replace(first=self.first, failed=self.failed, step=taken, waited=waited)

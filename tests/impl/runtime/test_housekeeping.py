@@ -11,6 +11,7 @@ import torch.distributed as dist
 
 import coxless
 from coxless.protocol import keys
+from coxless.protocol.notes import ProcessNote
 from coxless.protocol.operations import ConnectionBroken
 from coxless.protocol.values import Member
 from coxless.runtime.housekeeping import Housekeeper
@@ -312,3 +313,15 @@ def test_only_those_who_live_are_waited_for(keeping: Keeping) -> None:
     assert keeping.clock.now == began
     assert keeping.keeper.await_the_others(members, patience=10) == members[2:]
     assert keeping.clock.now - began == pytest.approx(10, abs=0.1)
+
+
+def test_the_note_is_written_though_the_loop_enters_a_call_meanwhile(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An error there ended the thread, and with it the heartbeats of a rank that lives."""
+    store = dist.HashStore()
+    housekeeper = Housekeeper(Connection(store), interval=60)
+    housekeeper._member = Member(0, 1, "ab")
+    housekeeper.describe(ProcessNote(member="0.1-ab"), bool)
+    signs = iter([97.0])
+    monkeypatch.setattr(Housekeeper, "alive_at", property(lambda _: next(signs, math.inf)), raising=False)
+    housekeeper._write_note(100.0)
+    assert json.loads(store.get(keys.process_note(0)))["quiet"] == 3
