@@ -9,9 +9,9 @@ from click.testing import CliRunner
 from coxless_traces.cli.report_command import report
 from coxless_traces.report.notebook import show
 from coxless_traces.report.run import read_run
-from tests.pages.checked import check
+from tests.pages.checked import LAPTOP, check
 from tests.traces.report.long_run import long_run
-from tests.traces.report.small_run import small_run
+from tests.traces.report.small_run import small_run, write
 
 pytestmark = pytest.mark.slow
 
@@ -97,4 +97,23 @@ def test_the_page_of_a_long_recording_shows_at_first_only_what_fits_on_it(page: 
     assert marks.count() == 149
     assert page.evaluate("document.activeElement.id") == "marks", "the keyboard stays where it was"
     assert page.locator("text=49 more").count() == 1, "that of the recoveries"
+    assert page.logged == []
+
+
+def test_the_lanes_of_128_ranks_fit_a_screen_and_what_all_do_is_said_once(page: Any, tmp_path: Path) -> None:
+    long_run(tmp_path / "run", 12, ranks=128)
+    for path in (tmp_path / "run").iterdir():
+        write(path, {"t": "left", "b": 200})
+    file = tmp_path / "report.html"
+    assert CliRunner().invoke(report, [str(tmp_path / "run"), "--quick", "-o", str(file)]).exit_code == 0
+    page.set_viewport_size(LAPTOP)
+    page.goto(file.as_uri())
+    page.wait_for_function("canvas.style.height")
+    assert page.evaluate("canvas.getBoundingClientRect().top + below()") < LAPTOP["height"]
+    assert page.locator("#marks tbody tr").all_text_contents()[1:] == [
+        "0:00.2Rank 0 left the crew. The same for ranks 1-127."
+    ]
+    page.click("#lanes", position={"x": 400, "y": page.evaluate("TOP + 77.5 * (LANE + GAP)")})
+    page.wait_for_selector("#details >> text=the crew is ranks 0-127.")
+    assert page.text_content("#details tbody td") == "77"
     assert page.logged == []

@@ -64,7 +64,7 @@ def test_the_crew_shows_what_went_wrong_and_each_recovery(events: list[dict[str,
     ]
     assert [(each["name"], each["ts"] / 1000) for each in events if each["ph"] == "i"] == [
         ("Rank 1 ended by SIGKILL.", 60),
-        ("The update of iteration 2 does not count.", 90),
+        ("The update of iteration 2 does not count: rank 1 was gone; it failed on ranks 0, 2 (rank 1 is gone).", 90),
     ]
 
 

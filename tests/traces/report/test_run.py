@@ -58,13 +58,15 @@ def test_a_recovery_is_split_into_its_parts(run: Run) -> None:
 def test_a_death_and_a_failed_update_are_marked(run: Run) -> None:
     assert [((mark.at - BEGIN) / MS, mark.text) for mark in run.marks] == [
         (60, "Rank 1 ended by SIGKILL."),
-        (90, "The update of iteration 2 does not count."),
+        (90, "The update of iteration 2 does not count: rank 1 was gone; it failed on ranks 0, 2 (rank 1 is gone)."),
     ]
 
 
 def test_a_rank_that_did_not_die_did_not_answer(tmp_path: Path) -> None:
     small_run(tmp_path)
-    (tmp_path / "supervisor.9.1.jsonl").write_text("")
+    (tmp_path / "supervisor.9.1.jsonl").unlink()
+    write(tmp_path / "supervisor.9.1.jsonl", {"t": "event", "what": "started", "rank": 1, "pid": 1, "b": 0})
+    write(tmp_path / "supervisor.9.1.jsonl", {"t": "event", "what": "marked_dead", "rank": 0, "pid": 0, "b": 200})
     (mark,) = [mark for mark in read_run(tmp_path).marks if mark.kind != "failed"]
     assert (mark.kind, mark.text) == ("silence", "Rank 1 did not answer: the others went on without it.")
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import click
 
-from coxless_traces.report.page import page
+from coxless_traces.report.page import page, refuse_many
 from coxless_traces.report.perfetto import trace_events
 from coxless_traces.report.run import read_run, reason
 
@@ -37,6 +37,8 @@ def report(folder: Path, output: Path | None, perfetto: Path | None, quick: bool
     if output is None and perfetto is None:
         raise click.UsageError("say what to write: --output FILE for a page, or --perfetto FILE")
     try:
+        if output is not None:  # by the names of the files, before any is read
+            refuse_many(len({path.name.partition(".")[0] for path in folder.glob("rank*.jsonl")}))
         run = read_run(folder)
     except ValueError as error:
         raise click.UsageError(str(error)) from None

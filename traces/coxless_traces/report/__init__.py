@@ -1,8 +1,8 @@
 """A recorded run as a page: `coxless report`.
 
 `lines.py` reads the files. `turns.py` says what each process did in each iteration, and `waits.py` for whom the others
-waited. `marks.py` has what went wrong, and `recoveries.py` what each recovery took. `page.py` puts all of it into one
-HTML file, and `notebook.py` shows this file in a notebook.
+waited. `marks.py` has what went wrong, with `deaths.py` and `failures.py`, and `recoveries.py` what each recovery took.
+`page.py` puts all of it into one HTML file, and `notebook.py` shows this file in a notebook.
 
 This folder may import the library, the model, and the folders `recordings` and `validate`.
 """

@@ -1,9 +1,11 @@
 """What happened to the ranks and to the store: deaths, restarts, silences, lost connections, lost data."""
 
 import signal
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
+from coxless_traces.report.deaths import Unended
+from coxless_traces.report.failures import failures_of
 from coxless_traces.report.lines import Line, RecordedFile
 from coxless_traces.report.turns import Decided, Turn
 
@@ -23,19 +25,29 @@ class Mark(NamedTuple):
     text: str
 
 
-def marks_of(files: Iterable[RecordedFile], turns: Mapping[int, list[Turn]], decided: Decided) -> list[Mark]:
+def marks_of(
+    files: Sequence[RecordedFile], turns: Mapping[int, list[Turn]], decided: Decided, unended: Iterable[Unended]
+) -> list[Mark]:
     """Everything worth a mark, in order."""
-    found: list[Mark] = []
+    found = [
+        Mark(at, rank, "death", f"Rank {rank} died, or hangs for good: its recording breaks off here, and {proof}.")
+        for rank, at, proof in unended
+        if proof
+    ]
     for file in files:
         if file.kind == "supervisor":
             _supervised(file, found)
         elif file.kind == "rank":
             _of_a_rank(file, found)
-    supervised = any(file.kind == "supervisor" for file in files)
-    found += _left_out(turns, decided, [mark for mark in found if mark.kind in ("death", "end")], supervised)
+    found += _left_out(turns, decided, [mark for mark in found if mark.kind in ("death", "end")])
     found += [
-        Mark(decided.times[each.next], None, "failed", f"The update of iteration {each.number} does not count.")
-        for each in decided.failed
+        Mark(
+            decided.times[each.next],
+            ranks[0] if len(ranks) == 1 else None,
+            "failed",
+            f"The update of iteration {each.number} does not count: {why}.",
+        )
+        for each, (ranks, why) in failures_of(files, decided).items()
         if each.next in decided.times
     ]
     return sorted(found, key=lambda mark: (mark.at, -1 if mark.rank is None else mark.rank))
@@ -105,7 +117,7 @@ def _of_a_rank(file: RecordedFile, found: list[Mark]) -> None:
     file.each(read)
 
 
-def _left_out(turns: Mapping[int, list[Turn]], decided: Decided, ended: list[Mark], supervised: bool) -> Iterator[Mark]:
+def _left_out(turns: Mapping[int, list[Turn]], decided: Decided, ended: list[Mark]) -> Iterator[Mark]:
     """The ranks without whom the others went on, although no end of them is known."""
     for iteration in decided.in_order:
         change = decided.change_at(iteration)
@@ -117,6 +129,5 @@ def _left_out(turns: Mapping[int, list[Turn]], decided: Decided, ended: list[Mar
                 continue
             own = (turn for turn in turns.get(rank, ()) if turn.iteration.run == iteration.run)
             back = next((turn.began for turn in own if turn.began >= at), None)
-            how = "did not answer" if supervised or back is not None else "ended, or did not answer"
             later = "" if back is None else f" It took part again after {(back - at) / 1e9:.1f} s."
-            yield Mark(at, rank, "silence", f"Rank {rank} {how}: the others went on without it.{later}")
+            yield Mark(at, rank, "silence", f"Rank {rank} did not answer: the others went on without it.{later}")

@@ -16,6 +16,7 @@ from typing import Any
 from coxless_traces.report.lines import Line, RecordedFile
 from coxless_traces.report.run import Run, facts, reason
 from coxless_traces.report.turns import Iteration, Turn
+from coxless_traces.report.words import named
 from coxless_traces.validate.report import MOST
 from coxless_traces.validate.report import report as told
 from coxless_traces.validate.verdict import validate
@@ -23,6 +24,17 @@ from coxless_traces.validate.verdict import validate
 TEMPLATE = Path(__file__).with_name("page.html")
 BLOCK = 4000
 """The page unpacks so many lines of a file at once when it shows one of them."""
+MOST_RANKS = 1024
+"""With more, a lane would have less than a pixel."""
+
+
+def refuse_many(ranks: int) -> None:
+    """Raise ValueError if a page has no room for so many ranks."""
+    if ranks > MOST_RANKS:
+        raise ValueError(
+            f"a page has room for {MOST_RANKS} ranks, and this recording has {ranks}: "
+            "use --perfetto FILE, or copy the files of fewer ranks to a folder of their own"
+        )
 
 
 def page(folder: Path, run: Run, *, quick: bool = False) -> str:
@@ -32,7 +44,11 @@ def page(folder: Path, run: Run, *, quick: bool = False) -> str:
         folder: Where the recording is. Its lines go into the page as they are.
         run: What is known about the run.
         quick: Leave out the verdict of the validator, which takes most of the time.
+
+    Raises:
+        ValueError: The run has too many ranks.
     """
+    refuse_many(len(run.turns))
     ranks = [file for file in run.files if file.kind == "rank"]
     blocks: list[str] = []
     files = []
@@ -104,7 +120,9 @@ def _facts(run: Run) -> dict[str, Any]:
         "turns": [{"rank": rank, "turns": list(_turns(turns, places, run.began))} for rank, turns in run.turns.items()],
         "iterations": iterations,
         "epochs": [
-            [place, run.decided.members[epoch]] for epoch, place in epochs.items() if epoch in run.decided.members
+            [place, named(run.decided.members[epoch])]
+            for epoch, place in epochs.items()
+            if epoch in run.decided.members
         ],
         "blame": [[one.rank, one.slow // 1000, one.absent // 1000, one.last] for one in run.blame],
         "marks": [[moment(mark.at), mark.rank, mark.kind, mark.text] for mark in run.marks],

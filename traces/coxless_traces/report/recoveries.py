@@ -8,6 +8,7 @@ from typing import NamedTuple
 from coxless_traces.report.lines import Line, RecordedFile
 from coxless_traces.report.marks import Mark
 from coxless_traces.report.turns import Decided, Iteration, Turn
+from coxless_traces.report.words import named
 
 
 class Part(NamedTuple):
@@ -76,15 +77,20 @@ def recoveries_of(
             why = "the store had lost its data"
         elif not why:
             why = "an update failed" if iteration.previous in decided.failed else "the same ranks agreed anew"
+            failed = [mark.rank for mark in meanwhile if (mark.kind, mark.at) == ("failed", at)]
+            why += "".join(f" on rank {rank}" for rank in failed if rank is not None)
         found.append(Recovery(iteration, why, tuple(sorted(new)), _parts(iteration, began, decided, steps)))
     return found
 
 
 def _why(old: set[int], new: set[int], died: set[int]) -> str:
-    parts = [f"rank {rank} {'died' if rank in died else 'was gone'}" for rank in sorted(old - new)]
-    parts += [f"rank {rank} came" for rank in sorted(new - old)]
-    parts += [f"rank {rank} was replaced" for rank in sorted(died & new)]
-    return ", ".join(parts)
+    groups = (
+        ((old - new) & died, "died", "died"),
+        (old - new - died, "was gone", "were gone"),
+        (new - old, "came", "came"),
+        (died & new, "was replaced", "were replaced"),
+    )
+    return ", ".join(f"{named(ranks)} {many if len(ranks) > 1 else one}" for ranks, one, many in groups if ranks)
 
 
 def _parts(iteration: Iteration, began: int, decided: Decided, steps: Steps) -> tuple[Part, ...]:

@@ -6,6 +6,7 @@ from itertools import accumulate
 from pathlib import Path
 
 from coxless.protocol.values import parse_record
+from coxless_traces.report.deaths import unended_of
 from coxless_traces.report.lines import Line, RecordedFile, read_files
 from coxless_traces.report.marks import Mark, marks_of
 from coxless_traces.report.recoveries import Recovery, recoveries_of, steps_of
@@ -34,6 +35,8 @@ class Run:
     """For whom the others waited, the longest first."""
     marks: list[Mark]
     recoveries: list[Recovery]
+    unfinished: int = 0
+    """How many processes have not said that they end, and are not known to be dead."""
 
     @property
     def trained(self) -> int:
@@ -64,10 +67,12 @@ def read_run(folder: Path) -> Run:
         )
     turns = {rank: sorted(turns[rank], key=lambda turn: turn.began) for rank in sorted(turns)}
     waits = waits_of(turns, decided)
-    marks = marks_of(files, turns, decided)
+    unended = unended_of(files, decided)
+    marks = marks_of(files, turns, decided, unended)
     recoveries = recoveries_of(turns, decided, steps_of(files), marks)
     began, ended = min(times), max(times)
-    return Run(files, began, max(ended, began + 1000), turns, decided, waits, blame(waits, turns), marks, recoveries)
+    ended, unfinished = max(ended, began + 1000), sum(not each.proof for each in unended)
+    return Run(files, began, ended, turns, decided, waits, blame(waits, turns), marks, recoveries, unfinished)
 
 
 def _of_one_clock(files: list[RecordedFile]) -> bool:
@@ -114,8 +119,9 @@ def facts(run: Run) -> str:
         _count(len(run.decided.times), "iteration"),
         _time(run.ended - run.began),
         f"{_count(len(run.decided.failed), 'update')} failed",
-        _count(deaths, "death"),
     ]
+    parts += [_count(deaths, "death")] if deaths or not run.unfinished else []
+    parts += [f"{_count(run.unfinished, 'rank')} killed or still running"] if run.unfinished else []
     parts += [f"{_count(silences, 'rank')} did not answer"] if silences else []
     parts += ["the store lost its data"] if losses else []
     return ", ".join(parts)

@@ -111,7 +111,8 @@ def turns_of(file: RecordedFile, averaged: Mapping[int, int], decided: Decided) 
         elif kind == "decision":
             next_one(line["record"], now)
             epoch = parse_record(line["record"]).epoch
-            decided.members[epoch] = tuple(member.rank for member, _ in parse_members(epoch, line["members"]))
+            if epoch not in decided.members:  # every rank has the same list
+                decided.members[epoch] = tuple(member.rank for member, _ in parse_members(epoch, line["members"]))
 
     file.each(read)
     if iteration is not None:
