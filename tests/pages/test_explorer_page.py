@@ -12,8 +12,10 @@ from coxless_model.explorer.server import Explorer, server
 from coxless_model.explorer.tree import Tree
 from coxless_model.runs import itf
 from coxless_model.spec.drawn import drawn
+from coxless_model.spec.environment import hardened
 from coxless_traces.explorer.real_store import RealStore
-from tests.pages.checked import check
+from tests.model.pictures.test_many_ranks import walk
+from tests.pages.checked import LAPTOP, check
 
 pytestmark = pytest.mark.slow
 
@@ -104,3 +106,28 @@ def test_a_tour_is_taken_left_and_taken_up_again_with_the_keyboard_alone(
 def test_a_page_without_the_token_shows_nothing(page: Any, own: str) -> None:
     page.goto(own)
     assert page.text_content("body") == "Open the address that `coxless explore` has printed."
+
+
+def test_a_long_run_of_8_ranks_shows_all_lanes_its_last_step_and_whole_numbers(
+    page: Any, real_store: RealStore
+) -> None:
+    system = hardened(8, 9)
+    explorer = Explorer(Exploration(Tree(system, walk(system, 105)), 105), real_store)
+    with server(explorer) as serving:
+        thread = threading.Thread(target=serving.serve_forever)
+        thread.start()
+        try:
+            page.set_viewport_size(LAPTOP)
+            page.goto(f"http://127.0.0.1:{serving.server_port}/explore?token={explorer.token}")
+            page.wait_for_selector("main.wide")
+            page.click("text=All steps as a list (105)")
+            assert page.evaluate("picture.scrollWidth - picture.clientWidth") == 0
+            assert page.evaluate("picture.scrollHeight - picture.scrollTop - picture.clientHeight") < 2
+            number = page.evaluate(
+                "() => { const pen = new OffscreenCanvas(1, 1).getContext('2d'); "
+                "pen.font = getComputedStyle(steps).font; return pen.measureText('105. ').width; }"
+            )
+            assert number < page.evaluate("parseFloat(getComputedStyle(steps).paddingLeft)")
+        finally:
+            serving.shutdown()
+            thread.join()

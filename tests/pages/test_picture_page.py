@@ -7,7 +7,11 @@ import pytest
 from click.testing import CliRunner
 
 from coxless_model.cli.picture import picture
-from tests.pages.checked import PHONE, check
+from coxless_model.pictures.page import page as html
+from coxless_model.pictures.scene import MOST_RANKS, scene_of
+from coxless_model.spec.environment import hardened
+from tests.model.pictures.test_many_ranks import walk
+from tests.pages.checked import LAPTOP, PHONE, check
 
 TRACES = Path(__file__).parents[2] / "traces"
 
@@ -27,3 +31,13 @@ def test_the_picture_of_a_trace_can_be_read_on_a_phone_and_moved_with_the_keyboa
     page.keyboard.press("Tab")
     page.keyboard.press("ArrowRight")
     page.wait_for_function("document.querySelector('.picture').scrollLeft > 0")
+
+
+@pytest.mark.parametrize("ranks", [8, MOST_RANKS])
+def test_a_laptop_shows_all_lanes(page: Any, ranks: int) -> None:
+    system = hardened(ranks, 1)
+    page.set_viewport_size(LAPTOP)
+    page.set_content(html(scene_of(system, walk(system, 5))))
+    ends = page.locator("svg .name").evaluate_all("(all) => all.map((name) => name.getBoundingClientRect().right)")
+    assert len(ends) == ranks + 1
+    assert max(ends) <= page.evaluate("document.querySelector('.picture').getBoundingClientRect().right")

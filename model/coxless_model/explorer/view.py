@@ -1,5 +1,6 @@
 """What the page shows of a state: what can happen next, the store, each process, and the properties."""
 
+import re
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -147,10 +148,15 @@ def _store(state: State) -> Iterator[tuple[str, tuple[str, str]]]:
 def _compared(old: Mapping[str, tuple[str, str]], new: Mapping[str, tuple[str, str]], gone: str) -> list[Json]:
     """The rows of a table, with what the last step changed. `gone` stands where there is nothing any more."""
     rows = []
-    for name in sorted({*old, *new}):
+    for name in sorted({*old, *new}, key=_by_number):
         text, title = new.get(name, (gone, ""))
         rows.append({"name": name, "value": text, "title": title, "changed": old.get(name) != new.get(name)})
     return rows
+
+
+def _by_number(name: str) -> str:
+    """What to sort by, so that 2 comes before 10."""
+    return re.sub("[0-9]+", lambda digits: digits[0].zfill(9), name)
 
 
 def _processes(before: State, after: State) -> list[Json]:

@@ -15,7 +15,8 @@ PAGE = """<!doctype html>
 <style>
 :root {{ color-scheme: light dark }}
 body {{ color: light-dark(#1f2933, #e4e7eb); background: light-dark(#ffffff, #15191e);
-  font: 16px/1.5 Helvetica, Arial, sans-serif; margin: 1.5rem auto; padding: 0 1rem; max-width: 44rem }}
+  font: 16px/1.5 Helvetica, Arial, sans-serif; margin: 1.5rem auto; padding: 0 1rem }}
+h1, p {{ max-width: 44rem; margin-inline: auto }}
 .picture {{ overflow-x: auto }}
 .picture svg {{ display: block; margin: auto; width: 100%; height: auto; min-width: {least}px; max-width: {most}px }}
 </style>

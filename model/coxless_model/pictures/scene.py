@@ -14,6 +14,9 @@ from coxless_model.spec.drawn import Drawn
 from coxless_model.spec.environment import Hardened
 from coxless_model.spec.store import REPLYLESS
 
+MOST_RANKS = 16
+"""With more lanes, a picture could not be read."""
+
 
 class NotDrawable(ValueError):
     """A trace of which there is no picture; the message says why."""
@@ -69,9 +72,22 @@ class Scene(NamedTuple):
     """For a run that goes on for ever: after its last step, all that follows this step happens again."""
 
 
+def refuse_undrawable(system: System) -> None:
+    """Raise NotDrawable if no run of the system has a picture."""
+    if not isinstance(system, Drawn | Hardened):
+        raise NotDrawable(f"only runs of the drawn and the hardened protocol have pictures, not those of {system.name}")
+    ranks = system.ranks if isinstance(system, Drawn) else system.setting.ranks
+    if ranks > MOST_RANKS:
+        raise NotDrawable(
+            f"a picture has room for {MOST_RANKS} ranks, and this run has {ranks}: "
+            "'coxless replay' prints its steps, or look for the same failure with fewer ranks"
+        )
+
+
 def scene(file: TraceFile) -> Scene:
     """What there is to draw. Raises NotDrawable."""
     system = file.system
+    refuse_undrawable(system)
     run = execute(system, file)
     if isinstance(run, Deviation):
         raise NotDrawable(f"the model does not run like this: at state {run.step}, {run.wrong}")
@@ -90,10 +106,9 @@ def scene_of(system: System, run: Trace, broken: str = "", wrong: str = "") -> S
         wrong: How it breaks it.
 
     Raises:
-        NotDrawable: It is another system.
+        NotDrawable: It is another system, or has too many ranks.
     """
-    if not isinstance(system, Drawn | Hardened):
-        raise NotDrawable(f"only runs of the drawn and the hardened protocol have pictures, not those of {system.name}")
+    refuse_undrawable(system)
     placed = lanes(run)
     steps = tuple(step(lane, *each) for lane, each in zip(placed.acting, run.steps, strict=True))
     marked = _broken(system, run, broken, wrong) if broken else None

@@ -1,6 +1,7 @@
 """A scene as SVG text. It needs nothing besides, follows the light or dark theme, and fits a phone.
 
 Every text has room of its own: beside an arrow it stays between two lanes, and it is broken into lines that fit there.
+Many lanes move closer, so that all fit a screen. Then a text begins at its lane, and covers the lanes that it crosses.
 """
 
 from collections.abc import Iterable
@@ -13,6 +14,8 @@ from coxless_model.pictures.words import explained
 
 GAP, EDGE = 168, 36
 """Between two lanes, and beside the outer ones."""
+ROOMY = 6
+"""So many gaps have their full width. More of them share the width of these."""
 SIZE, LINE = 11.5, 14
 DOT = 9
 REMINDER = 20
@@ -56,6 +59,11 @@ text { fill: #e4e7eb }
 }
 """.strip()
 
+HALO = """
+.over { paint-order: stroke; stroke: #ffffff; stroke-width: 5px; stroke-linejoin: round }
+@media (prefers-color-scheme: dark) { .over { stroke: #15191e } }
+""".rstrip()
+
 NARROW, WIDE = frozenset("ijl.,:;'|!ft()[]r -I"), frozenset("mwMW@+=<>")
 
 
@@ -94,6 +102,22 @@ def line(x1: float, y1: float, x2: float, y2: float, style: str) -> str:
     return f'<line x1="{x1:g}" y1="{y1:g}" x2="{x2:g}" y2="{y2:g}" class="{style}"/>'
 
 
+def badge(x: float, y: float, number: int, style: str) -> list[str]:
+    """The number of a step on its lane."""
+    half = _half(number)
+    shape = f'<circle cx="{x:g}" cy="{y:g}" r="{DOT}" class="{style}"/>'
+    if half > DOT:
+        shape = (
+            f'<rect x="{x - half:g}" y="{y - DOT:g}" width="{2 * half}" height="{2 * DOT}" rx="{DOT}" class="{style}"/>'
+        )
+    return [shape, text(x, y + 3.5, str(number), "number")]
+
+
+def _half(number: int) -> int:
+    """Half the width of the badge: a circle has room for two digits."""
+    return DOT + 4 * max(0, len(str(number)) - 2)
+
+
 def cross(x: float, y: float, reach: float = 6) -> str:
     ends = (x - reach, y - reach, x + reach, y + reach, x - reach, y + reach, x + reach, y - reach)
     return '<path d="M{:g} {:g}L{:g} {:g}M{:g} {:g}L{:g} {:g}" class="lost"/>'.format(*ends)
@@ -118,15 +142,24 @@ class _Drawn(NamedTuple):
 
 def size(scene: Scene) -> tuple[int, int]:
     """The least and the greatest width (px) at which the picture reads well."""
-    across = 2 * EDGE + GAP * (len(scene.lanes) - 1)
+    across = _Frame(scene).width
     return round(0.85 * across), round(1.4 * across)
+
+
+def _name_width(name: str) -> float:
+    return width(name, 13.5) + 14
 
 
 class _Frame:
     def __init__(self, scene: Scene) -> None:
         self.scene = scene
-        self.x = [EDGE + GAP * number for number in range(len(scene.lanes))]
+        gap = GAP * ROOMY // max(ROOMY, len(scene.lanes) - 1)
+        self.crowded = gap < GAP
+        self.x = [EDGE + gap * number for number in range(len(scene.lanes))]
         self.width = self.x[-1] + EDGE
+        # An outer name is moved inwards, by up to half of its width.
+        self.rows = 1 + int(1.25 * max(map(_name_width, scene.lanes)) / gap)
+        """The names of lanes that are close take turns in so many rows."""
 
     def inwards(self, lane: int) -> int:
         """1 if the text of a lane stands to its right, -1 if to its left: towards the store."""
@@ -135,17 +168,20 @@ class _Frame:
     def step(self, number: int, step: Step, y: float) -> _Drawn:
         """The texts of the operation above its arrow, and those of the reply below."""
         x, sign = self.x[step.lane], self.inwards(step.lane)
-        middle, room = x + sign * (GAP + DOT) / 2, GAP - DOT - 14
+        half = _half(number)
+        middle, room, anchor, over = x + sign * (GAP + half) / 2, GAP - half - 14, "middle", ""
+        if self.crowded:
+            middle, room, anchor, over = x + sign * (half + 8), 2 * GAP, "start" if sign > 0 else "end", " over"
         parts: list[str] = []
         messages = step.sent or step.answered
         above = wrapped(step.said, room) if step.sent or not step.answered else []
-        parts += texts(middle, y + 10, above, "" if messages else "fault")
+        parts += texts(middle, y + 10, above, (("" if messages else "fault") + over).strip(), anchor)
         y += LINE * len(above)
         if not messages:
             dot = y - LINE * len(above) / 2
             y += 2
         else:
-            store, own = self.x[self.scene.store] - 2 * sign, x + sign * (DOT + 2)
+            store, own = self.x[self.scene.store] - 2 * sign, x + sign * (half + 2)
             y += 4 if step.arrives else 7  # a cross needs room
             dot = y
             if step.sent:
@@ -158,18 +194,14 @@ class _Frame:
         lost = not step.arrives or not step.returns
         for words, style in ((step.reply, "fault" if lost else ""), (step.fault, "fault")):
             lines = wrapped(words, room)
-            parts += texts(middle, y + 11, lines, style)
+            parts += texts(middle, y + 11, lines, (style + over).strip(), anchor)
             y += LINE * len(lines)
         if step.ends and not messages:
             parts.append(cross(x, dot))
-            parts.append(text(x - sign * 18, dot + 4, str(number), anchor="middle"))
+            parts.append(text(x - sign * (half + 9), dot + 4, str(number), over.strip()))
         else:
             bad = self.scene.broken is not None and self.scene.broken.after == number
-            style = "bad" if bad else "dot"
-            parts += [
-                f'<circle cx="{x:g}" cy="{dot:g}" r="{DOT}" class="{style}"/>',
-                text(x, dot + 3.5, str(number), "number"),
-            ]
+            parts += badge(x, dot, number, "bad" if bad else "dot")
         y = max(y, dot + DOT)
         if step.news:
             known = self.news(step.lane, step.news, y + 7)
@@ -183,18 +215,22 @@ class _Frame:
         lines = [each for words in news for each in wrapped(words, GAP + 4)]
         across = max(width(each) for each in lines) + 12
         across = max(across, 2 * EDGE - 8) if outer else across
-        x = self.x[lane]
-        left = 4 if lane == 0 else self.width - 4 - across if outer else x - across / 2
+        left = self.centred(lane, across)
         height = LINE * len(lines) + 6
         return _Drawn([box(left, y, across, height, "news"), *texts(left + across / 2, y + 14, lines)], y + height)
 
-    def name(self, lane: int, y: float) -> list[str]:
-        """The name at the top of a lane."""
-        name = self.scene.lanes[lane]
-        across = width(name, 13.5) + 14
-        left = min(max(self.x[lane] - across / 2, 4), self.width - 4 - across)
-        style = "store" if lane == self.scene.store else "rank"
-        return [box(left, y, across, 24, style), text(left + across / 2, y + 16.5, name, "name")]
+    def centred(self, lane: int, across: float) -> float:
+        """Where a box on a lane begins, within the picture."""
+        return min(max(self.x[lane] - across / 2, 4), self.width - 4 - across)
+
+    def names(self, top: float) -> _Drawn:
+        """The name of each lane."""
+        parts = []
+        for lane, name in enumerate(self.scene.lanes):
+            across, y = _name_width(name), top + 28 * (lane % self.rows)
+            left, style = self.centred(lane, across), "store" if lane == self.scene.store else "rank"
+            parts += [box(left, y, across, 24, style), text(left + across / 2, y + 16.5, name, "name")]
+        return _Drawn(parts, top + 28 * self.rows - 4)
 
     def banner(self, words: str, more: str, y: float, style: str, head_style: str) -> _Drawn:
         """A box across the whole picture."""
@@ -209,16 +245,15 @@ def svg(scene: Scene, *, heading: bool = False) -> str:
     """The picture as a file. With `heading` it also says what goes wrong, for a reader who has nothing else."""
     frame = _Frame(scene)
     head = _heading(scene, frame) if heading else _Drawn([], 0)
-    top = head.bottom + 10
-    names = [part for lane in range(len(scene.lanes)) for part in frame.name(lane, top)]
-    steps = _steps(scene, frame, top + 24)
-    parts, y = [*head.parts, *steps.parts, *names], steps.bottom
+    names = frame.names(head.bottom + 10)
+    steps = _steps(scene, frame, head.bottom + 34, names.bottom)
+    parts, y = [*head.parts, *steps.parts, *names.parts], steps.bottom
     said = (text for step in scene.steps for text in (step.said, step.reply, *step.news))
     for sentence in explained(said):
         lines = wrapped(sentence, frame.width - 24)
         parts += texts(12, y + 10, lines, anchor="start")
         y += LINE * len(lines) + 3
-    return _file(scene, frame.width, y + 6, parts)
+    return _file(scene, frame, y + 6, parts)
 
 
 def _heading(scene: Scene, frame: _Frame) -> _Drawn:
@@ -230,20 +265,20 @@ def _heading(scene: Scene, frame: _Frame) -> _Drawn:
     return _Drawn(parts, y + 4)
 
 
-def _steps(scene: Scene, frame: _Frame, top: float) -> _Drawn:
-    """The lanes with everything that happens on them."""
+def _steps(scene: Scene, frame: _Frame, top: float, below: float) -> _Drawn:
+    """The lanes from `top` on, with everything that happens on them `below` their names."""
     parts: list[str] = []
     lines: list[str] = []
     names: list[str] = []
     alive = {lane: top for lane, name in enumerate(scene.lanes) if not name.endswith(AGAIN)}
-    y = bottom = top + 18
+    y = bottom = below + 18
     for number, step in enumerate(scene.steps, start=1):
         if scene.loop is not None and number == scene.loop + 1:
             again = frame.banner("From here on, the same happens again and again:", "", y, "news", "head")
             parts, y = [*parts, *again.parts], again.bottom
         if number % REMINDER == 1 < number <= len(scene.steps) - 4:
-            names += [part for lane in range(len(scene.lanes)) for part in frame.name(lane, y)]
-            y += 36
+            reminder = frame.names(y)
+            names, y = [*names, *reminder.parts], reminder.bottom + 12
         drawn = frame.step(number, step, y)
         parts += drawn.parts
         x, now = frame.x[step.lane], y + 12
@@ -262,14 +297,15 @@ def _steps(scene: Scene, frame: _Frame, top: float) -> _Drawn:
     return _Drawn([*gone, *lines, *names, *parts], y)
 
 
-def _file(scene: Scene, across: float, height: float, parts: list[str]) -> str:
+def _file(scene: Scene, frame: _Frame, height: float, parts: list[str]) -> str:
+    across = frame.width
     return "\n".join(
         (
             f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {across:g} {height:g}" width="{across:g}"'
             f' height="{height:g}" role="img">',
             f"<title>{escape(scene.title, quote=False)}</title>",
             f"<desc>{escape(scene.story, quote=False)}</desc>",
-            f"<style>{STYLE}</style>",
+            f"<style>{STYLE}{HALO * frame.crowded}</style>",
             f'<rect width="{across:g}" height="{height:g}" class="ground"/>',
             *parts,
             "</svg>\n",

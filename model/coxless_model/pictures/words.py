@@ -22,8 +22,8 @@ EXPLAINED = (
     (r"attention", "attention: the next decision has to read the signatures first."),
     (r"genesis", "genesis: the job has begun, and no iteration is decided yet."),
     (r"\d\*", "0* is a rank 0 that does not hold the model yet."),
-    (r"\b\d\.\d", "0.2 is the second process of rank 0."),
-    (r"\b\d\.\d--?\d", "0.1-1 is a process 1 that was named after the store had lost its data."),
+    (r"\b\d+\.\d", "0.2 is the second process of rank 0."),
+    (r"\b\d+\.\d+--?\d", "0.1-1 is a process 1 that was named after the store had lost its data."),
 )
 """A pattern in the texts of a picture, and what a reader has to know where it occurs."""
 

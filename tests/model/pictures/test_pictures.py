@@ -53,7 +53,7 @@ class Text(NamedTuple):
 def texts(picture: str) -> Iterator[Text]:
     for each in ElementTree.fromstring(picture).iter(f"{SVG}text"):
         x, across = float(each.attrib["x"]), width(each.text or "")
-        left = x if each.attrib["text-anchor"] == "start" else x - across / 2
+        left = x - across * {"start": 0, "middle": 0.5, "end": 1}[each.attrib["text-anchor"]]
         yield Text(each.text or "", left, left + across, float(each.attrib["y"]))
 
 
@@ -213,5 +213,5 @@ def test_what_cannot_be_drawn_is_refused_in_one_sentence(tmp_path: Path) -> None
     broken.write_text(good.read_text(encoding="utf-8").replace('"name": "set_consensus"', '"name": "wins"'))
     refused = run_picture(broken, "-o", tmp_path / "picture.svg")
     assert refused.exit_code == 2
-    assert "the model does not run like this: at state 5, wins of rank 0 is not enabled" in refused.output
+    assert "this is no run of the model: state 5: wins of rank 0 is not enabled" in refused.output
     assert run_picture(good, "-o", tmp_path / "nowhere" / "picture.svg").exit_code == 2
