@@ -17,6 +17,10 @@ from typing import TYPE_CHECKING
 
 import pytest
 from hypothesis import settings
+
+import coxless  # noqa: F401  (before torch, which else looks up a host name in each wait that times out)
+
+# isort: split
 from torch.distributed import TCPStore
 
 from coxless_model.hypothesis_machine import PROFILES

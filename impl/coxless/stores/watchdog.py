@@ -27,8 +27,8 @@ longer than the usual patience at a barrier: a store that answers must not lose 
 _NOTIFICATIONS = frozenset({signal.SIGCHLD, signal.SIGCONT, signal.SIGURG, signal.SIGWINCH, signal.SIGPROF})
 """Signals whose handlers can wait for the end of a call. Each DataLoader worker that exits causes a SIGCHLD."""
 _PAST_DEADLINE = 2
-"""A call must have been in flight for so many ticks before a passed deadline ends it. So a store that answers has time
-to do so."""
+"""A call must have been in flight for so many ticks after its deadline before that ends it. So a store that answers has
+time to do so, also to a wait that ends at the deadline itself."""
 
 
 class Watched(Protocol):
@@ -101,7 +101,7 @@ class Watchdog:
             return any(connection.flight % 2 for connection in self._connections)
 
     def _run(self) -> None:
-        flights: weakref.WeakKeyDictionary[Watched, tuple[int, int]] = weakref.WeakKeyDictionary()
+        flights: weakref.WeakKeyDictionary[Watched, tuple[int, int, int]] = weakref.WeakKeyDictionary()
         since_signal = _SIGNAL_TICKS
         while True:
             time.sleep(_TICK)
@@ -112,12 +112,11 @@ class Watchdog:
                 connections = list(self._connections)
             for connection in connections:
                 flight = connection.flight
-                before, ticks = flights.get(connection, (flight, 0))
+                before, ticks, late = flights.get(connection, (flight, 0, 0))
                 ticks = ticks + 1 if flight % 2 and flight == before else 0
-                flights[connection] = (flight, ticks)
-                overdue = ticks * _TICK > connection.reply_limit or (
-                    ticks >= _PAST_DEADLINE and time.monotonic() > connection.deadline
-                )
+                late = late + 1 if ticks and time.monotonic() > connection.deadline else 0
+                flights[connection] = (flight, ticks, late)
+                overdue = ticks * _TICK > connection.reply_limit or late >= _PAST_DEADLINE
                 signalled = since_signal == _SIGNAL_TICKS and ticks >= _SIGNAL_TICKS
                 if (overdue or signalled) and not connection.broken:
                     # A call that a signal ends says nothing about the store: its reply was still to come.

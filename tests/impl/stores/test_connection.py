@@ -294,6 +294,26 @@ def test_the_watchdog_ends_what_is_overdue_and_nothing_else(monkeypatch: pytest.
         watchdog.forget(one)
 
 
+def test_a_wait_that_ends_at_the_deadline_gets_its_reply(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Else a store that works is called unreachable, whenever the watchdog looks in that very moment."""
+
+    class Waiting(InFlight):
+        @property
+        def flight(self) -> int:
+            self.looks += 1
+            if self.looks == 5:
+                self.deadline = 0.0
+            return 1 if self.looks <= 5 else 2
+
+    monkeypatch.setattr(watching, "_TICK", 0.001)
+    watchdog, waiting = Watchdog(), Waiting()
+    watchdog.watch(waiting)
+    while waiting.looks < 10:
+        time.sleep(0.001)
+    watchdog.forget(waiting)
+    assert not waiting.freed.is_set()
+
+
 def test_at_the_end_of_the_process_whatever_is_in_flight_is_freed() -> None:
     watchdog = Watchdog()
     one: Any = InFlight()
