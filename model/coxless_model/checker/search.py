@@ -362,10 +362,14 @@ class Search:
             never_taken=tuple(name for name in expected_actions(self.system) if not taken.get(name)),
             reached={each.name: each.name not in self.missing for each in self.system.situations},
             stuck=self.stuck,
-            counterexamples=tuple(
-                Counterexample(name, wrong, self.trace(key)) for name, (key, wrong) in self.found.items()
-            ),
+            counterexamples=tuple(self._counterexample(name, *found) for name, found in self.found.items()),
         )
+
+    def _counterexample(self, name: str, key: int, wrong: str) -> Counterexample:
+        # With symmetry `wrong` is about the state that stands for all renamings, and may name another rank.
+        run = self.trace(key)
+        told = (each.check(run.states[-1]) for each in self.asked if each.id == name)
+        return Counterexample(name, next(filter(None, told), wrong), run)
 
     def trace(self, key: int) -> Trace:
         keys = [key]

@@ -3,14 +3,17 @@
 A trace file holds this value, and the system can be built from it again.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from importlib.metadata import entry_points
 from typing import Any
 
 from coxless_model.checker.system import System
+from coxless_model.runs import names
 from coxless_model.spec.drawn import Budgets as DrawnBudgets
 from coxless_model.spec.drawn import Drawn, drawn
 from coxless_model.spec.environment import Budgets as HardenedBudgets
 from coxless_model.spec.environment import Hardened, hardened
+from coxless_model.spec.mutants import EQUIVALENT, MUTANTS
 from coxless_model.spec.two_phase_commit import TwoPhaseCommit
 
 BUDGETS: Mapping[str, tuple[str, ...]] = {
@@ -27,7 +30,21 @@ BOUNDS: Mapping[str, tuple[str, ...]] = {
 }
 """What else each of them can be told."""
 
+MOST_RANKS = 256
+"""Of a trace. A search takes far fewer."""
+MOST = 1_000_000
+"""Of iterations, of each fault, and of every other bound."""
+SYSTEMS = "coxless.systems"
+"""The entry points of the systems in other packages, such as `training`: the model cannot import the library.
+
+Each is a function of the name of a mutant (or "") and the bounds. Its systems have an attribute `configuration`.
+"""
+
 Configuration = Mapping[str, Any]
+
+
+def protocols() -> tuple[str, ...]:
+    return (*BUDGETS, *sorted(entry_points(group=SYSTEMS).names))
 
 
 def configuration(system: System) -> dict[str, Any]:
@@ -53,6 +70,8 @@ def configuration(system: System) -> dict[str, Any]:
         return {"protocol": "drawn", **bounds, "budgets": _spent(system.budgets)}
     if isinstance(system, TwoPhaseCommit):
         return {"protocol": "two-phase-commit", "flaw": system.flaw, "ranks": system.managers}
+    if own := getattr(system, "configuration", None):
+        return dict(own)
     raise TypeError(f"no configuration is known for {system.name}")
 
 
@@ -61,10 +80,16 @@ def configured(configuration: Configuration) -> System:
     given = dict(configuration)
     protocol = given.pop("protocol", None)
     budgets = given.pop("budgets", {})
-    if protocol not in BUDGETS:
-        raise ValueError(f"unknown protocol {protocol!r}; known: {', '.join(BUDGETS)}")
+    if not isinstance(protocol, str) or protocol not in BUDGETS:
+        protocol = names.named(str(protocol), protocols(), "protocol")
     if not isinstance(budgets, Mapping):
-        raise ValueError(f"the budgets have to be named, not {budgets!r}")
+        raise ValueError(f"the budgets have to be named, not {budgets!r:.60}")
+    for name, value in (*budgets.items(), *given.items()):
+        if name in budgets or name in ("ranks", "iterations", "min_ranks", "lag"):
+            _check_number(name, value)
+    if protocol not in BUDGETS:
+        make: Callable[[str, Configuration], System] = entry_points(group=SYSTEMS)[protocol].load()
+        return make(str(given.pop("mutant", "")), {**given, **budgets})
     strange = sorted(set(given) - set(BOUNDS[protocol]))
     if strange:
         raise ValueError(
@@ -73,10 +98,10 @@ def configured(configuration: Configuration) -> System:
     unknown = sorted(set(budgets) - set(BUDGETS[protocol]))
     if unknown:
         raise ValueError(f"the {protocol} protocol knows no budget for {', '.join(unknown)}")
-    for name in (*budgets, *(each for each in ("ranks", "iterations", "min_ranks", "lag") if each in given)):
-        value = budgets.get(name, given.get(name))
-        if type(value) is not int or value < 0:
-            raise ValueError(f"{name} has to be a number, not {value!r}")
+    if protocol == "drawn" and given.get("ranks") == 1:
+        raise ValueError("ranks is 1: give 2 or more, since a rank of the drawn model always asks for the others")
+    if "missing" in given:
+        given["missing"] = _guards(given["missing"])
     try:
         if protocol == "two-phase-commit":
             return TwoPhaseCommit(given.pop("ranks"), given.pop("flaw", None), **given)
@@ -86,6 +111,21 @@ def configured(configuration: Configuration) -> System:
         return hardened(**given, **budgets)._replace(beyond=bool(beyond))
     except (TypeError, KeyError) as error:
         raise ValueError(f"the {protocol} protocol cannot be configured so: {error}") from None
+
+
+def _check_number(name: str, value: Any) -> None:
+    if type(value) is not int:
+        raise ValueError(f"{name} has to be a number, not {value!r:.60}")
+    least, most = int(name in ("ranks", "iterations", "min_ranks")), MOST_RANKS if name == "ranks" else MOST
+    if not least <= value <= most:
+        raise ValueError(f"{name} is {value!r:.60}: give a number from {least} to {most}")
+
+
+def _guards(missing: Any) -> list[str]:
+    if not isinstance(missing, list | tuple):
+        raise ValueError(f"the missing guards have to be a list, not {missing!r:.60}")
+    known = [each.guard for each in (*MUTANTS, *EQUIVALENT)]
+    return [names.named(str(each), known, "guard", "`coxless mutants --list` lists the guards") for each in missing]
 
 
 def _spent(budgets: Any) -> dict[str, int]:

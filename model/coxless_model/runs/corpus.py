@@ -12,14 +12,13 @@ from typing import NamedTuple
 from coxless_model.checker.results import NO_LIMITS, Limits
 from coxless_model.checker.search import explore
 from coxless_model.checker.system import Invariant, State, System, enabled, violations
-from coxless_model.runs import itf
+from coxless_model.runs import files, itf
 from coxless_model.runs import stale_read_runs as stale
 from coxless_model.runs import store_loss_clause as clause
+from coxless_model.runs.itf import SUFFIX
 from coxless_model.runs.mutant_runs import as_file, check_mutant
 from coxless_model.spec.drawn import FLAWS, Flaw
 from coxless_model.spec.mutants import MUTANTS
-
-SUFFIX = ".itf.json"
 
 
 class NotFound(Exception):
@@ -72,11 +71,10 @@ def broken(each: stale.Broken) -> itf.TraceFile:
     if not result.counterexamples:
         raise NotFound(f"{each.name}: {result.verdict} within its bounds ({result.states} states); it should be found")
     (found,) = result.counterexamples
-    # What the search says is of the state that stands for all renamings: the last one of the run may name the ranks
-    # otherwise.
-    wrong = dict(violations(each.system, found.trace.states[-1]))[each.breaks]
     title = each.name.replace("_", " ")
-    return itf.trace_file(each.system, found.trace, title=title, prose=each.prose, broken=each.breaks, wrong=wrong)
+    return itf.trace_file(
+        each.system, found.trace, title=title, prose=each.prose, broken=each.breaks, wrong=found.wrong
+    )
 
 
 def beyond(part: clause.Part) -> itf.TraceFile:
@@ -126,11 +124,18 @@ def differences(folder: Path, entries: Iterator[Entry]) -> Iterator[str]:
         path = folder / place
         if not path.exists():
             yield f"{path} is missing"
-        elif path.read_text(encoding="utf-8") != itf.dumps(trace):
+        elif _text(path) != itf.dumps(trace):
             yield f"{path} differs from what the model gives"
     for path in sorted(folder.rglob(f"*{SUFFIX}")):
         if str(path.relative_to(folder)) not in places:
             yield f"{path} is not given by the model"
+
+
+def _text(path: Path) -> str | None:
+    try:
+        return files.read_text(path).replace("\r\n", "\n")
+    except files.Unreadable:
+        return None
 
 
 def regenerate(folder: Path, entries: Iterator[Entry]) -> Iterator[Path]:

@@ -119,3 +119,39 @@ def with_recorded_ghost(state: Any, recorded: Any, version: int, *, mutant: bool
 
 def _says_overlooked(violation: Any) -> bool:
     return isinstance(violation, Mapping) and str(violation.get("what")).endswith("was overlooked")
+
+
+def differences(recorded: Any, found: Any, place: str = "") -> Iterator[str]:
+    """One line for each place in which a value in a file is not the model's."""
+    match recorded, found:
+        case _ if recorded == found:
+            pass
+        case {"#tup": list(ours)}, {"#tup": list(theirs)} if len(ours) == len(theirs):
+            for index, pair in enumerate(zip(ours, theirs, strict=True)):
+                yield from differences(*pair, f"{place}[{index}]")
+        case dict(), dict() if _is_record(recorded) and _is_record(found):
+            for name in found | recorded:
+                yield from differences(recorded.get(name), found.get(name), f"{place}.{name}".lstrip("."))
+        case _:
+            yield f"{_cut(place)}: the trace has {_cut(_plain(recorded))}, the model {_cut(_plain(found))}"
+
+
+def _is_record(value: dict[str, Any]) -> bool:
+    return not value.keys() & {"#tup", "#set", "#map", "#bigint", "tag"}
+
+
+def _plain(value: Any) -> str:
+    match value:
+        case None:
+            return "no such field"
+        case {"tag": "Nothing"}:
+            return "nothing"
+        case {"#tup": list(parts)} | {"#set": list(parts)} | {"#map": list(parts)} | list(parts):
+            return f"[{', '.join(map(_plain, parts))}]"
+        case dict():
+            return f"({', '.join(f'{name}={_plain(part)}' for name, part in value.items())})"
+    return json.dumps(value, ensure_ascii=False)
+
+
+def _cut(text: str) -> str:
+    return text if len(text) <= 48 else f"{text[:47]}…"

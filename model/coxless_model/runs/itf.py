@@ -14,18 +14,21 @@ The format has no null. Readers in Python make a class of each variant and name 
 
 import json
 import re
-from collections.abc import Mapping
+import textwrap
+from collections.abc import Iterable, Mapping
 from enum import Enum
+from itertools import islice
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from coxless_model.checker.results import Trace
-from coxless_model.checker.system import Action, State, System, describe, successors
-from coxless_model.runs import formats
+from coxless_model.checker.system import ENVIRONMENT, Action, State, System, enabled, successors
+from coxless_model.runs import files, formats
 from coxless_model.runs.configuration import configuration, configured
 from coxless_model.runs.formats import UNLESS_USUAL, in_order
 from coxless_model.spec.environment import Hardened
 
+SUFFIX = ".itf.json"
 FORMAT = "https://apalache-mc.org/docs/adr/015adr-trace.html"
 NONE: Mapping[str, Any] = {"tag": "Nothing", "value": {}}
 OLD_NONE: Mapping[str, Any] = {"tag": "None", "value": {"#tup": []}}
@@ -36,6 +39,9 @@ ACTION = ("rank", "name", "op", "result", "note")
 
 class CorruptTrace(ValueError):
     """A trace file that cannot be read; the message names the file and the place in it."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__(files.printable(message))
 
 
 class TraceFile(NamedTuple):
@@ -166,35 +172,37 @@ def write(path: Path, trace: TraceFile) -> None:
     path.write_text(dumps(trace), encoding="utf-8")
 
 
+def stem(path: Path) -> str:
+    """The name of a trace file without its ending."""
+    return path.name.removesuffix(SUFFIX) if path.name.endswith(SUFFIX) else path.stem
+
+
 def read(path: Path) -> TraceFile:
-    """The file's content; CorruptTrace, in one sentence, if it is not a trace."""
+    """The file's content. Raises CorruptTrace if it is not a trace, or beyond the limits."""
     try:
-        return loads(path.read_text(encoding="utf-8"), str(path))
-    except OSError as error:
-        raise CorruptTrace(f"{path}: cannot be read: {error.strerror}") from None
-    except UnicodeDecodeError:
-        raise CorruptTrace(f"{path}: is not UTF-8 text") from None
+        return loads(files.read_text(path), str(path))
+    except files.Unreadable as error:
+        raise CorruptTrace(f"{path}: {error}") from None
+    except MemoryError:
+        pass  # what was read so far is freed only when this block ends
+    raise CorruptTrace(f"{path}: does not fit into the memory of this process: allow more, or take a shorter trace")
 
 
 def loads(text: str, name: str = "trace") -> TraceFile:
     """The trace in a text, in today's version of the format. Raises CorruptTrace, whose message begins with `name`."""
     version: Any = 2
 
-    def with_new_none(found: dict[str, Any]) -> dict[str, Any]:
+    def as_written_today(found: dict[str, Any]) -> Any:
         nonlocal version
-        if found != OLD_NONE:
-            return found
-        version = 1
-        return dict(NONE)
+        if found == OLD_NONE:
+            version = 1
+            return dict(NONE)
+        return _canonical(found) if len(found) == 1 else found
 
     try:
-        whole = json.loads(text, object_hook=with_new_none)
-        json.dumps(whole, ensure_ascii=False).encode()  # half a surrogate pair is JSON, and no text
-    except json.JSONDecodeError as error:
-        raise CorruptTrace(f"{name}: is not JSON (line {error.lineno}, column {error.colno}: {error.msg})") from None
-    except (ValueError, RecursionError) as error:
-        where = "too deep" if isinstance(error, RecursionError) else "a number or a character that there is not"
-        raise CorruptTrace(f"{name}: is not JSON ({where})") from None
+        whole = files.parse(text, as_written_today)
+    except files.Unreadable as error:
+        raise CorruptTrace(f"{name}: {error}") from None
     take = _Reader(name)
     meta = take.field(whole, "#meta", dict, "the file")
     version = meta.get("coxless-format", version)
@@ -203,9 +211,19 @@ def loads(text: str, name: str = "trace") -> TraceFile:
             f"its coxless-format is {json.dumps(version)[:40]}, and this coxless reads 1 to {formats.VERSION}: "
             "if a later one wrote it, upgrade coxless"
         )
-    texts = [take.field(meta, key, str, "#meta") for key in ("title", "description", "property", "wrong")]
+    title = files.printable(take.field(meta, "title", str, "#meta"))
+    prose, broken, wrong = (
+        files.printable(take.field(meta, key, str, "#meta")) if key in meta else ""
+        for key in ("description", "property", "wrong")
+    )
     settings = take.field(meta, "configuration", dict, "#meta")
+    try:
+        system = configured(settings)
+    except ValueError as error:
+        raise CorruptTrace(f"{name}: #meta.configuration: {error}") from None
     variables = take.field(whole, "vars", list, "the file")
+    if not all(isinstance(each, str) for each in variables):
+        take.wrong("the file: vars is not a list of names")
     loop = take.field(whole, "loop", int, "the file") if "loop" in whole else None
     states: list[Mapping[str, Any]] = []
     actions: list[Mapping[str, Any]] = []
@@ -213,38 +231,44 @@ def loads(text: str, name: str = "trace") -> TraceFile:
         place = f"states[{index}]"
         about = take.field(entry, "#meta", dict, place)
         if about.get("index") != index:
-            take.wrong(f"{place}: its index is {about.get('index')!r}")
+            take.wrong(f"{place}: its index is {about.get('index')!r:.60}")
         state = {key: value for key, value in entry.items() if key != "#meta"}
-        if list(state) != variables:
-            take.wrong(f"{place}: has the variables {', '.join(state)} and not those of `vars`")
+        if sorted(state) != sorted(variables):
+            take.wrong(f"{place}: has the variables {', '.join(state):.200} and not those of `vars`")
         for variable, value in state.items():
             take.value(value, f"{place}.{variable}")
-        states.append(state)
+        states.append({variable: state[variable] for variable in variables})
         if index:
             action = take.field(about, "action", dict, f"{place}.#meta")
-            if tuple(action) != ACTION or type(action["rank"]) is not int or not isinstance(action["name"], str):
+            if action.keys() != {*ACTION} or type(action["rank"]) is not int or not isinstance(action["name"], str):
                 take.wrong(f"{place}: its action has to have {', '.join(ACTION)}")
             take.value(action, f"{place}.#meta.action")
-            actions.append(action)
+            actions.append({field: action[field] for field in ACTION})
     if not states:
         take.wrong("it has no states")
     if loop is not None and not 0 <= loop < len(states):
         take.wrong(f"it goes back to state {loop}, which there is not")
-    trace = TraceFile(
-        texts[0], texts[1], settings, texts[2], texts[3], tuple(variables), tuple(states), tuple(actions), loop
-    )
-    return trace if version == formats.VERSION else _migrated(trace, version, name)
+    trace = TraceFile(title, prose, settings, broken, wrong, tuple(variables), tuple(states), tuple(actions), loop)
+    return trace if version == formats.VERSION else _migrated(system, trace, version, name)
 
 
-def _migrated(trace: TraceFile, version: int, name: str) -> TraceFile:
+def _canonical(value: dict[str, Any]) -> Any:
+    """Other writers of the format order sets and maps as they like, and write every integer as a #bigint."""
+    match value:
+        case {"#set": list(parts)}:
+            return {"#set": in_order(parts)}
+        case {"#map": list(pairs)}:
+            return {"#map": in_order(pairs)}
+        case {"#bigint": str(digits)} if re.fullmatch("-?[0-9]{1,16}", digits):
+            return encode(int(digits))
+    return value
+
+
+def _migrated(system: System, trace: TraceFile, version: int, name: str) -> TraceFile:
     """The same run with the states of today's model, which have the fields that the file lacks."""
-    try:
-        system = trace.system
-    except ValueError as error:
-        raise CorruptTrace(f"{name}: {error}") from None
     run = execute(system, trace, version)
     if isinstance(run, Deviation):
-        raise CorruptTrace(f"{name}: this is no run of the model: state {run.step}: {run.wrong}")
+        raise CorruptTrace(f"{name}: {run}")
     return trace_file(
         system, run, title=trace.title, prose=trace.prose, broken=trace.broken, wrong=trace.wrong, loop=trace.loop
     )
@@ -269,7 +293,7 @@ class _Reader:
     def value(self, value: Any, place: str) -> None:
         try:
             decode(value)
-        except (ValueError, TypeError, RecursionError) as error:
+        except (ValueError, TypeError) as error:
             self.wrong(f"{place}: {error}")
 
 
@@ -284,6 +308,13 @@ class Deviation(NamedTuple):
     step: int
     """The index of the state at which they differ."""
     wrong: str
+    """A sentence, and indented lines with the details."""
+
+    def __str__(self) -> str:
+        return (
+            f"this is no run of the model: state {self.step}: {self.wrong}\n"
+            "Undo the change to the file. If the model has changed, generate the trace again."
+        )
 
 
 def execute(system: System, trace: TraceFile, version: int = formats.VERSION) -> Trace | Deviation:
@@ -293,7 +324,7 @@ def execute(system: System, trace: TraceFile, version: int = formats.VERSION) ->
     actions: list[Action] = []
 
     def differing(recorded: Mapping[str, Any]) -> str:
-        """The variables in which the latest state is not the recorded one."""
+        """How the latest state differs from the recorded one."""
         found = encode_state(states[-1])
         if found != recorded:
             found = formats.restricted(found, shapes)
@@ -307,17 +338,14 @@ def execute(system: System, trace: TraceFile, version: int = formats.VERSION) ->
     if variables := differing(trace.states[0]):
         return Deviation(0, f"the initial state differs in {variables}")
     for index, action in enumerate(trace.actions, start=1):
-        offered = []
         for candidate, after in successors(system, states[-1]):
             if candidate.name == action["name"] and formats.restricted(encode_action(candidate), shapes) == action:
                 states.append(after)
                 actions.append(candidate)
                 break
-            offered.append(describe(candidate))
         else:
-            return Deviation(
-                index, f"{action['name']} of rank {action['rank']} is not enabled; enabled: {'; '.join(offered)}"
-            )
+            offered = [formats.restricted(encode_action(each), shapes) for each in enabled(system, states[-1])]
+            return Deviation(index, _not_enabled(action, offered))
         if variables := differing(trace.states[index]):
             return Deviation(index, f"after {action['name']} the state differs in {variables}")
     if trace.loop is not None and trace.states[trace.loop] != trace.states[-1]:
@@ -340,5 +368,23 @@ def executed(system: System, trace: TraceFile) -> Trace:
     return found
 
 
-def _differing(one: Mapping[str, Any], other: Mapping[str, Any]) -> str:
-    return ", ".join(key for key in one if one[key] != other.get(key)) or "its variables"
+def _differing(found: Mapping[str, Any], recorded: Mapping[str, Any]) -> str:
+    variables = ", ".join(key for key in found if found[key] != recorded.get(key)) or "its variables"
+    return variables + _details(formats.differences(recorded, found))
+
+
+def _not_enabled(action: Mapping[str, Any], offered: list[dict[str, Any]]) -> str:
+    """How the action differs from the most similar enabled one, or else what its rank could do."""
+    who = "the environment" if action["rank"] == ENVIRONMENT else f"rank {action['rank']}"
+    head = f"{action['name']:.60} of {who} is not enabled"
+    own = [each for each in offered if each["rank"] == action["rank"]]
+    if alike := [list(formats.differences(action, each)) for each in own if each["name"] == action["name"]]:
+        nearest = min(alike, key=len)
+        return f"{head} in this form{_details(nearest)}"
+    steps = ", ".join(dict.fromkeys(each["name"] for each in own)) or "nothing"
+    return head + _details(textwrap.wrap(f"enabled for {who}: {steps}", 100))
+
+
+def _details(lines: Iterable[str]) -> str:
+    shown = list(islice(lines, 6))
+    return "".join(f"\n  {line}" for line in (shown if len(shown) < 6 else [*shown[:5], "and more"]))

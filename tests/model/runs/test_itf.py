@@ -130,7 +130,7 @@ def test_a_deviation_names_the_step() -> None:
     unbroken = itf.deviation(TwoPhaseCommit(3), trace)
     assert unbroken is not None
     assert unbroken.step == 2
-    assert unbroken.wrong.startswith("commit of rank -1 is not enabled; enabled: ")
+    assert unbroken.wrong.startswith("commit of the environment is not enabled\n  enabled for the environment: ")
 
 
 @pytest.mark.parametrize(

@@ -3,11 +3,11 @@
 import ast
 import inspect
 from collections.abc import Iterator
-from difflib import get_close_matches
 from types import ModuleType
 from typing import NamedTuple
 
 from coxless.training.machine import rendezvous, steps
+from coxless_model.runs import names
 from coxless_traces.training.world import Machine
 
 _MODULES = (rendezvous, steps)
@@ -45,11 +45,18 @@ def guards() -> list[Guard]:
     return [guard for module in _MODULES for guard, *_ in _conditions(ast.parse(inspect.getsource(module)))]
 
 
+def guard_named(given: str) -> str:
+    """The name of the guard that is meant. Raises ValueError for an unknown one."""
+    known = [guard.name for guard in guards()]
+    found = names.find(given, known)
+    if found is None:
+        raise ValueError(f"the training machine has no guard {given!r:.200}; {names.advice(given, known)}")
+    return found
+
+
 def mutated(name: str) -> Machine:
     """The machine without this guard. Raises ValueError for an unknown name."""
-    if name not in (names := [guard.name for guard in guards()]):
-        near = get_close_matches(name, names, cutoff=0)
-        raise ValueError(f"the training machine has no guard {name!r}; it has {len(names)}, such as {', '.join(near)}")
+    name = guard_named(name)
     meeting, stepping = (_without(module, name) for module in _MODULES)
     vars(stepping)["rendezvous"] = meeting
     return Machine(stepping.transition, stepping.may_save, stepping.heir, meeting.status, meeting.awaited)

@@ -11,7 +11,7 @@ from coxless.training.machine.state import Kind, Phase, Replica, Waiting
 from coxless.training.machine.state import State as MachineState
 from coxless_model.checker.system import ENVIRONMENT, Action, Goal, Invariant, Situation, State, Step
 from coxless_traces.training.effects import Effects
-from coxless_traces.training.mutants import mutated
+from coxless_traces.training.mutants import guard_named, mutated
 from coxless_traces.training.world import SCRIPTS, Budgets, Copy, Machine, Process, Saved, Script, World
 
 Move = tuple[Action, World]
@@ -42,6 +42,8 @@ class Training:
         machine: Machine = Machine(),  # noqa: B008  (immutable)
         scripts: Iterable[Script] = SCRIPTS,
     ) -> None:
+        self.configuration: Mapping[str, Any] | None = None
+        """What a trace file holds of it. Only the systems of `configured` can be built again."""
         self._ranks, self._budgets, self._scripts = ranks, budgets, tuple(scripts)
         self._machine, self._effects = machine, Effects(machine, iterations)
         limits = {name: count for name, count in budgets._asdict().items() if count != Budgets._field_defaults[name]}
@@ -367,6 +369,10 @@ def configured(variant: str, options: Mapping[str, int]) -> Training:
         known = ", ".join(f"--{name.replace('_', '-')}" for name in ("ranks", "iterations", *faults))
         raise ValueError(f"training has no --{unknown[0].replace('_', '-')}; it has {known}")
     given = {name: options[name] for name in faults if name in options}
-    machine = mutated(variant) if variant else Machine()
-    budgets = Budgets(**given) if given else ONE_FAULT
-    return Training(options.get("ranks", 2), options.get("iterations", 2), budgets, machine=machine)
+    mutant = variant and guard_named(variant)
+    machine = mutated(mutant) if mutant else Machine()
+    ranks, iterations = options.get("ranks", 2), options.get("iterations", 2)
+    system = Training(ranks, iterations, Budgets(**given) if given else ONE_FAULT, machine=machine)
+    bounds = {"ranks": ranks, "iterations": iterations, "budgets": given}
+    system.configuration = {"protocol": "training", "mutant": mutant, **bounds}
+    return system
