@@ -41,6 +41,8 @@ class DrawnRank:
     steps: as_drawn.Steps | None = None
     operation: as_drawn.DrawnOperation | None = None
     restarting: bool = False
+    ages: dict[int, object] = field(default_factory=dict)
+    """Heartbeats that the trace has read before the rank asks for them: the model reads them in any order."""
 
     def next_operation(self) -> as_drawn.DrawnOperation:
         """What the rank does next. After an iteration, or a restart, it begins with new steps."""
@@ -114,6 +116,14 @@ class DrawnReplay:
         if operation.step != action.name:
             raise Differs(f"the next step of rank {rank.rank} is {operation.step}; the trace says {action.name}")
         given = {PROBE: None}.get(action.result, action.result) if isinstance(action.result, str) else action.result
+        assert action.op is not None
+        if action.name == "read_heartbeat":
+            rank.ages[action.op[1][1]] = given
+            while isinstance(rank.operation, as_drawn.ReadHeartbeatAge) and rank.operation.rank in rank.ages:
+                rank.resume(rank.ages.pop(rank.operation.rank))
+            return given
+        if isinstance(operation, Set) and action.name == "record_iteration_for_rank":  # in any order, too
+            operation = Set(operation.step, as_drawn.last_iteration(action.op[1][1]), operation.value)
         reply = self.perform(rank, operation, given)
         if action.name == "await_ready" and reply != (action.result == THERE):
             raise Differs(
@@ -153,6 +163,10 @@ class DrawnReplay:
                 ):
                     self.absent.append(
                         f"rank {rank.rank} advances to {k + 1} without rank {number}, whose heartbeat is fresh"
+                    )
+                elif other is None and as_drawn.heartbeat(number) not in self.target.contents():
+                    self.absent.append(
+                        f"rank {rank.rank} advances to {k + 1} without rank {number}, which it never saw"
                     )
                 elif other is not None and other.rank != rank.rank and not has_arrived(other, k):
                     counts = ", because of an earlier arrival" if str(number) in arrived.split(",") else ""

@@ -142,6 +142,8 @@ class SameSchedule:
         self.witness = Witness(world_size=system.ranks)
         self.ranks: dict[int, Replica] = {}
         self.steps = 0
+        self.last = system.iterations
+        """The iteration at which the ranks stop."""
         self._born = 0
         for rank in range(system.ranks):
             self.begin(rank)
@@ -162,7 +164,7 @@ class SameSchedule:
         replica.kill()
 
     def at_the_end(self, rank: int) -> bool:
-        return self.witness.reached.get(rank, 0) >= self.system.iterations and self.ranks[rank].operation is None
+        return self.witness.reached.get(rank, 0) >= self.last and self.ranks[rank].operation is None
 
     def turn(self, rank: int, *, patient: bool) -> None:
         """Take one operation of the rank. A wait for a missing key ends at the first turn with patient=False."""
@@ -220,6 +222,8 @@ def hardened_on(system: Drawn, trace: Trace, target: Target) -> Harmless:
                 crew.turn(action.rank, patient=True)
         for number in range(ROUNDS):
             crew.witness.waited = number > FOUNDING
+            if number == ROUNDS // 2 and any(not each.state.is_member for each in crew.ranks.values()):
+                crew.last += 2  # a rank that came too late for the last decision needs further ones
             for rank, replica in crew.ranks.items():
                 replica.join_timeout = crew.witness.waited
                 crew.turn(rank, patient=number % 3 != 0)
