@@ -6,6 +6,7 @@ bounds that the search cannot reach, and a form in which a real store can be dri
 A failure is shrunk and written as a trace file. The message names the command that replays it.
 """
 
+import shlex
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -111,7 +112,8 @@ class _Walk(RuleBasedStateMachine):
         path = self.folder / f"{self.system.name.replace(' ', '_').replace(',', '')}-{name}.itf.json"
         prose = "Found by random walking, and shrunk; it need not be the shortest."
         write(path, trace_file(self.system, trace, title=f"{name} is violated", prose=prose, broken=name, wrong=wrong))
-        return Broken(f"{name} is violated after {len(self.actions)} steps: {wrong}. To replay: coxless replay {path}")
+        replay = shlex.join(["coxless", "replay", str(path)])
+        return Broken(f"{name} is violated after {len(self.actions)} steps: {wrong}. To replay: {replay}")
 
 
 def _rule(name: str | None) -> Callable[..., None]:

@@ -1,18 +1,18 @@
 """Which system a command is about: the options for its bounds and faults, and the names of the mutants."""
 
 from collections.abc import Callable
-from difflib import get_close_matches
-from importlib.metadata import entry_points
 from typing import Any
 
 import click
 
 from coxless_model.checker.system import System
-from coxless_model.runs.configuration import BUDGETS, configured
+from coxless_model.cli.values import COUNT, POSITIVE
+from coxless_model.runs import names
+from coxless_model.runs.configuration import BUDGETS, configured, protocols
 from coxless_model.runs.configuration import configuration as configuration_of
 from coxless_model.spec.mutants import EQUIVALENT, MUTANTS, Mutant, by_name
 
-SYSTEMS = "coxless.systems"
+GUARDS = {name: each.guard for each in (*MUTANTS, *EQUIVALENT) for name in (each.guard, each.name)}
 FAULTS = tuple(dict.fromkeys(budget for budgets in BUDGETS.values() for budget in budgets))
 USUAL = {"drawn": {"crashes": 1}, "hardened": {"crashes": 1, "restarts": 1}, "two-phase-commit": {}}
 """The faults that happen when none are asked for."""
@@ -40,7 +40,7 @@ def bounds(command: Callable[..., Any]) -> Callable[..., Any]:
     for fault in reversed(FAULTS):
         label = fault.replace("_", "-")
         command = click.option(
-            f"--{label}", type=click.IntRange(0), default=None, help=f"{FAULT_HELP[fault]} At most this many times."
+            f"--{label}", type=COUNT, default=None, help=f"{FAULT_HELP[fault]} At most this many times."
         )(command)
     command = click.option(
         "--beyond",
@@ -49,36 +49,36 @@ def bounds(command: Callable[..., Any]) -> Callable[..., Any]:
     )(command)
     command = click.option(
         "--lag",
-        type=click.IntRange(0),
+        type=COUNT,
         default=None,
         help="How many deletions a process may postpone.  [default: any number]",
     )(command)
     command = click.option(
-        "--min-ranks", type=click.IntRange(1), default=None, help="The job stops with fewer ranks.  [default: 1]"
+        "--min-ranks", type=POSITIVE, default=None, help="The job stops with fewer ranks.  [default: 1]"
     )(command)
-    command = click.option("--iterations", type=click.IntRange(1), default=None, help="[default: 2, or the mutant's]")(
-        command
-    )
+    command = click.option("--iterations", type=POSITIVE, default=None, help="[default: 2, or the mutant's]")(command)
     return click.option("--ranks", type=click.IntRange(1, 8), default=None, help="[default: 2, or the mutant's]")(
         command
     )
 
 
+def spelled(what: str) -> str:
+    """The usual spelling of a protocol or a mutant. Anything else stays as it is."""
+    first, colon, mutant = what.partition(":")
+    return (names.find(first, (*protocols(), *GUARDS)) or first) + colon + mutant
+
+
 def system_asked_for(what: str, options: dict[str, Any]) -> System:
     """The system that the arguments ask for; a usage error says what is wrong with them."""
+    what = spelled(what)
     given = {fault: options[fault] for fault in FAULTS if options[fault] is not None}
     bounds: dict[str, Any] = {
         name: options[name] for name in ("ranks", "iterations", "min_ranks", "lag") if options[name] is not None
     }
-    if offered := _offered(what):
-        try:
-            system: System = offered(
-                what.partition(":")[2], given | bounds | ({"beyond": 1} if options["beyond"] else {})
-            )
-        except ValueError as error:
-            raise click.UsageError(str(error)) from None
-        return system
-    if what in BUDGETS:
+    if _is_foreign(what):
+        protocol, _, mutant = what.partition(":")
+        configuration = {"protocol": protocol, "mutant": mutant, **bounds, "budgets": given}
+    elif what in BUDGETS:
         given = given or dict(USUAL[what])
         bounds = {"ranks": 2, "iterations": 2} | bounds
         if what == "hardened":
@@ -89,33 +89,30 @@ def system_asked_for(what: str, options: dict[str, Any]) -> System:
         if what == "two-phase-commit":
             del bounds["iterations"]
         configuration = {"protocol": what, **bounds, "budgets": given}
-        if options["beyond"]:
-            configuration["beyond"] = True
     else:
         usual = configuration_of(mutant_named(what).system)
         configuration = {**usual, **bounds, "budgets": given or usual["budgets"]}
+    if options["beyond"]:
+        configuration["beyond"] = True
     try:
         return configured(configuration)
     except ValueError as error:
         raise click.UsageError(str(error)) from None
 
 
-def _offered(what: str) -> Callable[..., Any] | None:
-    """What makes a system of another package, such as `training`: the model cannot import the library."""
-    return next((each.load() for each in entry_points(group=SYSTEMS, name=what.partition(":")[0])), None)
+def _is_foreign(what: str) -> bool:
+    """Whether it is a system of another package, such as `training`, or a mutant of one."""
+    return what.partition(":")[0] in set(protocols()) - BUDGETS.keys()
 
 
 def needs_liveness(what: str) -> bool:
     """Whether a plain `coxless check` of this has to look at fair runs, too."""
-    return what not in BUDGETS and _offered(what) is None and mutant_named(what).liveness
+    return what not in BUDGETS and not _is_foreign(what) and mutant_named(what).liveness
 
 
 def mutant_named(name: str) -> Mutant:
-    try:
-        return by_name(name)
-    except ValueError:
-        near = get_close_matches(name, [*BUDGETS, *(each.guard for each in (*MUTANTS, *EQUIVALENT))], n=3, cutoff=0.5)
-        hint = f"; did you mean {' or '.join(near)}?" if near else ";"
-        raise click.UsageError(
-            f"unknown protocol or mutant {name!r}{hint} `coxless mutants --list` lists the mutants"
-        ) from None
+    found = names.find(name, GUARDS)
+    if found is None:
+        advice = names.advice(name, (*protocols(), *GUARDS.values()), "`coxless mutants --list` lists the mutants")
+        raise click.UsageError(f"unknown protocol or mutant {name!r:.200}; {advice}")
+    return by_name(found)

@@ -5,7 +5,7 @@ found nothing, which proves nothing).
 """
 
 import json
-import shlex
+import re
 import sys
 import warnings
 from collections.abc import Callable, Iterator
@@ -19,21 +19,28 @@ from rich.progress import Progress as Bar
 from rich.progress import SpinnerColumn, TextColumn
 
 from coxless_model.checker.liveness import LivenessResult, check_liveness
-from coxless_model.checker.results import Limits, Progress, Result, Verdict
+from coxless_model.checker.results import Limits, Progress, Result, Trace, Verdict
 from coxless_model.checker.search import DEADLOCK, explore, goal_of
 from coxless_model.checker.simulation import simulate
 from coxless_model.checker.symmetry import NotSymmetric
 from coxless_model.checker.system import System
 from coxless_model.cli import report
-from coxless_model.cli.bounds import bounds, mutant_named, needs_liveness, system_asked_for
-from coxless_model.runs import corpus, itf
-from coxless_model.runs.mutant_runs import MutantResult, check_mutant
-from coxless_model.runs.random_faults import KINDS, fault_scenarios
+from coxless_model.cli.bounds import bounds, mutant_named, needs_liveness, spelled, system_asked_for
+from coxless_model.cli.next_commands import as_given, command_line, next_commands
+from coxless_model.cli.trace_files import WrongInput, about_saved, output_option, save_counterexamples
+from coxless_model.cli.values import POSITIVE, Name, Real
+from coxless_model.runs import claims, corpus, itf
+from coxless_model.runs.mutant_runs import MutantResult, check_mutant, unrolled
+from coxless_model.runs.names import advice, find
+from coxless_model.runs.opening import named_traces
+from coxless_model.runs.random_faults import ATTEMPTS, KINDS, fault_scenarios
 from coxless_model.spec.mutants import EQUIVALENT, MUTANTS
 
 EXIT = {Verdict.HOLDS: 0, Verdict.VIOLATED: 1, Verdict.UNDETERMINED: 3}
 VERDICT = {code: str(verdict) for verdict, code in EXIT.items()}
 DRAWN_PROMISES = ("S1", "S2", "S3")
+MOST_STEPS = 10_000
+"""Of a random run: its trace has to stay within the size that can be read."""
 Progressing = Callable[[Progress], None] | None
 
 
@@ -54,20 +61,21 @@ def _deprecated(context: click.Context, option: click.Parameter, value: object) 
 @click.option("--liveness", is_flag=True, help="Also check L1 and L2 on every fair run. Needs more time and memory.")
 @click.option("--property", "properties", multiple=True, help="Check only this property. May be repeated.")
 @click.option("--max-states", type=click.IntRange(1))
-@click.option("--max-seconds", type=click.FloatRange(0))
+@click.option("--max-seconds", type=Real(0))
 @click.option("--max-memory", type=click.IntRange(1), metavar="MIB")
 @click.option(
     "--simulate", "walks", type=click.IntRange(1), metavar="N", help="Take N random walks instead of the full search."
 )
 @click.option(
     "--length",
-    type=click.IntRange(1),
+    type=click.IntRange(1, MOST_STEPS),
     default=1000,
     show_default=True,
     help="Maximum number of steps of a random walk.",
 )
 @click.option("--seed", type=int, default=0, show_default=True)
 @click.option("--actions", is_flag=True, help="List how often each action was taken.")
+@output_option
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @click.pass_context
 def check(context: click.Context, /, what: str, **options: Any) -> None:
@@ -75,25 +83,26 @@ def check(context: click.Context, /, what: str, **options: Any) -> None:
 
     The argument is `hardened` (the protocol of the library, the default), `drawn` (the protocol that it replaces),
     the name of a mutant, or `two-phase-commit` (to test the checker). If no fault is given, one rank may crash (and
-    restart, in the hardened protocol). A violation is printed with a shortest run that leads to it.
+    restart, in the hardened protocol). A violation is printed with a shortest run that leads to it. The run is saved as
+    a trace, for `coxless picture`, `coxless replay` and `coxless explore`.
 
     `training` is the library's training machine, with the properties T1 to T5; `training:GUARD` is one of its mutants.
     If no fault is given, any one may happen. There `--crashes` counts SIGTERM too, and `--failed-votes` counts
     exceptions and failed collectives, transfers and saves.
 
-    Exit code: 0 all properties hold, 1 violated, 2 wrong usage, 3 undetermined because a limit was reached.
+    Exit code: 0 all properties hold, 1 violated, 2 wrong usage, 3 undetermined: a limit or Ctrl-C came first.
     """
+    what = spelled(what)
     system = system_asked_for(what, options)
     limits = Limits(options["max_states"], options["max_seconds"], _mebibytes(options["max_memory"]))
-    asked = options["properties"]
+    asked = tuple(_property(what, system, name) for name in options["properties"])
     goals = {goal.id for goal in system.goals}
-    known = {invariant.id for invariant in system.invariants} | goals | {DEADLOCK}
-    if unknown := sorted(set(asked) - known):
-        raise click.UsageError(f"{what} has no property {', '.join(unknown)}; it has {', '.join(sorted(known))}")
     # Everything that is asked for by name, or for the drawn protocol one counterexample of each of its promises.
     each = what == "drawn" and not asked
     safety = tuple(asked) or ((*DRAWN_PROMISES, DEADLOCK) if each else None)
     fair = options["liveness"] or bool(goals & set(asked)) or needs_liveness(what)
+    result = lively = None
+    stopped = ""
     try:
         with _progress() as on_progress:
             if options["walks"]:
@@ -119,18 +128,63 @@ def check(context: click.Context, /, what: str, **options: Any) -> None:
     except NotSymmetric as error:
         raise click.UsageError(f"{error}; use --no-symmetry") from None
     except KeyboardInterrupt:
-        raise click.ClickException("interrupted") from None
+        stopped = "interrupted"
+    except MemoryError:
+        stopped = "out of memory: take smaller bounds, set --max-memory, or try `coxless fuzz`"
+    if stopped:
+        click.echo(f"The search has not ended: {stopped}", err=True)
+    if result is None or (stopped and not result.counterexamples):
+        context.exit(EXIT[Verdict.UNDETERMINED])
     code = _code(result, lively)
+    traces = _traces(system, result, lively, shortest=not options["walks"])
+    saved = save_counterexamples(options["output"], f"check-{_file_name(what)}", traces)
     if options["as_json"]:
         whole = {**report.result_json(result), "safety": str(result.verdict), "verdict": VERDICT[code]}
         if lively is not None:
             whole["liveness"] = report.liveness_json(lively)
+        whole["traces"] = {name: str(path) for name, path in saved.items()}
         click.echo(json.dumps({**whole, "exit_code": code}, ensure_ascii=False, indent=1))
     else:
         _show(system, result, lively, actions=options["actions"])
     if code:
-        click.echo(f"To reproduce: {_command_line(context)}", err=options["as_json"])
+        click.echo(f"To reproduce: {as_given(context)}", err=options["as_json"])
+    if code == EXIT[Verdict.VIOLATED] and not traces:
+        click.echo("No trace is saved: what fails is that no run reaches a situation.", err=options["as_json"])
+    for name, path in saved.items():
+        click.echo("\n".join(("", *about_saved(path, traces[name]))), err=options["as_json"])
     context.exit(code)
+
+
+def _property(what: str, system: System, given: str) -> str:
+    known = (*claims.properties(system), DEADLOCK)
+    found = find(given, known)
+    if found is None:
+        raise click.UsageError(f"{what} has no property {given!r:.200}; {advice(given, known)}")
+    return found
+
+
+def _file_name(what: str) -> str:
+    return re.sub(r"[^\w.]+", "-", what.strip().lower())
+
+
+def _traces(
+    system: System, result: Result, lively: LivenessResult | None, *, shortest: bool
+) -> dict[str, itf.TraceFile]:
+    """A trace for each violated property."""
+    traces: dict[str, itf.TraceFile] = {}
+
+    def add(name: str, wrong: str, run: Trace, loop: int | None, how: str) -> None:
+        prose = f"Found by `coxless check` in {system.name}: {how}."
+        file = itf.trace_file(
+            system, run, title=f"{name} is violated", prose=prose, broken=name, wrong=wrong, loop=loop
+        )
+        traces.setdefault(name, file)
+
+    for found in (goal_of(system, each) for each in result.counterexamples):
+        add(found.property, found.wrong, found.trace, None, "a shortest run" if shortest else "a random walk")
+    for lasso in lively.lassos if lively else ():
+        add(lasso.goal, lasso.wrong, *unrolled(lasso), "a fair run that never reaches its goal")
+    return traces
 
 
 def _mebibytes(number: int | None) -> int | None:
@@ -162,22 +216,6 @@ def _show(system: System, result: Result, lively: LivenessResult | None, *, acti
         report.to_console(report.liveness_summary(lively))
 
 
-def _command_line(context: click.Context) -> str:
-    """The command with everything that was given, so that it can be run again."""
-    words = ["coxless", context.info_name or ""]
-    for parameter in context.command.params:
-        value = context.params.get(parameter.name or "")
-        if isinstance(parameter, click.Argument):
-            words += [str(value)]
-        elif context.get_parameter_source(parameter.name or "") is click.core.ParameterSource.COMMANDLINE:
-            if isinstance(parameter, click.Option) and parameter.is_flag:
-                words.append(parameter.opts[0] if value else (parameter.secondary_opts or parameter.opts)[0])
-            else:
-                for each in value if isinstance(value, tuple) else (value,):
-                    words += [parameter.opts[0], str(each)]
-    return shlex.join(words)
-
-
 @contextmanager
 def _progress() -> Iterator[Progressing]:
     """A line with states, depth, rate and memory, if somebody is there to see it."""
@@ -201,7 +239,7 @@ def _progress() -> Iterator[Progressing]:
 
 @click.command()
 @click.argument("names", nargs=-1, metavar="[MUTANT]...")
-@click.option("--max-seconds", type=click.FloatRange(0), help="For each mutant.")
+@click.option("--max-seconds", type=Real(0), help="For each mutant.")
 @click.option("--max-memory", type=click.IntRange(1), metavar="MIB")
 @click.option("--list", "only_list", is_flag=True, help="List the mutants without checking them.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
@@ -237,7 +275,7 @@ def mutants(context: click.Context, /, names: tuple[str, ...], only_list: bool, 
         (unknown, "is undetermined"),
     ):
         for guard in guards:
-            click.echo(f"{guard} {what}. To reproduce: {shlex.join(['coxless', 'check', guard])}", err=as_json)
+            click.echo(f"{guard} {what}. To reproduce: {command_line(['check', guard])}", err=as_json)
     context.exit(code)
 
 
@@ -255,76 +293,81 @@ def mutants(context: click.Context, /, names: tuple[str, ...], only_list: bool, 
     "--kind",
     "kinds",
     multiple=True,
-    type=click.Choice(KINDS),
+    type=Name("fault", KINDS),
     help="Generate random runs with this fault. May be repeated.",
 )
 @click.option(
     "--length",
-    type=click.IntRange(1),
+    type=click.IntRange(1, MOST_STEPS),
     default=60,
     show_default=True,
     help="Maximum number of steps.",
 )
 @click.option("--seed", type=int, default=0, show_default=True)
-@click.option("--count", type=click.IntRange(1), default=1, show_default=True, help="How many runs.")
+@click.option("--count", type=click.IntRange(1, ATTEMPTS), default=1, show_default=True, help="How many runs.")
 @click.option("--ranks", type=click.IntRange(1, 8), default=3, show_default=True)
-@click.option("--iterations", type=click.IntRange(1), default=3, show_default=True)
+@click.option("--iterations", type=POSITIVE, default=3, show_default=True)
 @click.option(
     "--output",
+    "-o",
     type=click.Path(path_type=Path, file_okay=False),
     default=Path(),
     help="Folder for the runs.  [default: .]",
 )
+@click.option("--list", "only_list", is_flag=True, help="List the named traces.")
 @click.pass_context
 def trace(
     context: click.Context, /, folder: Path | None, compare: bool, kinds: tuple[str, ...], **options: Any
 ) -> None:
-    """Write failure traces as ITF files: the corpus, or random runs with faults.
+    """Generate failure traces as ITF files: random runs with faults, or the corpus.
 
     --corpus DIR writes the shortest trace of each flaw of the drawn protocol, of each mutant of the hardened
     protocol, and of each property that a stale read can violate. It also writes one run for each part of the
-    store-loss clause. The files are the same each time.
+    store-loss clause. The files are the same each time. They come with coxless as the named traces, which --list
+    shows: `coxless picture`, `coxless replay` and `coxless explore` take such a name in place of a file.
 
     --kind FAULT writes random runs of the hardened protocol with that fault, as input for tests.
 
     Exit code: 0 done, 1 the corpus differs or too few runs were found, 2 wrong usage.
     """
-    if (folder is None) == (not kinds):
-        raise click.UsageError("give either --corpus DIR or --kind FAULT")
+    if (folder is not None) + bool(kinds) + options["only_list"] != 1:
+        raise click.UsageError("give either --corpus DIR or --kind FAULT, or --list to see the named traces")
     if compare and folder is None:
         raise click.UsageError("--check compares a corpus: give --corpus DIR")
-    if kinds:
-        found = fault_scenarios(
-            kinds,
-            ranks=options["ranks"],
-            iterations=options["iterations"],
-            length=options["length"],
-            seed=options["seed"],
-            count=options["count"],
-        )
-        made = 0
-        for name, scenario in found:
-            path = options["output"] / f"{name}{corpus.SUFFIX}"
-            itf.write(path, scenario)
-            click.echo(str(path))
-            made += 1
-        if made < options["count"]:
-            bounds = f"{options['ranks']} ranks, {options['iterations']} iterations and {options['length']} steps"
-            raise click.ClickException(
-                f"found {made} of {options['count']} scenarios with {', '.join(kinds)} in {bounds}; allow more steps"
-            )
-        return
-    assert folder is not None
     try:
-        if not compare:
+        if options["only_list"]:
+            report.to_console(report.trace_list({name: itf.read(path) for name, path in named_traces().items()}))
+        elif folder is None:
+            _write_random_runs(kinds, options)
+        elif not compare:
             for path in corpus.regenerate(folder, corpus.entries()):
                 click.echo(str(path))
-            return
-        differing = list(corpus.differences(folder, corpus.entries()))
+        elif differing := list(corpus.differences(folder, corpus.entries())):
+            click.echo("\n".join(differing))
+            click.echo(f"To write them again: {command_line(['trace', '--corpus', str(folder)])}")
+            context.exit(1)
     except corpus.NotFound as error:
         raise click.ClickException(str(error)) from None
-    for line in differing:
-        click.echo(line)
-    if differing:
-        click.echo(f"To write them again: {shlex.join(['coxless', 'trace', '--corpus', str(folder)])}")
-        context.exit(1)
+    except itf.CorruptTrace as error:
+        raise WrongInput(str(error)) from None
+    except BrokenPipeError:
+        raise  # click ends quietly
+    except OSError as error:
+        raise WrongInput(f"{error.filename or 'a trace'} cannot be written: {error.strerror}") from None
+
+
+def _write_random_runs(kinds: tuple[str, ...], options: dict[str, Any]) -> None:
+    bounds = {name: options[name] for name in ("ranks", "iterations", "length", "seed", "count")}
+    made, hints = 0, []
+    for name, scenario in fault_scenarios(kinds, **bounds):
+        path = options["output"] / f"{name}{itf.SUFFIX}"
+        itf.write(path, scenario)
+        click.echo(str(path))
+        made, hints = made + 1, list(next_commands(str(path), scenario.system))
+    for line in hints:
+        click.echo(line, err=True)  # scripts read the paths from stdout
+    if made < options["count"]:
+        within = f"{options['ranks']} ranks, {options['iterations']} iterations and {options['length']} steps"
+        raise click.ClickException(
+            f"found {made} of {options['count']} scenarios with {', '.join(kinds)} in {within}; allow more steps"
+        )

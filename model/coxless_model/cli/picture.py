@@ -5,11 +5,12 @@ from pathlib import Path
 
 import click
 
+from coxless_model.cli.next_commands import next_commands, quoted
+from coxless_model.cli.trace_files import WrongInput, opened_to_show
 from coxless_model.pictures.mermaid import mermaid
 from coxless_model.pictures.page import page
 from coxless_model.pictures.scene import Scene, scene
 from coxless_model.pictures.svg import svg
-from coxless_model.runs import itf
 
 FORMATS: Mapping[str, Callable[[Scene], str]] = {
     ".svg": lambda what: svg(what, heading=True),
@@ -18,14 +19,8 @@ FORMATS: Mapping[str, Callable[[Scene], str]] = {
 }
 
 
-class NoPicture(click.ClickException):
-    """The file cannot be drawn. The message is one sentence."""
-
-    exit_code = 2
-
-
 @click.command()
-@click.argument("file", metavar="TRACE", type=click.Path(exists=True, dir_okay=False, path_type=Path))
+@click.argument("file", metavar="TRACE")
 @click.option(
     "--output",
     "-o",
@@ -33,34 +28,36 @@ class NoPicture(click.ClickException):
     type=click.Path(dir_okay=False, path_type=Path),
     help="Where to write the picture. Its ending says which kind: .svg, .html or .mmd (Mermaid).",
 )
-def picture(file: Path, output: Path) -> None:
+def picture(file: str, output: Path) -> None:
     """Draw a trace: what each rank asked the store, what came back, and which step broke what.
 
-    Each process has a lane, and so has the store. A cross marks what is lost: a process, a message, or the data of the
-    store.
+    TRACE is a file, or a name from `coxless trace --list`. Each process has a lane, and so has the store. A cross marks
+    what is lost: a process, a message, or the data of the store.
 
     Exit code: 0 done, 2 wrong usage, or a file that is no run of the model.
     """
     draw = format_of(output)
+    trace = opened_to_show(file)
     try:
-        drawn = draw(scene(itf.read(file)))
-    except itf.CorruptTrace as error:
-        raise NoPicture(str(error)) from None
+        drawn = draw(scene(trace.file))
     except ValueError as error:
-        raise NoPicture(f"{file}: {error}") from None
+        raise WrongInput(f"{trace.source}: {error}") from None
     save(drawn, output)
+    click.echo(f"{'Picture:':12} {quoted(str(output))}")
+    for line in next_commands(trace.source, trace.system, after="picture"):
+        click.echo(line)
 
 
 def format_of(output: Path) -> Callable[[Scene], str]:
     """What draws a picture of this name. Raises a usage error."""
-    if output.suffix not in FORMATS:
+    if output.suffix.lower() not in FORMATS:
         raise click.UsageError(f"a picture ends in {', '.join(FORMATS)}, not in {output.suffix or 'nothing'}")
-    return FORMATS[output.suffix]
+    return FORMATS[output.suffix.lower()]
 
 
 def save(drawn: str, output: Path) -> None:
-    """Write the picture. Raises NoPicture."""
+    """Write the picture. Raises WrongInput."""
     try:
         output.write_text(drawn, encoding="utf-8")
     except OSError as error:
-        raise NoPicture(f"{output}: cannot be written: {error.strerror}") from None
+        raise WrongInput(f"{output}: cannot be written: {error.strerror}") from None

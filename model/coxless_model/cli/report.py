@@ -1,6 +1,6 @@
 """What a checker found, for people and for programs: a counterexample as a table that can be followed step by step."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from rich.console import Console, Group, RenderableType
@@ -11,7 +11,7 @@ from rich.text import Text
 from coxless_model.checker.liveness import Lasso, LivenessResult
 from coxless_model.checker.results import Counterexample, Result, Trace, Verdict
 from coxless_model.checker.system import ENVIRONMENT, Action, State
-from coxless_model.runs.itf import encode_action, encode_state
+from coxless_model.runs.itf import TraceFile, encode_action, encode_state
 from coxless_model.runs.mutant_runs import MutantResult
 from coxless_model.spec.mutants import Mutant
 from coxless_model.spec.store import TEXTS, Store, epoch_text, key_text, member_text
@@ -200,6 +200,16 @@ def mutant_list(mutants: Sequence[Mutant]) -> Table:
     lines = Table("without the guard", "the mutant", "what a training job suffers", show_edge=False, pad_edge=False)
     for each in mutants:
         lines.add_row(each.guard, escape(each.removed), escape(each.suffers))
+    return lines
+
+
+def trace_list(traces: Mapping[str, TraceFile]) -> Table:
+    lines = Table(show_edge=False, pad_edge=False)
+    lines.add_column("name", no_wrap=True)
+    for heading in ("violates", "how"):
+        lines.add_column(heading)
+    for name, trace in traces.items():
+        lines.add_row(name, trace.broken, escape(trace.wrong))
     return lines
 
 

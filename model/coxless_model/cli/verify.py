@@ -23,6 +23,7 @@ from rich.progress import SpinnerColumn, TextColumn, TimeElapsedColumn
 from coxless_model.checker.liveness import check_liveness
 from coxless_model.checker.results import Limits, Verdict
 from coxless_model.checker.search import explore
+from coxless_model.cli.values import Name, Real
 from coxless_model.runs import stale_read_runs as stale
 from coxless_model.runs.mutant_runs import check_mutant
 from coxless_model.spec.environment import Hardened, hardened
@@ -276,11 +277,11 @@ def _processor() -> str:
 
 @click.command()
 @click.option(
-    "--jobs", "processes", type=click.IntRange(1), default=1, show_default=True, help="Rows searched at once."
+    "--jobs", "processes", type=click.IntRange(1, 1024), default=1, show_default=True, help="Rows searched at once."
 )
-@click.option("--max-seconds", type=click.FloatRange(0), help="For each row.")
+@click.option("--max-seconds", type=Real(0), help="For each row.")
 @click.option("--max-memory", type=click.IntRange(1), metavar="MIB", help="For each row.")
-@click.option("--only", multiple=True, type=click.Choice(("safety", "liveness", "stale", "mutant", "two-phase commit")))
+@click.option("--only", multiple=True, type=Name("kind of row", dict.fromkeys(job.kind for job in JOBS)))
 @click.option(
     "--row", "places", multiple=True, type=click.IntRange(1), help="Only this row of the table; may be repeated."
 )
@@ -302,6 +303,9 @@ def verify(
     jobs = [
         job for place, job in enumerate(JOBS, 1) if (not only or job.kind in only) and (not places or place in places)
     ]
+    if not jobs or max(places, default=0) > len(JOBS):
+        among = f" of the kind {' or '.join(only)}" if only else ""
+        raise click.UsageError(f"there is no row {max(places)}{among}: the rows are 1 to {len(JOBS)}")
     columns = (
         SpinnerColumn(),
         TextColumn("{task.completed} of {task.total} rows"),

@@ -11,6 +11,11 @@ from coxless_model.runs import itf
 from coxless_model.runs.random_faults import KINDS
 
 
+@pytest.fixture(autouse=True)
+def elsewhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)  # `check` saves its counterexamples here
+
+
 def run_check(*arguments: str) -> Result:
     return CliRunner().invoke(check, arguments, prog_name="check", catch_exceptions=False)
 
@@ -85,7 +90,7 @@ def test_every_fair_run() -> None:
         (("raft",), "unknown protocol or mutant 'raft'"),
         (("suspicions",), "did you mean suspicion"),
         (("drawn", "--lost-replies", "1"), "the drawn protocol knows no budget for lost_replies"),
-        (("drawn", "--property", "S9"), "drawn has no property S9"),
+        (("drawn", "--property", "S9"), "drawn has no property 'S9'"),
         (("--ranks", "none"), "'none' is not a valid integer range"),
         (("drawn", "--lag", "3"), "the drawn protocol knows no lag; it knows ranks, iterations"),
         (("two-phase-commit", "--lag", "3"), "the two-phase-commit protocol knows no lag"),

@@ -155,8 +155,8 @@ def test_nobody_outlives_a_replay_that_is_interrupted(walks: list[tuple[Step, ..
                 break
         os.killpg(running.pid, signal.SIGINT)
         _, errors = running.communicate(timeout=120)
-        assert running.returncode == 1, errors
-        assert errors.strip() == "Aborted!"
+        assert running.returncode == 130, errors
+        assert errors.strip() == "interrupted"
         deadline = time.monotonic() + 60
         while alive(running.pid):
             assert time.monotonic() < deadline, "a process is still running"

@@ -47,9 +47,7 @@ def drive(store: Target, choices: list[int], path: Path | None = None) -> int:
     except Mismatch:
         if path is not None:
             trace = Trace(tuple(states), tuple(actions))
-            itf.write(
-                path, itf.trace_file(SYSTEM, trace, title="model and implementation differ", broken="conformance")
-            )
+            itf.write(path, itf.trace_file(SYSTEM, trace, title="model and implementation differ"))
         raise
     finally:
         lockstep.close()

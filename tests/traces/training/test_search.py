@@ -79,6 +79,11 @@ def test_two_ranks_survive_any_two_faults(script):
 # --- The command
 
 
+@pytest.fixture(autouse=True)
+def elsewhere(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)  # `check` saves its counterexamples here
+
+
 def check(*words):
     return CliRunner().invoke(main, ["check", *words], catch_exceptions=False, env={"COLUMNS": "200"})
 

@@ -18,10 +18,14 @@ from rich.table import Table
 
 from coxless.protocol.operations import Add
 from coxless_model.checker.mapping import TooMany
+from coxless_model.cli.next_commands import as_given
+from coxless_model.cli.trace_files import WrongInput
+from coxless_model.cli.values import COUNT, POSITIVE, Real
+from coxless_model.runs import names
 from coxless_model.spec.environment import Budgets, Hardened
 from coxless_model.spec.process import Setting
 from coxless_traces import mapping as table
-from coxless_traces.cli.options import WrongInput, opened, target_options
+from coxless_traces.cli.options import opened, target_options
 from coxless_traces.replay import transitions
 from coxless_traces.replay.edge_cover import (
     Coverage,
@@ -41,20 +45,20 @@ from coxless_traces.replay.targets import Target
 def _budgets(command: Any) -> Any:
     for name in reversed(Budgets._fields):
         label = f"--{name.replace('_', '-')}"
-        command = click.option(
-            label, type=click.IntRange(0), default=0, help=f"How many {name.replace('_', ' ')} may happen."
-        )(command)
+        command = click.option(label, type=COUNT, default=0, help=f"How many {name.replace('_', ' ')} may happen.")(
+            command
+        )
     return command
 
 
 @click.command()
 @click.option("--ranks", type=click.IntRange(1, 6), default=2, show_default=True)
-@click.option("--iterations", type=click.IntRange(1), default=2, show_default=True)
+@click.option("--iterations", type=POSITIVE, default=2, show_default=True)
 @_budgets
 @target_options
 @click.option(
     "--share",
-    type=click.FloatRange(0, 1, min_open=True),
+    type=Real(0, 1, min_open=True),
     default=1.0,
     show_default=True,
     help="Replay only this share of the runs.",
@@ -100,9 +104,7 @@ def cover(
     transitions that the library's fast path can take are replayed twice: by the protocol's generators, and through the
     fast path and the driver.
     """
-    known = {row.step for row in (*table.STEPS, *table.ENVIRONMENT)}
-    if unknown := sorted(set(actions) - known):
-        raise click.UsageError(f"there is no action {', '.join(unknown)}; there are {', '.join(sorted(known))}")
+    actions = tuple(map(_action, actions))
     if save is not None and not save.parent.is_dir():
         raise WrongInput(f"--save {save}: there is no folder {save.parent}")
     before = _read(against)
@@ -130,8 +132,7 @@ def cover(
             )
         except Mismatch as mismatch:
             click.echo(str(mismatch))
-            given = " ".join(sys.argv[1:])
-            click.echo(f"To reproduce: coxless {given}")
+            click.echo(f"To reproduce: {as_given(context)}")
             context.exit(1)
     if save is not None:
         replayed = {id(edge): edge for run in chosen[: covered.runs] for edge in run}
@@ -149,6 +150,15 @@ def cover(
         context.exit(130)
 
 
+def _action(given: str) -> str:
+    known = sorted({row.step for row in (*table.STEPS, *table.ENVIRONMENT)})
+    found = names.find(given, known)
+    if found is None:
+        advice = names.advice(given, known, f"there are {', '.join(known)}")
+        raise click.UsageError(f"there is no action {given:.200}; {advice}")
+    return found
+
+
 def _read(against: Path | None) -> frozenset[str]:
     try:
         return frozenset() if against is None else transitions.read(against)
@@ -163,6 +173,9 @@ def _graph(system: Hardened, console: Console) -> Graph:
             return state_graph(system, lambda states: status.update(f"the state graph: {states} states so far"))
     except TooMany as error:
         raise WrongInput(f"these bounds are too large: {error}") from None
+    except MemoryError:
+        pass  # the graph is freed only when this block ends
+    raise WrongInput("these bounds are too large for the memory of this process: take smaller ones")
 
 
 def _wanted(graph: Graph, actions: tuple[str, ...], symmetry: bool, replayed: Wanted | None) -> Wanted | None:

@@ -1,28 +1,30 @@
 """`coxless explore`: the model in the browser, with a real store beside it."""
 
+import os
 from contextlib import closing
-from pathlib import Path
 from typing import Any
 
 import click
 
 from coxless_model.checker.results import Trace
 from coxless_model.checker.system import System
-from coxless_model.cli.bounds import bounds, system_asked_for
+from coxless_model.cli.bounds import GUARDS, bounds, spelled, system_asked_for
+from coxless_model.cli.next_commands import next_commands, why_undrawable
+from coxless_model.cli.trace_files import opened_to_show
 from coxless_model.explorer.exploration import Exploration
 from coxless_model.explorer.other_side import Comparison, OtherSide
 from coxless_model.explorer.server import ADDRESS, Explorer, server
 from coxless_model.explorer.tree import Tree
-from coxless_model.runs import itf
-from coxless_model.spec.drawn import Drawn
-from coxless_model.spec.environment import Hardened
+from coxless_model.runs import names
+from coxless_model.runs.configuration import protocols
+from coxless_model.runs.opening import Opened, name_in_corpus, named_traces
 
 COMMANDLINE = click.core.ParameterSource.COMMANDLINE
 
 
 @click.command()
-@click.argument("what", metavar="[drawn|hardened|MUTANT]", default="hardened")
-@click.option("--from", "begin", metavar="TRACE[@STEP]", help="Begin with this run, after this step.  [default: all]")
+@click.argument("what", metavar="[drawn|hardened|MUTANT|TRACE[@STEP]]", default="hardened")
+@click.option("--from", "begin", metavar="TRACE[@STEP]", help="The same as the argument TRACE[@STEP].")
 @click.option("--port", type=click.IntRange(0, 65535), default=0, help="[default: a free one]")
 @bounds
 @click.pass_context
@@ -37,17 +39,28 @@ def explore(context: click.Context, /, what: str, begin: str | None, port: int, 
     property. A switch takes each step on a real TCPStore as well, and shows both sides. `coxless replay` replays what
     you save.
 
+    TRACE is a file, or a name from `coxless trace --list`. The page begins with that run, after STEP or at its end.
+
     The page is for this machine only, and for whoever has the address that is printed. Ctrl-C ends it.
 
     Exit code: 0 ended by Ctrl-C, 2 wrong usage.
     """
     given = {name for name in context.params if context.get_parameter_source(name) is COMMANDLINE}
+    bounded = sorted(given - {"what", "begin", "port"})
+    if begin is not None and "what" in given:
+        raise click.UsageError(f"--from takes everything from the trace: leave out {what!r}")
+    if begin is None and _is_trace(what, bounded=bool(bounded)):
+        begin = what
+    hints: list[str] = []
     if begin is None:
         own = Exploration(Tree(_explorable(system_asked_for(what, options))))
-    elif strange := sorted(given - {"begin", "port"}):
-        raise click.UsageError(f"--from takes everything from the trace: leave out {', '.join(strange)}")
+    elif bounded:
+        flags = ", ".join(f"--{name.replace('_', '-')}" for name in bounded)
+        raise click.UsageError(f"a trace has its own bounds: leave out {flags}")
     else:
-        own = _begun(begin)
+        trace, step = _trace_and_step(begin)
+        own = Exploration(Tree(trace.system, trace.run), step, _sentence(trace.file.title), trace.file.prose)
+        hints += next_commands(trace.source, trace.system, after="explore")
     with closing(OnDemand()) as real_store:
         explorer = Explorer(own, real_store)
         try:
@@ -56,7 +69,8 @@ def explore(context: click.Context, /, what: str, begin: str | None, port: int, 
             raise click.UsageError(f"port {port} cannot be used: {error.strerror}") from None
         with serving:
             page = "explore" if given - {"port"} else ""
-            click.echo(f"Open http://{ADDRESS}:{serving.server_port}/{page}?token={explorer.token}\nCtrl-C ends it.")
+            address = f"http://{ADDRESS}:{serving.server_port}/{page}?token={explorer.token}"
+            click.echo("\n".join((f"Open {address}", "Ctrl-C ends it.", *hints)))
             try:
                 serving.serve_forever()
             except KeyboardInterrupt:
@@ -64,31 +78,39 @@ def explore(context: click.Context, /, what: str, begin: str | None, port: int, 
 
 
 def _explorable(system: System) -> System:
-    if not isinstance(system, Drawn | Hardened):
+    if why_undrawable(system):
         raise click.UsageError(f"{system.name} cannot be explored; drawn, hardened and the mutants can")
     return system
 
 
-def _begun(begin: str) -> Exploration:
-    """The run of a trace, and the step after which to begin."""
+def _is_trace(what: str, *, bounded: bool) -> bool:
+    """Whether the argument means a trace. `without_GUARD` also names a mutant, which is meant if there are bounds."""
+    what = spelled(what)
+    if what in GUARDS:
+        return what in named_traces() and not bounded
+    if what.partition(":")[0] in protocols():
+        return False
+    if name_in_corpus(what) or os.path.lexists(what) or set(what) & set("./@"):
+        return True
+    known = (*protocols(), *GUARDS.values(), *named_traces())
+    advice = names.advice(what, known, "`coxless mutants --list` and `coxless trace --list` list the names")
+    raise click.UsageError(f"unknown protocol, mutant or trace {what!r:.200}; {advice}")
+
+
+def _trace_and_step(begin: str) -> tuple[Opened, int]:
+    """The trace, and the step after which to begin."""
     name, at, step = begin.rpartition("@")
-    if not at or not step.isdecimal():
+    if not at or not step.isdecimal() or os.path.isfile(begin):
         name, step = begin, ""
-    try:
-        file = itf.read(Path(name))
-        run = itf.execute(file.system, file)
-    except (itf.CorruptTrace, ValueError) as error:
-        raise click.UsageError(str(error)) from None
-    except OSError as error:
-        raise click.UsageError(f"{name} cannot be read: {error.strerror}") from None
-    if isinstance(run, itf.Deviation):
-        raise click.UsageError(f"{name}: this is no run of the model: state {run.step}: {run.wrong}")
-    last = len(run.actions)
-    if int(step or last) > last:
-        raise click.UsageError(f"{name} has {last} steps, and not {step}")
-    return Exploration(
-        Tree(_explorable(file.system), run), int(step or last), file.title[:1].upper() + file.title[1:], file.prose
-    )
+    trace = opened_to_show(name)
+    last = len(trace.run.actions)
+    if len(step) > 20 or int(step or last) > last:
+        raise click.UsageError(f"{name!r} has {last} steps, and not {step:.40}")
+    return trace, int(step or last)
+
+
+def _sentence(title: str) -> str:
+    return title[:1].upper() + title[1:]
 
 
 class OnDemand:

@@ -5,7 +5,6 @@ Exit codes: 0 no run failed, 1 one did, 2 the command was wrong or the store gon
 
 import contextlib
 import random
-import shlex
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -15,12 +14,15 @@ from typing import Any
 import click
 from rich.console import Console
 
-from coxless_model.cli.bounds import FAULTS, bounds, system_asked_for
+from coxless_model.cli.bounds import FAULTS, bounds, spelled, system_asked_for
+from coxless_model.cli.next_commands import command_line, quoted
+from coxless_model.cli.trace_files import WrongInput, about_saved, output_option, save_counterexamples
+from coxless_model.cli.values import Name, Real
 from coxless_model.pictures.scene import scene
 from coxless_model.pictures.svg import svg
 from coxless_model.runs import itf
 from coxless_model.spec.environment import Hardened
-from coxless_traces.cli.options import WrongInput, opened
+from coxless_traces.cli.options import opened
 from coxless_traces.fuzz.coverage import LATELY
 from coxless_traces.fuzz.run import Failure, StoreGone
 from coxless_traces.fuzz.search import Search
@@ -41,7 +43,7 @@ QUIET = 30.0
 @click.option(
     "--target",
     "kind",
-    type=click.Choice((MODEL, *NAMES)),
+    type=Name("target", (MODEL, *NAMES)),
     default=MODEL,
     show_default=True,
     help="What runs: the model alone, or also the library, on this store.",
@@ -51,17 +53,11 @@ QUIET = 30.0
     metavar="ADDRESS",
     help="The address of a running TCPStore or etcd, which must be empty. Without it, a store is started.",
 )
-@click.option("--seconds", type=click.FloatRange(0, min_open=True), default=60, show_default=True)
+@click.option("--seconds", type=Real(0, min_open=True), default=60, show_default=True)
 @click.option("--max-examples", type=click.IntRange(1), help="At most so many runs.")
 @click.option("--steps", type=click.IntRange(1, 1000), default=300, show_default=True, help="The most steps of a run.")
 @click.option("--seed", type=click.IntRange(0), help="Makes the same runs again.  [default: a new one]")
-@click.option(
-    "--output",
-    "-o",
-    type=click.Path(file_okay=False, exists=True, path_type=Path),
-    default=Path(),
-    help="The folder for the trace and the picture of a failure.  [default: .]",
-)
+@output_option
 @bounds
 @click.pass_context
 def fuzz(context: click.Context, /, what: str, kind: str, address: str | None, output: Path, **options: Any) -> None:
@@ -77,7 +73,7 @@ def fuzz(context: click.Context, /, what: str, kind: str, address: str | None, o
     """
     if kind == MODEL and address is not None:
         raise click.UsageError("--address is for the targets tcp and etcd, not for model")
-    system = _system(what, kind, options)
+    system = _system(spelled(what), kind, options)
     seed = random.randrange(1_000_000) if options["seed"] is None else options["seed"]
     started = time.monotonic()
     opening: contextlib.AbstractContextManager[Target | None] = (
@@ -103,7 +99,7 @@ def fuzz(context: click.Context, /, what: str, kind: str, address: str | None, o
         if names:
             click.echo(f"{text}: {', '.join(names)}")
     if search.failure is not None:
-        _tell(search.failure, output / f"fuzz-{seed}", kind)
+        _tell(search.failure, output, f"fuzz-{seed}", kind)
         context.exit(1)
     if interrupted:
         click.echo("interrupted; no run had failed")
@@ -118,26 +114,25 @@ def _system(what: str, kind: str, options: dict[str, Any]) -> Hardened:
             options |= dict.fromkeys(ONE_OF_EACH, 2)
     system = system_asked_for(what, options)
     if not isinstance(system, Hardened):
-        raise click.UsageError(f"{what} is small enough to be searched: coxless check {what}")
+        raise click.UsageError(f"{what} is small enough to be searched: {command_line(['check', what])}")
     if system.setting.missing and kind != MODEL:
         raise click.UsageError(f"the library is not the mutant {what}, so they differ at once: leave out --target")
     return system
 
 
-def _tell(failure: Failure, path: Path, kind: str) -> None:
+def _tell(failure: Failure, output: Path, name: str, kind: str) -> None:
     """Write the run as a trace and as a picture, and say how to go on."""
-    trace, picture = path.with_name(f"{path.name}.itf.json"), path.with_name(f"{path.name}.svg")
-    try:
-        itf.write(trace, failure.trace)
-        picture.write_text(svg(scene(failure.trace), heading=True), encoding="utf-8")
-    except OSError as error:
-        raise WrongInput(f"{error.filename}: cannot be written: {error.strerror}") from None
     click.echo()
     click.echo(f"{failure.trace.title} after {len(failure.actions)} steps: {failure.why}")
-    click.echo(f"Picture:     {picture}")
-    on_store = ["--target", kind] if failure.of_library else []
-    click.echo(f"To replay:   {shlex.join(['coxless', 'replay', *on_store, str(trace)])}")
-    click.echo(f"To explore:  {shlex.join(['coxless', 'explore', '--from', f'{trace}@0'])}")
+    for path in save_counterexamples(output, name, {"": failure.trace}).values():
+        picture = path.with_name(f"{itf.stem(path)}.svg")
+        try:
+            picture.write_text(svg(scene(failure.trace), heading=True), encoding="utf-8")
+            click.echo(f"{'Picture:':12} {quoted(str(picture))}")
+        except OSError as error:
+            click.echo(f"Warning: {quoted(str(picture))} cannot be written ({error.strerror})", err=True)
+        for line in about_saved(path, failure.trace, ["--target", kind] if failure.of_library else []):
+            click.echo(line)
 
 
 def _so_far(search: Search, started: float) -> str:

@@ -7,20 +7,13 @@ from typing import Any
 import click
 
 from coxless.errors import CoxlessError
+from coxless_model.cli.trace_files import WrongInput
+from coxless_model.cli.values import Name
 from coxless_traces.replay.targets import NAMES, Target, target
 
-TARGETS = click.Choice(NAMES)
+TARGETS = Name("target", NAMES)
 SHARED = ("tcp", "etcd")
 """The targets that have an address."""
-
-
-class WrongInput(click.ClickException):
-    """Nothing can be replayed with this file, store or process. The message is one sentence.
-
-    The exit code is 2, not 1: model and implementation were not found to differ.
-    """
-
-    exit_code = 2
 
 
 def target_options(command: Any) -> Any:

@@ -1,28 +1,37 @@
 """`coxless replay` and `coxless mapping`: model and implementation side by side.
 
-Exit codes: 0 they agree, 1 they differ, 2 the command was wrong or could not be carried out.
+Exit codes: 0 they agree, 1 they differ, 2 the command was wrong or could not be carried out, 130 Ctrl-C ended it.
 """
 
-from pathlib import Path
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import cache
 
 import click
 
-from coxless.errors import CoxlessError
+from coxless.errors import CoxlessError, StoreUnreachableError
 from coxless_model.checker.results import Trace
-from coxless_model.checker.system import System
+from coxless_model.cli import report
+from coxless_model.cli.next_commands import argument, command_line, next_commands
+from coxless_model.cli.trace_files import WrongInput, opened_trace
 from coxless_model.runs import itf
+from coxless_model.runs.opening import Opened
 from coxless_model.spec.drawn import Drawn
 from coxless_model.spec.environment import Hardened
 from coxless_traces import mapping as table
-from coxless_traces.cli.options import SHARED, WrongInput, opened, target_options
-from coxless_traces.drawn.replay import DrawnReplay
+from coxless_traces.cli.options import SHARED, opened, target_options
+from coxless_traces.drawn.replay import Differs, DrawnReplay
 from coxless_traces.drawn.same_schedule import Harm, hardened_on
-from coxless_traces.replay.damage import Decisions
+from coxless_traces.replay.damage import DECIDED_TWICE, Decisions
+from coxless_traces.replay.intact import first_difference
 from coxless_traces.replay.lockstep import Lockstep, Mismatch, NewReplica, in_this_process, told
 from coxless_traces.replay.processes import RankProcessError, in_processes
+from coxless_traces.replay.stale_store import VISIBLE
 from coxless_traces.replay.stale_store import damage as damage_of
 from coxless_traces.replay.targets import Target, Torch
 
+MOST_PROCESSES = 16
+"""Each of them imports torch."""
 INVISIBLE = {
     "nonce": "the trace gives the nonces, so the library uses those that the mutant has drawn",
     "end_of_run": "the model says when the run is over; the replay does not ask what the library would do next",
@@ -35,56 +44,94 @@ The intact library follows the counterexample of the model without such a guard 
 
 
 @click.command()
-@click.argument("files", nargs=-1, required=True, type=click.Path(exists=True, dir_okay=False, path_type=Path))
+@click.argument("files", metavar="TRACE...", nargs=-1, required=True)
 @target_options
 @click.option("--processes", is_flag=True, help="Run each rank as a process of its own. A crash is then a SIGKILL.")
 @click.option("--quiet", is_flag=True, help="Print only the result, not the steps.")
 @click.pass_context
 def replay(
-    context: click.Context, files: tuple[Path, ...], kind: str, address: str | None, processes: bool, quiet: bool
+    context: click.Context, files: tuple[str, ...], kind: str, address: str | None, processes: bool, quiet: bool
 ) -> None:
     """Replay traces on a real store, step by step.
+
+    TRACE is a file, or a name from `coxless trace --list`. It has to be a run of the model, and to violate the property
+    that it names.
 
     In a trace of the hardened protocol the implementation has to do what the model does. If the trace goes beyond the
     store-loss clause, or if a read returns an old value, the implementation has to show the same damage.
 
     For a trace of the drawn protocol the command shows the damage on the store. Then it tries the same schedule on the
-    hardened protocol.
+    hardened protocol. A trace of `coxless check training` needs no store: the library's training machine takes its
+    steps.
+
+    Exit code: 0 they agree, 1 they differ, 2 wrong usage, or a trace or store that cannot be used, 130 Ctrl-C.
     """
     code = 0
     if processes and kind not in SHARED:
         raise click.UsageError(f"--processes is for the targets tcp and etcd: several processes cannot share {kind}")
-    with opened(kind, address) as store:
-        new_replica = _in_processes(store) if processes else in_this_process
-        for path in files:
+    with ExitStack() as stack:
+        store = cache(lambda: stack.enter_context(opened(kind, address)))  # a wrong file needs no server
+        for given in files:
             try:
-                trace = itf.read(path)
-                system = trace.system
-                run = itf.execute(system, trace)
-            except (itf.CorruptTrace, ValueError) as error:
+                trace = opened_trace(given)
+                differs = _replay_any(trace, store, processes=processes, quiet=quiet)
+            except (RankProcessError, StoreUnreachableError) as error:
                 raise WrongInput(str(error)) from None
-            if isinstance(run, itf.Deviation):
-                raise WrongInput(f"{path}: this is no run of the model: state {run.step}: {run.wrong}")
-            if processes and isinstance(system, Drawn):
-                raise WrongInput(
-                    f"{path}: a trace of the drawn protocol is replayed in one process; leave out --processes"
-                )
-            click.secho(f"{trace.title}", bold=True)
-            click.echo(trace.prose)
-            try:
-                code |= (
-                    _replay_drawn(system, trace, run, store, quiet)
-                    if isinstance(system, Drawn)
-                    else _replay(system, trace, run, store, new_replica, quiet)
-                )
-            except RankProcessError as error:
-                raise WrongInput(str(error)) from None
-            except (Mismatch, CoxlessError) as error:
+            except (Mismatch, Differs, CoxlessError) as error:
                 click.echo(str(error))
-                click.echo(f"To reproduce: coxless replay --target {kind} {'--processes ' if processes else ''}{path}")
-                code = 1
+                differs = 1
+            except KeyboardInterrupt:
+                click.echo("interrupted", err=True)
+                context.exit(130)
+            if differs:
+                again = ["replay", "--target", kind, *["--processes"] * processes, argument(trace.source)]
+                click.echo(f"To reproduce: {command_line(again)}")
+            if differs or (len(files) == 1 and not quiet):
+                for line in next_commands(trace.source, trace.system, after="replay"):
+                    click.echo(line)
             click.echo()
+            code |= differs
     context.exit(code)
+
+
+def _replay_any(trace: Opened, store: Callable[[], Target], *, processes: bool, quiet: bool) -> int:
+    source, file, system, run = trace
+    if processes and not isinstance(system, Hardened):
+        protocol = file.configuration["protocol"]
+        raise WrongInput(
+            f"{source}: a trace of the {protocol} protocol is replayed in one process; leave out --processes"
+        )
+    if processes and len(run.states[0].ranks) > MOST_PROCESSES:
+        raise WrongInput(
+            f"{source} has {len(run.states[0].ranks)} ranks, and --processes takes {MOST_PROCESSES}: leave it out"
+        )
+    target = store() if isinstance(system, Drawn | Hardened) else None
+    click.secho(file.title, bold=True)
+    click.echo(file.prose)
+    if target is None:
+        return _replay_without_store(trace, quiet)
+    if isinstance(system, Drawn):
+        return _replay_drawn(system, file, run, target, quiet)
+    assert isinstance(system, Hardened)
+    return _replay(system, file, run, target, _in_processes(target) if processes else in_this_process, quiet)
+
+
+def _replay_without_store(trace: Opened, quiet: bool) -> int:
+    """The steps of the training machine are the library's own code, so opening the trace has taken them."""
+    source, file, system, run = trace
+    if not quiet:
+        report.to_console(report.table(run))
+    if file.configuration["protocol"] != "training":
+        raise WrongInput(f"{source} is a run of {system.name}: there is no implementation to replay it on")
+    if file.broken:
+        click.echo(f"{file.broken} is violated: {file.wrong}")
+    mutant = file.configuration.get("mutant")
+    step = first_difference(file, run) if mutant else None
+    if step is not None:
+        click.echo(f"At step {step} the library differs from the mutant {mutant}, as it must")
+        return 0
+    click.echo(f"{len(run.actions)} steps: the library's training machine does just this")
+    return int(bool(file.broken))
 
 
 def _in_processes(store: Target) -> NewReplica:
@@ -93,26 +140,27 @@ def _in_processes(store: Target) -> NewReplica:
 
 
 def _replay(
-    system: System, trace: itf.TraceFile, run: Trace, store: Target, new_replica: NewReplica, quiet: bool
+    system: Hardened, trace: itf.TraceFile, run: Trace, store: Target, new_replica: NewReplica, quiet: bool
 ) -> int:
-    if not isinstance(system, Hardened):
-        raise WrongInput(f"{system.name}: there is no implementation to replay it on")
     guards = ", ".join(system.setting.missing)
     invisible = _why_invisible(system.setting.missing)
     if trace.wrong:
         click.echo(f"The model says ({trace.broken}): {trace.wrong}")
-    if invisible is not None:
+    unused = bool(guards) and invisible is None and first_difference(trace, run) is None
+    if unused:
+        click.echo(f"A mutant of the model (without {guards}). With the guard the model takes the same steps.")
+    elif invisible is not None:
         click.echo(f"A mutant of the model (without {guards}). A replay cannot tell it from the library: {invisible}.")
     elif guards:
         click.echo(f"A mutant of the model (without {guards}). The library has this guard, so some step must differ.")
-    parts = bool(guards) and invisible is None
+    parts = bool(guards) and invisible is None and not unused
     lockstep = Lockstep(system, store, new_replica)
     decisions = Decisions(lockstep)
     try:
         for number, (before, action, after) in enumerate(run.steps, start=1):
             try:
                 lockstep.step(before, action, after)
-            except RankProcessError:
+            except (RankProcessError, StoreUnreachableError):
                 raise
             except (Mismatch, CoxlessError) as error:
                 found = (
@@ -135,13 +183,14 @@ def _replay(
             f"{lockstep.steps} steps, no difference: the library does what the mutant does, so it lacks the guard too"
         )
         return 1
-    click.echo(f"{lockstep.steps} steps, no difference{', as expected' if invisible else ''}")
+    click.echo(f"{lockstep.steps} steps, no difference{', as expected' if invisible or unused else ''}")
     if not system.beyond and not system.budgets.stale_reads:
         return 0
     damage = decisions.twice() if system.beyond else damage_of(trace.broken, store.contents(), lockstep.ranks)
     for seen in damage or ["nothing"]:
         click.echo(f"Seen on the store: {seen}")
-    return int(bool(trace.wrong) and not damage)
+    # The other properties are about the history, which the comparison of each step has covered.
+    return int(trace.broken in (DECIDED_TWICE if system.beyond else VISIBLE) and not damage)
 
 
 def _why_invisible(missing: tuple[str, ...]) -> str | None:
@@ -163,7 +212,8 @@ def _replay_drawn(system: Drawn, trace: itf.TraceFile, run: Trace, store: Target
         damage = replaying.damage(trace.broken)
     finally:
         replaying.close()
-    click.echo(f"The model says ({trace.broken}): {trace.wrong}")
+    if trace.broken:
+        click.echo(f"The model says ({trace.broken}): {trace.wrong}")
     for seen in damage or ["nothing"]:
         click.echo(f"Seen on the store: {seen}")
     try:
@@ -175,7 +225,7 @@ def _replay_drawn(system: Drawn, trace: itf.TraceFile, run: Trace, store: Target
     click.echo(
         f"The same schedule, hardened: no harm; iterations decided, each once: {decided} ({harmless.steps} steps)"
     )
-    return 0 if damage else 1
+    return int(bool(trace.broken) and not damage)
 
 
 @click.command()

@@ -9,7 +9,6 @@ Exit codes:
 
 import math
 import os
-import shlex
 import time
 from collections import Counter
 from collections.abc import Iterator
@@ -19,6 +18,8 @@ from pathlib import Path
 
 import click
 
+from coxless_model.cli.next_commands import argument, command_line, quoted
+from coxless_model.cli.values import Name
 from coxless_traces.simulation import faults as schedules
 from coxless_traces.simulation.coverage import Line, Point
 from coxless_traces.simulation.loops import BATCH, LOOPS
@@ -26,6 +27,7 @@ from coxless_traces.simulation.run import Outcome
 from coxless_traces.simulation.sweep import Guide, Task, shrink, sweep
 from coxless_traces.simulation.world import Setup
 
+MOST_RANKS = 64
 EVERY = 10.0
 """Seconds between two lines that tell how far it is."""
 
@@ -40,16 +42,23 @@ EVERY = 10.0
     show_default=True,
     help="How long each run lasts, on the simulated clock.",
 )
-@click.option("--ranks", type=click.IntRange(2, 64), default=5, show_default=True, help="The ranks of a crew.")
-@click.option("--store", type=click.Choice(("tcp", "etcd")), default="tcp", show_default=True, help="The job's store.")
+@click.option(
+    "--ranks",
+    type=click.IntRange(2, MOST_RANKS),
+    default=5,
+    help="The ranks of a crew.  [default: 5, or 2 for each host]",
+)
+@click.option("--store", type=Name("store", ("tcp", "etcd")), default="tcp", show_default=True, help="The job's store.")
 @click.option(
     "--loop",
-    type=click.Choice(tuple(LOOPS)),
+    type=Name("loop", LOOPS),
     default="numbers",
     show_default=True,
     help="What the ranks run: the bare crew, DataParallel with a small model, or a whole script with checkpoints.",
 )
-@click.option("--hosts", type=click.IntRange(min=2), help="Make it a crew of so many hosts, which share the ranks.")
+@click.option(
+    "--hosts", type=click.IntRange(2, MOST_RANKS), help="Make it a crew of so many hosts, which share the ranks."
+)
 @click.option("--guided", is_flag=True, help="Vary the runs that cover something new, in place of two in three seeds.")
 @click.option(
     "--faults",
@@ -92,8 +101,12 @@ def simulate(
     """
     if not math.isfinite(minutes):
         raise click.UsageError(f"--minutes {minutes} has no end: give a number.")
-    if hosts and ranks % hosts:
-        raise click.UsageError(f"{ranks} ranks cannot be shared evenly among {hosts} hosts: take --ranks {2 * hosts}.")
+    if hosts:
+        even = 2 * hosts if 2 * hosts <= MOST_RANKS else hosts
+        if context.get_parameter_source("ranks") is click.core.ParameterSource.DEFAULT:
+            ranks = even
+        if ranks % hosts:
+            raise click.UsageError(f"{ranks} ranks cannot be shared evenly among {hosts} hosts: take --ranks {even}.")
     if loop != "numbers" and ranks > BATCH:
         raise click.UsageError(f"--loop {loop} has samples for {BATCH} ranks at most, not for {ranks}.")
     if store == "etcd" and find_spec("aetcd") is None:
@@ -177,8 +190,8 @@ def _reported(failed: Task, out: Path) -> Iterator[str]:
     again = f"--seed {small.seed} --seeds 1 --minutes {small.seconds / 60!r}"
     again += "".join(f" --{name} {value}" for name, value in small.setup._asdict().items() if value)
     judged = " --validate" if small.validated else ""
-    quoted = shlex.quote(str(recording))
-    yield f"again:      coxless simulate {again}{judged} --faults {shlex.quote(str(folder / 'faults.json'))}"
-    yield f"the model:  coxless validate {quoted}  # writes a trace, if the model sees the fault"
-    yield f"a picture:  coxless report {quoted} -o {shlex.quote(str(folder / 'report.html'))}"
-    yield f"the log:    {folder / 'log.txt'}"
+    recorded = argument(str(recording))
+    yield f"again:      coxless simulate {again}{judged} --faults {quoted(str(folder / 'faults.json'))}"
+    yield f"the model:  {command_line(['validate', recorded])}  # writes a trace, if the model sees the fault"
+    yield f"a picture:  {command_line(['report', recorded, '-o', str(folder / 'report.html')])}"
+    yield f"the log:    {quoted(str(folder / 'log.txt'))}"

@@ -4,6 +4,9 @@ from coxless.protocol import keys
 from coxless.protocol.values import Listed, Member, Record, parse_record
 from coxless_traces.replay.lockstep import Lockstep
 
+DECIDED_TWICE = ("S1", "S2")
+"""The properties whose violation `Decisions.twice` shows."""
+
 
 class Decisions:
     """What was decided in a replay: the values of the store's register, and the records that the ranks followed."""

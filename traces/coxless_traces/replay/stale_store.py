@@ -142,3 +142,5 @@ def _flags(contents: dict[str, str], member: Member) -> Iterator[Flag]:
 
 
 _SEEN = {"S6": _two_processes, "S7": _false_holders, "S8": _counted, "L2": _overlooked, "L3": _left_behind}
+VISIBLE = tuple(_SEEN)
+"""The properties whose violation `damage` shows."""

@@ -5,6 +5,7 @@ states and the action, not on their numbers or hashes. So it is the same in ever
 """
 
 import gzip
+import io
 import re
 import zlib
 from collections.abc import Callable, Iterable
@@ -14,9 +15,12 @@ from pathlib import Path
 from typing import Any
 
 from coxless_model.checker.interning import LOCAL_BITS, Packed
+from coxless_model.runs import files
 from coxless_traces.replay.edge_cover import Edge
 
 TITLE = "coxless transitions, version 1"
+MOST_BYTES = 256 << 20
+"""Unpacked: 15 million transitions."""
 _DIGEST = re.compile(r"[0-9a-f]{16}")
 
 
@@ -61,7 +65,11 @@ def save(path: Path, digests: Iterable[str]) -> None:
 def read(path: Path) -> frozenset[str]:
     """The digests in a file. Raises ValueError if `save` has not written the file."""
     try:
-        title, *digests = gzip.decompress(path.read_bytes()).decode().splitlines()
+        with gzip.GzipFile(fileobj=io.BytesIO(files.read_bytes(path))) as file:
+            data = file.read(MOST_BYTES + 1)
+        if len(data) > MOST_BYTES:
+            raise ValueError(f"more than {MOST_BYTES >> 20} MiB when it is unpacked")
+        title, *digests = data.decode().splitlines()
     except (OSError, EOFError, zlib.error, ValueError) as error:
         raise ValueError(
             f"{path}: cannot be read as a file of transitions ({error}); cover --save writes one"

@@ -12,6 +12,7 @@ from operator import index
 from pathlib import Path
 from typing import NamedTuple
 
+from coxless_model.runs import files
 from coxless_traces.simulation.network.links import RARE
 from coxless_traces.simulation.world import Setup
 
@@ -122,9 +123,9 @@ def write(path: Path, faults: Sequence[Fault]) -> None:
 def read(path: Path, setup: Setup) -> tuple[Fault, ...]:
     """Read a schedule. Raises ValueError, with what is wrong in which fault."""
     try:
-        entries = json.loads(path.read_text())
-    except ValueError as error:
-        raise ValueError(f"{path} is not JSON: {error}") from None
+        entries = files.parse(files.read_text(path))
+    except files.Unreadable as error:
+        raise ValueError(f"{path} {error}") from None
     if not isinstance(entries, list):
         raise ValueError(f"{path} holds no list of faults")
     faults = []

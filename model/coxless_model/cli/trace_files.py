@@ -1,0 +1,91 @@
+"""How the commands open a trace, and how they save a counterexample as one."""
+
+import os
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import click
+
+from coxless_model.cli.next_commands import argument, command_line, next_commands, quoted, why_undrawable
+from coxless_model.runs import files, itf
+from coxless_model.runs.opening import Opened, open_trace
+
+
+class WrongInput(click.ClickException):
+    """A file, store or process cannot be used. The exit code is 2, not 1: nothing was found to differ."""
+
+    exit_code = 2
+
+    def __init__(self, message: str) -> None:
+        super().__init__(files.printable(message))
+
+
+def opened_trace(given: str) -> Opened:
+    """The trace of this path or name. Raises WrongInput."""
+    try:
+        return open_trace(given)
+    except itf.CorruptTrace as error:
+        raise WrongInput(str(error)) from None
+
+
+def opened_to_show(given: str) -> Opened:
+    """The same, for `picture` and `explore`, which show only the store protocols, with a few ranks."""
+    trace = opened_trace(given)
+    if why := why_undrawable(trace.system):
+        raise WrongInput(f"{trace.source}: {why}\nTo replay:   {command_line(['replay', argument(trace.source)])}")
+    return trace
+
+
+def output_option(command: Callable[..., Any]) -> Callable[..., Any]:
+    """Where `check` and `fuzz` save a counterexample."""
+    return click.option(
+        "--output",
+        "-o",
+        type=click.Path(path_type=Path),
+        default=Path(),
+        callback=_writable,
+        help="Where to save the trace of a failure: a folder, or a file that ends in .json.  [default: .]",
+    )(command)
+
+
+def _is_file(output: Path) -> bool:
+    return output.suffix.lower() == ".json" and not os.path.isdir(output)
+
+
+def _writable(context: click.Context, option: click.Parameter, output: Path) -> Path:
+    """Refuse before the search what would fail after it. A search in a read-only folder needs no option."""
+    if context.get_parameter_source("output") is click.core.ParameterSource.COMMANDLINE:
+        folder = (output.parent if _is_file(output) else output).absolute()
+        existing = next(each for each in (folder, *folder.parents) if os.path.lexists(each))
+        if not os.path.isdir(existing) or not os.access(existing, os.W_OK | os.X_OK):
+            raise click.BadParameter(f"{str(existing)!r} is no folder that can be written to: name another one.")
+    return output
+
+
+def save_counterexamples(output: Path, name: str, traces: Mapping[str, itf.TraceFile]) -> dict[str, Path]:
+    """Write the traces as --output says. One that cannot be written is left out with a warning: the verdict stands.
+
+    Args:
+        output: The value of --output.
+        name: How the names of the files begin in a folder.
+        traces: By what tells their files apart; "" for the only one that there can be.
+    """
+    saved: dict[str, Path] = {}
+    for key, trace in traces.items():
+        if not _is_file(output):
+            path = output / f"{name}{key and '-'}{key}{itf.SUFFIX}"
+        else:
+            path = output.with_name(f"{itf.stem(output)}-{key}{itf.SUFFIX}") if saved else output
+        try:
+            itf.write(path, trace)
+            saved[key] = path
+        except OSError as error:
+            click.echo(f"Warning: {quoted(str(path))} cannot be written ({error.strerror}): give --output", err=True)
+    return saved
+
+
+def about_saved(path: Path, trace: itf.TraceFile, replay_options: Sequence[str] = ()) -> Iterator[str]:
+    """Where a trace is, and how to go on with it."""
+    yield f"{'Trace:':12} {quoted(str(path))}"
+    yield from next_commands(str(path), trace.system, replay_options=replay_options)
