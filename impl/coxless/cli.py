@@ -28,24 +28,35 @@ except ModuleNotFoundError:
 
 ENTRY_POINTS = "coxless.commands"
 
-# The summaries in `coxless --help`. Taken from the commands themselves, they would need imports that take a second or
-# two.
-_SUMMARIES = {
-    "check": "Explore the model of the protocol and check its properties.",
-    "mutants": "Change the model in ways that the check must find.",
-    "trace": "Show a trace of the model.",
-    "picture": "Draw a trace of the model.",
-    "explore": "Learn the protocol step by step, in a browser.",
-    "replay": "Replay a trace of the model on a real store.",
-    "cover": "Replay every transition of the model on a real store.",
-    "fuzz": "Look for a failure with random runs.",
-    "mapping": "Print which model action is which store operation.",
-    "verify": "Check the model in large configurations.",
-    "prove": "Prove that the protocol is safe for any number of ranks.",
-    "refinement": "Check within bounds that the proof is about the model.",
-    "validate": "Check the recording of a real run against the model.",
-    "report": "Show a recorded run as a page.",
-    "simulate": "Run the whole library in a simulated world, with faults.",
+# The commands in `coxless --help`, by use. Taken from the commands themselves, the summaries would need imports that
+# take a second or two.
+_USES = {
+    "Train": {
+        "run": "Run a script as several ranks, and restart the ranks that fail.",
+        "status": "Show what a running crew does, and whom it waits for.",
+        "serve": "Run a store server until Ctrl-C or SIGTERM.",
+    },
+    "Run property tests": {
+        "fuzz": "Check the properties on random runs, and save a failure.",
+        "check": "Check the properties in every state, and save a failure.",
+        "verify": "Check the model within large bounds, and print a table.",
+        "mutants": "Remove each guard of the model, and expect a violation.",
+        "simulate": "Run the whole library in a simulated world, with faults.",
+        "prove": "Prove that the protocol is safe for any number of ranks.",
+        "refinement": "Check within bounds that the proof is about the model.",
+    },
+    "Generate failure traces": {
+        "trace": "Generate traces with faults, or list the named ones.",
+        "picture": "Draw a trace as SVG, HTML or Mermaid.",
+        "explore": "Step through the model or a trace, in a browser.",
+    },
+    "Compare model with implementation": {
+        "replay": "Let the library take the steps of a trace on a real store.",
+        "cover": "Replay every transition of the model on a real store.",
+        "validate": "Check the recording of a real run against the model.",
+        "report": "Show a recorded run as a page.",
+        "mapping": "Print which model action is which store operation.",
+    },
 }
 # Distributions whose name is not that of their module.
 _DISTRIBUTIONS = {"sklearn": "scikit-learn", "z3": "z3-solver"}
@@ -92,13 +103,18 @@ class _Commands(click.Group):
         return command if isinstance(command, click.Command) else None
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        with formatter.section("Commands"):
-            formatter.write_dl([(name, self._summary(name)) for name in self.list_commands(ctx)])
+        installed = self.list_commands(ctx)
+        others = {name: "" for name in installed if not any(name in summaries for summaries in _USES.values())}
+        width = max(map(len, installed))
+        for use, summaries in (*_USES.items(), ("Other commands", others)):
+            if rows := [(name.ljust(width), summary) for name, summary in summaries.items() if name in installed]:
+                with formatter.section(use):
+                    formatter.write_dl(rows)
 
-    def _summary(self, name: str) -> str:
-        if name in self.commands:
-            return self.commands[name].get_short_help_str(80)
-        return _SUMMARIES.get(name, "")
+
+def _usual_spelling(token: str) -> str:
+    """So that `--lost_replies` is `--lost-replies`. Click applies it to commands, options and choices."""
+    return token.replace("_", "-").lower() if len(token) > 1 else token
 
 
 def _entry_points() -> dict[str, importlib.metadata.EntryPoint]:
@@ -121,7 +137,9 @@ def _missing(command: str, module: str) -> str:
     return f"'coxless {command}' cannot be loaded: the module {module!r} is not installed"
 
 
-@click.group(cls=_Commands, context_settings={"help_option_names": ["-h", "--help"]})
+@click.group(
+    cls=_Commands, context_settings={"help_option_names": ["-h", "--help"], "token_normalize_func": _usual_spelling}
+)
 @click.version_option(package_name="coxless", message="%(package)s %(version)s")
 def main() -> None:
     """Fault-tolerant iterations for PyTorch training jobs.

@@ -31,7 +31,18 @@ def test_help_is_readable_and_imports_neither_torch_nor_the_model() -> None:
 def test_the_help_says_what_each_command_does() -> None:
     project = tomllib.loads((Path(__file__).parents[3] / "pyproject.toml").read_text())["project"]
     commands = project["entry-points"]["coxless.commands"]
-    assert commands.keys() - cli.main.commands.keys() == cli._SUMMARIES.keys()
+    sections = CliRunner().invoke(cli.main, ["--help"], terminal_width=80).output.partition("exit.\n\n")[2]
+    uses = {
+        head: dict(row.split(maxsplit=1) for row in rows) for head, *rows in map(str.splitlines, sections.split("\n\n"))
+    }
+    assert list(uses) == [
+        "Train:",
+        "Run property tests:",
+        "Generate failure traces:",
+        "Compare model with implementation:",
+    ]
+    assert sorted(name for rows in uses.values() for name in rows) == sorted(commands)
+    assert uses["Generate failure traces:"]["trace"].startswith("Generate")
 
 
 @pytest.fixture
