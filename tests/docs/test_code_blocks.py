@@ -1,21 +1,16 @@
 """The code in README.md and in the documentation runs.
 
 Every block in Python is run on two ranks. A comment before a block says otherwise: `<!-- run by: FILE -->` names the
-test that runs it, and `<!-- not run: REASON -->` says why it cannot run. The command lines in other blocks are not run,
-but each of their options must exist.
+test that runs it, and `<!-- not run: REASON -->` says why it cannot run. test_command_lines.py has the command lines.
 """
 
 import re
-import shlex
 import subprocess
 import sys
 from pathlib import Path
 from typing import NamedTuple
 
-import click
 import pytest
-
-from coxless.cli import main
 
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
@@ -42,18 +37,6 @@ def blocks() -> list[Block]:
     return found
 
 
-def commands() -> list[tuple[str, list[str]]]:
-    """Each command line of coxless in the pages, as words, with its page."""
-    found = []
-    for page in PAGES:
-        text = page.read_text(encoding="utf-8").replace("\\\n", " ")
-        code = re.findall(r"^    .*$", text, re.MULTILINE)
-        code += [line for fenced in re.findall(r"```text\n(.*?)```", text, re.DOTALL) for line in fenced.splitlines()]
-        lines = [match[1] for line in code if (match := re.match(r" *(?:[A-Z_]+=\S+ )*(coxless [a-z]+ .*)$", line))]
-        found += [(str(page.relative_to(ROOT)), shlex.split(line, comments=True)) for line in lines]
-    return found
-
-
 PYTHON = [block for block in blocks() if block.language == "python"]
 
 
@@ -77,16 +60,3 @@ def test_a_block_that_another_test_runs_names_that_test() -> None:
 def test_only_python_blocks_and_marked_ones_hold_code() -> None:
     for block in blocks():
         assert block.language in ("python", "text") or block.mark, f"{block.place}: say why this block is not run"
-
-
-def test_every_option_in_a_command_line_exists() -> None:
-    assert len(commands()) > 20
-    for page, (_, name, *words) in commands():
-        command = main.get_command(click.Context(main), name)
-        assert command is not None, f"{page}: there is no command {name!r}"
-        options = {option for each in command.params for option in (*each.opts, *each.secondary_opts)}
-        if name == "run":  # what follows the script belongs to the script
-            words = words[: next((index for index, word in enumerate(words) if word.endswith(".py")), len(words))]
-        for word in words:
-            if re.match("--[a-z]", word):
-                assert word.split("=")[0] in options, f"{page}: coxless {name} has no option {word}"

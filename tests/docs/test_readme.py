@@ -68,3 +68,10 @@ def test_the_command_lines_of_the_four_uses_run_from_a_wheel(tmp_path):
     assert "crashes" in (empty / "crash.svg").read_text(encoding="utf-8")
     assert "steps, no difference" in told["replay"]
     assert "admitted" in told["validate"]
+
+    listed = run("coxless trace --list", shell=True, cwd=empty, env=environment)
+    corpus = {path.name.removesuffix(".itf.json") for path in (ROOT / "traces").rglob("*.itf.json")}
+    assert {line.split()[0] for line in listed.splitlines()[2:]} == corpus
+    drawn = run("coxless picture without-founding -o a.svg", shell=True, cwd=empty, env=environment)
+    following = re.search(r"^To replay: +(.*)$", drawn, re.MULTILINE)[1]
+    assert "differs from the mutant, as it must" in run(following, shell=True, cwd=empty, env=environment)
