@@ -86,5 +86,6 @@ def test_an_error_in_a_loop_body_reaches_status_as_its_text(address: str, monkey
         with pytest.raises(AttemptsFailedError) as caught:
             train(trainer)
         assert f"GrößeError: {SHOWN}" in str(caught.value)
+        assert "the last one: the loop body raised" in str(caught.value), "by these words a report finds the cause"
         assert f"GrößeError: {SHOWN}" in status(address).stdout
         assert json.loads(status(address, "--json").stdout)["last_error"].endswith(f"GrößeError: {NASTY}")

@@ -82,9 +82,16 @@ def failing(folder: Path, votes: str, reasons: dict[int, str]) -> None:
         ("ooo", {}, None, "no recorded rank voted against it"),
         (
             "fff",
-            {0: "closed", 1: "closed", 2: "KeyError: größe\x1b\nmore"},
+            {0: "closed by peer [::1]:5036.", 1: "timed out", 2: "the loop body raised größe\x1b\nmore"},
             2,
-            r"it failed on rank 2 (KeyError: größe\x1b); it failed on ranks 0, 1 (closed)",
+            r"it failed on rank 2 (the loop body raised größe\x1b); it failed on rank 0 (closed by peer); "
+            "it failed on rank 1 (timed out)",
+        ),
+        (
+            "fff",
+            {0: "closed by peer [::1]:5036.", 1: "timed out", 2: "closed by peer [::1]:7."},
+            None,
+            "it failed on rank 1 (timed out); it failed on ranks 0, 2 (closed by peer)",
         ),
     ],
 )

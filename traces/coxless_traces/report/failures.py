@@ -1,5 +1,6 @@
 """Why an update does not count: which ranks voted against it, and what failed there."""
 
+import re
 from collections import defaultdict
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -14,13 +15,17 @@ REASONS = 3
 """So many different reasons are told."""
 LONGEST = 300
 """The most characters of a reason."""
+OWN = "the loop body raised"
+"""So begins the reason of a rank whose own code failed. The others then fail because it has given up."""
+_PEER = re.compile(r" ?\[[^\]]*\]:[0-9]+|\.$")
+"""The address in an error of Gloo, by which the same reason would differ on each rank."""
 
 
 class Failure(NamedTuple):
     """Why one update does not count."""
 
-    ranks: tuple[int, ...]
-    """Those that are named first."""
+    rank: int | None
+    """The one rank on which it began, if that is known and the rank is still there."""
     why: str
 
 
@@ -70,9 +75,9 @@ def _failure(iteration: Iteration, against: dict[int, str], decided: Decided) ->
     gone = set(old or ()) - stayed if new is not None else set()
     groups = defaultdict(list)
     for rank in sorted(against.keys() & stayed):  # the vote of a rank that was left out does not count
-        groups[against[rank]].append(rank)
-    # The cause is on few ranks. The many fail because those have given up.
-    ordered = sorted(groups.items(), key=lambda group: (len(group[1]), group[1]))
+        reason = against[rank]
+        groups[reason if reason.startswith(OWN) else _PEER.sub("", reason)].append(rank)
+    ordered = sorted(groups.items(), key=lambda group: (not group[0].startswith(OWN), len(group[1]), group[1]))
     parts = [f"{named(gone)} {'were' if len(gone) > 1 else 'was'} gone"] if gone else []
     parts += [
         f"it failed on {named(ranks)} ({reason})" if reason else f"{named(ranks)} voted against it"
@@ -80,5 +85,6 @@ def _failure(iteration: Iteration, against: dict[int, str], decided: Decided) ->
     ]
     if others := [rank for _, ranks in ordered[REASONS:] for rank in ranks]:
         parts.append(f"it also failed on {named(others)}")
-    first = sorted(gone) or (ordered[0][1] if ordered else [])
-    return Failure(tuple(first), "; ".join(parts) or "no recorded rank voted against it")
+    causes = [rank for reason, ranks in ordered if reason.startswith(OWN) for rank in ranks]
+    causes = causes or ([] if gone else sorted(against.keys() & stayed))
+    return Failure(causes[0] if len(causes) == 1 else None, "; ".join(parts) or "no recorded rank voted against it")

@@ -43,11 +43,11 @@ def marks_of(
     found += [
         Mark(
             decided.times[each.next],
-            ranks[0] if len(ranks) == 1 else None,
+            rank,
             "failed",
             f"The update of iteration {each.number} does not count: {why}.",
         )
-        for each, (ranks, why) in failures_of(files, decided).items()
+        for each, (rank, why) in failures_of(files, decided).items()
         if each.next in decided.times
     ]
     return sorted(found, key=lambda mark: (mark.at, -1 if mark.rank is None else mark.rank))
