@@ -18,8 +18,8 @@ ROOMY = 6
 """So many gaps have their full width. More of them share the width of these."""
 SIZE, LINE = 11.5, 14
 DOT = 9
-REMINDER = 20
-"""After so many steps the names of the lanes stand there again."""
+REMINDER, CROWDED_REMINDER = 20, 8
+"""After so many steps the names of the lanes stand there again: on every screen, where lanes are many."""
 
 STYLE = """
 text { font-family: Helvetica, Arial, "Liberation Sans", sans-serif; font-size: 11.5px; fill: #1f2933 }
@@ -272,11 +272,12 @@ def _steps(scene: Scene, frame: _Frame, top: float, below: float) -> _Drawn:
     names: list[str] = []
     alive = {lane: top for lane, name in enumerate(scene.lanes) if not name.endswith(AGAIN)}
     y = bottom = below + 18
+    every, last = (CROWDED_REMINDER, len(scene.steps)) if frame.crowded else (REMINDER, len(scene.steps) - 4)
     for number, step in enumerate(scene.steps, start=1):
         if scene.loop is not None and number == scene.loop + 1:
             again = frame.banner("From here on, the same happens again and again:", "", y, "news", "head")
             parts, y = [*parts, *again.parts], again.bottom
-        if number % REMINDER == 1 < number <= len(scene.steps) - 4:
+        if number % every == 1 < number <= last:
             reminder = frame.names(y)
             names, y = [*names, *reminder.parts], reminder.bottom + 12
         drawn = frame.step(number, step, y)

@@ -30,6 +30,7 @@ def test_all_lanes_fit_a_laptop_and_no_text_hides_another(ranks: int) -> None:
     picture = svg(what)
     across = float(ElementTree.fromstring(picture).attrib["width"])
     assert size(what)[0] < 960
+    assert picture.count(">store</text>") == (6 if len(what.lanes) > 7 else 3), "45 steps: the names stand there again"
     assert {f"rank {rank}" for rank in range(ranks)} <= {text.words for text in texts(picture)}
     assert [text.words for text in texts(picture) if not 0 <= text.left < text.right <= across] == []
     assert [(one.words, other.words) for one, other in near(picture) if one.hides(other)] == []
