@@ -8,8 +8,8 @@ from coxless.training.machine.state import Event, Kind, Need, Status
 
 VERSION = 1
 """Of a recording of the machine. Raise it when `transition` no longer takes the events that an earlier one took."""
-MOST_RANKS = 1 << 16
-"""In a set that is read."""
+MOST_RANKS = 4096
+"""In a set that is read: a few characters must not take much time."""
 _NONE = "-"
 
 

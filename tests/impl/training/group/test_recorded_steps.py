@@ -25,11 +25,12 @@ def test_the_wait_for_a_rank_that_dies_is_recorded(store: Any, tmp_path: Path, m
             raise Killed
 
     together([partial(train, harbour, rank, 8, at=die if rank == 2 else None) for rank in range(3)])
+    validator = jsonschema.Draft202012Validator(json.loads(SCHEMA.read_text(encoding="utf-8")))
     for rank in range(2):
         (path,) = tmp_path.glob(f"training{rank}.*")
         lines = [json.loads(line) for line in path.read_text().splitlines()]
         for line in lines:
-            jsonschema.validate(line, json.loads(SCHEMA.read_text(encoding="utf-8")))
+            validator.validate(line)
         (failed,) = [line for line in lines if line["t"] == "failed"]
         assert failed["k"] == 5
         assert failed["b"] < failed["e"], "it waited from the moment at which its gradients were sent"

@@ -28,6 +28,8 @@ class Decision(NamedTuple):
     """The flags that the process has given on the iteration before."""
     place: str
     """File and line."""
+    earlier: str
+    """The place of the decision before it."""
 
 
 def nonce_of(file: RecordedLines) -> str:
@@ -70,7 +72,8 @@ class Decisions:
         if latest is not None and latest.record.same_decision(record):
             return
         follows = latest is not None and (latest.record.iteration + 1, latest.me) == (record.iteration, me)
-        self._latest = Decision(record, listed, me, not follows, frozenset(self._votes), f"{self._name}:{number}")
+        place, earlier = f"{self._name}:{number}", "" if latest is None else latest.place
+        self._latest = Decision(record, listed, me, not follows, frozenset(self._votes), place, earlier)
         self._known.setdefault(record.iteration, []).append(self._latest)
         self._votes.clear()
 
@@ -91,6 +94,8 @@ class Decisions:
             if not self._left and (self._before is self._latest or by_hand):
                 return None
             raise DisagreementError(f"{self._name} has no decision on iteration {event.number} in epoch {entry.epoch}")
+        if not entry.advanced and decision.earlier != ("" if self._before is None else self._before.place):
+            raise DisagreementError(f"iteration {event.number} does not follow the last one that the training has seen")
         for name, said, decided in zip(Decided._fields, event, self._event_of(decision), strict=True):
             if said != decided:
                 raise DisagreementError(

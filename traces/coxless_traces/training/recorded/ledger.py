@@ -8,7 +8,7 @@ from coxless_traces.training.recorded.decisions import Decision
 from coxless_traces.training.recorded.entries import DisagreementError, Entry, Start
 from coxless_traces.training.recorded.history import History, Iteration, Update
 
-_OF_THE_SCRIPT = {Phase.SCRIPT, Phase.COMPUTE, Phase.SETTLED, Phase.APPLIED, Phase.WORK}
+_OF_THE_SCRIPT = {Phase.SCRIPT, Phase.COMPUTE, Phase.SETTLED, Phase.APPLIED, Phase.WORK, Phase.EXITED}
 """Here the user's code runs, and may use its optimizer."""
 
 

@@ -1,0 +1,31 @@
+"""Events as words."""
+
+from typing import get_args
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from coxless.training.machine.state import Began, Event, Met, Status
+from coxless.training.machine.text import event_of, words_of
+
+RANKS = st.frozensets(st.integers(0, 20))
+ROWS = st.dictionaries(st.integers(0, 20), st.tuples(*[st.integers(-1, 0)] * 2), min_size=1).map(
+    lambda said: tuple(Status(rank, *said[rank], *range(11)) for rank in sorted(said))
+)
+FIELDS = {"rows": ROWS} | dict.fromkeys(["ranks", "stayed", "holders", "restarting", "in_vain", "roster"], RANKS)
+
+
+def events_of(kind):
+    return st.builds(kind, **{name: FIELDS.get(name, ...) for name in kind._fields})
+
+
+@given(st.one_of([events_of(kind) for kind in get_args(Event)]))
+def test_an_event_is_read_as_it_was_written(event):
+    read = event_of(*words_of(event).split(" "))
+    assert (type(read), read) == (type(event), event)
+
+
+def test_a_thousand_ranks_take_a_few_characters():
+    assert words_of(Began(frozenset(range(1000)) - {5, 998})) == "Began 0-4,6-997,999"
+    rows = tuple(Status(rank, 3 if rank != 7 else 1, *[0] * 12) for rank in range(1000))
+    assert words_of(Met(rows)) == f"Met 0-6,8-999:3{',0' * 12};7:1{',0' * 12}"
