@@ -26,10 +26,9 @@ LAYERS: dict[str, set[str]] = {
     "coxless.protocol": {"coxless"},
     "coxless.stores": {"coxless", "coxless.protocol"},
     "coxless.stores.etcd": {"coxless", "coxless.protocol", "coxless.stores"},
-    "coxless.metrics": {"coxless", "coxless.stores"},
+    "coxless.metrics": {"coxless", "coxless.protocol", "coxless.stores"},
     "coxless.runtime": {"coxless", "coxless.protocol", "coxless.stores", "coxless.metrics"},
     "coxless.launcher": {"coxless", "coxless.protocol", "coxless.stores", "coxless.runtime"},
-    "coxless.launcher.environment": set(),
     "coxless.hosts": {"coxless", "coxless.protocol", "coxless.stores", "coxless.runtime"},
     "coxless.status": {"coxless", "coxless.protocol", "coxless.stores", "coxless.runtime"},
     "coxless.training": {
@@ -137,8 +136,6 @@ LAYERS: dict[str, set[str]] = {
     },
 }
 """Folder -> other folders of its package that it may import."""
-LOWEST = "coxless.launcher.environment"
-"""It imports nothing, and reads the variables: whoever may import the top of the library may import it, too."""
 
 
 def module_of(path: Path) -> str:
@@ -166,7 +163,7 @@ def imports_of(path: Path) -> Iterator[str]:
 
 @pytest.mark.parametrize("folder", sorted({folder_of(module) for module in MODULES}))
 def test_a_folder_imports_only_what_lies_below_it(folder: str) -> None:
-    allowed = LAYERS[folder] | {folder} | ({LOWEST} if "coxless" in LAYERS[folder] or folder == "coxless" else set())
+    allowed = LAYERS[folder] | {folder}
     wrong = [
         f"{module} imports {imported}"
         for module, path in MODULES.items()

@@ -16,7 +16,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from coxless.launcher.environment.variables import path_variable, variable
+from coxless.protocol.variables import path_variable, variable
 
 if TYPE_CHECKING:
     from coxless.launcher import supervisor
@@ -73,7 +73,7 @@ class _FromVariable(click.Parameter):
     """Reads its variable as the library does: a blank one is not set."""
 
     def resolve_envvar_value(self, ctx: click.Context) -> str | None:
-        return (path_variable if isinstance(self.type, click.Path) else variable)(str(self.envvar))
+        return (path_variable if isinstance(self.type, click.Path) else variable)(str(self.envvar), os.environ)
 
 
 class _Option(_FromVariable, click.Option):

@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
 import coxless_deprecated as deprecated
-from coxless.launcher.environment.variables import path_variable
+from coxless.protocol.variables import path_variable
 
 EVENTS = {
     "epoch_began": "A new list of participants holds: ranks have joined or left, or an update has failed. `seconds`: "
@@ -83,7 +83,7 @@ def happened(
     logger.log(level, message, *arguments, extra={"event": event, "details": details}, stacklevel=2)
     for listener in listeners:
         listener(event, details)
-    path = path_variable(FILE)
+    path = path_variable(FILE, os.environ)
     if path:
         told = message % arguments if arguments else message
         _write(path, {"time": round(time.time(), 3), "event": event, **details, "message": told})

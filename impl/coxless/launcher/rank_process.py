@@ -13,10 +13,10 @@ import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from coxless.launcher.environment.variables import set_default, variable
 from coxless.launcher.output import OutputForwarder
 from coxless.launcher.torch_environment import quiet_torch
 from coxless.protocol.values import parse_member
+from coxless.protocol.variables import set_default, variable
 from coxless.runtime.config import REJOIN_TIMEOUT
 from coxless.runtime.run_identity import without_run
 from coxless.stores.address import TcpAddress, is_local, parse
@@ -65,7 +65,7 @@ def rank_environment(
         "TORCHELASTIC_RUN_ID": run_id or "none",  # as torchrun does for a run without a name
         **({"COXLESS_RUN_ID": run_id} if run_id else {}),
         "COXLESS_STORE": store,
-        REJOIN_TIMEOUT: variable(REJOIN_TIMEOUT) or ("60" if max_restarts > 0 else "0"),
+        REJOIN_TIMEOUT: variable(REJOIN_TIMEOUT, os.environ) or ("60" if max_restarts > 0 else "0"),
     }
 
 

@@ -22,12 +22,12 @@ from typing import Self
 
 from coxless.events import happened
 from coxless.launcher.dead_marks import DeadMarker, expect_ranks, mark_dead
-from coxless.launcher.environment.variables import variable
 from coxless.launcher.events import NEVER_JOINED, Event, Exited, Kind, RestartPolicy, backoff
 from coxless.launcher.output import OnLine, OutputForwarder, print_line
 from coxless.launcher.rank_process import RankProcess, rank_environment
 from coxless.launcher.signals import handling
 from coxless.launcher.store_server import SupervisedServer
+from coxless.protocol.variables import variable
 from coxless.runtime.config import RESCUE
 from coxless.runtime.recording import Recorder, recorder_from_env
 from coxless.runtime.run_identity import wanted_run, without_run
@@ -391,7 +391,7 @@ class Supervisor:
             run_id=self.run_id,
         )
         environment[RESCUE] = str(self._folder / _RESCUE_FOLDER)
-        if len(self._ranks) > 1 and variable("OMP_NUM_THREADS") is None:
+        if len(self._ranks) > 1 and variable("OMP_NUM_THREADS", os.environ) is None:
             environment["OMP_NUM_THREADS"] = "1"  # as torchrun does; otherwise each rank uses all cores
         state.process = RankProcess(
             rank, self.command, {**environment, **self._environment}, self._forwarder, self._folder

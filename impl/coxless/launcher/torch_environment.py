@@ -10,7 +10,7 @@ slow resolver each lookup takes seconds.
 import os
 from collections.abc import MutableMapping
 
-from coxless.launcher.environment.variables import set_default
+from coxless.protocol.variables import set_default
 
 QUIET = {
     # Without log lines there are no lookups. Otherwise wait(10 ms) took 5 s now and then.

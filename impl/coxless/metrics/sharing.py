@@ -15,8 +15,8 @@ import time
 from itertools import count
 from pathlib import Path
 
-from coxless.launcher.environment.variables import path_variable
 from coxless.metrics.catalogue import Key, Numbers
+from coxless.protocol.variables import path_variable
 
 logger = logging.getLogger(__name__)
 
@@ -31,12 +31,12 @@ _failed: set[str] = set()
 
 def leaves_numbers() -> bool:
     """Whether somebody wants the numbers of this process."""
-    return path_variable(FOLDER) is not None
+    return path_variable(FOLDER, os.environ) is not None
 
 
 def leave(totals: Numbers, states: Numbers) -> None:
     """Write the numbers of this process, in place of those that it wrote before."""
-    folder = path_variable(FOLDER)
+    folder = path_variable(FOLDER, os.environ)
     if folder is None:
         return
     path = os.path.join(folder, f"{_BEGAN:020}-{os.getpid()}.json")

@@ -12,7 +12,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
-from coxless.launcher.environment import variables
+from coxless.protocol import variables
 from coxless.protocol.values import MOST_RANKS
 
 logger = logging.getLogger(__name__)

@@ -20,12 +20,12 @@ from torch.distributed import Store
 
 from coxless.errors import CoxlessError, CrewEndedError, IterationTimeoutError, StoreUnreachableError, SupersededError
 from coxless.events import happened
-from coxless.launcher.environment.variables import path_variable, variable
 from coxless.metrics.catalogue import ITERATION, RUN
 from coxless.metrics.counts import COUNTS
 from coxless.protocol import Decision, RankState, advance, enter, keys
 from coxless.protocol.notes import ProcessNote
 from coxless.protocol.values import Flag, Member, parse_published, parse_record, published_text
+from coxless.protocol.variables import path_variable, variable
 from coxless.runtime.abandoned_ranks import still_away
 from coxless.runtime.config import Settings, Timing, World, world_from
 from coxless.runtime.driver import Driver
@@ -480,7 +480,7 @@ class Crew:
 
     def _announce(self, member: Member) -> None:
         """Start the heartbeats of the incarnation just taken, and tell the supervisor which member this process is."""
-        path = path_variable("COXLESS_MEMBER_FILE")
+        path = path_variable("COXLESS_MEMBER_FILE", os.environ)
         if path and not self._of_hosts:
             try:
                 with open(path, "a", encoding="ascii") as file:
@@ -578,7 +578,7 @@ class LeaveCallbacks:
     def add(self, callback: Callable[[BaseException | None], None], crew: AbstractContextManager[object]) -> None:
         """Hold the callback until `call`. So long `crew` is held too, if it has to leave at exit."""
         self._callbacks.append(callback)
-        if self._leaves_at_exit is None and self._on_main_thread and variable("RANK") is not None:
+        if self._leaves_at_exit is None and self._on_main_thread and variable("RANK", os.environ) is not None:
             self._leaves_at_exit = crew
             try:
                 # Runs before the other threads are joined. From Python 3.12 on, `atexit` is too late to start one.

@@ -10,9 +10,9 @@ import signal
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from coxless.launcher.environment.variables import variable
 from coxless.protocol import Operation, RankState
 from coxless.protocol.operations import CompareSet
+from coxless.protocol.variables import variable
 from coxless.runtime.driver import Observer
 
 Strike = Callable[[], object]

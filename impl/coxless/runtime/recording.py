@@ -29,9 +29,9 @@ from pathlib import Path
 from typing import Any
 
 from coxless.errors import CoxlessError
-from coxless.launcher.environment.variables import path_variable, size_variable
 from coxless.protocol import Decision, Operation, RankState
 from coxless.protocol.values import encode_members
+from coxless.protocol.variables import path_variable, size_variable
 
 logger = logging.getLogger(__name__)
 

@@ -17,7 +17,6 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from coxless.errors import CorruptStoreError, OtherRunError
-from coxless.launcher.environment.variables import variable
 from coxless.protocol import keys
 from coxless.protocol.values import (
     DEAD,
@@ -29,6 +28,7 @@ from coxless.protocol.values import (
     parse_record,
     parse_signatures,
 )
+from coxless.protocol.variables import variable
 from coxless.runtime.failure_detector import FailureDetector
 from coxless.stores.connection import Connection
 

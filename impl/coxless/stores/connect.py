@@ -8,7 +8,7 @@ from datetime import timedelta
 from torch.distributed import PrefixStore, Store
 
 from coxless.errors import UnfitStoreError
-from coxless.launcher.environment.variables import bad_value, variable
+from coxless.protocol.variables import bad_value, variable
 from coxless.stores.address import TcpAddress, host_and_port, kind_at, normalized, parse, redacted
 from coxless.stores.kinds import UNREGISTERED
 from coxless.stores.listening import bind, listen

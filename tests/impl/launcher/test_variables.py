@@ -11,8 +11,8 @@ from click.testing import CliRunner
 
 import coxless
 from coxless.cli import main
-from coxless.launcher.environment.variables import path_variable, set_default, size_variable, variable
 from coxless.launcher.supervisor import Supervisor
+from coxless.protocol.variables import path_variable, set_default, size_variable, variable
 from coxless.runtime.config import Settings, World, world_from
 from coxless.runtime.recording import recorder_from_env
 from coxless.runtime.run_identity import Wanted, wanted_run

@@ -14,8 +14,8 @@ from types import TracebackType
 from typing import Any, Self
 
 from coxless.errors import CoxlessError, StoreUnreachableError
-from coxless.launcher.environment.variables import path_variable
 from coxless.launcher.rank_process import with_parent_death_signal
+from coxless.protocol.variables import path_variable
 from coxless.stores.listening import bind
 
 _no_proxy = urllib.request.build_opener(urllib.request.ProxyHandler({}))
@@ -26,7 +26,7 @@ _MEMORY = Path("/dev/shm")  # in memory, so measurements on it say nothing about
 
 def find_etcd() -> str | None:
     """The path of the program: COXLESS_ETCD, or `etcd` on the PATH; None if there is none."""
-    return shutil.which(path_variable("COXLESS_ETCD") or "etcd")
+    return shutil.which(path_variable("COXLESS_ETCD", os.environ) or "etcd")
 
 
 class LocalEtcd:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 import time
 from collections.abc import Callable, Generator
 from typing import Any
@@ -15,7 +16,7 @@ from coxless.errors import (
     IterationTimeoutError,
     StoreUnreachableError,
 )
-from coxless.launcher.environment.variables import variable
+from coxless.protocol.variables import variable
 from coxless.runtime.config import REJOIN_TIMEOUT
 from coxless.training.data.generators import Generators
 from coxless.training.driver import crew_effects, recovery, step_effects
@@ -170,7 +171,7 @@ class Driver(Context):
         waiting = Waiting.ALWAYS if self.policy.keeps_ranks else Waiting.BETWEEN_CALLS
         if not (self.rejoin_timeout and hasattr(crew, "await_return")):
             waiting = Waiting.NEVER
-        elif variable(REJOIN_TIMEOUT) is None:  # nobody has promised a restart
+        elif variable(REJOIN_TIMEOUT, os.environ) is None:  # nobody has promised a restart
             waiting = Waiting.IN_COLLECTIVES
         self.machine = self.machine._replace(rank=rank, waiting=waiting)
         if hasattr(crew, "member"):  # a rank of a crew of hosts is none, and has no rank file with these decisions

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import logging
+import os
 import time
 
 from coxless.errors import (
     CollectiveError,
     NoProgressError,
 )
-from coxless.launcher.environment.variables import variable
+from coxless.protocol.variables import variable
 from coxless.training.driver.attempt import Attempt
 from coxless.training.driver.context import FLUSH, Context
 from coxless.training.driver.journal import Entry, scalars
@@ -127,7 +128,7 @@ def work(rank: Context) -> Event:
     elif now.kind is Kind.CLOSE:
         # For a rank that dies after it has left the crew. Each launcher has a folder of its own.
         final = rank.journal.final
-        if final is not None and final.copied and (now.first or variable("LOCAL_RANK") == "0"):
+        if final is not None and final.copied and (now.first or variable("LOCAL_RANK", os.environ) == "0"):
             rank.storage.rescue(lambda: rank.journal.at_last_call() or {}, final=True)
         loops = [entry for entry in rank.journal.entries if entry.kind == Kind.LOOP]
         total = loops[-1].total if loops else 0

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import logging
+import os
 import zlib
 from collections import Counter
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-from coxless.launcher.environment.variables import path_variable
+from coxless.protocol.variables import path_variable
 from coxless.runtime.config import RESCUE
 from coxless.stores.torch_stores import address, base_of
 from coxless.training.group.crew_interface import CrewLike
@@ -29,7 +30,7 @@ class Storage:
     def __init__(self, state: TrainingState, saver: Saver | None, crew: CrewLike) -> None:
         self._state = state
         self.saver = saver
-        rescue = path_variable(RESCUE)
+        rescue = path_variable(RESCUE, os.environ)
         self._rescue = Checkpoints(Path(rescue, _name_of(crew)), keep=1) if rescue else None
 
     def save(self, state: Callable[[], Mapping[str, Any]], *, wait: bool = True) -> None:

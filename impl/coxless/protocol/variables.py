@@ -1,10 +1,9 @@
-"""Reads environment variables. Every variable of the library is read here, so all follow the same rules.
+"""Parses what a launcher says in the environment. Every variable of the library is read here, by the same rules.
 
 An empty or blank variable is not set: that is what `NAME=$UNSET` in a job script or a template leaves. Space around a
 value, such as the carriage return of a file from Windows, is not part of it. Only a path is taken as it is.
 """
 
-import os
 import re
 from collections.abc import Mapping, MutableMapping
 from fractions import Fraction
@@ -12,18 +11,17 @@ from fractions import Fraction
 _SIZE = re.compile(r"([0-9]{1,18}(?:\.[0-9]{1,9})?) *(?:([kmgt])(?:i?b|i)?|b)?", re.ASCII | re.IGNORECASE)
 
 
-def variable(name: str, environ: Mapping[str, str] | None = None) -> str | None:
-    """The value without the space around it, or None if it is not set. `environ`: instead of `os.environ`."""
-    return (os.environ if environ is None else environ).get(name, "").strip() or None
+def variable(name: str, environ: Mapping[str, str]) -> str | None:
+    """The value without the space around it, or None if it is not set."""
+    return environ.get(name, "").strip() or None
 
 
-def path_variable(name: str, environ: Mapping[str, str] | None = None) -> str | None:
+def path_variable(name: str, environ: Mapping[str, str]) -> str | None:
     """The value as it is, since the name of a file may end with a space, or None if it is not set."""
-    environ = os.environ if environ is None else environ
     return environ[name] if variable(name, environ) else None
 
 
-def size_variable(name: str, default: int, environ: Mapping[str, str] | None = None) -> int:
+def size_variable(name: str, default: int, environ: Mapping[str, str]) -> int:
     """A number of bytes, such as 4096, 64M, 64MB, 64MiB or 1.5g. Every unit is a power of 1024.
 
     Raises:
