@@ -12,11 +12,13 @@ from coxless_model.pictures.scene import Broken, Scene, Step
 from coxless_model.proof.concrete import Concrete
 from coxless_model.proof.effects import alive, has_record
 from coxless_model.proof.obligation import Obligation
-from coxless_model.proof.scope import OUTSIDE
+from coxless_model.proof.scope import OUTSIDE, TIED
 from coxless_model.proof.solving.counterexample import Counterexample
 from coxless_model.proof.solving.solved import Solved
 from coxless_model.proof.solving.solvers import SOLVERS, Verdict
 from coxless_model.proof.state import PROCESS, Record, State
+from coxless_model.proof.ties.chains import CLOSING
+from coxless_model.proof.ties.refinement import ACTION
 from coxless_model.spec import values
 from coxless_model.spec.values import Listed, Member, Signature
 
@@ -49,8 +51,19 @@ def summary(whole: Sequence[Solved], mutant: str | None) -> RenderableType:
     solvers = " and ".join(f"{name} {SOLVERS[name].version}" for name in whole[0].answers)
     seconds = sum(answer.seconds for answer in answers)
     size = f"{len(whole)} obligations, each put to {solvers}: {seconds:.1f} s of processor time"
-    scope = f"Not proved, but searched within bounds: {', '.join(OUTSIDE)}."
-    return Group(Text(f"{mutant or 'hardened'}: {said}", style=f"bold {COLORS[verdict]}"), size, scope)
+    tied = [TIED] if mutant is None and verdict is Verdict.PROVED else []
+    scope = f"Not proved, but searched within bounds: {'; '.join(OUTSIDE)}."
+    return Group(Text(f"{mutant or 'hardened'}: {said}", style=f"bold {COLORS[verdict]}"), size, *tied, scope)
+
+
+def refusal(error: Exception) -> RenderableType:
+    """A step function does what symbols refuse."""
+    return Group(
+        Text(str(error)),
+        "",
+        Text("hardened: not proved: the model may depend on a size", style=f"bold {COLORS[Verdict.REFUTED]}"),
+        "A step has to treat all members of a list alike. docs/explanation/proof.md lists what it may use.",
+    )
 
 
 def opened(whole: Sequence[Solved]) -> RenderableType:
@@ -98,7 +111,8 @@ def told(found: Counterexample, obligation: Obligation, reason: str) -> Renderab
     before = dict(words.facts(found.before))
     parts: list[RenderableType] = [Text(f"{obligation.action} breaks {obligation.conjunct!r}", style="bold")]
     parts += [reason] if reason else []
-    parts += [_table("a state that the invariant allows", before.items()), ""]
+    closing = obligation.action in (ACTION + step for step in CLOSING)  # most of these go without the invariant
+    parts += [_table("a state before it" if closing else "a state that the invariant allows", before.items()), ""]
     if found.actor is not None:
         parts.append(f"{text(found.actor)} takes the step {obligation.action}.")
     if found.after is not None:

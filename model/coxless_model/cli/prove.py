@@ -15,13 +15,14 @@ from rich.progress import Progress as Bar
 from coxless_model.cli import report
 from coxless_model.cli.bounds import mutant_named
 from coxless_model.cli.picture import format_of, save
-from coxless_model.cli.proof_report import disagreement, drawn, opened, summary, told, verdict_of
+from coxless_model.cli.proof_report import disagreement, drawn, opened, refusal, summary, told, verdict_of
 from coxless_model.proof import CONJUNCTS, Obligation, obligations
 from coxless_model.proof.solving.counterexample import counterexample
 from coxless_model.proof.solving.known import KnownAnswers, usual_file
 from coxless_model.proof.solving.solved import NOT_ASKED, OnAnswer, Solved, solve, unsolved
 from coxless_model.proof.solving.solvers import SOLVERS, Verdict
 from coxless_model.proof.ties import refinement
+from coxless_model.proof.ties.symbols import Refused
 from coxless_model.runs.configuration import BUDGETS
 from coxless_model.spec.mutants import Mutant
 
@@ -64,8 +65,8 @@ def prove(context: click.Context, /, what: str, solvers: tuple[str, ...], **opti
     it, or that a step function of the model takes only such steps. Two solvers, z3 and cvc5, have to prove every
     obligation. If one does not hold, a state and a step show why.
 
-    Exit code: 0 all obligations are proved, 1 one of them does not hold, 2 wrong usage, 3 undetermined: a solver gave
-    up or reached its limit, or Ctrl-C ended it.
+    Exit code: 0 all obligations are proved, 1 one of them does not hold, or a step function cannot run for all sizes,
+    2 wrong usage, 3 undetermined: a solver gave up or reached its limit, or Ctrl-C ended it.
     """
     guard = None if what == "hardened" else _mutant(what).guard
     if options["picture"] is not None:
@@ -75,6 +76,9 @@ def prove(context: click.Context, /, what: str, solvers: tuple[str, ...], **opti
             asked = all_obligations(guard)
     except ValueError as error:
         raise click.UsageError(str(error)) from None
+    except Refused as error:
+        report.to_console(refusal(error))
+        context.exit(EXIT[Verdict.REFUTED])
     except KeyboardInterrupt:
         click.echo("Interrupted before the first answer.")
         context.exit(EXIT[Verdict.UNKNOWN])
@@ -94,8 +98,9 @@ def prove(context: click.Context, /, what: str, solvers: tuple[str, ...], **opti
 
 
 def all_obligations(guard: str | None) -> tuple[Obligation, ...]:
-    """Those of the invariant; for the protocol itself, also those that its step functions give."""
-    return (*obligations(guard), *(each.written() for each in (refinement.questions() if guard is None else ())))
+    """Those of the invariant; for the protocol itself, also those that its step functions give. Raises Refused."""
+    tied = [each.written() for each in refinement.questions()] if guard is None else []
+    return (*obligations(guard), *tied)
 
 
 def _mutant(name: str) -> Mutant:

@@ -12,6 +12,14 @@ OUTSIDE: dict[str, str] = {
     "a store that stays small (L3)": (
         "The proof shows that no key is deleted too early. That each is deleted at some time is checked within bounds."
     ),
+    "the model's store, environment and ghost": (
+        "The proof has its own text for the store's operations, the faults, the choice of the next step and the "
+        "guarantees. `coxless refinement` and the tests compare it with the model's, with two or three ranks."
+    ),
+    "the library's conformance to the model": (
+        "The proof is about the model. The library replays the model's transitions, and its `close` is compared with "
+        "the model's on random barriers of up to 200 members."
+    ),
 }
 """What is not proved -> why, and what there is in its place."""
 
@@ -27,9 +35,18 @@ ASSUMED: dict[str, str] = {
     ),
     "the steps": (
         "The invariant is proved of relations. The model's own step functions run on symbolic values, and the solvers "
-        "prove that each of their paths consists of these relations. Only within bounds is that checked of "
-        "`read_arrived` and `read_heartbeat` with its `close`, which loop over lists, and of what the environment and "
-        "the ghost do."
+        "prove that each of their paths consists of these relations."
+    ),
+    "collections": (
+        "On values the steps use Python's own tuples, sets and dictionaries, and on symbols formulas that are to mean "
+        "the same. The one exception is `Indexed`, a tuple with a fast `in`: `coxless prove` refuses any change of its "
+        "text."
     ),
 }
 """What the proof rests on."""
+
+TIED = (
+    "The step functions of the model ran on lists of any size, with `read_arrived`, `read_heartbeat`, `close` and "
+    "their helpers. Trusted: Python's own collections, and `Indexed` of spec/values.py, whose text is unchanged."
+)
+"""What `coxless prove` says of the model when all is proved."""

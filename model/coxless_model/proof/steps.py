@@ -331,10 +331,25 @@ class Candidates(NamedTuple):
 
 
 def closing(setting: Setting, s: State, p: Value, epoch: Value) -> Formula:
-    """16. The epoch names the list of the newest incarnation of each rank that has come, and the barrier can close."""
-    of = Candidates(s, p)
-    there, listed = of.there, s.listed
+    """16. The epoch names the next list, and the barrier can close."""
+    of, listed = Candidates(s, p), s.listed
     kept = And(equal(epoch, s.epoch(p)), not setting.guards("state_in_epoch"))
+    return And(
+        newest_there(setting, s, p, epoch),
+        s.every(
+            lambda m: Implies(
+                listed(epoch, m),
+                equal(s.listed_holder(epoch, m), And(Not(of.signed(m, "j")), setting.guards("tell_holders"))),
+            )
+        ),
+        Or(kept, equal(s.since(epoch), s.k(p) + 1)),
+        enough(setting, s, p, epoch),
+    )
+
+
+def newest_there(setting: Setting, s: State, p: Value, epoch: Value) -> Formula:
+    """16. The epoch lists the newest incarnation of each rank that has come."""
+    there, listed = Candidates(s, p).there, s.listed
 
     def newest(m: Value) -> Formula:
         seat = s.seat(epoch, s.rank(m))
@@ -346,13 +361,12 @@ def closing(setting: Setting, s: State, p: Value, epoch: Value) -> Formula:
         s.every(lambda m, n: Implies(And(listed(epoch, m), there(n)), Not(s.newer(n, m))))
         if setting.guards("newest")
         else True,
-        s.every(
-            lambda m: Implies(
-                listed(epoch, m),
-                equal(s.listed_holder(epoch, m), And(Not(of.signed(m, "j")), setting.guards("tell_holders"))),
-            )
-        ),
-        Or(kept, equal(s.since(epoch), s.k(p) + 1)),
+    )
+
+
+def enough(setting: Setting, s: State, p: Value, epoch: Value) -> Formula:
+    """16. The list has min_ranks members. The first one has all ranks, unless the join timeout has passed."""
+    return And(
         s.size(epoch) >= s.min_ranks() if setting.guards("min_ranks") else True,
         Or(s.k(p) > 0, s.size(epoch) >= s.ranks(), s.join_timeout(p), not setting.guards("founding")),
     )

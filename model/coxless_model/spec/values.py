@@ -97,7 +97,7 @@ def newest(members: Iterable[Member]) -> tuple[Member, ...]:
 
 
 class Indexed(tuple[Member, ...]):
-    """A tuple for which `in` takes constant time."""
+    """A tuple for which `in` takes constant time. The proof takes it for a tuple, and checks this text."""
 
     @cached_property
     def _set(self) -> frozenset[Member]:

@@ -7,37 +7,57 @@ invariant holds, some steps of the proof are possible that leave the same proces
 
 from __future__ import annotations
 
-import math
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from functools import cache, partial
 from typing import Any, NamedTuple
 
+import z3
+
 from coxless_model.proof import concrete
-from coxless_model.proof.effects import Setting, catch_up
 from coxless_model.proof.invariant import CONJUNCTS
-from coxless_model.proof.logic import MODE, OVER, And, Formula, Implies, Or, Value, equal, is_value_of
-from coxless_model.proof.scripts import ACTOR, CHOICE, Question, known_before
-from coxless_model.proof.state import RECORD, State, any_state
-from coxless_model.proof.steps import STEPS, ways
-from coxless_model.proof.ties.replies import Outside, execute, of_symbols, of_terms
-from coxless_model.proof.ties.symbols import List, Path, Symbol, paths, plain, step_functions
-from coxless_model.spec import process, step_table
+from coxless_model.proof.logic import (
+    MEMBER,
+    MODE,
+    OVER,
+    TRUTH,
+    And,
+    Formula,
+    Implies,
+    Not,
+    Or,
+    Value,
+    equal,
+    is_value_of,
+)
+from coxless_model.proof.scripts import ACTOR, CHOICE, Question, known_before, known_of_names
+from coxless_model.proof.state import RECORD, State
+from coxless_model.proof.steps import STEPS
+from coxless_model.proof.ties import sets
+from coxless_model.proof.ties.chains import CLOSING, before, chains
+from coxless_model.proof.ties.replies import Beat, execute, of_symbols, of_terms
+from coxless_model.proof.ties.sets import FLAGS, List, Many, Size
+from coxless_model.proof.ties.source import Functions, Yielded
+from coxless_model.proof.ties.symbols import ENDLESS, Opaque, Outside, Path, Refused, Symbol, paths, plain
+from coxless_model.spec import hardened, process, recovery, step_table
 from coxless_model.spec.process import Process
 from coxless_model.spec.store import REPLYLESS
+from coxless_model.spec.values import Signature
 
 ACTION = "the model's "
 """Begins the name of the step in an obligation of this file."""
-LOOPS = ("read_arrived", "read_heartbeat")
-"""The steps that loop over a list. They are held against the proof within bounds only."""
 AS = concrete.AS | {"stopped": OVER}
 """Places of the model -> where the proof has such a process."""
-RUN = ("take_incarnation", *(step for step in STEPS if step not in LOOPS), *concrete.AS, "clean_up")
+RUN = ("take_incarnation", *STEPS, *concrete.AS, "clean_up")
 """The steps that run on symbols."""
 KNOWLEDGE = ("mode", "member", "flag", "holds", "signed", "full", "beating", "join_timeout")
 """The fields that a process has under the same name in the model and in the proof."""
-MOST_STEPS = 3
-"""How many steps of the proof may follow each other in one step of the model, besides a fault."""
+PASSED_ON: dict[str, Any] = {name: Opaque(f"`{name}`") for name in ("conn", "wrote", "queue", "kept")}
+"""What a closer has, of any size, and has to leave as it is."""
+CLOSED = ("goes on to write_members", "goes on to await_full")
+"""After `close`, each path is a question of its own: cvc5 takes far longer for all at once."""
+SUSPECTED = z3.Function("suspected", MEMBER, TRUTH)
+"""Whom the actor has found silent so far. No step of the proof reads it."""
 
 
 class Result(NamedTuple):
@@ -49,30 +69,38 @@ class Result(NamedTuple):
     """The connection broke in this step."""
     broken: Formula = False
     """It is broken, and the process has not noticed it."""
+    way: str | None = None
+    """How the step of the proof has to go, by the reply."""
 
 
-def questions(missing: tuple[str, ...] = (), steps: tuple[str, ...] = RUN) -> Iterator[Question]:
+def questions(
+    missing: tuple[str, ...] = (), steps: tuple[str, ...] = RUN, changed: Mapping[str, str] | None = None
+) -> Iterator[Question]:
     """A question for each step, and each place at which it may leave the process.
 
     Args:
         missing: The guards that the model lacks. The proof keeps them.
         steps: Which steps of the model to run.
+        changed: The name of a module of the model -> a source to take in the place of its own.
+
+    Raises:
+        Refused: A step cannot run on symbols. The message has the lines.
     """
-    endless: Any = math.inf
-    setting = process.Setting(endless, endless, endless, missing=missing)
-    functions, s = step_functions(), _state()
+    functions, s = Functions(changed or {}), before()
+    declared = "".join(f"{each.sexpr()}\n" for each in (SUSPECTED, *sets.LAST, *(one.decl() for one in sets.PICKED)))
     for step in steps:
         found: dict[str, list[tuple[Formula, Result | str]]] = defaultdict(list)
-        for condition, ran in paths(s, partial(_run, functions, setting, step), _hint(s)):
-            result = ran or "a branch that was not run"
-            found[_outcome(result)].append((condition, result))
+        for condition, ran in paths(s, partial(_run, functions, missing, step), _hint(s)):
+            if (result := ran or "a branch that was not run") != IDLE:
+                found[_outcome(result)].append((condition, result))
         for outcome, those in found.items():
-            yield Question(ACTION + step, outcome, known_before(), partial(_all_admitted, step, those))
-
-
-@cache
-def _state() -> State:
-    return any_state()
+            # With the invariant, which these do not need, the solvers give up on most counterexamples at `close`.
+            given = (known_of_names() if step in CLOSING and outcome.startswith("goes") else known_before()) + declared
+            if step in CLOSING and outcome in CLOSED:
+                for place, one in enumerate(those, 1):
+                    yield Question(ACTION + step, f"{outcome} ({place})", given, partial(_all_admitted, step, [one]))
+            else:
+                yield Question(ACTION + step, outcome, given, partial(_all_admitted, step, those))
 
 
 def _hint(s: State) -> Formula:
@@ -96,34 +124,55 @@ def _outcome(result: Result | str) -> str:
 # --- The model --------------------------------------------------------------------------------------------------------
 
 
-def _run(functions: dict[str, Any], setting: process.Setting, step: str, path: Path) -> Result | str:
-    """One path through a step, with the faults of a connection as in `spec/environment.py`."""
-    s, p = path.state, _process(path, step)
-    function = functions[step_table.STEPS[step].__name__ if step in step_table.STEPS else step]
+IDLE = "no move for a member that is not missing"
+"""The one result of which nothing has to be shown."""
+
+
+def _run(functions: Functions, missing: tuple[str, ...], step: str, path: Path) -> Result | str:
+    """One path through a step. A text says what it did that it never may."""
     try:
-        *others, last = function(setting, Symbol(path, s.rank(ACTOR)), p)
-        move = next((each for each in others if path.either()), last)
-        if step in ("take_incarnation", "clean_up"):
-            store, reply = execute(path, ACTOR, move.op)
-            return Result(store, move.then(reply))
-        if path.branch(s.broken(ACTOR)) or path.either():  # the request is lost
-            if move.op[0] in REPLYLESS:
-                return Result(s, move.then(None), lost=True, broken=True)
-            return Result(s, functions["disconnected"](setting, p, move, 0), lost=True)
+        return _result(functions, missing, step, path)
+    except (Outside, AssertionError) as error:
+        return sets.failure(error)
+    except Exception as error:  # whatever it is, this path has no result, and nothing is known of it
+        raise Refused(f"`{step}` cannot run for all sizes: {functions.located(error)}") from error
+
+
+def _result(functions: Functions, missing: tuple[str, ...], step: str, path: Path) -> Result | str:
+    """With the faults of a connection as in `spec/environment.py`."""
+    s, p = path.state, _process(path, step)
+    sizes: Any = (Size(path, s.ranks()), Size(path, s.min_ranks()), ENDLESS, Opaque("`lag`"))
+    setting = process.Setting(*sizes)._replace(missing=missing)
+    function = functions.on(path, step_table.STEPS.get(step, hardened.clean_up))
+    disconnected = functions.on(path, recovery.disconnected)
+    moves = function(setting, Symbol(path, s.rank(ACTOR)), p)
+    if not isinstance(moves, Yielded):
+        raise Refused("it is no generator")
+    if not (found := list(moves.take())):
+        return IDLE if step == "read_heartbeat" and not path.branch(s.unheard(ACTOR, CHOICE.member)) else "no move"
+    move = next((each for each in found[:-1] if path.either()), found[-1])
+    if step in CLOSING and (move.name, move.note, move.cost) != (step, "", ""):
+        return "a move of another name, or at a cost"
+    if step in ("take_incarnation", "clean_up"):
         store, reply = execute(path, ACTOR, move.op)
-        if move.op[0] not in REPLYLESS and path.either():  # the reply is lost
-            return Result(store, functions["disconnected"](setting, p, move, 0), lost=True)
         return Result(store, move.then(reply))
-    except Outside as error:
-        return str(error)
-    except AssertionError:
-        return "a failed assertion"
+    if path.branch(s.broken(ACTOR)) or path.either():  # the request is lost
+        if move.op[0] in REPLYLESS:
+            return Result(s, move.then(None), lost=True, broken=True)
+        return Result(s, disconnected(setting, p, move, 0), lost=True)
+    store, reply = execute(path, ACTOR, move.op)
+    if move.op[0] not in REPLYLESS and path.either():  # the reply is lost
+        return Result(store, disconnected(setting, p, move, 0), lost=True)
+    if step == "read_heartbeat" and not isinstance(reply, Beat):
+        return "another operation than to read a heartbeat"
+    way = ("beating" if reply.beating else "silent") if isinstance(reply, Beat) else None
+    return Result(store, move.then(reply), way=way)
 
 
 def _process(path: Path, step: str) -> Process:
     """Any process that stands at this step. `_same_process` shows that each step leaves one of this form."""
     s = path.state
-    symbol: Any = partial(Symbol, path)
+    symbol: Any = partial(sets.symbol, path)
     if step == "take_incarnation":
         path.assume(And(CHOICE.number >= 0, CHOICE.number <= s.highest(s.rank(ACTOR))))  # its floor, a ghost
         return process.start(0)
@@ -135,7 +184,7 @@ def _process(path: Path, step: str) -> Process:
     if step == "create_register":
         return Process(step, 0, symbol(ACTOR), **fields)
     record, coming = of_symbols(path, s.record(ACTOR)), of_symbols(path, s.next(ACTOR))
-    return Process(
+    p = Process(
         step,
         0,
         symbol(ACTOR),
@@ -147,69 +196,45 @@ def _process(path: Path, step: str) -> Process:
         wrote=(symbol(CHOICE.epoch),),  # the steps only ask whether one epoch is among them
         **fields,
     )
+    if step == "read_heartbeat":
+        looked: dict[str, Any] = {
+            "signatures": sets.signatures(path, partial(_has_read, s)),
+            "unheard": sets.members(path, partial(s.unheard, ACTOR)),
+            "suspected": sets.members(path, SUSPECTED),
+        }
+        p = p._replace(rival=None, **looked)
+    return p._replace(**PASSED_ON) if step in CLOSING else p
 
 
-# --- The proof --------------------------------------------------------------------------------------------------------
-
-
-class Chain(NamedTuple):
-    """Steps of the proof, one after the other."""
-
-    guard: Formula
-    after: State
-
-    def then(self, step: str) -> Iterator[Chain]:
-        for way in ways(Setting(), self.after, ACTOR, CHOICE, step):
-            if way.after is not None and way.guard is not False:
-                yield Chain(And(self.guard, way.guard), way.after)
-
-
-@cache
-def _chains(step: str, lost: bool) -> tuple[Chain, ...]:
-    """What a step of the model may consist of. Any steps of the proof would do: these are the ones that it needs."""
-    nothing = Chain(True, _state())
-    if lost:
-        whole = _chains(step, False)
-        return (*whole, *(later for chain in whole for later in chain.then("lose_connection")))
-    found, last = [nothing, *nothing.then("end")], [] if step in AS else list(nothing.then(step))
-    for _ in range(MOST_STEPS):
-        found += last
-        last = [later for chain in last for later in _at_once(step, chain)]
-    return tuple(found)
-
-
-def _at_once(step: str, chain: Chain) -> Iterator[Chain]:
-    """The steps for which the model needs no operation of its own."""
-    at = chain.after.at(ACTOR)
-    if not isinstance(at, str):
-        return
-    if at == "await_barrier":  # the reply to the arrival is never old
-        yield from chain._replace(after=catch_up(chain.after, ACTOR)).then(at)
-    elif at == "read_members" or (step == "arrive" and at in ("count_in", "sign")):
-        yield from chain.then(at)
+def _has_read(s: State, m: Value, flag: str) -> Formula:
+    """A closer that has heard a heartbeat forgets the signatures. In the proof it no longer looks at them."""
+    return And(Not(s.beating(ACTOR)), s.signatures(ACTOR, m, flag))
 
 
 # --- Both -------------------------------------------------------------------------------------------------------------
 
 
 def _all_admitted(step: str, those: list[tuple[Formula, Result | str]]) -> Formula:
-    return And(*(Implies(condition, _admitted(step, result)) for condition, result in those))
+    try:
+        return And(*(Implies(condition, _admitted(step, result)) for condition, result in those))
+    except Exception as error:  # a size in the place of an iteration, for example
+        raise Refused(f"`{step}` leaves a process with a field of another type: {error}") from error
 
 
 def _admitted(step: str, result: Result | str) -> Formula:
     if isinstance(result, str):
         return False
-    s, q = _state(), result.process
+    s, q = before(), result.process
     named: Formula = True
     if step == "take_incarnation":  # the actor is whoever has the name that this process has taken
         assert q.me is not None
         named = And(equal(s.rank(ACTOR), plain(q.me.rank)), equal(s.number(ACTOR), plain(q.me.number)))
     options = []
-    for chain in _chains(step, result.lost):
+    for chain in chains(step, result.lost, result.way):
         same = True if step == "clean_up" else _same_process(chain.after, result)
         if same is not False:
             options.append(And(chain.guard, same, _same_store(chain.after, result.store)))
-    return Implies(named, Or(*options))
+    return Implies(named, And(Or(*options), _beside_the_proof(result) if step in CLOSING else True))
 
 
 @cache
@@ -225,13 +250,14 @@ def _same_process(s: State, result: Result) -> Formula:
     if there is False or at == OVER:
         return there
     fields = {name: getattr(q, name) for name in KNOWLEDGE}
-    parts = [there, (q.record is None) == (at == "create_register"), _may_delete(s, q)]
+    parts = [there, (q.record is None) == (at == "create_register"), _may_delete(s, q), _same_sets(s, q)]
     if q.record is not None:
         fields |= of_terms(q.record)._asdict() | {"knows": q.members is not None, "broken": result.broken}
         parts.append(equal(plain(q.me), ACTOR))
         if q.members is not None:
             members: Any = q.members
-            parts.append(equal(plain(members.epoch) if isinstance(members, List) else s.genesis(), fields["epoch"]))
+            epoch = members.of.term if isinstance(members, List) else s.genesis()
+            parts += [isinstance(members, List) or _is_empty(members), equal(epoch, fields["epoch"])]
     if at == "read_members":
         parts.append(equal(plain(q.mode), "join" if q.pending is None else "learn"))
     parts.append((q.proposal is not None) == (at == "propose_new_epoch"))
@@ -240,8 +266,65 @@ def _same_process(s: State, result: Result) -> Formula:
     return And(*parts, *(equal(_field(s, name), plain(value)) for name, value in fields.items()))
 
 
+def _is_empty(them: Any) -> bool:
+    return type(them) is tuple and not them
+
+
+def _exactly(them: Any, flags: tuple[str, ...], wanted: Callable[..., Formula]) -> Formula:
+    """The collection has these members; or, with flags, these signatures."""
+    if not isinstance(them, Many) and not _is_empty(them):
+        return False
+
+    def has(m: Value, *flag: str) -> Formula:
+        if not isinstance(them, Many):
+            return False
+        member = sets.symbol(them.path, m)
+        return them.holds(Signature(member, *flag) if flag else member)
+
+    def only(m: Value) -> Formula:
+        kind = Signature if flags else Symbol
+        entries = them.at(m) if isinstance(them, Many) else []
+        return And(*(Not(there) for there, each in entries if type(each) is not kind or (flags and not _flagged(each))))
+
+    ways = [(flag,) for flag in flags] or [()]
+    return sets.every(lambda m: And(only(m), *(equal(has(m, *flag), wanted(m, *flag)) for flag in ways)))
+
+
+def _flagged(signature: Signature) -> bool:
+    return type(signature.flag) is str and signature.flag in FLAGS
+
+
+def _same_sets(s: State, q: Process) -> Formula:
+    if q.at != "read_heartbeat":
+        return _is_empty(q.signatures) and _is_empty(q.unheard)
+    return And(_exactly(q.signatures, FLAGS, partial(_has_read, s)), _exactly(q.unheard, (), partial(s.unheard, ACTOR)))
+
+
+def _beside_the_proof(result: Result) -> Formula:
+    """What a closer does with the fields that the proof does not have."""
+    s, q = before(), result.process
+    if result.lost or q.at == "stopped":
+        return True
+
+    def suspected(m: Value) -> Formula:
+        kept = And(result.way == "silent", Not(s.beating(ACTOR)), q.at != "await_full")
+        return And(kept, Or(SUSPECTED(m), equal(m, CHOICE.member)))
+
+    def successor(m: Value, than: Value) -> Formula:
+        return And(Or(*(s.shown_arrived(ACTOR, s.k(ACTOR), m, flag) for flag in FLAGS)), s.newer(m, than))
+
+    parts = [all(getattr(q, name) is it for name, it in PASSED_ON.items()), _exactly(q.suspected, (), suspected)]
+    parts += [q.renewal == 0, *(each.generation == 0 for each in (q.record, q.proposal) if each is not None)]
+    parts.append((q.rival is not None) == (q.at == "check_incarnation"))
+    if (rival := plain(q.rival)) is not None:
+        parts += [successor(rival, ACTOR), s.every(lambda m: Not(successor(m, rival)))]
+    return And(*parts)
+
+
 def _may_delete(s: State, q: Process) -> Formula:
     """The proof lets a list be gone at any time, and the register never."""
+    if q.queue is PASSED_ON["queue"]:
+        return True
     return And(*(key[0] == "members" or (len(key) > 1 and s.due(ACTOR, plain(key[1]))) for key in q.queue))
 
 

@@ -11,18 +11,30 @@ from typing import Any
 from coxless_model.proof import state
 from coxless_model.proof.effects import shown_register
 from coxless_model.proof.logic import And, Formula, Implies, Not, Or, Value, equal
+from coxless_model.proof.scripts import CHOICE
 from coxless_model.proof.state import State, put
-from coxless_model.proof.ties.symbols import Length, List, Path, Record, Symbol, plain
+from coxless_model.proof.ties.sets import Epoch, List, Size, signatures, symbol
+from coxless_model.proof.ties.symbols import Opaque, Outside, Path, Record, Symbol, plain
 from coxless_model.spec.store import PROBE, THERE, Operation
 
 
-class Outside(Exception):
-    """The model does something for which the proof has no words. The solvers have to show that it never does."""
+class Beat(Opaque):
+    """What a heartbeat tells. The proof knows no difference between silent, left and dead."""
+
+    what = "a heartbeat"
+
+    def __init__(self, beating: bool) -> None:
+        self.beating = beating
+
+    def __eq__(self, other: object) -> bool:
+        return self.beating if isinstance(other, str) and other == "beating" else bool(super().__eq__(other))
+
+    __hash__ = Opaque.__hash__
 
 
 def of_symbols(path: Path, record: state.Record) -> Record:
     """The proof's record as one of the model."""
-    fields: list[Any] = [Symbol(path, each) for each in record]
+    fields: list[Any] = [symbol(path, each) for each in record]
     return Record(0, *fields)
 
 
@@ -40,21 +52,26 @@ def execute(path: Path, p: Value, operation: Operation) -> tuple[State, Any]:
             return (s.set_register(of_terms(desired)), desired) if found == expected else (s, found)
         case ("read", ("register",)):
             return s, of_symbols(path, shown_register(s, p))
-        case ("read", ("members", Symbol() as epoch)):
+        case ("read", ("members", Epoch() as epoch)):
             return s, epoch.members if path.either() else PROBE
-        case ("set", ("members", Symbol() as epoch), List() as members) if members.epoch == epoch:
+        case ("set", ("members", Epoch() as epoch), List() as members) if members.of == epoch:
             return s, None
+        case ("read", ("arrived", k)):
+            signed = signatures(path, lambda m, flag: s.shown_arrived(p, plain(k), m, flag))
+            return s, signed if signed else PROBE
+        case ("read", ("heartbeat", member)) if member == Symbol(path, CHOICE.member):
+            return s, Beat(path.either())
         case ("read", ("incarnation", rank)) if path.branch(equal(plain(rank), s.rank(p))):
             return s, Symbol(path, s.shown_counter(p))
         case ("add", ("incarnation", rank), amount):
             total = s.counter(plain(rank)) + plain(amount)
             return s.but(counter=put(s.counter, total, None, plain(rank))), Symbol(path, total)
-        case ("append", ("arrived", k), (member, flag)):
+        case ("append", ("arrived", k), (member, flag)) if flag != "":
             return s.but(arrived=lambda *x: Or(s.arrived(*x), _is(x, k, member, flag))), None
-        case ("barrier", ("count", k), Length(List() as members)):
+        case ("barrier", ("count", k), Size(of=List() as members)):
             after = s.but(counted=lambda *x: Or(s.counted(*x), _is(x, k, p)))
             return after, _released(path, members, lambda m: after.counted(plain(k), m))
-        case ("barrier_reply", ("count", k), Length(List() as members)):
+        case ("barrier_reply", ("count", k), Size(of=List() as members)):
             return s, _released(path, members, lambda m: s.shown_counted(p, plain(k), m))
         case ("wait", ("full", _)):
             return s, THERE if path.either() else None
@@ -72,5 +89,5 @@ def _is(place: tuple[Value, ...], *these: Any) -> Formula:
 
 def _released(path: Path, members: List, counted: Any) -> str | None:
     """The count has reached the length of the list if every member was counted: see `the count` in `scope.py`."""
-    s, epoch = path.state, members.epoch.term
+    s, epoch = path.state, members.of.term
     return THERE if path.branch(s.every(lambda m: Implies(s.listed(epoch, m), counted(m)))) else None

@@ -1,24 +1,44 @@
-"""Symbolic values, on which the step functions of the model run unchanged.
+"""Symbolic values, on which the step functions of the model run.
 
 Where a function branches on such a value, it takes one side, and is run again for the other. `paths` gives each result
-with the condition under which it comes about.
+with the condition under which it comes about. What a symbol cannot answer for all sizes, it refuses.
 """
 
 from __future__ import annotations
 
-import math
 import operator
 from collections.abc import Callable, Iterator
-from types import FunctionType
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 import z3
 
-from coxless_model.proof.logic import FLAG, And, Formula, Not, Value, equal, is_value_of, symbolic
+from coxless_model.proof.logic import (
+    FLAG,
+    MEMBER,
+    NUMBER,
+    TRUTH,
+    And,
+    Formula,
+    Not,
+    Value,
+    equal,
+    is_value_of,
+    symbolic,
+)
 from coxless_model.proof.state import State
-from coxless_model.spec import hardened, recovery, values
+from coxless_model.spec import values
 
 T = TypeVar("T")
+EFFORT = 50_000
+"""The most that z3 may do to rule out a branch, in its own unit. Where it gives up, the branch is run."""
+
+
+class Refused(Exception):
+    """The model does something that has no meaning on symbols, so nothing is proved of it."""
+
+
+class Outside(Exception):
+    """The model does something for which the proof has no words. The solvers have to show that it never does."""
 
 
 class Path:
@@ -32,6 +52,8 @@ class Path:
         """The beginnings of the paths that branch off from this one."""
         self.impossible: list[Formula] = []
         """The conditions of the branches that need no run."""
+        self.used: list[str] = []
+        """What a run may use only so often, as often as it has."""
         self._planned, self._solver = planned, solver
         self._taken: list[bool] = []
         self._decided: dict[int, bool] = {}
@@ -49,8 +71,34 @@ class Path:
         return self._decided[condition.get_id()]
 
     def assume(self, condition: Formula, holds: bool = True) -> None:
-        self._decided[condition.get_id()] = holds
+        if symbolic(condition):
+            self._decided[condition.get_id()] = holds
         self.conditions.append(condition if holds else Not(condition))
+
+    def use(self, what: str, most: int) -> int:
+        """How often the run has done this before. It is something that has one result for the whole run."""
+        if self._solver is None:
+            raise Refused(f"it takes {what} for each member of a list")
+        if (before := self.used.count(what)) == most:
+            raise Refused(f"it takes {what} more than {'once' if most == 1 else f'{most} times'}")
+        self.used.append(what)
+        return before
+
+    def cases(self, body: Callable[[], T]) -> list[tuple[Formula, T]]:
+        """Every way through the body of a loop, with its condition. The path itself takes none of its branches."""
+        outside = dict(vars(self))
+        found: list[tuple[Formula, T]] = []
+        waiting: list[list[bool]] = [[]]
+        try:
+            while waiting:
+                self.conditions, self.others, self._taken, self._solver = [], [], [], None
+                self._planned, self._decided = waiting.pop(), dict(outside["_decided"])
+                result = body()
+                found.append((And(*self.conditions), result))
+                waiting += self.others
+        finally:
+            vars(self).update(outside)
+        return found
 
     def _choose(self, possible: Callable[[bool], bool]) -> bool:
         if len(self._taken) < len(self._planned):
@@ -62,7 +110,7 @@ class Path:
 
     def _possible(self, condition: Formula) -> bool:
         whole = And(*self.conditions, condition)
-        if self._solver.check(whole) == z3.unsat:
+        if self._solver is not None and self._solver.check(whole) == z3.unsat:
             self.impossible.append(whole)
             return False
         return True
@@ -75,6 +123,8 @@ def paths(state: State, run: Callable[[Path], T], hint: Formula) -> Iterator[tup
     nothing rests on the hint.
     """
     solver = z3.SimpleSolver()
+    solver.set("rlimit", EFFORT)
+    solver.set("mbqi", False)  # it only helps to find that a branch is possible
     solver.add(hint)
     waiting: list[list[bool]] = [[]]
     while waiting:
@@ -85,6 +135,36 @@ def paths(state: State, run: Callable[[Path], T], hint: Formula) -> Iterator[tup
         waiting += path.others
 
 
+def _refusing(doing: str) -> Callable[..., Any]:
+    def refuse(self: Opaque, *_: Any, **__: Any) -> NoReturn:
+        raise Refused(f"it {doing} {self.what}")
+
+    return refuse
+
+
+class Opaque:
+    """A value that can only be passed on. Python would answer some of these questions by itself, and wrongly."""
+
+    def __init__(self, what: str) -> None:
+        self.what = what
+
+    def __getattr__(self, name: str) -> Any:
+        raise Refused(f"it asks for `{name}` of {self.what}")
+
+    __eq__ = __lt__ = __le__ = __gt__ = __ge__ = _refusing("compares")
+    __add__ = __radd__ = __sub__ = __rsub__ = __or__ = __ror__ = __neg__ = __index__ = _refusing("computes with")
+    __bool__ = _refusing("branches on")
+    __hash__ = _refusing("hashes")
+    __iter__ = _refusing("goes one by one through")
+    __contains__ = _refusing("searches")
+    __getitem__ = _refusing("takes a slice or an index of")
+    __call__ = _refusing("calls")
+
+
+ENDLESS = Opaque("the last iteration")
+"""The model stops looking at `setting.iterations`. The proof never does."""
+
+
 def plain(value: Any) -> Value:
     """The term of a symbol. Any other value stands for itself."""
     return value.term if isinstance(value, Symbol) else value
@@ -92,46 +172,76 @@ def plain(value: Any) -> Value:
 
 def _order(compare: Callable[[Any, Any], Any]) -> Callable[[Symbol, Any], bool]:
     def compared(self: Symbol, other: Any) -> bool:
-        # The model stops looking at `setting.iterations`, which is infinite here.
-        return self.path.branch(compare(0 if other is math.inf else self.term, plain(other)))
+        if other is ENDLESS:
+            return bool(compare(0, 1))
+        return self.path.branch(compare(*self.numbers(other, "orders")))
 
     return compared
 
 
-class Symbol:
-    """A number, a truth value, a flag, a mode, a member or an epoch."""
+class Symbol(Opaque):
+    """A number, a truth value, a flag, a mode, a rank, a member or an epoch."""
 
     def __init__(self, path: Path, term: Value) -> None:
         self.path, self.term = path, term
 
+    @property
+    def what(self) -> str:  # type: ignore[override]
+        sort = str(self.term.sort())
+        return {"Int": "a number", "Bool": "a truth value", "Epoch": "an epoch"}.get(sort, f"a {sort.lower()}")
+
+    def is_a(self, sort: Any) -> bool:
+        return bool(self.term.sort().eq(sort))
+
     def __bool__(self) -> bool:
-        return self != "" if self.term.sort().eq(FLAG) else self.path.branch(self.term)
+        if self.is_a(FLAG):
+            return self != ""
+        return self.path.branch(self.term) if self.is_a(TRUTH) else bool(super().__bool__())
 
     def __eq__(self, other: object) -> bool:
-        if isinstance(other, str) and not is_value_of(other, self.term.sort()):
-            return False
-        return self.path.branch(equal(self.term, plain(other)))
+        return self.path.branch(self.equals(other))
 
-    def __hash__(self) -> int:
-        return int(self.term.hash())  # the steps use a dictionary only to queue no key twice, which would do no harm
+    __hash__ = Opaque.__hash__
 
-    __lt__, __gt__, __ge__ = map(_order, (operator.lt, operator.gt, operator.ge))
+    def equals(self, other: Any) -> Formula:
+        if isinstance(other, str):
+            return is_value_of(other, self.term.sort()) and equal(self.term, other)
+        constant = {bool: TRUTH, int: NUMBER}.get(type(other))
+        sort = other.term.sort() if isinstance(other, Symbol) else constant
+        if sort is None or not self.is_a(sort):
+            raise Refused(f"it compares {self.what} with {described(other)}")
+        return equal(self.term, plain(other))
+
+    def numbers(self, other: Any, doing: str) -> tuple[Value, Value]:
+        if not self.is_a(NUMBER) or not (type(other) is int or (isinstance(other, Symbol) and other.is_a(NUMBER))):
+            raise Refused(f"it {doing} {self.what} and {described(other)}")
+        return self.term, plain(other)
+
+    __lt__, __le__, __gt__, __ge__ = map(_order, (operator.lt, operator.le, operator.gt, operator.ge))
 
     def __add__(self, other: Any) -> Symbol:
-        return Symbol(self.path, self.term + plain(other))
+        return Symbol(self.path, operator.add(*self.numbers(other, "adds")))
 
     def __sub__(self, other: Any) -> Symbol:
-        return Symbol(self.path, self.term - plain(other))
+        return Symbol(self.path, operator.sub(*self.numbers(other, "subtracts")))
 
-    @property
-    def number(self) -> Symbol:
-        """Of a member."""
-        return Symbol(self.path, self.path.state.number(self.term))
+    def __getitem__(self, place: Any) -> Any:
+        """The fields of a member. Its nonce is 0 until the store loses its data."""
+        if not self.is_a(MEMBER):
+            return super().__getitem__(place)
+        s = self.path.state
+        return (Symbol(self.path, s.rank(self.term)), Symbol(self.path, s.number(self.term)), 0)[place]
 
-    @property
-    def members(self) -> List:
-        """Of an epoch."""
-        return List(self)
+    def __getattr__(self, name: str) -> Any:
+        if name in values.Member._fields and self.is_a(MEMBER):
+            return self[values.Member._fields.index(name)]
+        return super().__getattr__(name)
+
+
+def described(value: Any) -> str:
+    if isinstance(value, Opaque):
+        return value.what
+    return f"the constant {value}" if isinstance(value, int | float) else f"a {type(value).__name__}"
 
 
 class Record(values.Record):
@@ -149,46 +259,4 @@ class Record(values.Record):
         return not self == other
 
     def __hash__(self) -> int:
-        return 0
-
-
-# --- The second implementation of lists -------------------------------------------------------------------------------
-
-
-class List:
-    """The members of an epoch, however many they are. A loop over them raises TypeError."""
-
-    def __init__(self, epoch: Symbol) -> None:
-        self.epoch = epoch
-
-
-class Length(NamedTuple):
-    """How many members a list has."""
-
-    of: List
-
-
-def _listed_as(members: List, member: Symbol) -> Symbol | None:
-    path = member.path
-    return member if path.branch(path.state.listed(members.epoch.term, member.term)) else None
-
-
-def _newest_of_my_rank(p: Any, others: List | tuple[()]) -> Symbol | None:
-    if not isinstance(others, List):
-        return None
-    path, epoch, me = p.me.path, others.epoch.term, p.me.term
-    s = path.state
-    there = path.branch(s.some(lambda m: And(s.listed(epoch, m), s.newer(m, me))))
-    return Symbol(path, z3.Const("rival", me.sort())) if there else None
-
-
-LISTS = {"names": lambda them: them, "len": Length, "listed_as": _listed_as, "newest_of_my_rank": _newest_of_my_rank}
-
-
-def step_functions() -> dict[str, Any]:
-    """The functions of `hardened.py` and `recovery.py` by their names: the same code, which finds `LISTS` here."""
-    found = vars(hardened) | vars(recovery) | LISTS
-    for name, function in found.items():
-        if isinstance(function, FunctionType) and function.__module__ in (hardened.__name__, recovery.__name__):
-            found[name] = FunctionType(function.__code__, found, name, function.__defaults__)
-    return found
+        raise Refused("it hashes a record")

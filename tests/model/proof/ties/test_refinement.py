@@ -7,16 +7,14 @@ import z3
 
 from coxless_model.proof.solving.examples import has_small_example
 from coxless_model.proof.state import any_state
-from coxless_model.proof.ties.refinement import LOOPS, RUN, questions
-from coxless_model.proof.ties.symbols import Path, Symbol, paths, step_functions
-from coxless_model.spec import hardened
+from coxless_model.proof.ties.refinement import RUN, questions
+from coxless_model.proof.ties.symbols import Path, Symbol, paths
 from coxless_model.spec.step_table import STEPS
 
 
-def test_what_runs_on_symbols_is_the_code_of_the_model() -> None:
-    assert step_functions()["propose_same_epoch"].__code__ is hardened.propose_same_epoch.__code__
+def test_every_step_runs_on_symbols_or_is_never_reached() -> None:
     never = {"renew_incarnation", "restore_members", "restore_register", "look_at_count", "done"}
-    assert STEPS.keys() - {*RUN, *LOOPS} == never  # no obligation holds for a path that leads to one of these
+    assert STEPS.keys() - set(RUN) == never  # no obligation holds for a path that leads to one of these
 
 
 def test_each_branch_is_run_or_left_to_be_proved_impossible() -> None:
@@ -44,6 +42,9 @@ def test_each_branch_is_run_or_left_to_be_proved_impossible() -> None:
         ("fresh_count", "count_in", "goes on to await_barrier"),
         ("membership", "read_members", "goes on to arrive"),
         ("keep_vote", "await_full", "goes on to recover after a lost message"),
+        ("superseded", "read_arrived", "goes on to read_heartbeat"),
+        ("replaced", "read_arrived", "goes on to read_heartbeat"),
+        ("listen", "read_heartbeat", "goes on to read_heartbeat"),
         ("incarnation", "take_incarnation", "goes on to create_register"),
     ],
 )
