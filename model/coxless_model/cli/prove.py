@@ -13,7 +13,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, TextColumn, TimeElapsed
 from rich.progress import Progress as Bar
 
 from coxless_model.cli import report
-from coxless_model.cli.bounds import mutant_named
+from coxless_model.cli.bounds import mutant_named, spelled
 from coxless_model.cli.picture import format_of, save
 from coxless_model.cli.proof_report import disagreement, drawn, opened, refusal, summary, told, verdict_of
 from coxless_model.proof import CONJUNCTS, Obligation, obligations
@@ -68,6 +68,7 @@ def prove(context: click.Context, /, what: str, solvers: tuple[str, ...], **opti
     Exit code: 0 all obligations are proved, 1 one of them does not hold, or a step function cannot run for all sizes,
     2 wrong usage, 3 undetermined: a solver gave up or reached its limit, or Ctrl-C ended it.
     """
+    what = spelled(what)
     guard = None if what == "hardened" else _mutant(what).guard
     if options["picture"] is not None:
         format_of(options["picture"])
@@ -160,7 +161,4 @@ def _show_counterexample(obligation: Obligation, mutant: str | None, picture: Pa
         save(format_of(picture)(drawn(found, obligation, reason)), picture)
         click.echo(f"The picture is {picture}.")
     if mutant is not None:
-        click.echo(
-            f"`coxless check {mutant}` looks for a run that leads to damage. `coxless trace --corpus DIR` writes it to "
-            f"DIR/mutants/without_{mutant}.itf.json, and `coxless picture` draws it.\n"
-        )
+        click.echo(f"`coxless check {mutant}` looks for a run that leads to damage, and saves it as a trace.\n")

@@ -13,6 +13,7 @@ from rich.progress import Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
 from coxless_model.cli.bounds import bounds, system_asked_for
 from coxless_model.cli.verify import JOBS, Job
 from coxless_model.proof.ties.graph import Comparison, Transition, all_transitions, walked_transitions
+from coxless_model.runs import names
 from coxless_model.spec.environment import Hardened, hardened
 
 NOT_PROVED = ("store_losses", "stale_reads")
@@ -43,6 +44,7 @@ def refinement(context: click.Context, /, what: str, sample: int | None, seed: i
 
     Exit code: 0 they agree, 1 they do not, 2 wrong usage, 3 Ctrl-C ended it.
     """
+    what = names.find(what, ["verified"]) or what
     if what == "verified" and any(value not in (None, False) for value in options.values()):
         raise click.UsageError("`verified` has its own bounds: leave out the options for them, or say `hardened`")
     systems = verified() if what == "verified" else _one(what, options)
