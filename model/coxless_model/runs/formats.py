@@ -117,6 +117,14 @@ def with_recorded_ghost(state: Any, recorded: Any, version: int, *, mutant: bool
     return {**state, "ghost": ghost | {name: old[name] for name in changed if type(old.get(name)) is type(ghost[name])}}
 
 
+def reported(state: Any) -> set[str]:
+    """The properties of which the ghost of a state has noted a violation."""
+    match state:
+        case {"ghost": {"wrong": {"#tup": list(violations)}}}:
+            return {str(each.get("property")) for each in violations if isinstance(each, Mapping)}
+    return set()
+
+
 def _says_overlooked(violation: Any) -> bool:
     return isinstance(violation, Mapping) and str(violation.get("what")).endswith("was overlooked")
 

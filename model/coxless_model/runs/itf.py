@@ -269,9 +269,13 @@ def _migrated(system: System, trace: TraceFile, version: int, name: str) -> Trac
     run = execute(system, trace, version)
     if isinstance(run, Deviation):
         raise CorruptTrace(f"{name}: {run}")
-    return trace_file(
+    today = trace_file(
         system, run, title=trace.title, prose=trace.prose, broken=trace.broken, wrong=trace.wrong, loop=trace.loop
     )
+    if trace.broken in formats.reported(trace.states[-1]) - formats.reported(today.states[-1]):
+        note = f"An earlier model took this run for a violation of {trace.broken}. Today's model does not."
+        return today._replace(prose=f"{trace.prose} {note}".lstrip(), broken="", wrong="")
+    return today
 
 
 class _Reader:

@@ -1,6 +1,7 @@
 """A trace opens however it was saved, and one that is false or past a limit is refused with the reason."""
 
 import json
+import lzma
 import os
 import subprocess
 import sys
@@ -43,6 +44,14 @@ def test_a_file_is_the_same_trace_however_it_was_saved(how, tmp_path):
     for name, text in (("without_founding", text_of("without_founding")), ("two_winners", of_version_1)):
         (path := tmp_path / "saved.json").write_bytes(SAVED[how](text))
         assert open_trace(str(path))[1:] == open_trace(name)[1:]
+
+
+def test_a_violation_that_only_an_earlier_model_saw_opens_without_its_claim(tmp_path):
+    released = Path(__file__).parents[2] / "releases" / "1943258" / "stale_promise.itf.json.xz"
+    (path := tmp_path / "old.json").write_bytes(lzma.decompress(released.read_bytes()))
+    file = open_trace(str(path)).file
+    assert (file.broken, file.wrong) == ("", "")
+    assert file.prose.endswith("An earlier model took this run for a violation of L2. Today's model does not.")
 
 
 def test_the_order_of_a_set_does_not_matter():
