@@ -98,7 +98,6 @@ SECTIONS = (
     ),
     Section("Validation of recordings", "See [conformance.md](../explanation/conformance.md).", ("validation",)),
     Section("The cost of recording", "See [conformance.md](../explanation/conformance.md).", ("recording",)),
-    Section("Changed recordings", "See [conformance.md](../explanation/conformance.md).", ("changed_recordings",)),
 )
 INTRODUCTION = """<!-- Written by `python -m bench.publish`. Do not edit. -->
 # Measured

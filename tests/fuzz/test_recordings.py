@@ -133,19 +133,19 @@ def test_a_spoilt_recording_gets_a_verdict(recorded: Path, tmp_path: Path, which
     verdict = validate(folder)
     assert verdict.lines >= 0
     done: Any = CliRunner().invoke(command, [str(folder)])
-    assert done.exit_code in (0, 1, 3, 4), done.output  # 4: a changed reply can look like the fault of the store
-    assert (done.exit_code == 0) == verdict.holds
+    assert done.exit_code == verdict.code, done.output
+    assert done.output.endswith(f"verdict: {verdict.word}\n")
 
 
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture], deadline=None, max_examples=30)
-@given(st.from_regex(r"(rank|supervisor)?[0-9a-z.\-]{0,12}\.jsonl", fullmatch=True), st.binary(max_size=60))
-@example("rank.jsonl", b"{}\n")
-@example("rank0.7.jsonl", b"")
-def test_a_file_that_is_nobodys_is_told(recorded: Path, tmp_path: Path, name: str, content: bytes) -> None:
+@given(st.from_regex(r"(rank[0-9]|supervisor)\.[0-9]{1,4}\.[0-9]{1,4}\.jsonl", fullmatch=True), st.binary(max_size=60))
+@example("rank.jsonl", b'{"n":0,"t":"start"}')
+@example("rank0.7.jsonl", b'{"n":0,"t":"start"}')
+def test_a_recording_that_is_nobodys_is_told(recorded: Path, tmp_path: Path, name: str, content: bytes) -> None:
     folder = tmp_path / "more"
     shutil.rmtree(folder, ignore_errors=True)
     shutil.copytree(recorded, folder)
-    (folder / name).write_bytes(content + b"\n")
+    (folder / name).write_bytes(content + b"\n?\n")
     verdict = validate(folder)
-    assert not verdict.holds
+    assert verdict.word == "unreadable"
     assert any(flaw.file == name for flaw in verdict.flaws), verdict.flaws

@@ -5,10 +5,9 @@ model's nonces and generations are small integers. Each has a fixed text with th
 no memory and gives the same text in every run.
 """
 
-import json
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from contextlib import suppress
 from functools import lru_cache
-from pathlib import Path
 from typing import Any, TypeVar
 
 from coxless.errors import CorruptStoreError
@@ -201,6 +200,16 @@ def reply(action: Action) -> object:
 LAST_WORDS = {"dead": DEAD, "left": LEFT}
 
 _LISTS = keys.members("")
+_ASKED_OF = {
+    "Add": ("incarnation",),
+    "Set": ("members", "full"),
+    "Append": ("arrived",),
+    "CompareSet": ("register",),
+    "Barrier": ("count",),
+    "Read": ("register", "members", "arrived", "incarnation"),
+    "Wait": ("full",),
+}
+"""The kinds of keys to which the protocol applies each operation."""
 UNLISTED = "nobody recorded the members list"
 
 
@@ -216,29 +225,26 @@ class Words:
     def __init__(self) -> None:
         self._epochs: dict[str, model.Epoch] = {"0": model.Epoch(0, ())}
         self._names: dict[model.Epoch, str] = {}
+        self._lists: dict[tuple[str, str], model.Members] = {}
+        self._signed: dict[str, model.Signature] = {}
+        self._signatures: dict[str, model.Signatures] = {}
         self._records: dict[str, model.Record] = {}
         self._members: dict[Member, model.Member] = {}
         self._numbers: dict[str, int] = {}
 
-    def learn_lists(self, path: Path) -> None:
-        """Learn every members list that a file contains.
+    def learn_lists(self, lines: Iterable[dict[str, Any]]) -> None:
+        """Learn every members list that the lines contain.
 
         Invalid lines are skipped here. They are reported when the validator reads them.
         """
-        with path.open("rb") as file:
-            for line in file:
-                if _LISTS.encode() not in line and b'"members"' not in line:
-                    continue
-                try:
-                    fields = json.loads(line)
-                    if fields["t"] == "decision":
-                        self._learn(fields["record"].split(" ")[3], fields["members"])
-                    elif fields.get("o") == "Set":
-                        self._learn(fields["a"][0].removeprefix(_LISTS), fields["a"][1])
-                    elif fields.get("o") == "Read" and fields.get("r"):
-                        self._learn(fields["a"][0].removeprefix(_LISTS), fields["r"])
-                except (ValueError, KeyError, TypeError, IndexError, AttributeError, CorruptStoreError, RecursionError):
-                    continue
+        for fields in lines:
+            with suppress(ValueError, IndexError, CorruptStoreError):
+                match fields:
+                    case {"t": "decision", "record": str(record), "members": str(text)}:
+                        self._learn(record.split(" ")[3], text)
+                    case {"o": "Set", "a": [str(key), str(text)]} | {"o": "Read", "a": [str(key)], "r": str(text)}:
+                        if key.startswith(_LISTS):
+                            self._learn(key.removeprefix(_LISTS), text)
 
     def _learn(self, name: str, text: str) -> None:
         if name not in self._epochs:
@@ -260,9 +266,21 @@ class Words:
         return self.member(parse_member(text))
 
     def members(self, epoch: str, text: str) -> model.Members:
-        known = self._epochs.get(epoch)
-        listed = tuple(model.Listed(self.member(one), holds) for one, holds in parse_list(epoch, text))
-        return known.members if known is not None and known.members == listed else listed
+        if (epoch, text) not in self._lists:
+            listed = (model.Listed(self.member(one), holds) for one, holds in parse_list(epoch, text))
+            self._lists[epoch, text] = tuple(listed)
+        return self._lists[epoch, text]
+
+    def signatures(self, k: int, text: str) -> model.Signatures:
+        if text not in self._signatures:
+            *whole, rest = text.split(",")
+            if rest:
+                parse_signatures(k, text)  # raises
+            for each in {*whole} - self._signed.keys():
+                ((one, flag),) = parse_signatures(k, f"{each},")
+                self._signed[each] = model.Signature(self.member(one), flag)
+            self._signatures[text] = tuple(sorted({self._signed[each] for each in whole}))
+        return self._signatures[text]
 
     def epoch(self, name: str) -> model.Epoch:
         if name not in self._epochs:
@@ -298,8 +316,7 @@ class Words:
             case "members":
                 return self.members(self._names[key[1]], text)
             case "arrived":
-                signed = {model.Signature(self.member(one), flag) for one, flag in parse_signatures(key[1], text)}
-                return tuple(sorted(signed))
+                return self.signatures(key[1], text)
         return int(text)
 
     def operation(self, kind: str, arguments: list[Any], reply: Any) -> tuple[tuple[Any, ...], Any]:
@@ -309,6 +326,10 @@ class Words:
                 raise ValueError(f"the reply must be true, false or null: whether the member is suspected: {reply!r}")
             return ("read", ("heartbeat", self.member(parse_member(arguments[0])))), reply
         key = self.key(arguments[0])
+        if key[0] not in _ASKED_OF.get(kind, key[0]):
+            raise ValueError(f"the protocol has no {kind} of {arguments[0]!r}")
+        if kind in ("Add", "Barrier") and not (type(arguments[1]) is int and isinstance(reply, int | None)):
+            raise TypeError(f"{kind} takes and gives numbers")
         match kind:
             case "Add":
                 return ("add", key, arguments[1]), reply

@@ -2,9 +2,9 @@
 
 With COXLESS_TRACE=DIR each process writes a file of its own there. A line is written with one write() and O_APPEND,
 after the operation has its reply. So a killed process loses at most the line of the operation (or of the fast path) in
-flight, or leaves a torn line at the end. Times are CLOCK_MONOTONIC (ns), which all processes of one host share. A file
-ends at COXLESS_TRACE_LIMIT bytes (64 MiB by default), or when the disk is full, with a line that says so. Without
-COXLESS_TRACE nothing is written, and no clock is read.
+flight, or leaves a torn line at the end. Times are CLOCK_MONOTONIC (ns), which all processes of one host share; the
+start line names the clock. A file ends at COXLESS_TRACE_LIMIT bytes (64 MiB by default), or when the disk is full, with
+a line that says so. Without COXLESS_TRACE nothing is written, and no clock is read.
 
     {"n": 7, "t": "op", "s": "sign", "o": "Append", "a": ["global_iteration_barrier:4:arrived", "0.1-ab.f,"],
      "r": null, "b": 8115…, "e": 8115…}
@@ -19,12 +19,15 @@ compare_set of the register from x to d with its reply r, the wake by the winner
 file of its own, with what it saw of the processes, in lines of the kind event.
 """
 
+import hashlib
 import json
 import logging
 import os
+import platform
 import threading
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -38,6 +41,15 @@ logger = logging.getLogger(__name__)
 LIMIT = 64 * 1024 * 1024
 SUFFIX = ".jsonl"
 now = time.monotonic_ns
+
+
+def clock_name() -> str:
+    """The same for all processes whose CLOCK_MONOTONIC is the same: of one boot and one time namespace."""
+    facts = b""
+    for path in ("/proc/sys/kernel/random/boot_id", "/proc/self/timens_offsets"):
+        with suppress(OSError):
+            facts += Path(path).read_bytes()
+    return hashlib.sha256(facts or platform.node().encode()).hexdigest()[:8]
 
 
 class Recorder:
@@ -109,7 +121,7 @@ class Recorder:
     def start(self, state: RankState) -> None:
         """Log that the process begins."""
         world = {"rank": state.rank, "world_size": state.world_size, "min_ranks": state.min_ranks, "nonce": state.nonce}
-        self.write("start", **world, b=now())
+        self.write("start", **world, clock=clock_name(), b=now())
 
     def vote(self, state: RankState) -> None:
         """Log that an advance begins, with this vote on the present iteration."""

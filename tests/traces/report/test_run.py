@@ -78,14 +78,17 @@ def test_a_rank_that_froze_after_its_own_part_is_the_one_that_was_gone(tmp_path:
     assert (wait.iteration.number, wait.rank, wait.waited / MS, wait.absent) == (2, 1, 90 - (51 + 55) / 2, True)
 
 
-def test_clocks_of_two_machines_are_not_compared(tmp_path: Path) -> None:
+def test_the_same_rank_was_slow_if_another_machine_has_another_clock(tmp_path):
     small_run(tmp_path)
-    for path in tmp_path.glob("rank2.*"):
+    before = read_run(tmp_path)
+    for path in tmp_path.glob("*2.*.*.jsonl"):
         lines = [json.loads(line) for line in path.read_text().splitlines()]
-        moved = [{name: value - 10**9 if name in "be" else value for name, value in line.items()} for line in lines]
+        moved = [{name: value + 10**15 if name in "be" else value for name, value in line.items()} for line in lines]
         path.write_text("".join(json.dumps(line) + "\n" for line in moved))
-    with pytest.raises(ValueError, match="do not fit together, as if they came from several machines"):
-        read_run(tmp_path)
+    after = read_run(tmp_path)
+    assert (before.estimated, after.estimated) == (False, True)
+    assert [wait.rank for wait in after.waits] == [wait.rank for wait in before.waits]
+    assert after.ended - after.began == pytest.approx(before.ended - before.began, abs=2 * MS)
 
 
 def test_damaged_lines_are_left_out(tmp_path: Path) -> None:

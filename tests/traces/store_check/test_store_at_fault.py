@@ -198,7 +198,7 @@ def test_a_recording_that_cannot_be_read_says_nothing_of_the_store(folder: Path,
     (path,) = folder.glob("rank0.*")
     rewrite(path, 4, t="guess")
     verdict = validate(folder)
-    assert (verdict.word, verdict.faults) == ("rejected", ())
+    assert (verdict.word, verdict.faults) == ("unreadable", ())
 
 
 def test_such_a_recording_is_not_mutated(folder: Path, server: StoreServer) -> None:

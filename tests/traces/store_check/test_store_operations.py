@@ -5,9 +5,10 @@ from pathlib import Path
 from typing import Any
 
 from coxless.protocol import keys
+from coxless_traces.recordings.files import read_folder
 from coxless_traces.recordings.ranks import FOREVER
-from coxless_traces.recordings.supervisors import read_supervisors
-from coxless_traces.store_check.operations import Cut, History, read_history
+from coxless_traces.recordings.supervisors import supervisors_of
+from coxless_traces.store_check.operations import Cut, History, history_of
 
 Line = dict[str, Any]
 START: Line = {"t": "start", "rank": 0, "world_size": 1, "min_ranks": 1, "nonce": "ab", "b": 1}
@@ -32,7 +33,8 @@ def read(folder: Path, *lines: Line, supervisors: tuple[tuple[Line, ...], ...] =
     files |= {f"supervisor.{number}.1.jsonl": events for number, events in enumerate(supervisors)}
     for name, some in files.items():
         (folder / name).write_text("".join(json.dumps({"n": n, **line}) + "\n" for n, line in enumerate(some)))
-    history = read_history(folder, read_supervisors(folder))
+    run, _ = read_folder(folder)
+    history = history_of(run, supervisors_of(run))
     assert history is not None
     return history
 
@@ -108,3 +110,10 @@ def test_when_a_file_is_full_what_others_see_is_not_judged_any_more(tmp_path: Pa
     history = read(tmp_path, *lines)
     assert times(history) == [("read", 10, 15, True), ("read", 18, FOREVER, False)]
     assert not history.whole
+
+
+def test_a_reply_that_arrives_after_the_death_was_seen_is_of_the_store_that_died(tmp_path):
+    supervisor = (event("store_started", 1), event("store_died", 22), event("store_restarted", 28))
+    lines = (asked("Read", 20, "key", reply="a"), asked("Read", 30, "key"))
+    history = read(tmp_path, *lines, supervisors=(supervisor,))
+    assert times(history) == [("read", 20, 21, True), ("read", 30, 35, True)]

@@ -21,8 +21,8 @@ from coxless.runtime.recording import Recorder
 from coxless.runtime.run_identity import without_run
 from coxless.stores.server import StoreServer, start_server
 from coxless_traces.cli.validate_command import validate as command
-from coxless_traces.recordings.ranks import read_recordings
 from coxless_traces.validate import search
+from coxless_traces.validate.order import next_nodes
 from coxless_traces.validate.verdict import validate
 from tests.impl.crews import crew_of, in_threads, inside
 
@@ -138,7 +138,7 @@ def test_whoever_was_woken_was_not_spared_the_wake(folder: Path) -> None:
 
     with start_server() as server:
         store = inside(server.address)
-        run(server, 20, each, patience=timedelta(seconds=0.5))
+        run(server, 20, each, patience=timedelta(seconds=1.5))
     assert validate(folder).word == "admitted"
     assert any(line.get("wake") == "spared" for line in lines_of(folder, "fast"))
     woken = [line for line in lines_of(folder, "op") if line["s"] == "await_full" and line["a"] == [keys.full(12)]]
@@ -342,8 +342,9 @@ def test_a_full_disk_ends_the_recording_and_not_the_training(
     monkeypatch.undo()
     assert "nothing more is recorded" in caplog.text
     assert "No space left on device" in caplog.text
-    assert [one.rank for one in read_recordings(folder)[0]] == [0]
-    assert validate(folder).word == "rejected", "what rank 1 did is nowhere"
+    verdict = validate(folder)
+    assert verdict.word == "undetermined", "what rank 1 did is nowhere"
+    assert "a process of rank 1 took part and has no recording" in verdict.why
 
 
 def test_a_disk_that_takes_half_a_line_leaves_no_half_line(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -389,9 +390,12 @@ def test_a_search_that_gives_up_is_no_verdict(folder: Path, monkeypatch: pytest.
     rewrite(folder, decision_doubled)
     assert validate(folder).word == "rejected"
     monkeypatch.setattr(search, "PATIENCE", -(1 << 30))
+    assert validate(folder).word == "rejected", "the line is impossible in any order"
+    monkeypatch.setattr(search, "impossible_line", lambda *_: None)
+    monkeypatch.setattr(search, "next_nodes", lambda run, node: iter(next_nodes(run, node)))  # each line is a choice
     verdict = validate(folder)
     assert (verdict.word, verdict.code, verdict.holds) == ("undetermined", 3, False)
     result = CliRunner().invoke(command, [str(folder)])
     assert result.exit_code == 3
-    assert "the search gave up after 1 steps back, so nothing is claimed" in result.output
+    assert "the search gave up after 0 steps back, so nothing is claimed" in result.output
     assert "verdict: undetermined\n" in result.output

@@ -7,11 +7,20 @@ from pathlib import Path
 import pytest
 
 from coxless.launcher.supervisor import Event, Kind, Supervisor, backoff
+from coxless_traces.recordings.files import RecordedLines, read_folder
 from coxless_traces.recordings.ranks import FOREVER, Item, Recording
-from coxless_traces.recordings.supervisors import contradictions, read_supervisors
+from coxless_traces.recordings.supervisors import contradictions, missing_recordings, supervisors_of
 from coxless_traces.validate.verdict import validate
 
 NAME = "supervisor.1.1.jsonl"
+
+
+def read_supervisors(folder):
+    return supervisors_of(read_folder(folder)[0])
+
+
+def files(*pids):
+    return [RecordedLines(f"rank0.{pid}.1.jsonl", "rank", 0, pid, []) for pid in pids]
 
 
 def written(folder: Path, *events: dict[str, object]) -> Path:
@@ -64,7 +73,8 @@ def test_a_process_that_has_the_number_of_an_earlier_one_is_another_one(tmp_path
     both = [recording(9), recording(35, members=("0.2-cd",))._replace(begin=31)]
     assert [process.seen_dead for process in map(log.process_of, both) if process is not None] == [10, 40]
     assert not list(contradictions(log, both))
-    (flaw,) = contradictions(log, both[:1])
+    assert not list(missing_recordings(log, files(7, 7)))
+    (flaw,) = missing_recordings(log, files(7))
     assert "ended well, and its recording is missing" in flaw.what
 
 
@@ -84,16 +94,13 @@ def test_a_member_that_lives_is_not_marked_dead(tmp_path: Path) -> None:
 
 
 def test_the_missing_recording_of_a_process_that_ended_well_is_told(tmp_path: Path) -> None:
-    (flaw,) = contradictions(read_supervisors(written(tmp_path, *EVENTS)), [recording(9)])
+    (flaw,) = missing_recordings(read_supervisors(written(tmp_path, *EVENTS)), files(7))
     assert "process 8 of rank 0 ended well, and its recording is missing" in flaw.what
 
 
-def test_no_line_and_no_file_is_skipped(tmp_path: Path) -> None:
+def test_no_line_is_skipped(tmp_path: Path) -> None:
     folder = written(tmp_path, {"what": "vanished"}, {"t": "guess"}, {"what": "exited"}, {"what": "marked_dead"})
-    (folder / "other.jsonl").write_text("{}\n")
-    told = [flaw.what for flaw in read_supervisors(folder).flaws]
-    assert len(told) == 5
-    assert any("neither a rank nor a supervisor" in what for what in told)
+    assert [flaw.line for flaw in read_supervisors(folder).flaws] == [1, 2, 3, 4]
 
 
 WITHOUT_RANK_2 = """

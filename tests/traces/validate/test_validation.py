@@ -12,7 +12,8 @@ import coxless
 from coxless.stores.server import start_server
 from coxless_model.runs import itf
 from coxless_traces.cli.validate_command import validate as command
-from coxless_traces.recordings.ranks import FOREVER, read_recordings
+from coxless_traces.recordings.files import read_folder
+from coxless_traces.recordings.ranks import FOREVER, recordings_of
 from coxless_traces.validate.mutation import MUTATIONS, mutate, mutation_table, reason_to_admit, try_mutations
 from coxless_traces.validate.verdict import validate
 from tests.forked import Forked
@@ -61,7 +62,7 @@ def test_what_was_sent_last_is_expected_where_it_was_sent(recorded: Path) -> Non
     Else a rank that has left would seem to be still there, although the others already saw that it had left.
     The search would infer a wrong suspicion that never happened.
     """
-    recordings, _ = read_recordings(recorded)
+    recordings, _ = recordings_of(read_folder(recorded)[0])
     last = [item for one in recordings for item in one.main if item.end == FOREVER]
     assert last
     assert all(item.begin <= item.likely < FOREVER for item in last)
@@ -82,7 +83,7 @@ def test_a_missing_line_is_told(recorded: Path, tmp_path: Path) -> None:
         lines = path.read_text().splitlines(keepends=True)
         (tmp_path / path.name).write_text("".join(lines[:9] + lines[10:]))
     verdict = validate(tmp_path)
-    assert not verdict.holds
+    assert (verdict.word, verdict.code) == ("unreadable", 2)
     assert any("line 9 is missing" in flaw.what for flaw in verdict.flaws)
 
 
@@ -140,15 +141,15 @@ def test_only_an_admitted_recording_is_mutated(healthy: Path, tmp_path: Path) ->
     assert "| all | 8 |" in result.output
     result = CliRunner().invoke(command, [str(tmp_path), "--teeth", "1"])
     assert result.exit_code == 2
-    assert "--teeth needs an admitted recording; this one is rejected" in result.output
+    assert "--teeth needs an admitted recording; this one is unreadable" in result.output
 
 
 @pytest.mark.parametrize(("heartbeats", "excused"), [(1, False), (2, True)])
 def test_a_suspicion_may_change_nothing_only_if_another_member_is_alive(
     tmp_path: Path, heartbeats: int, excused: bool
 ) -> None:
-    alive, goes_on = '{"t": "op", "o": "ReadHeartbeat", "r": false}\n', '{"t": "decision"}\n'
-    (tmp_path / "rank0.jsonl").write_text(alive * heartbeats + goes_on)
+    alive, goes_on = '{"n": 0, "t": "op", "o": "ReadHeartbeat", "r": false}\n', '{"n": 0, "t": "decision"}\n'
+    (tmp_path / "rank0.1.1.jsonl").write_text(alive * heartbeats + goes_on)
     changed = mutate(tmp_path, tmp_path / "changed", MUTATIONS[0], seed=0)
     assert changed is not None
     assert bool(reason_to_admit("a reply changed", changed)) == excused

@@ -5,12 +5,12 @@ from pathlib import Path
 
 import click
 
+from coxless.protocol.text import printable
+from coxless_traces.cli.progress import ProgressLine
+from coxless_traces.recordings.files import NO_MEMORY
 from coxless_traces.report.page import page, refuse_many
 from coxless_traces.report.perfetto import trace_events
 from coxless_traces.report.run import read_run, reason
-
-MANY = 20_000
-"""More lines than this take the validator more than a few seconds."""
 
 
 @click.command()
@@ -30,7 +30,7 @@ MANY = 20_000
 def report(folder: Path, output: Path | None, perfetto: Path | None, quick: bool) -> None:
     """Show what a run did that was recorded with COXLESS_TRACE=FOLDER: who waited for whom, and what went wrong.
 
-    The page also has the verdict of 'coxless validate'. That takes about half a minute for 100,000 lines.
+    The page also has the verdict of 'coxless validate'. FOLDER may hold the files of several machines.
 
     Exit code: 0 done, whatever the verdict is; 2 wrong usage, or a folder without recordings.
     """
@@ -39,16 +39,16 @@ def report(folder: Path, output: Path | None, perfetto: Path | None, quick: bool
     try:
         if output is not None:  # by the names of the files, before any is read
             refuse_many(len({path.name.partition(".")[0] for path in folder.glob("rank*.jsonl")}))
-        run = read_run(folder)
+        with ProgressLine() as progress:
+            run = read_run(folder, progress)
+            if perfetto is not None:
+                _write(perfetto, json.dumps(trace_events(run), separators=(",", ":")))
+            if output is not None:
+                _write(output, page(folder, run, quick=quick, progress=progress))
     except ValueError as error:
-        raise click.UsageError(str(error)) from None
-    if perfetto is not None:
-        _write(perfetto, json.dumps(trace_events(run), separators=(",", ":")))
-    if output is not None:
-        lines = sum(len(file.lines) for file in run.files)
-        if lines > MANY and not quick:
-            click.echo(f"checking {lines:,} lines, which takes a while; --quick leaves that out", err=True)
-        _write(output, page(folder, run, quick=quick))
+        raise click.UsageError(printable(str(error))) from None
+    except MemoryError:
+        raise click.UsageError(printable(NO_MEMORY.format(folder))) from None
     click.echo(reason(run))
 
 

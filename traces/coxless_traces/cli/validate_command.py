@@ -1,22 +1,21 @@
-"""`coxless validate`: whether the model could have done what a run recorded.
-
-Exit codes:
-    0: admitted. The model could have done it.
-    1: rejected. The model could not have done it, or the recording is flawed.
-    2: the command was wrong.
-    3: undetermined. The search gave up, or a part of the run was not recorded. Nothing is claimed.
-    4: the store's fault. No order of the operations explains its replies. Nothing is claimed about the crew.
-"""
+"""`coxless validate`: whether the model could have done what a run recorded."""
 
 import json
 import time
 from pathlib import Path
+from typing import Any
 
 import click
 
+from coxless.protocol.text import printable
+from coxless_model.cli.next_commands import argument, command_line
+from coxless_model.cli.trace_files import WrongInput
 from coxless_model.runs import itf
+from coxless_traces.cli.progress import ProgressLine
+from coxless_traces.recordings.files import NO_MEMORY
 from coxless_traces.validate.mutation import mutation_table, try_mutations
 from coxless_traces.validate.report import report
+from coxless_traces.validate.verdict import Verdict
 from coxless_traces.validate.verdict import prefix as explained_prefix
 from coxless_traces.validate.verdict import validate as validate_folder
 
@@ -37,31 +36,64 @@ from coxless_traces.validate.verdict import validate as validate_folder
 )
 @click.pass_context
 def validate(context: click.Context, folder: Path, prefix: Path | None, as_json: bool, teeth: int | None) -> None:
-    """Tell whether the model could have done what a run has recorded (with COXLESS_TRACE=FOLDER)."""
+    """Tell whether the model could have done what a run has recorded (with COXLESS_TRACE=FOLDER).
+
+    FOLDER may hold the files of several machines and of several runs. Each run is judged, and the worst verdict counts.
+
+    \b
+    Exit code:
+      0  admitted
+      1  rejected: the run and the model disagree
+      2  unreadable: no recording, a damaged one, or wrong usage
+      3  undetermined: a part of the run was not recorded, or the search gave up
+      4  the store's fault: no correct store gives these replies
+    """  # noqa: D301  (click's mark)
     if teeth is not None and (prefix is not None or as_json):
         raise click.UsageError("--teeth cannot be used with --prefix or --json")
     began = time.perf_counter()
-    verdict = validate_folder(folder)
-    if teeth is not None:
-        if not verdict.holds:
-            raise click.UsageError(
-                f"--teeth needs an admitted recording; this one is {verdict.word}: run without --teeth to see why"
-            )
-        found = list(try_mutations(folder, teeth))
-        click.echo(mutation_table(found))
-        context.exit(int(any(trial.verdict == "admitted" and not trial.reason for trial in found)))
+    try:
+        with ProgressLine() as progress:
+            verdict = validate_folder(folder, progress)
+    except MemoryError:
+        raise WrongInput(printable(NO_MEMORY.format(folder))) from None
     seconds = time.perf_counter() - began
-    written = ""
-    trace = explained_prefix(verdict, f"the explained prefix of {folder.name}")
-    if trace is not None:
-        written = str(prefix or folder / "prefix.itf.json")
-        itf.write(Path(written), trace)
+    if teeth is not None:
+        context.exit(_teeth(folder, verdict, teeth))
+    written = _write_prefix(verdict, prefix or folder / "prefix.itf.json", f"the explained prefix of {folder.name}")
     if as_json:
-        fields = {name: value for name, value in verdict._asdict().items() if name != "search"}
-        fields["faults"] = [fault._asdict() for fault in verdict.faults]
-        fields |= {"verdict": verdict.word, "holds": verdict.holds, "seconds": seconds, "prefix": written}
-        click.echo(json.dumps(fields, default=str, indent=1))
+        click.echo(json.dumps(_fields(verdict) | {"seconds": seconds, "prefix": written}, default=str, indent=1))
     else:
-        for line in report(verdict, seconds, written):
-            click.echo(line)
+        for line in report(verdict, seconds, written and command_line(["replay", argument(written)])):
+            click.echo(printable(line))
     context.exit(verdict.code)
+
+
+def _teeth(folder: Path, verdict: Verdict, each: int) -> int:
+    if not verdict.holds:
+        raise click.UsageError(
+            f"--teeth needs an admitted recording; this one is {verdict.word}: run without --teeth to see why"
+        )
+    with ProgressLine() as progress:
+        found = list(try_mutations(folder, each, progress))
+    click.echo(mutation_table(found))
+    return int(any(trial.verdict == "admitted" and not trial.reason for trial in found))
+
+
+def _write_prefix(verdict: Verdict, path: Path, title: str) -> str:
+    """Returns the path, if there is a prefix and it could be written. The verdict does not depend on that."""
+    trace = explained_prefix(verdict, title)
+    try:
+        if trace is not None:
+            itf.write(path, trace)
+            return str(path)
+    except OSError as error:
+        click.echo(printable(f"{path} cannot be written ({error.strerror}): name another file with --prefix"), err=True)
+    return ""
+
+
+def _fields(verdict: Verdict) -> dict[str, Any]:
+    fields = {name: value for name, value in verdict._asdict().items() if name != "search"}
+    fields["flaws"] = [(flaw.file, flaw.line, flaw.what) for flaw in verdict.flaws]
+    fields["faults"] = [fault._asdict() for fault in verdict.faults]
+    fields["runs"] = list(map(_fields, verdict.runs))
+    return fields | {"verdict": verdict.word, "holds": verdict.holds}

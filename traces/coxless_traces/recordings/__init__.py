@@ -1,8 +1,8 @@
 """Reads what a run recorded with COXLESS_TRACE=FOLDER.
 
-`ranks.py` reads the files of the ranks, `supervisors.py` those of their supervisors. Both report every line
-that is flawed. The trace validation (`validate`) and the store check (`store_check`) start from what they
-return.
+`files.py` reads the lines, `runs.py` tells the runs in a folder apart, and `clocks.py` puts several machines on one
+time axis. `ranks.py` understands the lines of the ranks, `supervisors.py` those of their supervisors. Both report every
+line that is flawed.
 
 This folder may import the library, the model, and the translation between the two.
 """

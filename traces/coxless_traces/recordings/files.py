@@ -19,8 +19,10 @@ MAX_LINE = 1 << 20
 MAX_RANKS = 4096
 MAX_FLAWS = 100
 """A file with more damaged lines is not read on."""
+NO_MEMORY = "the recordings in {} do not fit into the memory: record with a lower COXLESS_TRACE_LIMIT"
 TORN, FULL = "torn", "full"
-_NAME = re.compile(r"(?:(rank|training)([0-9]{1,9})|supervisor)\.([0-9]{1,18})\.[0-9]{1,20}\.jsonl")
+_NAME = re.compile(r"(rank|training)([0-9]{1,9})\.([0-9]{1,18})\.|supervisor")
+_AS_RECORDED = re.compile(r"[a-z]+[0-9]*\.[0-9]+\.[0-9]+\.jsonl")
 _LONG = 40
 """Longer texts, such as lists of members, repeat in the files of all ranks, and are kept once."""
 
@@ -76,7 +78,8 @@ def read_folder(folder: Path, progress: Progress = no_progress) -> tuple[list[Re
         paths = sorted(path for path in folder.iterdir() if path.suffix == ".jsonl")
     except OSError as error:
         raise UnreadableError(f"{folder} cannot be read: {error.strerror}") from None
-    named = {path: match for path in paths if (match := _NAME.fullmatch(path.name))}
+    paths = [path for path in paths if _is_recording(path)]
+    named = {path: match for path in paths if (match := _NAME.match(path.name))}
     sizes = [path.stat().st_size if path.is_file() else 0 for path in named]
     if sum(sizes) > MAX_BYTES:
         raise UnreadableError(
@@ -84,7 +87,7 @@ def read_folder(folder: Path, progress: Progress = no_progress) -> tuple[list[Re
             "record each run to a folder of its own, or with a lower COXLESS_TRACE_LIMIT"
         )
     misnamed = "a recording is named rankRANK.PID.TIME.jsonl: give it its name back, or move it away"
-    flaws = [Flaw(path.name, 1, misnamed, damaged=True) for path in paths if path not in named and _is_recording(path)]
+    flaws = [Flaw(path.name, 1, misnamed, damaged=True) for path in paths if path not in named]
     files: list[RecordedLines] = []
     texts: dict[str, str] = {}
     total, done = sum(sizes), 0
@@ -92,14 +95,17 @@ def read_folder(folder: Path, progress: Progress = no_progress) -> tuple[list[Re
         progress("reading", done, total)
         kind, rank, pid = match.groups()
         lines = [(number, _shared(fields, texts)) for number, fields in lines_of(path, flaws)]
-        files.append(RecordedLines(path.name, kind or "supervisor", int(rank or -1), int(pid), lines))
+        files.append(RecordedLines(path.name, kind or "supervisor", int(rank or -1), int(pid or 0), lines))
         done += size
     return files, flaws
 
 
 def _is_recording(path: Path) -> bool:
+    """By its name, or else by its first line."""
+    if _NAME.match(path.name) and _AS_RECORDED.fullmatch(path.name):
+        return True
     try:
-        text = next((text for _, text in _texts(path) if text.strip()), "")
+        text = next((text for _, text in texts_of(path) if text.strip()), "")
     except OSError:
         return False
     return _parsed(text) is not None
@@ -122,7 +128,7 @@ def lines_of(path: Path, flaws: list[Flaw]) -> Iterator[tuple[int, Line]]:
         flaws.append(Flaw(path.name, number, what, damaged=True))
 
     try:
-        for number, text in _texts(path):
+        for number, text in texts_of(path):
             if len(text) > MAX_LINE:
                 return damaged(number, f"not a line of a recording: it has more than {MAX_LINE:,} characters")
             if len(flaws) - before >= MAX_FLAWS:
@@ -153,7 +159,7 @@ def _parsed(text: str) -> Line | None:
         return None
 
 
-def _texts(path: Path) -> Iterator[tuple[int, str]]:
+def texts_of(path: Path) -> Iterator[tuple[int, str]]:
     """Each line with its number. One that is longer than `MAX_LINE` is cut off a character later."""
     if not path.is_file():  # to open a FIFO would block
         raise OSError("it is no regular file")
@@ -165,4 +171,4 @@ def _texts(path: Path) -> Iterator[tuple[int, str]]:
 
 def text_of(path: Path, line: int) -> str:
     """The text of a line, as it is in the file."""
-    return next((text.rstrip("\n") for number, text in _texts(path) if number == line), "")
+    return next((text.rstrip("\n") for number, text in texts_of(path) if number == line), "")

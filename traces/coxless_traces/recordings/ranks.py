@@ -1,44 +1,20 @@
 """Reads recorded runs: JSON lines become operations in the model's words.
 
-Nothing is skipped silently. Every line that is torn, missing, unknown or not understood becomes a `Flaw`.
+Nothing is skipped silently. Every line that is unknown or not understood becomes a `Flaw`.
 """
 
-import json
 import re
-from collections.abc import Iterator
-from pathlib import Path
 from typing import Any, NamedTuple
 
 from coxless.errors import CorruptStoreError
 from coxless_model.spec.environment import SPARED
-from coxless_traces.translation import UNLISTED, Words
+from coxless_traces.recordings.files import FULL, MAX_RANKS, Flaw, Progress, RecordedLines, no_progress
+from coxless_traces.translation import Words
 
 EVENTS = ("vote", "decision", "left", "end")
 """The kinds of lines that touch no store. They concern only the process that wrote them."""
 FOREVER = 1 << 62
-TORN, FULL = "torn", "full"
 NONCE = re.compile("[0-9a-f]{1,16}")
-
-
-class Flaw(NamedTuple):
-    file: str
-    line: int
-    what: str
-
-    @property
-    def harmless(self) -> bool:
-        """Whether the line is only torn: the process was killed while it wrote. It counts as not written."""
-        return self.what.startswith(TORN)
-
-    @property
-    def open_end(self) -> bool:
-        """Whether the recording stops here although the process went on."""
-        return self.what.startswith(FULL)
-
-    @property
-    def may_be_the_stores(self) -> bool:
-        """Whether the line names a list that nobody wrote. A store that replies falsely can cause that."""
-        return UNLISTED in self.what
 
 
 class Item(NamedTuple):
@@ -92,62 +68,45 @@ class Recording(NamedTuple):
         """When its first operation began; if it has none, when it began to record."""
         return (self.main[0].begin if self.main else 0) or self.begin
 
+    @property
+    def last_moment(self) -> int:
+        """When its last operation began."""
+        return next((item.begin for item in reversed(self.main) if item.begin), self.begin)
 
-def read_recordings(folder: Path) -> tuple[list[Recording], list[Flaw]]:
-    """Read every file that a rank has written.
+
+def recordings_of(run: list[RecordedLines], progress: Progress = no_progress) -> tuple[list[Recording], list[Flaw]]:
+    """Understand the files that the ranks of a run have written.
 
     Returns:
         The recordings, in the order in which their processes began to act, and every flaw that was found.
     """
     flaws: list[Flaw] = []
-    paths = sorted(folder.glob("rank*.jsonl"))
+    files = [file for file in run if file.kind == "rank" and file.lines]
     words = Words()
-    for path in paths:  # a list is known by the digest in its name, so all of them are read first
-        words.learn_lists(path)
-    recordings = []
-    for path in paths:
-        reader = _Reader(path.name, words, flaws)
-        for number, fields in lines_of(path, flaws):
+    for file in files:  # a list is known by the digest in its name, so all of them are read first
+        words.learn_lists(fields for _, fields in file.lines)
+    recordings: dict[tuple[int, int, int], Recording] = {}
+    for done, file in enumerate(files):
+        progress("understanding the lines", done, len(files))
+        reader = _Reader(file.name, words, flaws)
+        for number, fields in file.lines:
             reader.read(number, fields)
-        if (recording := reader.recording()) is not None:
-            recordings.append(recording)
-    return sorted(recordings, key=lambda one: (one.first_moment, one.name)), flaws
-
-
-def lines_of(path: Path, flaws: list[Flaw]) -> Iterator[tuple[int, dict[str, Any]]]:
-    """The lines of a file with their numbers, from 1. Flaws are added to `flaws`."""
-    wanted = number = 0
-    with path.open("rb") as file:
-        for text in file:
-            number += 1
-            if not text.endswith(b"\n"):
-                flaws.append(Flaw(path.name, number, f"{TORN}: the process was killed while it wrote this line"))
-                return
-            try:
-                fields = json.loads(text)
-                found, _ = fields["n"], fields["t"]
-                if type(found) is not int:
-                    raise TypeError(found)
-            except (ValueError, KeyError, TypeError, RecursionError):
-                flaws.append(Flaw(path.name, number, f"not a line of a recording: {text[:60]!r}"))
-                continue
-            if found != wanted:
+        if (recording := reader.recording(file.rank, file.pid)) is not None:
+            same = recordings.setdefault((recording.rank, recording.nonce, recording.begin), recording)
+            if same is not recording:
                 flaws.append(
-                    Flaw(path.name, number, f"line {wanted} is missing: this one says that it is line {found}")
+                    Flaw(file.name, 1, f"{same.name} is of the same process: move the copy away", damaged=True)
                 )
-            wanted = found + 1
-            yield number, fields
-    if not number:
-        flaws.append(Flaw(path.name, 0, f"{TORN}: the file is empty, its process was killed before it wrote a line"))
+    return sorted(recordings.values(), key=lambda one: (one.first_moment, one.name)), flaws
 
 
-def text_of(path: Path, line: int) -> str:
-    """The text of a line, as it is in the file."""
-    with path.open("rb") as file:
-        for number, text in enumerate(file, start=1):
-            if number == line:
-                return text.decode(errors="replace").rstrip("\n")
-    return ""
+def unrecorded_ranks(recordings: list[Recording]) -> list[int]:
+    """The ranks of which a process took part, and has no recording."""
+    known = {(one.rank, one.nonce) for one in recordings}
+    decisions = (item.result[0] for one in recordings for item in one.main if item.kind == "decision")
+    epochs = {id(record.epoch): record.epoch for record in decisions}.values()
+    listed = {(member.rank, member.nonce) for epoch in epochs for member, _ in epoch.members}
+    return sorted({rank for rank, _ in listed - known})
 
 
 class _Reader:
@@ -161,22 +120,22 @@ class _Reader:
         self.members: dict[str, None] = {}
         self.last = 0
         self.until = FOREVER
-        self.some = False
 
     def read(self, number: int, fields: dict[str, Any]) -> None:
-        self.some = True
         try:
             self._read(number, fields)
         except (ValueError, KeyError, TypeError, IndexError, AttributeError, CorruptStoreError) as error:
             what = f"{type(error).__name__}: {error}" if isinstance(error, KeyError) else str(error)
-            self.flaws.append(Flaw(self.name, number, f"not understood: {what}"))
+            # A line of the right shape tells what happened, even if the protocol has no such value.
+            shaped = isinstance(error, ValueError | CorruptStoreError)
+            self.flaws.append(Flaw(self.name, number, f"not understood: {what}", damaged=not shaped))
 
     def _read(self, number: int, fields: dict[str, Any]) -> None:
         words, main = self.words, self.main
         match fields["t"]:
             case "start":
                 if self.start:
-                    raise ValueError("a second start line")
+                    raise TypeError("a second start line")
                 self.start = fields
             case "op" | "broken" if fields["o"] == "JoinTimedOut":
                 if not main or main[-1].name != "read_arrived":
@@ -186,6 +145,8 @@ class _Reader:
                 else:
                     main[-1] = main[-1]._replace(kind="broken", end=self._time(number, fields)[1])
             case "op" | "broken" as kind:
+                if type(fields["s"]) is not str:
+                    raise TypeError("its step has no name")
                 op, result = words.operation(fields["o"], fields["a"], fields.get("r"))
                 begin, end = self._time(number, fields)
                 if main and main[-1].kind == "broken" and kind == "op":
@@ -209,8 +170,8 @@ class _Reader:
                 self.clean_up.append(Item(self.name, number, "forgot", "forgot", None, forgotten, *_moments(fields)))
             case "decision":
                 record, members, me = fields["record"], fields["members"], fields["me"]
-                self.members[me] = None
                 told = (words.record(record), words.members(record.split(" ")[3], members), words.member_of(me))
+                self.members[me] = None
                 main.append(Item(self.name, number, "decision", "", None, told, 0, 0))
             case "vote":
                 if fields["flag"] not in ("o", "f", "j"):
@@ -220,7 +181,7 @@ class _Reader:
                 main.append(Item(self.name, number, kind, "", None, fields.get("what"), 0, 0))
             case "full":
                 if type(fields["b"]) is not int:
-                    raise ValueError("its time is no number")
+                    raise TypeError("its time is no number")
                 self.until = fields["b"]
                 self.flaws.append(
                     Flaw(
@@ -230,7 +191,7 @@ class _Reader:
                     )
                 )
             case other:
-                raise ValueError(f"unknown kind of line {other!r}")
+                raise TypeError(f"unknown kind of line {other!r}")
 
     def _time(self, number: int, fields: dict[str, Any]) -> tuple[int, int]:
         begin, end = _moments(fields)
@@ -245,7 +206,7 @@ class _Reader:
     def _fast(self, number: int, fields: dict[str, Any]) -> None:
         words, k, size = self.words, fields["k"], fields["size"]
         if type(k) is not int or type(size) is not int:
-            raise ValueError("k and size have to be numbers")
+            raise TypeError("k and size have to be numbers")
         expected, desired, reply = words.record(fields["x"]), words.record(fields["d"]), words.record(fields["r"])
         begin, end = self._time(number, fields)
         name, register = self.name, ("register",)
@@ -273,15 +234,8 @@ class _Reader:
             self.main.append(Item(name, number, "op", "wake", ("set", ("full", k), 1), said, begin, end, extra=True))
         self.main.append(Item(name, number, "decision", "", None, (reply, None, desired.winner), 0, 0, extra=True))
 
-    def recording(self) -> Recording | None:
-        if not self.some:
-            return None
+    def recording(self, rank: int, pid: int) -> Recording | None:
         start, main = self.start, self.main
-        try:
-            rank, pid = int(self.name[4:].partition(".")[0]), int(self.name.split(".")[1])
-        except (ValueError, IndexError):
-            self.flaws.append(Flaw(self.name, 1, "a recording is named rank….pid.time.jsonl"))
-            return None
         told: list[Any] = [start.get(each) for each in ("rank", "world_size", "min_ranks", "b")]
         nonce = start.get("nonce")
         if (
@@ -290,7 +244,11 @@ class _Reader:
             or not NONCE.fullmatch(nonce)
             or told[0] != rank
         ):
-            self.flaws.append(Flaw(self.name, 1, "does not begin with a start line"))
+            self.flaws.append(Flaw(self.name, 1, f"does not begin with a start line of rank {rank}", damaged=True))
+            return None
+        if not rank < told[1] <= MAX_RANKS:
+            what = f"rank {rank} of {told[1]:,} ranks: a recording can have up to {MAX_RANKS:,}, counted from 0"
+            self.flaws.append(Flaw(self.name, 1, what, damaged=True))
             return None
         return Recording(
             self.name, rank, pid, told[1], told[2], told[3], _stretched(main), tuple(self.clean_up),
@@ -302,7 +260,7 @@ def _moments(fields: dict[str, Any]) -> tuple[int, int]:
     """When the operation of a line began and ended (ns)."""
     begin, end = fields["b"], fields["e"]
     if type(begin) is not int or type(end) is not int:
-        raise ValueError("its times are no numbers")
+        raise TypeError("its times are no numbers")
     return begin, end
 
 

@@ -4,16 +4,16 @@ That is compared with what the ranks recorded. It also bounds the time of each d
 after it was seen dead.
 """
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Any
 
 from coxless.errors import CorruptStoreError
 from coxless.launcher.events import NEVER_JOINED
 from coxless.protocol.values import parse_member
-from coxless_traces.recordings.ranks import FOREVER, FULL, Flaw, Item, Recording, lines_of
+from coxless_traces.recordings.files import FULL, Flaw, RecordedLines
+from coxless_traces.recordings.ranks import FOREVER, Item, Recording
 
 STARTED = ("started", "restarted")
 OF_A_RANK = (*STARTED, "exited", "marked_dead", "gave_up", "finished")
@@ -59,13 +59,13 @@ class SupervisorLog:
         return begun[-1] if begun else next(iter(same), None)
 
 
-def read_supervisors(folder: Path) -> SupervisorLog:
+def supervisors_of(run: list[RecordedLines]) -> SupervisorLog:
+    """Understand the files that the supervisors of a run have written."""
     log = SupervisorLog()
-    for path in sorted(folder.glob("*.jsonl")):
-        if path.name.startswith("supervisor"):
-            _read(path.name, lines_of(path, log.flaws), log)
-        elif not path.name.startswith(("rank", "training")):  # the training is no part of the protocol
-            log.flaws.append(Flaw(path.name, 1, "neither a rank nor a supervisor has recorded this file"))
+    for file in run:
+        if file.kind == "supervisor":
+            _read(file.name, file.lines, log)
+    log.processes.sort(key=lambda process: process.begin)
     return log
 
 
@@ -79,10 +79,10 @@ def _read(name: str, lines: Iterable[tuple[int, dict[str, Any]]], log: Superviso
                 log.flaws.append(Flaw(name, number, f"{FULL}: nothing more was recorded (COXLESS_TRACE_LIMIT)"))
                 continue
             if fields["t"] != "event":
-                raise ValueError(f"unknown kind of line {fields['t']!r}")
+                raise TypeError(f"unknown kind of line {fields['t']!r}")
             what, rank, at = fields["what"], fields["rank"], fields["b"]
             if type(at) is not int:
-                raise ValueError("its time is no number")
+                raise TypeError("its time is no number")
             if what in OF_THE_RUN:
                 if what == "store_died":
                     loss = Item(name, number, "lose_store", "lose_store", None, None, since, at)
@@ -93,7 +93,9 @@ def _read(name: str, lines: Iterable[tuple[int, dict[str, Any]]], log: Superviso
                 since = at if what.startswith("store") else since
                 continue
             if what not in OF_A_RANK:
-                raise ValueError(f"unknown event {what!r}")
+                raise TypeError(f"unknown event {what!r}")
+            if type(rank) is not int or (what in (*STARTED, "exited") and type(fields["pid"]) is not int):
+                raise TypeError("its rank and its pid have to be numbers")
             if what in STARTED:
                 if rank in alive:
                     raise ValueError(f"rank {rank} is started while process {alive[rank].pid} of it runs")
@@ -111,13 +113,12 @@ def _read(name: str, lines: Iterable[tuple[int, dict[str, Any]]], log: Superviso
                     raise ValueError(f"rank {rank} is marked dead, and no process of it has ended")
                 log.marked += [(name, number, rank, member) for member in fields["detail"].split(", ")]
         except (ValueError, KeyError, TypeError, AttributeError) as error:
-            log.flaws.append(
-                Flaw(name, number, f"not understood: {error!r}" if isinstance(error, KeyError) else str(error))
-            )
+            what = f"not understood: {error!r}" if isinstance(error, KeyError) else str(error)
+            log.flaws.append(Flaw(name, number, what, damaged=not isinstance(error, ValueError)))
 
 
-def contradictions(log: SupervisorLog, recordings: list[Recording]) -> Iterator[Flaw]:
-    """Where a supervisor and the ranks cannot both be right."""
+def contradictions(log: SupervisorLog, recordings: list[Recording], *, timed: bool = True) -> Iterator[Flaw]:
+    """Where a supervisor and the ranks cannot both be right. `timed`: their times can be compared."""
     processes = [log.process_of(one) for one in recordings]
     members: dict[str, list[SupervisedProcess]] = defaultdict(list)
     for one, process in zip(recordings, processes, strict=True):
@@ -126,7 +127,7 @@ def contradictions(log: SupervisorLog, recordings: list[Recording]) -> Iterator[
         for member in one.members:
             members[member].append(process)
         late = next((item for item in (*one.main, *one.clean_up) if item.begin > process.seen_dead), None)
-        if late is not None:
+        if late is not None and timed:
             yield Flaw(one.name, late.line, f"process {process.pid} was seen dead before ({process.file})")
     for file, line, rank, text in log.marked:
         try:
@@ -138,11 +139,15 @@ def contradictions(log: SupervisorLog, recordings: list[Recording]) -> Iterator[
             yield Flaw(file, line, f"{text} is marked dead as a member of rank {rank}")
         if any(process.seen_dead == FOREVER for process in members[text]):
             yield Flaw(file, line, f"{text} is marked dead, and its process was not seen to end")
-    if any(process is not None for process in processes):  # else a command in between hides the process ids
-        for process in log.processes:
-            if process.code == 0 and process.joined and all(one is not process for one in processes):
-                yield Flaw(
-                    process.file,
-                    process.line,
-                    f"process {process.pid} of rank {process.rank} ended well, and its recording is missing",
-                )
+
+
+def missing_recordings(log: SupervisorLog, files: list[RecordedLines]) -> Iterator[Flaw]:
+    """The processes that ended well, and have no file among all those of the folder."""
+    left = Counter((file.rank, file.pid) for file in files if file.kind == "rank")
+    if not any(left[process.rank, process.pid] for process in log.processes):
+        return  # a command in between hides the process ids
+    for process in log.processes:
+        left[process.rank, process.pid] -= process.joined
+        if process.code == 0 and process.joined and left[process.rank, process.pid] < 0:
+            what = f"process {process.pid} of rank {process.rank} ended well, and its recording is missing"
+            yield Flaw(process.file, process.line, what, damaged=True)

@@ -1,18 +1,19 @@
 """Reads the files of a recording for people: a line that is not understood is left out, and counted."""
 
-import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from coxless.errors import CorruptStoreError
-from coxless_traces.recordings.ranks import Flaw, lines_of
+from coxless_traces.recordings.clocks import Clock, aligned, moved, name_one_clock, one_clock
+from coxless_traces.recordings.files import Progress, RecordedLines, no_progress, read_folder
+from coxless_traces.recordings.runs import runs_of
 
 Line = dict[str, Any]
 BAD = (ValueError, KeyError, TypeError, AttributeError, IndexError, CorruptStoreError)
 """What reading a damaged line can raise."""
-_NAME = re.compile(r"(rank|training|supervisor)([0-9]{0,6})\.([0-9]{1,18})\.")
+_PAUSE = 10**9
 
 
 @dataclass
@@ -39,18 +40,31 @@ class RecordedFile:
         return wrong
 
 
-def read_files(folder: Path) -> list[RecordedFile]:
-    return list(_files(folder))
+def read_files(folder: Path, progress: Progress = no_progress) -> tuple[list[RecordedFile], bool]:
+    """The files with their times on one axis, and whether some of these are estimated from another clock.
+
+    Raises:
+        ValueError: The folder cannot be read, or is too large.
+    """
+    files = [
+        file._replace(lines=[(number, fields) for number, fields in file.lines if _has_times(fields)])
+        for file in read_folder(folder, progress)[0]  # the verdict names the flaws
+    ]
+    runs = runs_of(files)
+    estimated = not all(map(one_clock, runs)) or not name_one_clock(files)
+    if estimated:
+        files = list({file.name: file for run in _in_turn(runs) for file in run}.values())
+    return [RecordedFile(*file) for file in sorted(files, key=lambda file: file.name)], estimated
 
 
-def _files(folder: Path) -> Iterator[RecordedFile]:
-    flaws: list[Flaw] = []  # the verdict names them
-    for path in sorted(folder.glob("*.jsonl")):
-        match = _NAME.match(path.name)
-        if match is not None:
-            kind, rank, pid = match.groups()
-            lines = [(number, fields) for number, fields in lines_of(path, flaws) if _has_times(fields)]
-            yield RecordedFile(path.name, kind, int(rank or -1), int(pid), lines)
+def _in_turn(runs: list[list[RecordedLines]]) -> Iterator[list[RecordedLines]]:
+    """Nothing relates the clocks of two runs, so each is put after the one before."""
+    end = 0
+    for run in runs:
+        fitted = run if one_clock(run) else aligned(run)
+        times = [line[name] for file in fitted for _, line in file.lines for name in "be" if name in line] or [0]
+        yield [moved(file, Clock([0], [end + _PAUSE - min(times)])) for file in fitted]
+        end += _PAUSE + max(times) - min(times)
 
 
 def _has_times(fields: Line) -> bool:

@@ -29,7 +29,7 @@ def show(folder: str | Path, *, quick: bool = False) -> ShownRun:
         quick: Leave out the verdict of the validator, which takes most of the time.
 
     Raises:
-        ValueError: No rank has recorded anything there, or the files come from machines with different clocks.
+        ValueError: No rank has recorded anything there, or the folder is too large.
     """
     path = Path(folder)
     return ShownRun(page(path, read_run(path), quick=quick))

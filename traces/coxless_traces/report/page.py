@@ -13,6 +13,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from coxless_traces.recordings.files import Progress, no_progress, texts_of
 from coxless_traces.report.lines import Line, RecordedFile
 from coxless_traces.report.run import Run, facts, reason
 from coxless_traces.report.turns import Iteration, Turn
@@ -37,19 +38,20 @@ def refuse_many(ranks: int) -> None:
         )
 
 
-def page(folder: Path, run: Run, *, quick: bool = False) -> str:
+def page(folder: Path, run: Run, *, quick: bool = False, progress: Progress = no_progress) -> str:
     """The page.
 
     Args:
         folder: Where the recording is. Its lines go into the page as they are.
         run: What is known about the run.
         quick: Leave out the verdict of the validator, which takes most of the time.
+        progress: Is told how far the validator has come.
 
     Raises:
         ValueError: The run has too many ranks.
     """
     refuse_many(len(run.turns))
-    ranks = [file for file in run.files if file.kind == "rank"]
+    ranks = [file for file in run.files if file.kind == "rank" and file.lines]
     blocks: list[str] = []
     files = []
     for file in ranks:
@@ -59,7 +61,7 @@ def page(folder: Path, run: Run, *, quick: bool = False) -> str:
         "name": folder.resolve().name,
         "block": BLOCK,
         "files": files,
-        "verdict": None if quick else _judged(folder),
+        "verdict": None if quick else _judged(folder, progress),
     }
     template = TEMPLATE.read_text(encoding="utf-8")
     script = template.partition("<script>")[2].partition("</script>")[0]
@@ -73,15 +75,15 @@ def _packed(data: bytes) -> str:
 
 
 def _blocks(path: Path) -> Iterator[bytes]:
-    lines = path.read_bytes().split(b"\n")
+    lines = [text.rstrip("\n").encode() for _, text in texts_of(path)]
     for at in range(0, len(lines), BLOCK):
         yield b"\n".join(lines[at : at + BLOCK])
 
 
-def _judged(folder: Path) -> dict[str, Any]:
+def _judged(folder: Path, progress: Progress) -> dict[str, Any]:
     """The verdict of the validator, and the lines that it is about."""
     began = time.perf_counter()
-    verdict = validate(folder)
+    verdict = validate(folder, progress)
     seconds = time.perf_counter() - began
     item = verdict.unexplained
     places = [] if item is None else [(item.file, item.line)]

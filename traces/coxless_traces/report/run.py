@@ -5,9 +5,9 @@ from dataclasses import dataclass
 from itertools import accumulate
 from pathlib import Path
 
-from coxless.protocol.values import parse_record
+from coxless_traces.recordings.files import Progress, no_progress
 from coxless_traces.report.deaths import unended_of
-from coxless_traces.report.lines import Line, RecordedFile, read_files
+from coxless_traces.report.lines import RecordedFile, read_files
 from coxless_traces.report.marks import Mark, marks_of
 from coxless_traces.report.recoveries import Recovery, recoveries_of, steps_of
 from coxless_traces.report.turns import Decided, Turn, averaged_of, turns_of
@@ -22,7 +22,7 @@ SHORT = 0.7
 
 @dataclass(frozen=True)
 class Run:
-    """A recorded run. All times are in ns of the clock of its machine."""
+    """A recorded run. All times are in ns, on one axis."""
 
     files: list[RecordedFile]
     began: int
@@ -37,6 +37,8 @@ class Run:
     recoveries: list[Recovery]
     unfinished: int = 0
     """How many processes have not said that they end, and are not known to be dead."""
+    estimated: bool = False
+    """The processes had different clocks, which were fitted to each other."""
 
     @property
     def trained(self) -> int:
@@ -45,13 +47,13 @@ class Run:
         return sum(times[each.next] - at for each, at in times.items() if each.next in times)
 
 
-def read_run(folder: Path) -> Run:
+def read_run(folder: Path, progress: Progress = no_progress) -> Run:
     """Read every file of the recording in a folder.
 
     Raises:
-        ValueError: No rank has recorded anything there, or the files come from machines with different clocks.
+        ValueError: No rank has recorded anything there, or the folder is too large.
     """
-    files = read_files(folder)
+    files, estimated = read_files(folder, progress)
     decided = Decided()
     turns: dict[int, list[Turn]] = {}
     for file in files:
@@ -60,11 +62,6 @@ def read_run(folder: Path) -> Run:
     times = [time for file in files for _, line in file.lines for time in (line.get("b"), line.get("e")) if time]
     if not turns or not times:
         raise ValueError(f"{folder} has no recordings: run the job with COXLESS_TRACE=FOLDER")
-    if not _of_one_clock(files):
-        raise ValueError(
-            f"the times in {folder} do not fit together, as if they came from several machines: a report needs ranks "
-            "that ran on one machine"
-        )
     turns = {rank: sorted(turns[rank], key=lambda turn: turn.began) for rank in sorted(turns)}
     waits = waits_of(turns, decided)
     unended = unended_of(files, decided)
@@ -72,24 +69,8 @@ def read_run(folder: Path) -> Run:
     recoveries = recoveries_of(turns, decided, steps_of(files), marks)
     began, ended = min(times), max(times)
     ended, unfinished = max(ended, began + 1000), sum(not each.proof for each in unended)
-    return Run(files, began, ended, turns, decided, waits, blame(waits, turns), marks, recoveries, unfinished)
-
-
-def _of_one_clock(files: list[RecordedFile]) -> bool:
-    """Whether the ranks met at their barriers: nobody is let through before the last one has come."""
-    came: dict[tuple[str, int], int] = {}
-    went: dict[tuple[str, int], int] = {}
-
-    def read(_: int, line: Line) -> None:
-        if line["t"] == "fast":
-            barrier = (parse_record(line["r"]).generation, int(line["k"]))
-            came[barrier] = max(line["b"], came.get(barrier, 0))
-            went[barrier] = min(line["e"], went.get(barrier, line["e"]))
-
-    for file in files:
-        if file.kind == "rank":
-            file.each(read)
-    return 2 * sum(came[barrier] > went[barrier] for barrier in came) <= len(came)
+    blamed = blame(waits, turns)
+    return Run(files, began, ended, turns, decided, waits, blamed, marks, recoveries, unfinished, estimated)
 
 
 def reason(run: Run) -> str:
@@ -124,6 +105,7 @@ def facts(run: Run) -> str:
     parts += [f"{_count(run.unfinished, 'rank')} killed or still running"] if run.unfinished else []
     parts += [f"{_count(silences, 'rank')} did not answer"] if silences else []
     parts += ["the store lost its data"] if losses else []
+    parts += ["times estimated from several clocks"] if run.estimated else []
     return ", ".join(parts)
 
 

@@ -1,17 +1,17 @@
 """Reads a recorded run as store operations: the text that was sent, and when each operation took effect.
 
-recordings/ranks.py reads the same files for the model, and reports their flaws. Here a flawed line only
+recordings/ranks.py reads the same lines for the model, and reports their flaws. Here a flawed line only
 ends the reading.
 """
 
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any, NamedTuple
 
 from coxless.protocol import keys
-from coxless_traces.recordings.ranks import FOREVER, lines_of
+from coxless_traces.recordings.files import RecordedLines
+from coxless_traces.recordings.ranks import FOREVER
 from coxless_traces.recordings.supervisors import SupervisorLog
 
 
@@ -72,22 +72,23 @@ class _Unreadable(Exception):
     pass
 
 
-def read_history(folder: Path, log: SupervisorLog) -> History | None:
-    """Read the recordings in a folder as operations. None if a line cannot be read."""
+def history_of(run: list[RecordedLines], log: SupervisorLog) -> History | None:
+    """The recordings of a run as operations. None if a line cannot be read."""
     files: list[_File] = []
-    for path in sorted(folder.glob("rank*.jsonl")):
-        file = _File(path.name)
+    for recorded in run:
+        file = _File(recorded.name)
         try:
-            for number, fields in lines_of(path, []):
+            for number, fields in recorded.lines if recorded.kind == "rank" else ():
                 file.read(number, fields)
         except (_Unreadable, KeyError, TypeError, ValueError, IndexError, AttributeError):
             return None
         if file.lines:
             files.append(file)
     until = min((file.until for file in files), default=FOREVER)
-    operations = [
-        within for file in files for one in (*file.stretched(), *file.deletions) if (within := _within(one, until))
-    ]
+    deaths = sorted(loss.end for loss in log.losses or ())
+    asked = [_before_death(one, deaths) for file in files for one in file.stretched()]
+    asked += [one for file in files for one in file.deletions]
+    operations = [within for one in asked if (within := _within(one, until))]
     whole = bool(files) and set(range(max(file.world_size for file in files))) <= {file.rank for file in files}
     return History(
         tuple(operations),
@@ -95,6 +96,12 @@ def read_history(folder: Path, log: SupervisorLog) -> History | None:
         _losses(operations, log),
         whole and until == FOREVER,
     )
+
+
+def _before_death(one: Operation, deaths: list[int]) -> Operation:
+    """A reply may arrive after its store was seen dead. No operation with a reply goes on to the next store."""
+    at = bisect_left(deaths, one.begin + 1)
+    return one._replace(end=min(one.end, deaths[at] - 1)) if one.sure and at < len(deaths) else one
 
 
 def _within(one: Operation, until: int) -> Operation | None:
@@ -110,7 +117,7 @@ def _losses(operations: list[Operation], log: SupervisorLog) -> tuple[Cut, ...] 
     It was after the last reply of the store that died, and before the supervisor saw it dead.
     """
     if log.losses is None or log.stores_started > 1:
-        return None  # a second one is another run in the same folder, or another store of this one
+        return None  # a second one is another store of this run
     deaths = sorted(log.losses, key=lambda loss: loss.end)
     latest = [loss.begin for loss in deaths]
     ends = [loss.end for loss in deaths]

@@ -1,9 +1,9 @@
 """Trace validation: could the model have done what a real run recorded?
 
 A run with COXLESS_TRACE=FOLDER records one file for each process. `verdict.py` judges such a folder: start
-there. Then read `search.py` (in which order did the lines happen?), `explain.py` (how does the model do what
-a line tells?) and `silent_actions.py` (what happened without a line?). `search_node.py` holds the data that
-they share.
+there. Then read `search.py` (the loop), `order.py` (which line comes next?), `explain.py` (how does the model do what
+a line tells?), `silent_actions.py` (what happened without a line?) and `alone.py` (is a line impossible in any order?).
+`search_node.py` and `readers.py` hold the data that they share.
 
-This folder may import `recordings`, `store_check`, the model, and the translation between model and library.
+This folder may import `recordings`, `store_check`, `training.recorded`, the model, and the translation to the library.
 """

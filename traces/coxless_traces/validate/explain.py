@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from coxless_model.checker.system import Action
-from coxless_model.spec.environment import with_pulse
+from coxless_model.spec.environment import pulse, with_pulse
 from coxless_model.spec.process import Process
 from coxless_model.spec.store import REGISTER
 from coxless_model.spec.values import Member, Signature
@@ -37,7 +37,7 @@ LOST = ("lost", "not applied", "not delivered")
 
 def explain(run: Run, node: Node, thread: int, item: Item) -> Iterator[Node]:
     """Read the next line of a thread, and yield each node to which the model gets by doing what the line tells."""
-    node = node.after_line(run, thread, item)
+    node = node.after_line(run, thread)
     recording = thread // 2
     if thread == run.environment:
         yield from lose_store(run, node)
@@ -107,11 +107,7 @@ def _operation(run: Run, node: Node, recording: int, item: Item) -> Iterator[Nod
         return
     process = node.process(slot)
     connected = process.conn == node.state.shared.store.instance
-    if item.emptied and not run.watched and connected:
-        # It broke because the store was lost. Or its reply was lost first, and then the store: that is tried below.
-        for lost in lose_store(run, node):
-            yield from _operation(run, lost, recording, item)
-    if process.at == "recover" and not connected and _connected_after_loss(run, node, recording):
+    if not connected and _connected_after_loss(run, node, recording):
         for noticed in notice_broken_connection(run, node, recording):
             yield from _operation(run, noticed, recording, item)
         return
@@ -124,7 +120,9 @@ def _operation(run: Run, node: Node, recording: int, item: Item) -> Iterator[Nod
     if item.name == "read_arrived" and process.k == 0 and item.timed_out not in (None, process.join_timeout):
         node = _with_join_timeout(node, slot, bool(item.timed_out))
     for after in _model_does(run, node, recording, slot, item):
-        yield _noting_decision(run, after, recording, process)
+        changed = after.state.shared.store.get(REGISTER) is not node.state.shared.store.get(REGISTER)
+        latest = max(node.latest, item.begin) if changed else node.latest
+        yield _noting_decision(run, after._replace(latest=latest), recording, process)
 
 
 def _connected_after_loss(run: Run, node: Node, recording: int) -> bool:
@@ -138,7 +136,7 @@ def _connected_after_loss(run: Run, node: Node, recording: int) -> bool:
     """
     thread = 2 * recording
     items = run.threads[thread]
-    following = next((at for one, at in node.cursors if one == thread), len(items))
+    following = node.cursor(thread) or len(items)
     if following < 2 or items[following - 2].kind != "broken":
         return False
     losses = losses_seen(run, node)
@@ -178,7 +176,7 @@ def _model_does(run: Run, node: Node, recording: int, slot: Slot, item: Item) ->
                 yield after  # it waits at the barrier; how that ends is the next line
                 continue
             # The last one to arrive is let through at once in the model, so the next line is explained as well.
-            after = after.after_line(run, 2 * recording, item)
+            after = after.after_line(run, 2 * recording)
             yield after if item.result is not None else run_out_of_patience(run, after, slot)
         elif action.result == item.result:
             yield after
@@ -194,9 +192,9 @@ def _read_heartbeat(run: Run, node: Node, recording: int, item: Item) -> Iterato
     assert item.op is not None
     member: Member = item.op[1][1]
     suspected = item.result
-    status = dict(node.state.shared.pulse).get(member, "silent")
+    status = pulse(node.state.shared, member)
     trusted = not suspected and status not in ("alive", "fading")
-    for each in (*notice_death(node, member), node) if suspected else (node,):
+    for each in (*notice_death(node, member), node) if suspected and member.rank < len(node.alive) else (node,):
         if trusted:
             each = each.with_shared(with_pulse(each.state.shared, member, "fading"))
         slot = each.slot(run, recording)

@@ -16,6 +16,7 @@ from itertools import takewhile
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from coxless_traces.recordings.files import Progress, no_progress, read_folder
 from coxless_traces.validate.verdict import validate
 
 Line = dict[str, Any]
@@ -171,12 +172,11 @@ def mutate(source: Path, target: Path, mutation: Mutation, seed: int) -> Changed
     chance = random.Random(f"{mutation.name} {seed}")
     target.mkdir(parents=True, exist_ok=True)
     files: dict[str, list[Line]] = {}
-    for path in sorted(source.glob("*.jsonl")):
-        if path.name.startswith("rank"):
-            whole = path.read_text().splitlines(keepends=True)
-            files[path.name] = [json.loads(line) for line in whole if line.endswith("\n")]
+    for file in read_folder(source)[0]:
+        if file.kind == "rank":
+            files[file.name] = [line for _, line in file.lines]
         else:
-            shutil.copy(path, target)
+            shutil.copyfile(source / file.name, target / file.name)
     places = [(name, at) for name, lines in files.items() for at in range(len(lines)) if mutation.fits(lines, at)]
     if not places:
         return None
@@ -197,7 +197,7 @@ def _another_beats(lines: list[Line], at: int) -> bool:
     return any(not line["r"] for side in sides for line in takewhile(_reads_heartbeat, side))
 
 
-WORDS = ("rejected", "the store's fault", "admitted", "undetermined")
+WORDS = ("rejected", "the store's fault", "admitted", "undetermined", "unreadable")
 """The verdicts, in the order of the columns. A changed reply, or a missing write, can look like the store's fault."""
 
 
@@ -212,10 +212,11 @@ class Trial(NamedTuple):
     """If it is admitted: why the model may do that; empty if no reason is known."""
 
 
-def try_mutations(folder: Path, each: int) -> Iterator[Trial]:
+def try_mutations(folder: Path, each: int, progress: Progress = no_progress) -> Iterator[Trial]:
     """Change the recordings in a folder in each of the ways, `each` times, and validate every result."""
-    for mutation in MUTATIONS:
+    for done, mutation in enumerate(MUTATIONS):
         for seed in range(each):
+            progress("trying changes", done * each + seed, len(MUTATIONS) * each)
             with tempfile.TemporaryDirectory(prefix="coxless-mutation-") as place:
                 changed = mutate(folder, Path(place), mutation, seed)
                 if changed is None:

@@ -19,9 +19,14 @@ from coxless_traces.validate.search import KEPT, Result
 ENOUGH = 1_000_000
 UNKNOWN = ("clock_skews", *STALE)
 """Faults that the search never infers."""
+LARGEST = 100_000
+"""The steps of a prefix times the square of its ranks: each state has each rank's list of members."""
 
 
-def prefix_of(search: Result, title: str) -> itf.TraceFile:
+def prefix_of(search: Result, title: str) -> itf.TraceFile | None:
+    """None if the trace would be too large to open."""
+    if len(search.path) >= KEPT or len(search.path) * search.run.system.setting.ranks**2 > LARGEST:
+        return None
     setting = search.run.system.setting._replace(iterations=ENOUGH, lag=99)
     wide = Hardened(setting, Budgets(*(0 if name in UNKNOWN else ENOUGH for name in Budgets._fields)), beyond=True)
     translated = _Translation(wide)
@@ -35,8 +40,6 @@ def prefix_of(search: Result, title: str) -> itf.TraceFile:
     prose = f"The longest prefix of the recording that the model explains: {len(done)} steps."
     if end is not None:
         prose += f" The model cannot follow it further than to {end.name} of rank {end.rank} in this form."
-    elif len(search.path) >= KEPT:
-        prose += " It goes on for longer than a trace is written."
     return itf.trace_file(system, Trace(states, done), title=title, prose=prose)
 
 

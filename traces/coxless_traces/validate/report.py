@@ -6,28 +6,45 @@ from coxless_traces.validate.verdict import Verdict
 
 MOST = 10
 """How many store faults, flaws and possible steps are printed."""
+LONGEST = 600
+"""How many characters of a line are printed. A list of members grows with the ranks."""
 
 
-def report(verdict: Verdict, seconds: float, trace: str = "") -> Iterator[str]:
+def report(verdict: Verdict, seconds: float, replay: str = "") -> Iterator[str]:
     """The lines to print.
 
     Args:
         verdict: What to report.
         seconds: How long the validation took.
-        trace: The file to which the explained prefix was written, if it was.
+        replay: The command that replays the explained prefix, if that was written.
     """
+    for number, run in enumerate(verdict.runs, start=1):
+        yield f"run {number} of {len(verdict.runs)}, from {run.files[0] if run.files else 'a damaged file'} on:"
+        yield from (f"  {line}" for line in _of_run(run, "", replay if run.search is verdict.search else ""))
+        yield f"  this run: {run.word}"
+    if not verdict.runs:
+        yield from _of_run(verdict, f"{seconds:.1f} s, ", replay)
+    yield f"verdict: {verdict.word}"
+
+
+def _of_run(verdict: Verdict, took: str, replay: str) -> Iterator[str]:
     yield from _at_most([f"{one.file}:{one.line}: the store's fault: {one.what}" for one in verdict.faults], "keys")
     yield from _at_most([f"{flaw.file}:{flaw.line}: {flaw.what}" for flaw in verdict.flaws], "flaws")
-    effort = f"{seconds:.1f} s, {verdict.steps_back} steps back"
+    if verdict.unreadable:
+        yield verdict.why
+        return
+    if not verdict.one_clock:
+        yield "the processes had different clocks: the order is found from the replies, and no time is checked"
+    effort = f"{took}{verdict.steps_back} steps back"
     if verdict.faults:
-        yield f"{verdict.lines} lines ({seconds:.1f} s): whether the crew did as it should is not claimed"
+        yield f"{verdict.lines} lines: whether the crew did as it should is not claimed"
     elif verdict.admitted:
         suspected = f", {verdict.wrong_suspicions} wrong suspicions inferred" if verdict.wrong_suspicions else ""
         recorded = " that was recorded" if verdict.undetermined else ""
         yield f"{verdict.explained} lines: the model could have done all of it{recorded} ({effort}{suspected})"
     else:
         yield f"{verdict.explained} of {verdict.lines} lines explained ({effort}): {verdict.why}"
-        yield from _unexplained(verdict, trace)
+        yield from _unexplained(verdict, replay)
     yield from (f"the run broke {each}" for each in verdict.broken)
     if verdict.void:
         yield (
@@ -35,14 +52,16 @@ def report(verdict: Verdict, seconds: float, trace: str = "") -> Iterator[str]:
             "(docs/explanation/protocol.md)"
         )
     if verdict.admitted and any(not flaw.harmless and not flaw.open_end for flaw in verdict.flaws):
-        yield "the files named above are flawed, so the recording does not show the whole run: record it again"
-    yield f"verdict: {verdict.word}"
+        yield "the lines named above contradict the run: if nobody has changed them, report it, with this folder"
+    elif verdict.admitted and verdict.updates:
+        again = f"; {verdict.repeated} of them repeat what a restart of the job had lost" if verdict.repeated else ""
+        yield f"{verdict.updates} updates: each was applied once{again}"
 
 
-def _unexplained(verdict: Verdict, trace: str) -> Iterator[str]:
+def _unexplained(verdict: Verdict, replay: str) -> Iterator[str]:
     if verdict.unexplained is None:
         return
-    yield f"  {verdict.unexplained.file}:{verdict.unexplained.line}: {verdict.text}"
+    yield f"  {verdict.unexplained.file}:{verdict.unexplained.line}: {_short(verdict.text)}"
     if verdict.enabled:
         yield "there, the model could have gone on with:"
         yield from (f"  {each}" for each in _at_most(verdict.enabled, "steps"))
@@ -55,13 +74,19 @@ def _unexplained(verdict: Verdict, trace: str) -> Iterator[str]:
         yield "  - record a shorter run: the search tries fewer orders there"
     else:
         yield "  - compare the line with the steps above; docs/explanation/protocol.md describes each step by its name"
-    if trace:
-        yield f"  - see how the run came to this line: coxless replay {trace}"
-    if not verdict.undetermined:
+    if replay:
+        yield f"  - see how the run came to this line: {replay}"
+    if not verdict.one_clock and verdict.search is not None and verdict.search.impossible is None:
+        yield "  - each process by itself follows the model: suspect the store, or a file that was copied too early"
+    elif not verdict.undetermined:
         yield "  - if nobody has changed the recording, the library or the model is wrong: report it, with this folder"
 
 
 def _at_most(lines: Sequence[str], what: str) -> Iterator[str]:
-    yield from lines[:MOST]
+    yield from map(_short, lines[:MOST])
     if len(lines) > MOST:
         yield f"... and {len(lines) - MOST} more {what}"
+
+
+def _short(text: str) -> str:
+    return text if len(text) <= LONGEST else f"{text[: LONGEST // 2]} ... {text[-LONGEST // 2 :]}"

@@ -1,39 +1,35 @@
-"""Searches for an order of all recorded lines that the model can follow.
+"""Finds an order of all recorded lines that the model can follow.
 
-Every process has recorded its own lines in order, with the time at which each operation began and ended. The
-order between the processes is not recorded: the search finds it. It keeps a cursor into each thread of the
-recording, and the state that the model has come to.
-
-1. An operation may come next if no other waiting operation had ended before it began. Of several, the one
-   that most likely took effect first is tried first (likely_order.py).
-2. The model has to do what the line tells: the same operation with the same reply (explain.py). What nobody
-   can have recorded, such as a crash, is inferred on the way (silent_actions.py).
-3. If no line can come next, the search goes one step back and tries another order.
-
-On real recordings the times and the replies leave few orders to try, so the time is nearly linear in the
-number of lines. The search forgets what lies far back, so a long recording needs little more memory than its
-lines.
+Every process has recorded its own lines in order. The search keeps a cursor into each thread of the recording, and the
+state that the model has come to. order.py says which line comes next, and explain.py lets the model do what it tells.
+Only where that leaves a choice can the search go back. So its time is linear in the number of lines.
 """
 
+from collections import deque
 from collections.abc import Iterator
 from itertools import islice
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from coxless_model.checker.system import Action
-from coxless_model.spec.store import PROBE
+from coxless_model.spec.store import REGISTER
 from coxless_traces import translation
+from coxless_traces.recordings.files import Progress, no_progress
 from coxless_traces.recordings.ranks import EVENTS, FOREVER, Item
-from coxless_traces.validate.explain import CLEAN_UP, LOST, explain
+from coxless_traces.validate.alone import Impossible, impossible_line
+from coxless_traces.validate.explain import CLEAN_UP, LOST
+from coxless_traces.validate.order import next_nodes
 from coxless_traces.validate.search_node import Node, Run
-from coxless_traces.validate.silent_actions import arrive_unseen, lose_store, perform_in_flight
 
 UNRECORDED = ("crash", "leave", "join_timeout", "restart", "second_process")
 """What the model can do at any time, and what leaves no line."""
-PATIENCE = 20_000
-"""The search gives up without a verdict after this many steps back, and one more for each line."""
-BACK = 40_000
-"""The search goes back at least this many steps from the deepest point that it has reached, and at most twice
-as many."""
+PATIENCE = 50_000
+"""The search gives up without a verdict after this many steps back, and one more for each step of the run."""
+DOUBT = 1000
+"""After this many steps back without getting further, it asks whether a line is impossible in any order."""
+REMEMBERED = 4000
+"""How many choices the search can go back, and how many nodes it recognises."""
+SLACKS = (100_000_000, 3_000_000_000, FOREVER)
+"""How far (ns) the estimated times of several clocks are taken to be off, in turn. The last excludes no order."""
 KEPT = 20_000
 """For the trace of an explained prefix, this many steps are kept, from the beginning."""
 
@@ -51,99 +47,92 @@ class Result(NamedTuple):
     """Whether orders were left that might explain every line."""
     path: tuple[tuple[Action, ...], ...] = ()
     """If not complete: what the model did on the way to the node, step by step, at most KEPT steps."""
+    impossible: Impossible | None = None
+    """If not complete: a line that its process cannot have written in any order."""
 
 
-def search(run: Run) -> Result:
-    """Search depth first, the most likely order first."""
+class _Visited:
+    """The latest nodes at which two orders may meet. A node that is met again has led nowhere."""
+
+    def __init__(self) -> None:
+        self._positions: dict[tuple[tuple[int, int], ...], list[Any]] = {}
+
+    def again(self, node: Node) -> bool:
+        known, position = self._positions.setdefault(node.cursors, []), node.position()
+        if position in known:
+            return True
+        known.append(position)
+        if len(self._positions) > REMEMBERED:
+            del self._positions[next(iter(self._positions))]
+        return False
+
+
+def search(run: Run, progress: Progress = no_progress) -> Result:
+    """Find the order. Times that are only estimated are trusted less and less, until one is found."""
+    if run.timed:
+        return _search(run, progress, doubted=False)
+    first = result = _search(run._replace(slack=SLACKS[0]), progress, doubted=False)
+    for slack in SLACKS[1:]:
+        if not result.complete and result.impossible is None:
+            result = _search(run._replace(slack=slack), progress, doubted=True)
+    cut_off = run.until != FOREVER and result.impossible is None  # nobody knows which lines came after that
+    return result if result.complete else first._replace(gave_up=result.gave_up or cut_off)
+
+
+def _search(run: Run, progress: Progress, *, doubted: bool) -> Result:
+    """Take the safe lines, and search depth first where there is a choice. `doubted`: no line is impossible."""
     losses = ((run.environment, 0),) if run.threads[run.environment] else ()
     node = Node(losses, run.system.initial(), ((),) * run.system.setting.ranks)
-    stack = [(node, _next_nodes(run, node))]
-    forgotten: list[tuple[Action, ...]] = []
-    """What the model did in the steps that are no longer on the stack."""
-    failed: dict[tuple[tuple[int, int], ...], list[Node]] = {}
-    """By their cursors: the nodes from which no order explains the rest."""
-    deepest: Node | None = None
-    path: tuple[tuple[Action, ...], ...] = ()
-    steps_back, limit = 0, PATIENCE + sum(map(len, run.threads))
-    while True:
-        node, following = stack[-1]
-        if _is_complete(run, node):
-            return Result(run, node, True, steps_back)
-        after = next(following, None)
-        if after is None:
-            if deepest is None or node.explained > deepest.explained:
-                deepest = node
-                path = (*forgotten, *(each.actions for each, _ in stack))[:KEPT]
-            stack.pop()
-            failed.setdefault(node.cursors, []).append(node.position())
-            steps_back += 1
-            gave_up = steps_back > limit or bool(forgotten and not stack)
-            if gave_up or not stack:
-                return Result(run, deepest, False, steps_back, gave_up, path)
-            continue
-        if any(after.position() == other for other in failed.get(after.cursors, ())):
-            continue
+    choices: deque[tuple[int, Iterator[Node]]] = deque(maxlen=REMEMBERED)
+    visited, total = _Visited(), sum(map(len, run.threads))
+    path: list[tuple[Action, ...]] = []
+    best = Result(run, node._replace(explained=-1), False, 0)
+    depth = steps_back = 0
+    register = None
+    forgot = False
+    while not _is_complete(run, node):
+        progress("finding the order", node.explained, total)
+        following = next_nodes(run, node._replace(actions=()))
+        before, register = register, node.state.shared.store.get(REGISTER)
+        forced = isinstance(following, list) and len(following) == 1
+        if (register is not before or not forced) and visited.again(node):
+            following, forced = [], False
+        ways = iter(following)
+        after = next(ways, None)
+        if after is None and node.explained > best.node.explained:
+            best = Result(run, node, False, steps_back, path=tuple(path))
+        elif after is not None and not forced:
+            forgot |= len(choices) == REMEMBERED
+            choices.append((depth, ways))
+        while after is None:
+            if not doubted and (not choices or steps_back > best.steps_back + DOUBT or steps_back > PATIENCE + total):
+                doubted = True
+                if (impossible := impossible_line(run, progress)) is not None:
+                    return best._replace(steps_back=steps_back, impossible=impossible)
+            if not choices or steps_back > PATIENCE + total:
+                return best._replace(steps_back=steps_back, gave_up=bool(choices) or forgot)
+            steps_back, depth = steps_back + depth - choices[-1][0] + 1, choices[-1][0]
+            del path[depth:]
+            if (after := next(choices[-1][1], None)) is None:
+                choices.pop()
         ghost = after.state.shared.ghost
-        if after.broken is None and ghost.void:
-            after = after._replace(broken=ghost.wrong)
-        stack.append((after, _next_nodes(run, after)))
-        if len(stack) > 2 * BACK:
-            if len(forgotten) < KEPT:
-                forgotten += [each.actions for each, _ in stack[:BACK]]
-            del stack[:BACK]
-            failed.clear()
+        node = after._replace(broken=ghost.wrong) if after.broken is None and ghost.void else after
+        depth += 1
+        if depth <= KEPT:
+            path.append(node.actions)
+    return Result(run, node, True, steps_back, path=tuple(path))
 
 
 def _is_complete(run: Run, node: Node) -> bool:
-    """Whether every line is explained, or every line up to the moment at which a file was full."""
+    """Whether every line is explained, or every line that ended before a file was full."""
     coming = run.recordings[node.upcoming : node.upcoming + 1]
     if not node.cursors and not coming:
         return True
     if run.until == FOREVER:
         return False
     waiting = [run.threads[thread][at] for thread, at in node.cursors]
-    return all(item.begin > run.until for item in waiting if item.kind not in EVENTS) and all(
-        one.begin > run.until for one in coming
-    )
-
-
-def _next_nodes(run: Run, node: Node) -> Iterator[Node]:
-    """The nodes that can follow, the most likely first."""
-    node = node._replace(actions=())
-    waiting: list[tuple[int, Item]] = []
-    for thread, at in node.cursors:
-        item = run.threads[thread][at]
-        if item.kind in EVENTS:
-            yield from explain(run, node, thread, item)
-            return  # it concerns nothing but its own process, so another order would not help
-        if item.begin <= run.until:
-            waiting.append((thread, item))
-    first_end, second_end, *_ = sorted([*(item.end for _, item in waiting), FOREVER + 1, FOREVER + 1])
-    if node.upcoming < len(run.recordings) and run.recordings[node.upcoming].first_moment <= first_end:
-        yield _with_next_recording(run, node)
-        return
-    if run.unseen_arrivals:
-        yield from arrive_unseen(run, node)
-    # The most likely first, not the one that ends first: an operation without a reply has no end, and would
-    # always come last.
-    waiting.sort(key=lambda one: (one[1].likely, one[0]))
-    possible = [(t, item) for t, item in waiting if item.begin <= (second_end if item.end == first_end else first_end)]
-    for thread, item in possible:
-        yield from explain(run, node, thread, item)
-    yield from perform_in_flight(run, node)
-    if not run.watched and any(item.kind == "broken" or _may_show_empty_store(item) for _, item in possible):
-        yield from lose_store(run, node)
-
-
-def _with_next_recording(run: Run, node: Node) -> Node:
-    """The next recording has begun: there is a cursor for each of its threads."""
-    threads = (2 * node.upcoming, 2 * node.upcoming + 1)
-    begun = ((thread, 0) for thread in threads if run.threads[thread])
-    return node._replace(cursors=tuple(sorted((*node.cursors, *begun))), upcoming=node.upcoming + 1)
-
-
-def _may_show_empty_store(item: Item) -> bool:
-    return item.name in ("create_register", "take_incarnation") or item.result == PROBE
+    until = run.until - min(run.slack, SLACKS[1])
+    return all(item.end > until for item in waiting) and all(one.begin > until for one in coming)
 
 
 def lines_of(run: Run) -> int:
@@ -161,14 +150,19 @@ def _count(threads: list[tuple[Item, ...]]) -> int:
     return sum(not item.extra for items in threads for item in items)
 
 
-def first_unexplained(run: Run, node: Node) -> Item | None:
-    """The line at which the search could not go on; None if only a store loss is left.
+def first_unexplained(result: Result) -> tuple[Item | None, Node]:
+    """The line at which the search could not go on, and the node before it. None if only a store loss is left.
 
     If several lines wait, it is one that touches no store, as another order would not help it; else the one
-    that ended first.
+    that ended first. A line that is impossible by itself comes before all, unless the reply just before it is wrong.
     """
+    run, node = result.run, result.node
     waiting = [run.threads[thread][at] for thread, at in node.cursors if thread != run.environment]
-    return min(waiting, key=lambda item: (item.kind not in EVENTS, item.end), default=None)
+    if result.impossible is None:
+        return min(waiting, key=lambda item: (item.kind not in EVENTS, item.end), default=None), node
+    wrong = result.impossible.item
+    before = (item for item in waiting if item.file == wrong.file and 0 <= wrong.line - item.line <= 1)
+    return next(((item, node) for item in before if item.kind not in CLEAN_UP), result.impossible)
 
 
 def possible_lines(run: Run, node: Node, item: Item) -> tuple[str, ...]:

@@ -5,7 +5,7 @@ leaves the old one as it is, so the search can go back to it. `model_steps` says
 node.
 """
 
-from collections import Counter
+from bisect import bisect_left
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
@@ -14,9 +14,10 @@ from coxless_model.spec.environment import STALE, Budgets, Hardened, Rank, Share
 from coxless_model.spec.ghost import GroundTruth, voted
 from coxless_model.spec.process import Move, Process, Setting
 from coxless_model.spec.step_table import STEPS
-from coxless_model.spec.store import REGISTER, THERE
+from coxless_model.spec.store import REGISTER
 from coxless_model.spec.values import Member
-from coxless_traces.recordings.ranks import Item, Recording
+from coxless_traces.recordings.ranks import FOREVER, Item, Recording
+from coxless_traces.validate.readers import Place, Readers
 
 NAMING = ("take_incarnation", "renew_incarnation", "create_register")
 """The steps that draw a nonce or a generation. The model draws small numbers, the library random ones."""
@@ -40,8 +41,13 @@ class Run(NamedTuple):
     system: Hardened
     until: int
     """When the first file was full: after this moment somebody did what nobody recorded."""
-    unseen_arrivals: frozenset[int]
-    """The iterations whose barrier let somebody through, although fewer ranks recorded their arrival than it needs."""
+    readers: Readers
+    timed: bool
+    """Whether all times are of one clock. If not, they are estimates."""
+    mute: tuple[int, ...]
+    """The recordings of the processes that were killed before their first operation had a line."""
+    slack: int = 0
+    """How far (ns) the times of two processes are taken to be off."""
 
     @property
     def environment(self) -> int:
@@ -49,35 +55,24 @@ class Run(NamedTuple):
         return len(self.threads) - 1
 
 
-def run_of(recordings: list[Recording], seen_dead: list[int], losses: tuple[Item, ...] | None) -> Run:
+def run_of(recordings: list[Recording], seen_dead: list[int], losses: tuple[Item, ...] | None, *, timed: bool) -> Run:
     """Join what the ranks recorded and what their supervisor saw.
 
     Args:
         recordings: At least one, in the order in which they began.
         seen_dead: For each recording the moment at which a supervisor saw its process dead, or FOREVER.
         losses: The store losses that a supervisor saw; None if no supervisor would have seen one.
+        timed: Whether all times are of one clock. If not, the times that supervisors tell are of no use.
     """
+    if not timed:
+        seen_dead, losses = [FOREVER] * len(recordings), None
     setting = Setting(max(one.world_size for one in recordings), recordings[0].min_ranks, PLENTY, PLENTY)
     budgets = Budgets(*(PLENTY for _ in Budgets._fields))._replace(lost_replies=0, **dict.fromkeys(STALE, 0))
     threads = [thread for one in recordings for thread in (one.main, one.clean_up)]
     system = Hardened(setting, budgets, beyond=True)
     until = min(one.until for one in recordings)
-    unseen = frozenset(_unseen_arrivals(recordings))
-    return Run(recordings, [*threads, losses or ()], seen_dead, losses is not None, system, until, unseen)
-
-
-def _unseen_arrivals(recordings: list[Recording]) -> Iterator[int]:
-    """The iterations at whose barrier a rank was counted that was killed before it could record that."""
-    arrived: Counter[int] = Counter()
-    full: dict[int, int] = {}
-    for one in recordings:
-        for item in one.main:
-            match item.op:
-                case (("barrier" | "barrier_reply") as what, ("count", k), size):
-                    arrived[k] += what == "barrier"
-                    if item.result == THERE:
-                        full[k] = size
-    yield from (k for k, size in full.items() if arrived[k] < size)
+    readers, mute = Readers(threads), tuple(number for number, one in enumerate(recordings) if not one.main)
+    return Run(recordings, [*threads, losses or ()], seen_dead, losses is not None, system, until, readers, timed, mute)
 
 
 class Slot(NamedTuple):
@@ -109,7 +104,7 @@ class Node(NamedTuple):
     explained: int = 0
     """How many lines are explained."""
     latest: int = 0
-    """The latest begin of any explained operation."""
+    """The latest begin of an explained operation that has changed the register."""
     decided: frozenset[int] = frozenset()
     """Processes that have decided in the model; the line that tells the decision is still to be read."""
     voted: frozenset[tuple[int, str]] = frozenset()
@@ -125,19 +120,29 @@ class Node(NamedTuple):
     actions: tuple[Action, ...] = ()
     """What the model did since the node before. It does not say where the search is."""
 
-    def position(self) -> "Node":
-        """The node without what does not matter for how the search can go on."""
-        return self._replace(actions=(), latest=0) if self.actions or self.latest else self
+    def position(self) -> tuple[Any, ...]:
+        """All that matters, besides the cursors, for how the search can go on."""
+        processes = tuple(rank.processes for rank in self.state.ranks)
+        marks = (self.decided, self.voted, self.ended, self.superseded, self.finished)
+        return (self.upcoming, self.alive, marks, self.state.shared.store, processes)
 
-    def after_line(self, run: Run, thread: int, item: Item) -> "Node":
+    def cursor(self, thread: int) -> int | None:
+        """The position of a thread's next line; None before it has begun and at its end."""
+        index = bisect_left(self.cursors, (thread, 0))
+        return self.cursors[index][1] if index < len(self.cursors) and self.cursors[index][0] == thread else None
+
+    def is_ahead(self, place: Place) -> bool:
+        """Whether a line of a rank is still to be explained."""
+        at = self.cursor(place.thread)
+        return place.thread // 2 >= self.upcoming if at is None else at <= place.at
+
+    def after_line(self, run: Run, thread: int) -> "Node":
         """The node with the thread's next line read."""
-        cursors = []
-        for one, at in self.cursors:
-            if one != thread:
-                cursors.append((one, at))
-            elif at + 1 < len(run.threads[thread]):
-                cursors.append((one, at + 1))
-        return self._replace(cursors=tuple(cursors), explained=self.explained + 1, latest=max(self.latest, item.begin))
+        index = bisect_left(self.cursors, (thread, 0))
+        at = self.cursors[index][1] + 1
+        moved = ((thread, at),) if at < len(run.threads[thread]) else ()
+        cursors = self.cursors[:index] + moved + self.cursors[index + 1 :]
+        return self._replace(cursors=cursors, explained=self.explained + 1)
 
     def slot(self, run: Run, recording: int) -> Slot | None:
         """Where the model has the process of this recording; None before it has begun and after it has ended."""
@@ -216,6 +221,8 @@ def model_steps(
                 after = after.with_alive(rank, tuple(other for other in node.alive[rank] if other != recording))
                 after = after._replace(ended=node.ended | {recording}, superseded=node.superseded | {recording})
             yield action, after.with_actions(action)
+        if op is not None and move.name == "read_heartbeat":
+            return  # there is a move for each missing member
 
 
 def _with_lost_replies(shared: Shared, budget: int) -> Shared:

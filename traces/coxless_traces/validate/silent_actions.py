@@ -22,10 +22,6 @@ from coxless_model.spec.values import Member
 from coxless_traces.recordings.ranks import Item
 from coxless_traces.validate.search_node import Node, Run, Slot, model_steps
 
-WINDOW = 64
-"""Only so many of the recordings that began last are taken for those of processes that were killed before
-their first line."""
-
 
 def lose_store(run: Run, node: Node) -> Iterator[Node]:
     """The store loses its data. Nobody can tell if it was empty, or if nobody was connected to it."""
@@ -41,7 +37,7 @@ def lose_store(run: Run, node: Node) -> Iterator[Node]:
 def losses_seen(run: Run, node: Node) -> tuple[Item, ...]:
     """The store losses that a supervisor saw, as far as the search has come."""
     losses = run.threads[run.environment]
-    return losses[: next((at for thread, at in node.cursors if thread == run.environment), len(losses))]
+    return losses[: node.cursor(run.environment)]
 
 
 def begin_process(run: Run, node: Node, recording: int) -> Iterator[Node]:
@@ -74,7 +70,7 @@ def _is_over(node: Node, recording: int) -> bool:
 def _has_no_line_left(node: Node, recording: int) -> bool:
     """Whether its training thread has no further line, and it has not left: it may have been killed."""
     begun = recording < node.upcoming and recording not in node.ended
-    return begun and all(thread != 2 * recording for thread, _ in node.cursors)
+    return begun and node.cursor(2 * recording) is None
 
 
 def _crash(node: Node, slot: Slot) -> Node:
@@ -102,43 +98,46 @@ def notice_death(node: Node, member: Member) -> Iterator[Node]:
         yield node.with_actions(Action(member.rank, "go_stale", None, member))
 
 
-def perform_in_flight(run: Run, node: Node) -> Iterator[Node]:
-    """The last operation of a killed process takes effect.
+def perform_in_flight(run: Run, node: Node, *, owed: bool) -> Iterator[Node]:
+    """The last operation of a killed process takes effect. `owed`: of those that owe a write, or of the others.
 
     It has no line, as a line is written when the reply is there; and the fast path has one line at its end.
-    Nothing takes effect after the process was seen dead.
+    It comes before any change of the register that began after the process was seen dead.
     """
-    for recording in _killed_before_first_line(run, node):
+    for recording in () if owed else _killed_before_first_line(run, node):
         if node.latest <= run.seen_dead[recording]:
             for begun in begin_process(run, node, recording):
                 yield from _unrecorded_operation(run, begun, recording)
     for own in node.alive:
         for recording in own:
-            may_act = node.latest <= run.seen_dead[recording] and recording not in node.finished
-            if may_act and _has_no_line_left(node, recording):
+            owes = owes_a_write(run, node, recording)
+            if owes if owed else not owes and recording not in node.ended and _may_act(run, node, recording):
                 yield from _unrecorded_operation(run, node, recording)
 
 
-def arrive_unseen(run: Run, node: Node) -> Iterator[Node]:
-    """A killed process is counted at a barrier that was full, as far as others tell, only if it had arrived.
+def _may_act(run: Run, node: Node, recording: int) -> bool:
+    seen_dead = node.latest > run.seen_dead[recording]
+    return not seen_dead and recording not in node.finished and node.cursor(2 * recording) is None
 
-    `perform_in_flight` says the same, but is tried last. The others may poll for seconds until the barrier is full, and
-    the search would come back here from far away. (Seen in a simulated run: the search gave up there.)
+
+def owes_a_write(run: Run, node: Node, recording: int) -> bool:
+    """Whether the process ended in an iteration in which some reply shows a write that has no line.
+
+    It was killed, or a signal interrupted its operation and it left.
     """
-    for rank, own in enumerate(node.alive):
-        for place, recording in enumerate(own):
-            process = node.process(Slot(rank, place))
-            unseen = process.at == "arrive" and process.k in run.unseen_arrivals and recording not in node.finished
-            if unseen and node.latest <= run.seen_dead[recording] and _has_no_line_left(node, recording):
-                yield from _unrecorded_operation(run, node, recording)
+    slot = node.slot(run, recording)
+    if slot is None or not _may_act(run, node, recording):
+        return False
+    record = node.process(slot).record
+    return (0 if record is None else record.iteration) in run.readers.orphaned
 
 
 def _killed_before_first_line(run: Run, node: Node) -> list[int]:
     """The recordings that do not tell what their process did."""
     return [
         recording
-        for recording in range(max(0, node.upcoming - WINDOW), node.upcoming)
-        if not run.recordings[recording].main
+        for recording in run.mute
+        if recording < node.upcoming
         and recording not in node.ended
         and recording not in node.alive[run.recordings[recording].rank]
     ]
@@ -176,8 +175,7 @@ def take_earlier_incarnations(run: Run, node: Node, newer: int) -> Iterator[Node
 
     They took it before they were seen dead. But no other rank reads the number, and none of this rank until
     its next process (`newer`) takes one. So nothing tells the moment, and the number is inferred where it
-    shows. A search for the moment itself would try all orders of what the others did until then. (Seen in a
-    soak: the search gave up there.)
+    shows. A search for the moment itself would try all orders of what the others did until then.
     """
     yield node
     if not run.watched and node.state.shared.store.instance:

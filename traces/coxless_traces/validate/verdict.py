@@ -1,24 +1,39 @@
-"""Judges a folder of recordings: could the model have done what the run did?
+"""Judges a folder of recordings: could the model have done what each run in it did?
 
-`validate` reads the files, checks what the store replied (store_check), and then searches for an order of all
-lines that the model can follow (search.py).
+`validate` reads the files, checks what the store replied (store_check), finds an order of all lines that the model can
+follow (search.py), and checks the steps of the training machine (training/recorded.py).
 """
 
 from pathlib import Path
 from typing import NamedTuple
 
 from coxless_model.runs import itf
-from coxless_traces.recordings.ranks import FOREVER, Flaw, Item, read_recordings, text_of
-from coxless_traces.recordings.supervisors import contradictions, read_supervisors
+from coxless_traces.recordings.clocks import aligned, one_clock
+from coxless_traces.recordings.files import (
+    Flaw,
+    Progress,
+    RecordedLines,
+    UnreadableError,
+    no_progress,
+    read_folder,
+    text_of,
+)
+from coxless_traces.recordings.ranks import FOREVER, Item, Recording, recordings_of, unrecorded_ranks
+from coxless_traces.recordings.runs import runs_of
+from coxless_traces.recordings.supervisors import SupervisorLog, contradictions, missing_recordings, supervisors_of
 from coxless_traces.store_check.fault import Fault
 from coxless_traces.store_check.history import check
-from coxless_traces.store_check.operations import read_history
-from coxless_traces.validate.likely_order import with_likely_times
+from coxless_traces.store_check.operations import history_of
+from coxless_traces.training.recorded import check_updates
+from coxless_traces.translation import UNLISTED
 from coxless_traces.validate.prefix import prefix_of
 from coxless_traces.validate.search import Result, first_unexplained, lines_explained, lines_of, possible_lines, search
 from coxless_traces.validate.search_node import PLENTY, run_of
 
-STORE_AT_FAULT = 4
+ADMITTED, REJECTED, UNREADABLE, UNDETERMINED, STORE_AT_FAULT = range(5)
+WORDS = ("admitted", "rejected", "unreadable", "undetermined", "the store's fault")
+"""By exit code."""
+_WORST_FIRST = (REJECTED, STORE_AT_FAULT, UNREADABLE, UNDETERMINED, ADMITTED)
 
 
 class Verdict(NamedTuple):
@@ -45,69 +60,134 @@ class Verdict(NamedTuple):
     crew then."""
     search: Result | None = None
     """If a line is unexplained, or a property is broken: how far the search came."""
+    unreadable: bool = False
+    """There is no recording, or a damaged one: nothing is claimed."""
+    one_clock: bool = True
+    """Whether the times of all processes could be compared. If not, the order rests on the replies alone."""
+    updates: int = 0
+    """How many updates the training machine has recorded, each applied once."""
+    repeated: int = 0
+    """How many of them were made again after a restart of the whole job."""
+    files: tuple[str, ...] = ()
+    """The ranks' files that were judged."""
+    runs: tuple["Verdict", ...] = ()
+    """If the folder has several runs: the verdict on each. This one is the worst of them, with the sums."""
 
     @property
     def holds(self) -> bool:
-        return self.admitted and not self.faults and not self.broken and all(flaw.harmless for flaw in self.flaws)
+        return self.code == ADMITTED
 
     @property
     def code(self) -> int:
-        """The exit code: 0 it holds, 3 nothing is claimed, 4 the store is at fault, 1 otherwise."""
-        if self.holds:
-            return 0
+        """The exit code: 0 it holds, 1 rejected, 2 unreadable, 3 nothing is claimed, 4 the store is at fault."""
+        if self.unreadable:
+            return UNREADABLE
         if self.faults:
             return STORE_AT_FAULT
-        flawed = bool(self.broken) or any(not flaw.harmless and not flaw.open_end for flaw in self.flaws)
-        return 3 if self.undetermined and not flawed else 1
+        if self.broken or any(not flaw.harmless and not flaw.open_end for flaw in self.flaws):
+            return REJECTED
+        return UNDETERMINED if self.undetermined else ADMITTED if self.admitted else REJECTED
 
     @property
     def word(self) -> str:
-        return {0: "admitted", 1: "rejected", 3: "undetermined", STORE_AT_FAULT: "the store's fault"}[self.code]
+        return WORDS[self.code]
 
 
-def validate(folder: Path) -> Verdict:
-    """Judge the recordings in a folder: first the files, then what the store replied, then what the crew did."""
-    recordings, flaws = read_recordings(folder)
-    supervisors = read_supervisors(folder)
-    flaws += [*supervisors.flaws, *contradictions(supervisors, recordings)]
+def validate(folder: Path, progress: Progress = no_progress) -> Verdict:
+    """Judge each run in a folder: first the files, then what the store replied, then what the crew did."""
+    try:
+        files, flaws = read_folder(Path(folder), progress)
+    except UnreadableError as error:
+        return Verdict(False, 0, 0, why=str(error), unreadable=True)
+    runs = runs_of(files)
+    verdicts = []
+    for run in runs:
+        others = {file.name for file in files} - {file.name for file in run}
+        own = [flaw for flaw in flaws if flaw.file not in others]
+        own += missing_recordings(supervisors_of(run), files)
+        verdicts.append(_judged(Path(folder), run, own, progress))
+    if len(verdicts) == 1:
+        return verdicts[0]
+    summed = ("lines", "explained", "wrong_suspicions", "steps_back", "updates", "repeated")
+    sums = {name: sum(getattr(verdict, name) for verdict in verdicts) for name in summed}
+    return min(verdicts, key=lambda one: _WORST_FIRST.index(one.code))._replace(runs=tuple(verdicts), **sums)
+
+
+def _judged(folder: Path, run: list[RecordedLines], flaws: list[Flaw], progress: Progress) -> Verdict:
+    """The verdict on one run. `flaws`: those that reading its files has shown."""
+    timed = one_clock(run)
+    run = run if timed else aligned(run)
+    trainings, ranks = ([file for file in run if file.kind == kind] for kind in ("training", "rank"))
+    recordings, misread = recordings_of(run, progress)
+    supervisors = supervisors_of(run)
+    flaws += [*misread, *supervisors.flaws, *contradictions(supervisors, recordings, timed=timed)]
+    updates = check_updates(trainings, ranks)
+    told = {flaw[:2] for flaw in flaws}
+    flaws += [flaw for flaw in updates.unreadable if flaw[:2] not in told]
+    names = tuple(one.name for one in recordings)
+    verdict = Verdict(
+        False, sum(len(file.lines) for file in ranks), 0, flaws=tuple(flaws), one_clock=timed, files=names
+    )
+    if any(flaw.damaged for flaw in flaws):
+        why = "a file is damaged or missing, so nothing is claimed: copy the folder again, or record the run again"
+        return verdict._replace(unreadable=True, why=why)
     if not recordings:
-        return Verdict(
-            False, 0, 0, flaws=tuple(flaws), why="the folder has no recordings: run the job with COXLESS_TRACE=FOLDER"
-        )
+        why = f"{folder} has no recordings: run the job with COXLESS_TRACE=FOLDER"
+        return verdict._replace(unreadable=True, why=why)
+    verdict = _of_the_protocol(verdict, folder, run, recordings, supervisors, progress)
+    if verdict.faults:
+        return verdict
+    return verdict._replace(flaws=(*verdict.flaws, *updates.wrong), updates=updates.applied, repeated=updates.repeated)
+
+
+def _of_the_protocol(
+    verdict: Verdict,
+    folder: Path,
+    files: list[RecordedLines],
+    recordings: list[Recording],
+    supervisors: SupervisorLog,
+    progress: Progress,
+) -> Verdict:
     processes = map(supervisors.process_of, recordings)
     seen_dead = [FOREVER if process is None else process.seen_dead for process in processes]
-    run = run_of(with_likely_times(recordings), seen_dead, supervisors.losses)
-    lines = lines_of(run)
-    if all(flaw.harmless or flaw.open_end or flaw.may_be_the_stores for flaw in flaws):
-        history = read_history(folder, supervisors)
-        faults = [] if history is None else check(history)
-        if faults:
+    run = run_of(recordings, seen_dead, supervisors.losses, timed=verdict.one_clock)
+    verdict = verdict._replace(lines=lines_of(run))
+    # A store that replies falsely can make a line name a list that nobody wrote.
+    if run.timed and all(flaw.harmless or flaw.open_end or UNLISTED in flaw.what for flaw in verdict.flaws):
+        progress("checking the store's replies", 0, 1)
+        history = history_of(files, supervisors)
+        if faults := [] if history is None else check(history):
             why = f"the store's fault: {faults[0].file}:{faults[0].line}: {faults[0].what}"
-            return Verdict(False, lines, 0, flaws=tuple(flaws), why=why, faults=tuple(faults))
-    result = search(run)
+            return verdict._replace(why=why, faults=tuple(faults))
+    result = search(run, progress)
     shared = result.node.state.shared
     broken = shared.ghost.wrong if result.node.broken is None else result.node.broken
-    verdict = Verdict(
-        result.complete,
-        lines,
-        lines_explained(run, result.node),
+    verdict = verdict._replace(
+        admitted=result.complete,
+        explained=lines_explained(run, result.node),
         wrong_suspicions=PLENTY - shared.budgets.suspicions,
         steps_back=result.steps_back,
-        flaws=tuple(flaws),
         broken=tuple(f"{one.property}: {one.what.format(one.member)}" for one in broken),
         void=shared.ghost.void,
         search=result if broken else None,
     )
     if not result.complete:
         return _unexplained(verdict, result, folder)
-    if any(flaw.open_end for flaw in flaws):
+    if any(flaw.open_end for flaw in verdict.flaws):
         return verdict._replace(undetermined=True, why="a part of the run was not recorded")
     return verdict
 
 
 def _unexplained(verdict: Verdict, result: Result, folder: Path) -> Verdict:
     """The verdict on a recording that has a line which the search could not explain."""
-    item = first_unexplained(result.run, result.node)
+    run = result.run
+    if result.impossible is None and (ranks := unrecorded_ranks(run.recordings)):
+        why = (
+            f"a process of rank {', '.join(map(str, ranks))} took part and has no recording, so nothing is claimed: "
+            "copy the files of all machines into one folder"
+        )
+        return verdict._replace(undetermined=True, why=why)
+    item, node = first_unexplained(result)
     verdict = verdict._replace(undetermined=result.gave_up)
     if item is None:
         return verdict._replace(why="the store loss that the supervisor saw is not explained")
@@ -118,11 +198,11 @@ def _unexplained(verdict: Verdict, result: Result, folder: Path) -> Verdict:
         unexplained=item,
         text=text_of(folder / item.file, item.line),
         why=why,
-        enabled=possible_lines(result.run, result.node, item),
+        enabled=possible_lines(run, node, item),
         search=result,
     )
 
 
 def prefix(verdict: Verdict, title: str) -> itf.TraceFile | None:
-    """The longest explained prefix of a rejected recording, as a run of the model."""
+    """The longest explained prefix of a rejected recording, as a run of the model. None if it is too long."""
     return None if verdict.search is None else prefix_of(verdict.search, title)
