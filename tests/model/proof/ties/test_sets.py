@@ -10,7 +10,7 @@ import z3
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from coxless_model.proof.logic import EPOCH, MEMBER, RANK, Formula, equal
+from coxless_model.proof.logic import MEMBER, RANK, Formula, equal
 from coxless_model.proof.scripts import ACTOR, CHOICE
 from coxless_model.proof.ties import sets
 from coxless_model.proof.ties.chains import before
@@ -37,6 +37,24 @@ MEMBERS = [Member(rank, number, 0) for rank in range(RANKS) for number in (1, 2)
 TERMS = {member: z3.Const(str(member), MEMBER) for member in MEMBERS}
 
 
+def ground(formula: Formula) -> Formula:
+    """Each quantifier written out for these members. With quantifiers, z3 sometimes gives up."""
+    if z3.is_quantifier(formula):
+        cases = [ground(z3.substitute_vars(formula.body(), m)) for m in TERMS.values()]
+        return z3.And(cases) if formula.is_forall() else z3.Or(cases)
+    return z3.substitute(formula, *((each, ground(each)) for each in quantifiers(formula, set())))
+
+
+def quantifiers(formula: Formula, seen: set[int]) -> Iterator[Formula]:
+    if formula.get_id() not in seen:
+        seen.add(formula.get_id())
+        if z3.is_quantifier(formula):
+            yield formula
+        else:
+            for each in formula.children():
+                yield from quantifiers(each, seen)
+
+
 @cache
 def closed_on_symbols() -> list[tuple[Formula, Any]]:
     s, functions = before(), Functions({})
@@ -55,7 +73,7 @@ def closed_on_symbols() -> list[tuple[Formula, Any]]:
             return None
         return closed
 
-    return list(paths(s, run, hint=z3.BoolVal(True)))
+    return [(ground(path), result) for path, result in paths(s, run, hint=z3.BoolVal(True))]
 
 
 def facts(setting: Setting, p: Process) -> Iterator[Formula]:
@@ -63,9 +81,7 @@ def facts(setting: Setting, p: Process) -> Iterator[Formula]:
     s, listed = before(), {each.member for each in p.members or ()}
     ranks = [z3.Const(f"rank {rank}", RANK) for rank in range(RANKS)]
     yield from (z3.Distinct(ranks), z3.Distinct(*TERMS.values()), s.epoch(ACTOR) != CHOICE.epoch)
-    for sort, those in ((MEMBER, TERMS.values()), (RANK, ranks), (EPOCH, (s.epoch(ACTOR), CHOICE.epoch))):
-        each = z3.Const("each", sort)
-        yield z3.ForAll([each], z3.Or([each == one for one in those]))
+    yield from (z3.Or([last(rank) == m for m in TERMS.values()]) for last in sets.LAST for rank in ranks)
     for member, m in TERMS.items():
         yield from (s.rank(m) == ranks[member.rank], s.number(m) == member.number)
         yield s.listed(s.epoch(ACTOR), m) == (member in listed)
