@@ -27,6 +27,7 @@ FAULTS = {
     "wait in vain",
     "failed save",
     "failed transfer",
+    "failed read of the progress",
     "be left behind",
     *(f"{collective} times out" for collective in ("rendezvous", "reduce")),
     *(f"{collective} fails only here" for collective in ("rendezvous", "sync", "body", "reduce", "work")),

@@ -123,6 +123,8 @@ class Training:
                 )
         if phase is Phase.VOTE and process.vote is not None and machine.kind in (Kind.LOOP, Kind.CLOSE):
             yield _action(rank, "time out", _FAULT), effects.raises(spent, rank, caught=True, unreachable=True)
+        if phase is Phase.RESTORE:
+            yield _action(rank, "failed read of the progress", _FAULT), effects.feed(spent, rank, events.Failed())
         if phase is Phase.WAIT:
             in_vain = events.Waited(self._machine.awaited(machine))
             yield _action(rank, "wait in vain", _FAULT), effects.feed(spent, rank, in_vain).note(excused=True)
