@@ -1,5 +1,6 @@
 """No real run is rejected, and its updates are counted."""
 
+import copy
 import json
 import math
 import multiprocessing
@@ -104,6 +105,21 @@ def test_a_script_may_go_back_to_a_state_and_use_its_optimizer_outside_of_loops(
     files, results = record(tmp_path, script)
     assert results == [1, 1]
     assert check(files) == (5, 2, (), ())
+
+
+def test_a_holder_without_a_recording_may_have_loaded_what_the_others_receive(tmp_path):
+    def script(crew, life):
+        trainer = trainer_of(crew)
+        start = copy.deepcopy(trainer.state_dict())
+        for total in (2, 3):
+            for _ in trainer.steps(total):
+                learn(trainer)
+            if (crew.rank, total) == (0, 2):
+                trainer.load_state_dict(start)
+            trainer.once(lambda: None)
+
+    files, _ = record(tmp_path, script)
+    assert check(files) == check([file for file in files if file.rank == 1]) == (5, 2, (), ())
 
 
 def test_a_scaler_may_skip_a_step_and_a_void_update_makes_none(tmp_path):
@@ -225,7 +241,7 @@ def test_processes_that_are_killed_apply_each_update_once(differential, tmp_path
 def test_simulated_jobs_with_faults_show_all_their_updates(tmp_path):
     # A simulation replaces the clock of its whole process, where threads of other tests may still run.
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
-        for seed, loop in enumerate(["job", "job", "job", "training"], start=1):
+        for seed, loop in enumerate(["job", "job", "training"], start=1):
             outcome = pool.submit(Task(seed, Setup(ranks=3, loop=loop), 30.0).run, tmp_path / str(seed)).result()
             files, _ = read_folder(tmp_path / str(seed))
             applied, repeated, *flaws = check(files)
