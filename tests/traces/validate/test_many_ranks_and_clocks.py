@@ -1,6 +1,8 @@
 """Real runs of many ranks get a verdict, whatever the clocks of their machines say."""
 
 import json
+import subprocess
+import sys
 
 import pytest
 from bench.recorded import with_other_clocks
@@ -12,8 +14,6 @@ from coxless_traces.cli.validate_command import validate as command
 from coxless_traces.recordings.clocks import aligned, one_clock
 from coxless_traces.recordings.files import read_folder
 from coxless_traces.report.run import read_run
-from coxless_traces.simulation.sweep import Task
-from coxless_traces.simulation.world import Setup
 from coxless_traces.validate import verdict as verdicts
 from coxless_traces.validate.mutation import mutation_table, try_mutations
 from coxless_traces.validate.verdict import validate
@@ -124,8 +124,14 @@ def test_48_ranks_with_kills_cuts_and_a_store_loss_are_admitted(tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", [2, 5, 7, 28])
-def test_simulated_runs_with_all_kinds_of_faults_are_admitted_with_any_clocks(tmp_path, seed):
-    assert not Task(seed, Setup(ranks=4), 240).run(tmp_path / "run").wrong
+@pytest.mark.parametrize(
+    ("seed", "ranks", "seconds"),
+    [(2, 4, 240), (7, 4, 240), (28, 4, 240), (131, 8, 70)],
+    ids=["two store losses", "a signal on the fast path", "a reply from a dead store", "a wait on a slow connection"],
+)
+def test_simulated_runs_with_all_kinds_of_faults_are_admitted_with_any_clocks(tmp_path, seed, ranks, seconds):
+    task = f"Task({seed}, Setup({ranks}), {seconds}).run(Path({str(tmp_path / 'run')!r}))"
+    code = f"from pathlib import Path; from coxless_traces.simulation.sweep import Setup, Task; assert not {task}.wrong"
+    subprocess.run([sys.executable, "-c", code], check=True)  # a simulation needs a process without real crews
     assert validate(tmp_path / "run").word == "admitted"
     assert validate(with_other_clocks(tmp_path / "run", tmp_path / "moved", seed)).word == "admitted"

@@ -17,6 +17,7 @@ from coxless_traces.recordings.runs import began, first, register_shown, supervi
 PIECE = 9
 """How many decisions give one point of a fit. Their median leaves out a process that learned one of them late."""
 _WRITES_FIRST = ("create_register", "propose_same_epoch", "propose_new_epoch")
+Decision = tuple[str, ...]
 
 
 class Clock(NamedTuple):
@@ -116,49 +117,51 @@ def moved(file: RecordedLines, clock: Clock) -> RecordedLines:
     return file._replace(lines=[(number, line_of(line)) for number, line in file.lines])
 
 
-def _decision(record: str) -> tuple[str, ...]:
+def _decision(record: str) -> Decision:
     """What a record says, without the attention."""
     words = record.split(" ")
     return (*words[1:3], *words[6:])
 
 
-def _moments(file: RecordedLines) -> tuple[dict[tuple[str, ...], int], dict[tuple[str, ...], int]]:
-    """When a process learned the decisions in which it took part, and when it first saw each value of the register."""
-    seen: dict[tuple[str, ...], int] = {}
+class _Moments(NamedTuple):
+    """When each decision was first seen (ns)."""
+
+    learned: dict[Decision, int]
+    """By a participant, which was waiting for it."""
+    seen: dict[Decision, int]
+    """By anybody. A joiner finds a decision that may be an iteration old."""
+
+
+def _moments(file: RecordedLines) -> _Moments:
+    seen: dict[Decision, int] = {}
     decided = []
     for _, line in file.lines:
         if (record := register_shown(line)) and _has_times(line):
             seen.setdefault(_decision(record), line["e"])
         if line["t"] in ("fast", "decision"):
             decided.append(_decision(record or str(line.get("record"))))
-    return {each: seen[each] for each in decided if each in seen}, seen
+    return _Moments({each: seen[each] for each in decided if each in seen}, seen)
 
 
 def _fitted(ranks: list[RecordedLines]) -> dict[str, Clock]:
-    """The clocks of the processes that have seen the register."""
-    left = {file.name: moments for file in ranks if (moments := _moments(file))[1]}
-    axis: dict[tuple[str, ...], int] = {}
-    clocks: dict[str, Clock] = {}
-
-    def fit(name: str, clock: Clock) -> None:
-        clocks[name] = clock
-        decided, seen = left.pop(name)
-        for each, time in (seen | decided).items():
-            if each in decided or each not in axis:
-                axis.setdefault(each, clock(time))
-
+    """The clocks of the processes that have seen the register, each fitted to those before it."""
+    moments = {file.name: own for file in ranks if (own := _moments(file)).seen}
+    left = sorted(moments, key=lambda name: -len(moments[name].learned))
+    axis, clocks = _Moments({}, {}), {}
     while left:
-        names, before = sorted(left, key=lambda name: -len(left[name][0])), len(left)
-        for which in (0, 1):  # a process that only looked at a record saw it later, by up to an iteration
-            for name in names if len(left) == before else ():
-                if pairs := [(time, axis[each]) for each, time in left[name][which].items() if each in axis]:
-                    fit(name, _through(pairs))
-                    if which and left and any(decided for decided, _ in left.values()):
-                        break
-        if len(left) == before:  # the first one, or one that met nobody: after all others
-            start = min(left[names[0]][1].values())
-            fit(names[0], Clock([start], [max(axis.values(), default=start) - start]))
+        shared = ((name, _pairs(moments[name][which], axis[which])) for which in (0, 1) for name in left)
+        start = min(moments[left[0]].seen.values())
+        alone = left[0], [(start, max(axis.seen.values(), default=start))]  # it met nobody: after all others
+        name, pairs = next((each for each in shared if each[1]), alone)
+        clocks[name] = clock = _through(pairs)
+        left.remove(name)
+        for own, common in zip(moments[name], axis, strict=True):
+            common.update({each: clock(time) for each, time in own.items() if each not in common})
     return clocks
+
+
+def _pairs(own: dict[Decision, int], common: dict[Decision, int]) -> list[tuple[int, int]]:
+    return [(time, common[each]) for each, time in own.items() if each in common]
 
 
 def _through(pairs: list[tuple[int, int]]) -> Clock:

@@ -45,6 +45,11 @@ class Item(NamedTuple):
     def likely(self) -> int:
         return self.sent or self.end
 
+    @property
+    def is_wait_in_vain(self) -> bool:
+        """Whether it is a wait whose patience ran out. That says nothing about the store."""
+        return self.kind == "op" and self.op is not None and self.op[0] == "wait" and self.result is None
+
 
 class Recording(NamedTuple):
     """What one process recorded: the lines of its training thread, and those of its clean-up."""

@@ -163,7 +163,13 @@ def _model_does(run: Run, node: Node, recording: int, slot: Slot, item: Item) ->
     if item.name == "read_heartbeat" and item.kind == "op":
         yield from _read_heartbeat(run, node, recording, item)
         return
-    broken = item.kind == "broken"
+    broken, shared = item.kind == "broken", node.state.shared
+    if item.op is not None and item.is_wait_in_vain and shared.store.get(item.op[1]):
+        # Beyond the model: on a slow connection the patience runs out although the key is there.
+        unaware = node.with_shared(shared._replace(store=shared.store.drop(item.op[1])))
+        for after in _model_does(run, unaware, recording, slot, item):
+            yield after.with_shared(after.state.shared._replace(store=shared.store))
+        return
     for action, after in model_steps(run, node, slot, item.name, item.op, may_break=broken or item.unsure):
         lost = any(word in action.note for word in LOST)
         if broken and item.op is not None and item.op[0] in ("set", "append"):

@@ -52,7 +52,7 @@ def next_nodes(run: Run, node: Node) -> list[Node] | Iterator[Node]:
         if item.kind in EVENTS:  # it concerns nothing but its own process
             return list(explain(run, node, thread, item))
         if item.begin <= run.until + run.slack:
-            waiting.append(Waiting(item.sent or item.end, thread, at, item))
+            waiting.append(Waiting(item.likely, thread, at, item))
     ends = sorted([*(each.item.end for each in waiting), FOREVER + 1, FOREVER + 1])
     if node.upcoming < len(run.recordings) and run.recordings[node.upcoming].first_moment <= ends[0] + run.slack:
         return [_with_next_recording(run, node)]
@@ -130,7 +130,7 @@ def _turn(run: Run, node: Node, line: Waiting) -> Turn:
 
 def _of_operation(run: Run, node: Node, line: Waiting, op: Operation) -> Turn:
     item, store = line.item, node.state.shared.store
-    if item.result == SPARED:
+    if item.result == SPARED or item.is_wait_in_vain:
         return Turn.SAFE
     if (item.kind == "broken" or item.unsure) and not _may_reconnect(run, line):
         slot = node.slot(run, line.thread // 2)
