@@ -55,7 +55,7 @@ def _rank(plan: Plan, rank: int, address: str, folder: Path, shared: Any) -> Non
     logging.disable(logging.WARNING)
     chance = random.Random(f"{plan.seed} {rank}")
     beat, silence = timedelta(seconds=SILENCE / 5), timedelta(seconds=SILENCE)
-    patience = timedelta(seconds=max(0.25, plan.ranks / 128))  # on few cores, polling ranks would starve the rest
+    patience = timedelta(seconds=0.25 if plan.ranks < 64 else 0.5)  # on few cores, polling ranks would starve the rest
     timing: dict[str, Any] = {"heartbeat_interval": beat, "heartbeat_timeout": silence, "patience": patience}
     with coxless.join(address, rank=rank, world_size=plan.ranks, run_id="bench", **timing) as crew:
         for iteration in crew.iterations():

@@ -127,3 +127,12 @@ def test_two_runs_in_one_folder_are_kept_apart(tmp_path: Path) -> None:
 def test_the_page_of_a_long_recording_can_be_sent(tmp_path: Path) -> None:
     lines = long_run(tmp_path / "run", 1500)
     assert len(page(tmp_path / "run", read_run(tmp_path / "run"), quick=True)) < 100 * lines, "200,000 lines: 20 MB"
+
+
+def test_a_store_that_most_ranks_could_not_reach_is_named_first(tmp_path):
+    small_run(tmp_path)
+    assert "store" not in reason(read_run(tmp_path))
+    for path in tmp_path.glob("rank*"):
+        with path.open("a") as file:
+            file.write(json.dumps({"n": 99, "t": "broken", "b": 10**10, "e": 12 * 10**9}) + "\n")
+    assert reason(read_run(tmp_path)).startswith("The ranks could not reach the store for 2.0 s")

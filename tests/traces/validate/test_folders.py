@@ -63,6 +63,7 @@ def test_each_run_in_a_folder_is_judged_as_if_it_were_alone(runs, folder):
     ]
     assert verdict.lines == sum(run.lines for run in verdict.runs)
     assert facts(read_run(folder)).startswith("3 runs, ")
+    assert [mark.text for mark in read_run(folder).marks if mark.rank is None].count("Another run begins.") == 2
 
 
 def test_a_wrong_run_is_named_and_the_others_are_admitted(runs, folder):

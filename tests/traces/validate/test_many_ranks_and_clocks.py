@@ -1,8 +1,10 @@
 """Real runs of many ranks get a verdict, whatever the clocks of their machines say."""
 
 import json
+import random
 import subprocess
 import sys
+from itertools import takewhile
 
 import pytest
 from bench.recorded import with_other_clocks
@@ -135,3 +137,21 @@ def test_simulated_runs_with_all_kinds_of_faults_are_admitted_with_any_clocks(tm
     subprocess.run([sys.executable, "-c", code], check=True)  # a simulation needs a process without real crews
     assert validate(tmp_path / "run").word == "admitted"
     assert validate(with_other_clocks(tmp_path / "run", tmp_path / "moved", seed)).word == "admitted"
+
+
+@pytest.mark.parametrize("clocks", [False, True])
+@pytest.mark.parametrize("seed", range(4))
+def test_a_folder_that_was_copied_while_the_job_ran_is_no_disagreement(sixteen, tmp_path, seed, clocks):
+    """Each file is copied at another moment."""
+    chance, run = random.Random(seed), read_run(sixteen)
+    begin, length = min(run.decided.times.values()), run.ended - min(run.decided.times.values())
+    (tmp_path / "copy").mkdir()
+    for path in sorted(sixteen.iterdir()):
+        copied = begin + length * (0.2 * (seed + 1) + chance.uniform(0, 0.1 if seed % 2 else 0.002))
+        lines = path.read_text().splitlines(keepends=True)
+        kept = takewhile(lambda text, copied=copied: json.loads(text).get("e", 0) <= copied, lines)
+        if json.loads(lines[0])["b"] <= copied:
+            (tmp_path / "copy" / path.name).write_text("".join(kept))
+    verdict = validate(with_other_clocks(tmp_path / "copy", tmp_path / "moved", seed) if clocks else tmp_path / "copy")
+    assert verdict.word in ("admitted", "undetermined"), verdict.why
+    assert verdict.explained > 16

@@ -134,11 +134,14 @@ def test_whoever_was_woken_was_not_spared_the_wake(folder: Path) -> None:
         if number == 12 and crew.rank == 1:
             while not store.check([keys.arrived(12)]):
                 time.sleep(0.01)  # until rank 0 has run out of patience
-            time.sleep(0.2)  # and on, so that it is in the middle of its next wait
+            (path,) = folder.glob("rank0.*")
+            looks = path.read_text().count("ReadHeartbeat")
+            while path.read_text().count("ReadHeartbeat") == looks:
+                time.sleep(0.001)  # and on, until its next wait has only just begun
 
     with start_server() as server:
         store = inside(server.address)
-        run(server, 20, each, patience=timedelta(seconds=1.5))
+        run(server, 20, each, patience=timedelta(seconds=0.5))
     assert validate(folder).word == "admitted"
     assert any(line.get("wake") == "spared" for line in lines_of(folder, "fast"))
     woken = [line for line in lines_of(folder, "op") if line["s"] == "await_full" and line["a"] == [keys.full(12)]]

@@ -17,6 +17,9 @@ from coxless_traces.recordings.runs import began, first, register_shown, supervi
 PIECE = 9
 """How many decisions give one point of a fit. Their median leaves out a process that learned one of them late."""
 _WRITES_FIRST = ("create_register", "propose_same_epoch", "propose_new_epoch")
+_SIGHTINGS = ("started", "restarted", "exited")
+_SPAWN = 10**9
+"""How long (ns) a process may run before its supervisor notes the start."""
 Decision = tuple[str, ...]
 
 
@@ -40,7 +43,8 @@ _SAME = Clock([0], [0])
 def one_clock(run: list[RecordedLines]) -> bool:
     """Whether the times of all files can be compared: they name the same clock, and no effect is before its cause."""
     timed = [line for file in run if file.kind == "rank" for _, line in file.lines if _has_times(line)]
-    return name_one_clock(run) and not _shown_before_written(timed) and not _passed_before_all_came(timed)
+    contradicted = _shown_before_written(timed) or _passed_before_all_came(timed) or _lived_unseen(run)
+    return name_one_clock(run) and not contradicted
 
 
 def name_one_clock(files: list[RecordedLines]) -> bool:
@@ -84,6 +88,19 @@ def _passed_before_all_came(lines: list[Line]) -> bool:
     return any(
         len(some) == some[0].get("size") and max(line["b"] for line in some) > min(line["e"] for line in some)
         for some in met.values()
+    )
+
+
+def _lived_unseen(run: list[RecordedLines]) -> bool:
+    """Whether a process began after its supervisor last saw it end, or long before it was started."""
+    events: dict[str, list[Line]] = defaultdict(list)
+    for line in (line for file in run if file.kind == "supervisor" for _, line in file.lines):
+        if line.get("what") in _SIGHTINGS and type(line.get("b")) is int:
+            events[f"{line.get('rank')} {line.get('pid')}"].append(line)
+    return any(
+        began(file) < seen[0]["b"] - _SPAWN or (seen[-1]["what"] == "exited" and seen[-1]["b"] < began(file))
+        for file in run
+        if file.kind == "rank" and began(file) and (seen := events[f"{file.rank} {file.pid}"])
     )
 
 
@@ -155,8 +172,8 @@ def _fitted(ranks: list[RecordedLines]) -> dict[str, Clock]:
         name, pairs = next((each for each in shared if each[1]), alone)
         clocks[name] = clock = _through(pairs)
         left.remove(name)
-        for own, common in zip(moments[name], axis, strict=True):
-            common.update({each: clock(time) for each, time in own.items() if each not in common})
+        for times, common in zip(moments[name], axis, strict=True):
+            common.update({each: clock(time) for each, time in times.items() if each not in common})
     return clocks
 
 
@@ -207,7 +224,7 @@ def _sightings(
 ) -> Iterator[tuple[int, int]]:
     events: dict[str, list[int]] = defaultdict(list)
     for _, line in file.lines:
-        if type(line.get("b")) is int and line.get("what") in ("started", "restarted", "exited"):
+        if type(line.get("b")) is int and line.get("what") in _SIGHTINGS:
             events[str(line.get("pid"))].append(line["b"])
     for process in watched:
         times = [line["b"] for _, line in process.lines if type(line.get("b")) is int]

@@ -21,6 +21,8 @@ MAX_FLAWS = 100
 """A file with more damaged lines is not read on."""
 NO_MEMORY = "the recordings in {} do not fit into the memory: record with a lower COXLESS_TRACE_LIMIT"
 TORN, FULL = "torn", "full"
+WENT_ON = f"{FULL}: the process went on, and nothing more of it was recorded (COXLESS_TRACE_LIMIT)"
+CUT_SHORT = "the file may end before its process did: was it copied while the job ran?"
 _NAME = re.compile(r"(rank|training)([0-9]{1,9})\.([0-9]{1,18})\.|supervisor")
 _AS_RECORDED = re.compile(r"[a-z]+[0-9]*\.[0-9]+\.[0-9]+\.jsonl")
 _LONG = 40
@@ -52,7 +54,7 @@ class Flaw(NamedTuple):
     @property
     def open_end(self) -> bool:
         """Whether the recording stops here although the process went on."""
-        return self.what.startswith(FULL)
+        return self.what.startswith((FULL, CUT_SHORT))
 
 
 class RecordedLines(NamedTuple):

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from coxless.errors import CorruptStoreError
 from coxless_model.spec.environment import SPARED
-from coxless_traces.recordings.files import FULL, MAX_RANKS, Flaw, Progress, RecordedLines, no_progress
+from coxless_traces.recordings.files import CUT_SHORT, MAX_RANKS, WENT_ON, Flaw, Progress, RecordedLines, no_progress
 from coxless_traces.translation import Words
 
 EVENTS = ("vote", "decision", "left", "end")
@@ -188,13 +188,7 @@ class _Reader:
                 if type(fields["b"]) is not int:
                     raise TypeError("its time is no number")
                 self.until = fields["b"]
-                self.flaws.append(
-                    Flaw(
-                        self.name,
-                        number,
-                        f"{FULL}: the process went on, and nothing more of it was recorded (COXLESS_TRACE_LIMIT)",
-                    )
-                )
+                self.flaws.append(Flaw(self.name, number, CUT_SHORT if fields.get("inferred") else WENT_ON))
             case other:
                 raise TypeError(f"unknown kind of line {other!r}")
 

@@ -65,6 +65,9 @@ def supervisors_of(run: list[RecordedLines]) -> SupervisorLog:
     for file in run:
         if file.kind == "supervisor":
             _read(file.name, file.lines, log)
+    watchers = {file.name for file in run if any(line.get("what") == "store_started" for _, line in file.lines[:2])}
+    if any(process.file in watchers and process.seen_dead == FOREVER for process in log.processes):
+        log.losses = None  # its file ends before the job did, so it may lack a loss
     log.processes.sort(key=lambda process: process.begin)
     return log
 

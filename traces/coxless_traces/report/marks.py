@@ -39,6 +39,8 @@ def marks_of(
             _supervised(file, found)
         elif file.kind == "rank":
             _of_a_rank(file, found)
+    begins = {each.run: decided.times[each] for each in reversed(decided.in_order)}
+    found += [Mark(at, None, "back", "Another run begins.") for at in sorted(begins.values())[1:]]
     found += _left_out(turns, decided, [mark for mark in found if mark.kind in ("death", "end")])
     found += [
         Mark(

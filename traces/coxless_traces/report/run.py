@@ -4,6 +4,7 @@ from bisect import bisect_left
 from dataclasses import dataclass
 from itertools import accumulate
 from pathlib import Path
+from statistics import median_low
 
 from coxless_traces.recordings.files import Progress, no_progress
 from coxless_traces.report.deaths import unended_of
@@ -61,6 +62,8 @@ def read_run(folder: Path, progress: Progress = no_progress) -> Run:
             turns.setdefault(file.rank, []).extend(turns_of(file, averaged_of(files, file.rank, file.pid), decided))
     times = [time for file in files for _, line in file.lines for time in (line.get("b"), line.get("e")) if time]
     if not turns or not times:
+        if files:
+            raise ValueError(f"no recording in {folder} can be read: 'coxless validate' names the damaged lines")
         raise ValueError(f"{folder} has no recordings: run the job with COXLESS_TRACE=FOLDER")
     turns = {rank: sorted(turns[rank], key=lambda turn: turn.began) for rank in sorted(turns)}
     waits = waits_of(turns, decided)
@@ -74,10 +77,11 @@ def read_run(folder: Path, progress: Progress = no_progress) -> Run:
 
 
 def reason(run: Run) -> str:
-    """One or two sentences: which rank made the run slow."""
+    """A few sentences: whether the store or a rank made the run slow."""
     slow = max(run.blame, key=lambda each: each.slow)
     gone = max(run.blame, key=lambda each: each.absent)
-    told = []
+    outage = _outage(run)
+    told = [f"The ranks could not reach the store for {_part(run, outage)}."] if outage > MUCH * run.trained else []
     if slow.slow > MUCH * run.trained:
         told.append(
             f"Rank {slow.rank} was slow: the others waited for it {_part(run, slow.slow)}{_when(run, slow.rank)}."
@@ -86,6 +90,16 @@ def reason(run: Run) -> str:
         told.append(f"Rank {gone.rank} was gone: the others waited for it {_part(run, gone.absent)}.")
     total = sum(each.slow + each.absent for each in run.blame)
     return " ".join(told) or f"No rank held up the others for long: in all, they waited {_part(run, total)}."
+
+
+def _outage(run: Run) -> int:
+    """How long (ns) most ranks were in operations that broke off, or connected again after them."""
+    lost = dict.fromkeys(run.turns, 0)
+    for file in run.files:
+        if file.kind == "rank":
+            broken = (line for _, line in file.lines if line["t"] == "broken" and {"b", "e"} <= line.keys())
+            lost[file.rank] += sum(line["e"] - line["b"] for line in broken)
+    return median_low(lost.values())
 
 
 def facts(run: Run) -> str:

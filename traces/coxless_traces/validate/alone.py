@@ -18,20 +18,31 @@ class Impossible(NamedTuple):
     """A line, and where its process stood before it."""
 
     item: Item
-    node: Node
+    node: Node | None
+    """None if the process follows the model, and the reply shows what nobody wrote."""
 
 
 def impossible_line(run: Run, progress: Progress) -> Impossible | None:
-    """The line that its process cannot have written, whatever the store replied; of several the earliest."""
-    found = []
-    for recording in range(len(run.recordings)):
+    """A line that its process cannot have written, whatever the store replied; else a reply that no store can give."""
+    found, ends = [], {}
+    for recording, one in enumerate(run.recordings):
         progress("following each process", recording, len(run.recordings))
-        if (impossible := _followed(run, recording)) is not None:
-            found.append(impossible)
-    return min(found, key=lambda one: one.node.latest, default=None)
+        item, node = _followed(run, recording)
+        if item is not None:
+            found.append((node.latest, Impossible(item, node)))
+        elif (slot := node.slot(run, recording)) is not None:
+            ends[one.rank, one.nonce] = node.process(slot).record
+    if found:
+        return min(found, key=lambda each: each[0])[1]
+    for place, k, signer in run.readers.unwritten_signatures():
+        # Only the last operation of a process has no line.
+        if (end := ends.get((signer.rank, signer.nonce))) is not None and end.iteration > k:
+            return Impossible(run.threads[place.thread][place.at], None)
+    return None
 
 
-def _followed(run: Run, recording: int) -> Impossible | None:
+def _followed(run: Run, recording: int) -> tuple[Item | None, Node]:
+    """The first line that fails, if one does, and how far the process has come."""
     thread = 2 * recording
     cursors = ((thread, 0),) if run.threads[thread] else ()
     node = Node(cursors, run.system.initial(), ((),) * run.system.setting.ranks, upcoming=recording + 1)
@@ -42,11 +53,11 @@ def _followed(run: Run, recording: int) -> Impossible | None:
         node = node.with_shared(node.state.shared._replace(store=store, ghost=Ghost(), leaked=()))
         after = next(explain(run, node._replace(actions=()), thread, item), None)
         if after is None:
-            return Impossible(item, node)
+            return item, node
         node = after._replace(latest=max(node.latest, item.begin))
         if (slot := node.slot(run, recording)) is not None and node.process(slot).queue:
             node = node.with_process(slot, node.process(slot)._replace(queue=()))  # its clean-up is not followed
-    return None
+    return None, node
 
 
 def _held_before(item: Item) -> Any:

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from coxless_model.spec.environment import SPARED
 from coxless_model.spec.store import PROBE, REGISTER, THERE, Key, Operation, Store
-from coxless_model.spec.values import Record
+from coxless_model.spec.values import Member, Record
 from coxless_traces.recordings.ranks import Item
 
 
@@ -78,18 +78,23 @@ class Readers:
         return _version(reply) if op[1] == REGISTER else THERE
 
     def _orphaned(self) -> Iterator[int]:
+        yield from (k for _, k, _ in self.unwritten_signatures())
         for key, values in self._shown.items():
-            if key[0] == "arrived":
-                signatures: set[Any] = set().union(*values)  # type: ignore[arg-type]
-                if any(not self._written[key, each] for each in signatures):
-                    yield key[1]
-            elif key[0] in ("count", "full") and THERE in values:
+            if key[0] in ("count", "full") and THERE in values:
                 if self._written[key, THERE] < self._sizes.get(key, 1):
                     yield from (key[1], key[1] + (key[0] == "full"))  # who wakes is in the next iteration already
             elif key == REGISTER:
                 for value in values:
                     if isinstance(value, tuple) and not self._written[key, value]:
                         yield value[0] - (not value[1])
+
+    def unwritten_signatures(self) -> Iterator[tuple[Place, int, Member]]:
+        """Each signature that no line appends: a line that shows it, its iteration, and whose it is."""
+        for key, values in self._shown.items():
+            signatures: set[Any] = set().union(*values) if key[0] == "arrived" else set()  # type: ignore[arg-type]
+            for each in signatures:
+                if not self._written[key, each]:
+                    yield next(self.showing(("append", key, each))), key[1], each.member
 
     def of(self, key: Key) -> Iterator[tuple[Hashable, list[Place]]]:
         """Each value that a key has shown, with the lines that show it."""

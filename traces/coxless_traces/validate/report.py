@@ -55,7 +55,7 @@ def _of_run(verdict: Verdict, took: str, replay: str) -> Iterator[str]:
         yield "the lines named above contradict the run: if nobody has changed them, report it, with this folder"
     elif verdict.admitted and verdict.updates:
         again = f"; {verdict.repeated} of them repeat what a restart of the job had lost" if verdict.repeated else ""
-        yield f"{verdict.updates} updates: each was applied once{again}"
+        yield f"{verdict.updates} updates are recorded: each was applied once{again}"
 
 
 def _unexplained(verdict: Verdict, replay: str) -> Iterator[str]:
@@ -76,7 +76,8 @@ def _unexplained(verdict: Verdict, replay: str) -> Iterator[str]:
         yield "  - compare the line with the steps above; docs/explanation/protocol.md describes each step by its name"
     if replay:
         yield f"  - see how the run came to this line: {replay}"
-    if not verdict.one_clock and verdict.search is not None and verdict.search.impossible is None:
+    impossible = None if verdict.search is None else verdict.search.impossible
+    if not verdict.one_clock and (impossible is None or impossible.node is None):
         yield "  - each process by itself follows the model: suspect the store, or a file that was copied too early"
     elif not verdict.undetermined:
         yield "  - if nobody has changed the recording, the library or the model is wrong: report it, with this folder"

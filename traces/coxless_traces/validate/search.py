@@ -48,7 +48,7 @@ class Result(NamedTuple):
     path: tuple[tuple[Action, ...], ...] = ()
     """If not complete: what the model did on the way to the node, step by step, at most KEPT steps."""
     impossible: Impossible | None = None
-    """If not complete: a line that its process cannot have written in any order."""
+    """If not complete: a line that is impossible in every order."""
 
 
 class _Visited:
@@ -162,7 +162,8 @@ def first_unexplained(result: Result) -> tuple[Item | None, Node]:
         return min(waiting, key=lambda item: (item.kind not in EVENTS, item.end), default=None), node
     wrong = result.impossible.item
     before = (item for item in waiting if item.file == wrong.file and 0 <= wrong.line - item.line <= 1)
-    return next(((item, node) for item in before if item.kind not in CLEAN_UP), result.impossible)
+    alone = (wrong, result.impossible.node or node)
+    return next(((item, node) for item in before if item.kind not in CLEAN_UP), alone)
 
 
 def possible_lines(run: Run, node: Node, item: Item) -> tuple[str, ...]:

@@ -26,9 +26,11 @@ from coxless_traces.store_check.history import check
 from coxless_traces.store_check.operations import history_of
 from coxless_traces.training.recorded import check_updates
 from coxless_traces.translation import UNLISTED
+from coxless_traces.validate.alone import impossible_line
+from coxless_traces.validate.cut_short import cut_short, with_open_end
 from coxless_traces.validate.prefix import prefix_of
 from coxless_traces.validate.search import Result, first_unexplained, lines_explained, lines_of, possible_lines, search
-from coxless_traces.validate.search_node import PLENTY, run_of
+from coxless_traces.validate.search_node import PLENTY, Run, run_of
 
 ADMITTED, REJECTED, UNREADABLE, UNDETERMINED, STORE_AT_FAULT = range(5)
 WORDS = ("admitted", "rejected", "unreadable", "undetermined", "the store's fault")
@@ -134,26 +136,49 @@ def _judged(folder: Path, run: list[RecordedLines], flaws: list[Flaw], progress:
     if not recordings:
         why = f"{folder} has no recordings: run the job with COXLESS_TRACE=FOLDER"
         return verdict._replace(unreadable=True, why=why)
-    verdict = _of_the_protocol(verdict, folder, run, recordings, supervisors, progress)
+    verdict = _up_to_lost_ends(verdict, folder, run, recordings, supervisors, progress)
     if verdict.faults:
         return verdict
     return verdict._replace(flaws=(*verdict.flaws, *updates.wrong), updates=updates.applied, repeated=updates.repeated)
 
 
-def _of_the_protocol(
+def _run_of(recordings: list[Recording], supervisors: SupervisorLog, timed: bool) -> Run:
+    processes = map(supervisors.process_of, recordings)
+    seen_dead = [FOREVER if process is None else process.seen_dead for process in processes]
+    return run_of(recordings, seen_dead, supervisors.losses, timed=timed)
+
+
+def _up_to_lost_ends(
     verdict: Verdict,
     folder: Path,
     files: list[RecordedLines],
     recordings: list[Recording],
-    supervisors: SupervisorLog,
+    log: SupervisorLog,
     progress: Progress,
 ) -> Verdict:
-    processes = map(supervisors.process_of, recordings)
-    seen_dead = [FOREVER if process is None else process.seen_dead for process in processes]
-    run = run_of(recordings, seen_dead, supervisors.losses, timed=verdict.one_clock)
+    """The verdict as far as no file is cut short. A line that is impossible by itself counts anywhere."""
+    run = _run_of(recordings, log, verdict.one_clock)
+    judged, cut = None, cut_short(run, [])
+    if not cut:
+        judged = _of_the_protocol(verdict, folder, files, run, log, progress)
+        troubles = [(fault.file, fault.line) for fault in judged.faults]
+        troubles += [judged.unexplained[:2]] if judged.unexplained is not None else []
+        cut = cut_short(run, troubles) if troubles else cut
+    if not cut or impossible_line(run, progress) is not None:
+        return judged or _of_the_protocol(verdict, folder, files, run, log, progress)
+    files = [with_open_end(file) if file.name in cut else file for file in files]
+    recordings, flaws = recordings_of(files, progress)
+    verdict = verdict._replace(flaws=tuple(dict.fromkeys((*verdict.flaws, *flaws))))
+    return _up_to_lost_ends(verdict, folder, files, recordings, log, progress)
+
+
+def _of_the_protocol(
+    verdict: Verdict, folder: Path, files: list[RecordedLines], run: Run, supervisors: SupervisorLog, progress: Progress
+) -> Verdict:
     verdict = verdict._replace(lines=lines_of(run))
     # A store that replies falsely can make a line name a list that nobody wrote.
-    if run.timed and all(flaw.harmless or flaw.open_end or UNLISTED in flaw.what for flaw in verdict.flaws):
+    whole = all(flaw.harmless or flaw.open_end or UNLISTED in flaw.what for flaw in verdict.flaws)
+    if run.timed and whole and not unrecorded_ranks(run.recordings):
         progress("checking the store's replies", 0, 1)
         history = history_of(files, supervisors)
         if faults := [] if history is None else check(history):

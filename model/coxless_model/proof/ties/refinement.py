@@ -286,11 +286,11 @@ def _exactly(them: Any, flags: tuple[str, ...], wanted: Callable[..., Formula]) 
         entries = them.at(m) if isinstance(them, Many) else []
         return And(*(Not(there) for there, each in entries if type(each) is not kind or (flags and not _flagged(each))))
 
-    ways = [(flag,) for flag in flags] or [()]
+    ways: list[tuple[str, ...]] = [(flag,) for flag in flags] or [()]
     return sets.every(lambda m: And(only(m), *(equal(has(m, *flag), wanted(m, *flag)) for flag in ways)))
 
 
-def _flagged(signature: Signature) -> bool:
+def _flagged(signature: Any) -> bool:
     return type(signature.flag) is str and signature.flag in FLAGS
 
 
