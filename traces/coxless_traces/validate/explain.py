@@ -120,7 +120,8 @@ def _operation(run: Run, node: Node, recording: int, item: Item) -> Iterator[Nod
     if item.name == "read_arrived" and process.k == 0 and item.timed_out not in (None, process.join_timeout):
         node = _with_join_timeout(node, slot, bool(item.timed_out))
     for after in _model_does(run, node, recording, slot, item):
-        changed = after.state.shared.store.get(REGISTER) is not node.state.shared.store.get(REGISTER)
+        written = after.state.shared.store is not node.state.shared.store
+        changed = written and item.op is not None and item.op[1] == REGISTER
         latest = max(node.latest, item.begin) if changed else node.latest
         yield _noting_decision(run, after._replace(latest=latest), recording, process)
 

@@ -38,7 +38,6 @@ class Turn(IntEnum):
 class Waiting(NamedTuple):
     """The next line of a thread."""
 
-    likely: int
     thread: int
     at: int
     item: Item
@@ -46,33 +45,33 @@ class Waiting(NamedTuple):
 
 def next_nodes(run: Run, node: Node) -> list[Node] | Iterator[Node]:
     """The nodes that can follow, the most likely first. A list, if a safe line leaves no other line to try."""
-    waiting = []
-    for thread, at in node.cursors:
-        item = run.threads[thread][at]
-        if item.kind in EVENTS:  # it concerns nothing but its own process
-            return list(explain(run, node, thread, item))
-        if item.begin <= run.until + run.slack:
-            waiting.append(Waiting(item.likely, thread, at, item))
-    ends = sorted([*(each.item.end for each in waiting), FOREVER + 1, FOREVER + 1])
-    if node.upcoming < len(run.recordings) and run.recordings[node.upcoming].first_moment <= ends[0] + run.slack:
+    threads, limit = run.threads, run.until + run.slack
+    at = node.cursor(node.moved)
+    if at is not None and threads[node.moved][at].kind in EVENTS:  # it concerns nothing but its own process
+        return list(explain(run, node, node.moved, threads[node.moved][at]))
+    items = [threads[thread][at] for thread, at in node.cursors]
+    first_end = min([item.end for item in items if item.begin <= limit], default=FOREVER + 1)
+    if node.upcoming < len(run.recordings) and run.recordings[node.upcoming].first_moment <= first_end + run.slack:
         return [_with_next_recording(run, node)]
-    waiting.sort()
+    limit = min(limit, first_end + run.slack)  # no line comes before one that had ended when it began
+    possible = [(item.likely, place) for place, item in enumerate(items) if item.begin <= limit]
+    possible.sort()
     choices: list[tuple[Turn, int, Choice]] = []
-    for each in waiting:
-        if each.item.begin > ends[each.item.end == ends[0]] + run.slack:
-            continue  # another line had ended before this one began
-        turn = _turn(run, node, each)
-        if turn is Turn.SAFE and (following := _safely(run, node, each)):
+    for likely, place in possible:
+        line = Waiting(*node.cursors[place], items[place])
+        turn = _turn(run, node, line)
+        if turn is Turn.SAFE and (following := _safely(run, node, line)):
             return following
         if Turn.SAFE < turn < Turn.NEVER:
-            choices.append((turn, each.likely, partial(_ways, run, node, each)))
-    return _chosen(run, node, waiting, choices)
+            choices.append((turn, likely, partial(_ways, run, node, line)))
+    return _chosen(run, node, choices)
 
 
-def _chosen(run: Run, node: Node, waiting: list[Waiting], choices: list[tuple[Turn, int, Choice]]) -> Iterator[Node]:
+def _chosen(run: Run, node: Node, choices: list[tuple[Turn, int, Choice]]) -> Iterator[Node]:
     choices.append((Turn.OWED, 0, partial(perform_in_flight, run, node, owed=True)))
     choices.append((Turn.NEVER, 0, partial(perform_in_flight, run, node, owed=False)))
     if not run.watched and _may_lose(run, node):
+        waiting = [Waiting(thread, at, run.threads[thread][at]) for thread, at in node.cursors]
         shown = [each.item.begin for each in waiting if _shows_a_loss(node, each.item)]
         first_end = min((each.item.end for each in waiting), default=0)
         if shown and min(shown) <= first_end + run.slack:
@@ -87,7 +86,7 @@ def _with_next_recording(run: Run, node: Node) -> Node:
     """The next recording has begun: there is a cursor for each of its threads."""
     threads = (2 * node.upcoming, 2 * node.upcoming + 1)
     begun = ((thread, 0) for thread in threads if run.threads[thread])
-    return node._replace(cursors=tuple(sorted((*node.cursors, *begun))), upcoming=node.upcoming + 1)
+    return node._replace(cursors=tuple(sorted((*node.cursors, *begun))), upcoming=node.upcoming + 1, moved=threads[0])
 
 
 def _safely(run: Run, node: Node, line: Waiting) -> list[Node]:
@@ -222,7 +221,7 @@ def _may_lose(run: Run, node: Node) -> bool:
     """Not while a process is connected whose next line has reached the store."""
     for thread, at in node.cursors:
         item = run.threads[thread][at]
-        if item.kind == "op" and not item.unsure and not _may_reconnect(run, Waiting(0, thread, at, item)):
+        if item.kind == "op" and not item.unsure and not _may_reconnect(run, Waiting(thread, at, item)):
             slot = node.slot(run, thread // 2)
             connected = slot is not None and node.process(slot).conn == node.state.shared.store.instance
             if connected and item.begin <= run.until:

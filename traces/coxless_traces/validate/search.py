@@ -11,7 +11,6 @@ from itertools import islice
 from typing import Any, NamedTuple
 
 from coxless_model.checker.system import Action
-from coxless_model.spec.store import REGISTER
 from coxless_traces import translation
 from coxless_traces.recordings.files import Progress, no_progress
 from coxless_traces.recordings.ranks import EVENTS, FOREVER, Item
@@ -88,14 +87,14 @@ def _search(run: Run, progress: Progress, *, doubted: bool) -> Result:
     path: list[tuple[Action, ...]] = []
     best = Result(run, node._replace(explained=-1), False, 0)
     depth = steps_back = 0
-    register = None
+    latest = 0
     forgot = False
     while not _is_complete(run, node):
         progress("finding the order", node.explained, total)
         following = next_nodes(run, node._replace(actions=()))
-        before, register = register, node.state.shared.store.get(REGISTER)
+        advanced, latest = node.latest != latest, node.latest
         forced = isinstance(following, list) and len(following) == 1
-        if (register is not before or not forced) and visited.again(node):
+        if (advanced or not forced) and visited.again(node):
             following, forced = [], False
         ways = iter(following)
         after = next(ways, None)

@@ -103,6 +103,8 @@ class Node(NamedTuple):
     """The first recording that has not begun."""
     explained: int = 0
     """How many lines are explained."""
+    moved: int = 0
+    """The thread that has just begun or had a line read: only its next line can be one that touches no store."""
     latest: int = 0
     """The latest begin of an explained operation that has changed the register."""
     decided: frozenset[int] = frozenset()
@@ -142,7 +144,7 @@ class Node(NamedTuple):
         at = self.cursors[index][1] + 1
         moved = ((thread, at),) if at < len(run.threads[thread]) else ()
         cursors = self.cursors[:index] + moved + self.cursors[index + 1 :]
-        return self._replace(cursors=cursors, explained=self.explained + 1)
+        return self._replace(cursors=cursors, explained=self.explained + 1, moved=thread)
 
     def slot(self, run: Run, recording: int) -> Slot | None:
         """Where the model has the process of this recording; None before it has begun and after it has ended."""
