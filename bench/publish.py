@@ -96,7 +96,11 @@ SECTIONS = (
         "[fuzz.md](../how-to/fuzz.md#why-by-chance) says what follows from it.",
         ("fuzz",),
     ),
-    Section("Validation of recordings", "See [conformance.md](../explanation/conformance.md).", ("validation",)),
+    Section(
+        "Validation of recordings",
+        "See [conformance.md](../explanation/conformance.md).",
+        ("validation", "validation_growth"),
+    ),
     Section("The cost of recording", "See [conformance.md](../explanation/conformance.md).", ("recording",)),
 )
 INTRODUCTION = """<!-- Written by `python -m bench.publish`. Do not edit. -->

@@ -16,8 +16,9 @@ import tempfile
 import threading
 import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from datetime import timedelta
+from itertools import chain
 from multiprocessing.sharedctypes import RawArray
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -153,6 +154,10 @@ def measured(folder: Path, out: Path) -> Measured:
 
 
 def _campaign(plans: list[Plan], work: Path, out: Path) -> Iterator[str]:
+    _, _, iterations, kills, losses, _ = plans[0]
+    yield f"Each run has {iterations} iterations or more, a failed vote in one of eight, {kills} kills with a rejoin,"
+    yield f"and {losses} store losses. Other clocks are up to {OFFSET:,.0f} s apart, and drift by up to {DRIFT:.1%}."
+    yield "Times are processor time, reading the files included.\n"
     yield "| ranks | runs | lines | verdicts | ms a line: median, most | with other clocks | ms a line: median, most |"
     yield "|---|---|---|---|---|---|---|"
     for ranks in sorted({plan.ranks for plan in plans}):
@@ -169,7 +174,14 @@ def _campaign(plans: list[Plan], work: Path, out: Path) -> Iterator[str]:
         yield "| " + " | ".join(map(str, cells)) + " |"
 
 
-def _growth(short: Plan, work: Path, out: Path) -> str:
+def _teeth(plans: list[Plan], work: Path, each: int) -> Iterator[str]:
+    middle = plans[len({plan.ranks for plan in plans}) // 2]
+    for name, clocks in (("", "one clock"), ("-clocks", "other clocks")) if each else ():
+        yield f"\nMutations of a run of {middle.ranks} ranks, with {clocks}:\n"
+        yield mutation_table(list(try_mutations(work / f"seed{middle.seed}{name}", each)))
+
+
+def _growth(short: Plan, work: Path, out: Path) -> Iterator[str]:
     long = short._replace(iterations=12 * short.iterations, kills=12 * short.kills)
     folders = [work / "short", work / "long"]
     for plan, folder in zip((short, long), folders, strict=True):
@@ -177,10 +189,9 @@ def _growth(short: Plan, work: Path, out: Path) -> str:
     pairs = [[measured(folder, out) for folder in folders] for _ in range(3)]
     ratios = sorted(10 * more.a_line / less.a_line for less, more in pairs)
     (less, more), *_ = pairs
-    return (
-        f"With {short.ranks} ranks, {less.lines:,} lines ({less.word}) beside {more.lines:,} ({more.word}): ten times "
-        f"the lines cost {ratios[1]:.1f} times the time ({ratios[0]:.1f} to {ratios[2]:.1f} in three pairs)."
-    )
+    yield f"With {short.ranks} ranks, {less.lines:,} lines ({less.word}) beside {more.lines:,} ({more.word}):"
+    least, middle, most = ratios
+    yield f"ten times the lines cost {middle:.1f} times the time ({least:.1f} to {most:.1f} in three pairs)."
 
 
 @click.command(help=__doc__)
@@ -191,34 +202,29 @@ def _growth(short: Plan, work: Path, out: Path) -> str:
 @click.option("--losses", default=0, show_default=True, help="How often the store is killed in each run.")
 @click.option("--cuts", default=0.0, show_default=True, help="The probability of a cut for each rank and iteration.")
 @click.option("--teeth", default=3, show_default=True, help="How often the middle size is mutated in each way.")
+@click.option("--growth", default=64, show_default=True, help="The ranks of a short and a long run. 0: none.")
 @click.option("--out", type=click.Path(path_type=Path, file_okay=False), default=Path("out/bench"), show_default=True)
-def main(runs: int, ranks: str, iterations: int, kills: int, losses: int, cuts: float, teeth: int, out: Path) -> None:
+def main(
+    runs: int, ranks: str, iterations: int, kills: int, losses: int, cuts: float, teeth: int, growth: int, out: Path
+) -> None:
     sizes = numbers(ranks)
     plans = [Plan(seed, sizes[seed % len(sizes)], iterations, kills, losses, cuts) for seed in range(runs)]
-    middle = plans[min(len(sizes), runs) // 2]
+    heading = f"Measured on {datetime.date.today().isoformat()} with `python -m bench.recorded` on {machine()}."
     out.mkdir(parents=True, exist_ok=True)
-    lines: list[str] = []
 
-    def say(*more: str) -> None:
-        lines.extend(more)
-        click.echo("\n".join(more))
-        (out / "validation.md").write_text("\n".join(lines) + "\n")
+    def write(name: str, lines: Iterable[str]) -> None:
+        with (out / name).open("w") as file:
+            for line in chain([heading], lines):
+                click.echo(line)
+                print(line, file=file, flush=True)
 
-    say(
-        f"Measured on {datetime.date.today().isoformat()} with `python -m bench.recorded` on {machine()}.",
-        f"Each run has {iterations} iterations or more, a failed vote in one of eight, {kills} kills with a rejoin,",
-        f"and {losses} store losses. Other clocks are up to {OFFSET:,.0f} s apart, and drift by up to {DRIFT:.1%}.",
-        "Times are processor time, reading the files included.",
-        "",
-    )
     with tempfile.TemporaryDirectory(prefix="coxless-recorded-") as temporary:
-        work = Path(temporary)
-        for row in _campaign(plans, work, out):
-            say(row)
-        say("", _growth(middle, work, out))
-        for name, clocks in (("", "one clock"), ("-clocks", "other clocks")) if teeth else ():
-            trials = list(try_mutations(work / f"seed{middle.seed}{name}", teeth))
-            say("", f"Mutations of a run of {middle.ranks} ranks, with {clocks}:", "", mutation_table(trials))
+        if plans:
+            write("validation.md", chain(_campaign(plans, Path(temporary), out), _teeth(plans, Path(temporary), teeth)))
+        if growth:
+            write(
+                "validation_growth.md", _growth(Plan(2, growth, iterations, kills, losses, cuts), Path(temporary), out)
+            )
 
 
 if __name__ == "__main__":

@@ -88,7 +88,7 @@ def check(context: click.Context, /, what: str, **options: Any) -> None:
 
     `training` is the library's training machine, with the properties T1 to T5; `training:GUARD` is one of its mutants.
     If no fault is given, any one may happen. There `--crashes` counts SIGTERM too, and `--failed-votes` counts
-    exceptions and failed collectives, transfers and saves.
+    exceptions and failed collectives, transfers and saves. Its traces have no store, so only `replay` opens them.
 
     Exit code: 0 all properties hold, 1 violated, 2 wrong usage, 3 undetermined: a limit or Ctrl-C came first.
     """
