@@ -97,12 +97,14 @@ def test_a_store_that_runs_already_can_be_given_and_must_be_empty() -> None:
         (WHOLE.replace('"name": "signal_arrival"', '"name": "sing"', 1), "is no run of the model"),
     ],
 )
-def test_a_trace_that_cannot_be_replayed_is_one_sentence(tmp_path: Path, text: str, said: str) -> None:
+def test_a_trace_that_cannot_be_replayed_is_one_error(tmp_path: Path, text: str, said: str) -> None:
     path = tmp_path / "given.itf.json"
     path.write_text(text)
     done = CliRunner().invoke(replay, [str(path), "--target", "memory"])
     assert done.exit_code == 2, done.output
-    assert done.output.startswith("Error: ") and said in done.output and len(done.output.splitlines()) == 1
+    first, *rest = done.output.splitlines()
+    assert first.startswith("Error: ") and said in first
+    assert len(rest) == (2 if "no run" in said else 0), "a changed step also says what was possible, and what to do"
 
 
 @pytest.mark.slow

@@ -4,6 +4,7 @@ import copy
 import json
 import math
 import multiprocessing
+import os
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
@@ -51,9 +52,9 @@ def test_an_update_takes_one_line_of_events(tmp_path):
     assert "Decided 3 0-2 0-2 0-2 1 0 1 APPLY" in entries(files)
 
 
-def test_without_a_recording_the_optimizer_gets_no_hook_and_no_event_is_kept(tmp_path, monkeypatch):
+def test_without_a_recording_the_optimizer_gets_no_hook_and_no_event_is_kept(tmp_path):
     def script(crew, life):
-        monkeypatch.delenv("COXLESS_TRACE")
+        del os.environ["COXLESS_TRACE"]  # `monkeypatch` would put it back after `record` has removed it
         trainer = trainer_of(crew)
         for _ in trainer.steps(1):
             learn(trainer)
