@@ -1,6 +1,7 @@
 """What a look finds in real stores, and that it changes nothing there."""
 
 import threading
+import time
 from collections.abc import Iterator
 from datetime import timedelta
 from pathlib import Path
@@ -51,7 +52,11 @@ def test_a_look_tells_who_takes_part(any_address: str) -> None:
                 crew.vote(iteration.number != 2)
             met.wait(30)
             if rank == 0:
-                looks.append(look(any_address))
+                # A thread writes each heartbeat and then the note. Three iterations can be over before it has run.
+                deadline = time.monotonic() + 20
+                while len((found := look(any_address)).notes) < 2 and time.monotonic() < deadline:
+                    time.sleep(0.01)
+                looks.append(found)
             met.wait(30)
 
     met, looks = threading.Barrier(2), list[Look]()
