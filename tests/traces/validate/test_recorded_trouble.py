@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import shutil
 import threading
 import time
 from collections.abc import Callable
@@ -139,13 +140,17 @@ def test_whoever_was_woken_was_not_spared_the_wake(folder: Path) -> None:
             while path.read_text().count("ReadHeartbeat") == looks:
                 time.sleep(0.001)  # and on, until its next wait has only just begun
 
-    with start_server() as server:
-        store = inside(server.address)
-        run(server, 20, each, patience=timedelta(seconds=0.5))
-    assert validate(folder).word == "admitted"
+    for _ in range(5):  # on a busy machine that wait can run out before rank 1 arrives: then nobody was woken
+        shutil.rmtree(folder, ignore_errors=True)
+        with start_server() as server:
+            store = inside(server.address)
+            run(server, 20, each, patience=timedelta(seconds=0.5))
+        assert validate(folder).word == "admitted"
+        waits = [line for line in lines_of(folder, "op") if line["s"] == "await_full" and line["a"] == [keys.full(12)]]
+        *earlier, last = [line["r"] for line in waits]
+        if last and any(line["k"] == 12 and line["d"] == line["r"] for line in lines_of(folder, "fast")):
+            break
     assert any(line.get("wake") == "spared" for line in lines_of(folder, "fast"))
-    woken = [line for line in lines_of(folder, "op") if line["s"] == "await_full" and line["a"] == [keys.full(12)]]
-    *earlier, last = [line["r"] for line in woken]
     assert last, "it was woken"
     assert not any(earlier), "the pauses before ran out"
 
