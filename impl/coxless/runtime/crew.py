@@ -242,6 +242,8 @@ class Crew:
     def expect_no_update(self) -> None:
         """Say that the present iteration is not meant to commit, as after a `break`: it is no failed update then."""
         self._without_update = self._iteration
+        if self._recorder is not None and self._iteration is not None:
+            self._recorder.without_update = self._iteration.number
 
     def waited(self, seconds: float) -> None:
         """Say that this rank has waited for the others, outside of `advance`.
@@ -531,14 +533,14 @@ class Crew:
         The callbacks of `before_leave` run first. What they raise propagates.
         """
         self._before_leave.call(sys.exception(), self)
-        self._leave(last_out=True, patience=LEAVE_PATIENCE)
+        self._leave(sys.exception(), last_out=True, patience=LEAVE_PATIENCE)
 
-    def _leave(self, *, last_out: bool, patience: float) -> None:
+    def _leave(self, error: BaseException | None, *, last_out: bool, patience: float) -> None:
         if self._left or os.getpid() != self._pid:  # a forked child that exits must not leave in its parent's name
             return
         self._fast, self._left = None, True
         if self._recorder is not None:
-            self._recorder.left()
+            self._recorder.left(error)
         self._housekeeper.leave(patience=patience)
         if last_out and self._iteration is not None and runs_server(self.store):
             others = [member for member in self._iteration.participants if member != self.member]
@@ -561,7 +563,7 @@ class Crew:
         self._before_leave.call(value, self)
         interrupted = kind is not None and not issubclass(kind, Exception)
         # An error must not be delayed, least of all Ctrl-C.
-        self._leave(last_out=kind is None, patience=INTERRUPTED_PATIENCE if interrupted else LEAVE_PATIENCE)
+        self._leave(value, last_out=kind is None, patience=INTERRUPTED_PATIENCE if interrupted else LEAVE_PATIENCE)
 
 
 class LeaveCallbacks:

@@ -40,6 +40,7 @@ logger = logging.getLogger(__name__)
 
 LIMIT = 64 * 1024 * 1024
 SUFFIX = ".jsonl"
+_LONGEST_ERROR = 300
 now = time.monotonic_ns
 
 
@@ -66,6 +67,8 @@ class Recorder:
         """Bytes in whole lines so far."""
         self._last = 0
         """Bytes in the last line."""
+        self.without_update: int | None = None
+        """The latest iteration that was not meant to commit."""
 
     def write(self, kind: str, **fields: Any) -> None:
         """Write one line, unless the file is full."""
@@ -126,7 +129,8 @@ class Recorder:
     def vote(self, state: RankState) -> None:
         """Log that an advance begins, with this vote on the present iteration."""
         if state.is_member:
-            self.write("vote", k=state.record.iteration, flag=state.flag)
+            planned = {"planned": True} if state.record.iteration == self.without_update else {}
+            self.write("vote", k=state.record.iteration, flag=state.flag, **planned)
 
     def operation(self, operation: Operation, reply: object, began: int) -> None:
         """Log an operation that has its reply."""
@@ -174,15 +178,25 @@ class Recorder:
         """Log that the protocol has ended for this process."""
         self.write("end", what=type(error).__name__)
 
-    def left(self) -> None:
-        """Log that the process leaves the crew."""
-        self.write("left", b=now())
+    def left(self, error: BaseException | None = None) -> None:
+        """Log that the process leaves the crew, and the exception that makes it leave."""
+        if error is None or (isinstance(error, SystemExit) and error.code in (0, None)):
+            self.write("left", b=now())
+        else:
+            self.write("left", error=_summary(error), b=now())
 
     # --- what its supervisor sees
 
     def event(self, kind: str, rank: int | None, **fields: object) -> None:
         """Log something that a supervisor saw."""
         self.write("event", what=kind, rank=rank, **fields, b=now())
+
+
+def _summary(error: BaseException) -> str:
+    text = ""
+    with suppress(Exception):  # a user's __str__ must not keep the rank from leaving
+        text = str(error).partition("\n")[0]
+    return f"{type(error).__name__}: {text}".removesuffix(": ")[:_LONGEST_ERROR]
 
 
 def _plain(argument: object) -> object:

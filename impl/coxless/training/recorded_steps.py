@@ -47,6 +47,11 @@ class RecordedSteps:
             began = ended - int(float(str(details["seconds"])) * 1e9)
             self.recorder.write(name, k=iteration.number, b=began, e=ended)
 
+    def awaited(self, number: int, ranks: frozenset[int], began: int) -> None:
+        """Log that this rank has waited in an iteration for others to come back, since `began` (ns)."""
+        if self.recorder is not None:
+            self.recorder.write("awaited", k=number, ranks=sorted(ranks), b=began, e=now())
+
     def _begin(self, rank: int) -> None:
         try:
             self.recorder = recorder_from_env(f"training{rank}")

@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
+from coxless.protocol.keys import REGISTER
 from coxless_traces.cli.report_command import report
 from coxless_traces.report.page import MOST_RANKS
 from coxless_traces.report.run import facts, read_run
@@ -60,18 +61,21 @@ def test_of_a_job_that_was_killed_as_a_whole_nobody_says_0_deaths(folder: Path) 
     assert facts(read_run(folder)).endswith("0 updates failed, 3 ranks killed or still running")
 
 
-def failing(folder: Path, votes: str, reasons: dict[int, str]) -> None:
+def failing(folder: Path, votes: str, reasons: dict[int, str], run: int = 1) -> None:
     """Three ranks vote so on iteration 1, whose update does not count."""
     for rank, flag in enumerate(votes):
         lines = [{"t": "start", "rank": rank, "b": 0}]
         for k in (1, 2):
-            register, members = record("9", k, k, (0, 1, 2), committed=False)
-            lines.append({"t": "op", "s": "arrive", "b": 10 * k, "e": 10 * k + 1})
+            register, members = record(str(run), k, k, (0, 1, 2), committed=False)
+            lines.append(
+                {"t": "op", "s": "read_register", "a": [REGISTER], "r": register, "b": 10 * k, "e": 10 * k + 1}
+            )
             lines.append({"t": "decision", "record": register, "members": members, "me": str(MEMBERS[rank])})
             lines.append({"t": "vote", "k": k, "flag": flag if k == 1 else "o"})
-        write(folder / f"rank{rank}.{rank}.1.jsonl", *lines)
+        write(folder / f"rank{rank}.{rank}.{run}.jsonl", *lines, later=1000 * run)
     for rank, reason in reasons.items():
-        write(folder / f"training{rank}.{rank}.1.jsonl", {"t": "failed", "k": 1, "reason": reason, "b": 15, "e": 16})
+        failed = {"t": "failed", "k": 1, "reason": reason, "b": 15, "e": 16}
+        write(folder / f"training{rank}.{rank}.{run}.jsonl", failed, later=1000 * run)
 
 
 @pytest.mark.parametrize(
@@ -99,6 +103,15 @@ def test_a_failed_update_names_the_rank_and_the_reason(tmp_path: Path, votes, re
     failing(tmp_path, votes, reasons)
     assert marks(tmp_path, "failed") == [(rank, f"The update of iteration 1 does not count: {why}.")]
     assert read_run(tmp_path).recoveries[0].why == "an update failed" + ("" if rank is None else f" on rank {rank}")
+
+
+def test_two_runs_with_the_same_process_ids_keep_their_own_reasons(tmp_path: Path) -> None:
+    for run, reason in enumerate(("timed out", "out of memory"), start=1):
+        failing(tmp_path, "ofo", {1: reason}, run)
+    assert [text for _, text in marks(tmp_path, "failed")] == [
+        f"The update of iteration 1 does not count: it failed on rank 1 ({reason})."
+        for reason in ("timed out", "out of memory")
+    ]
 
 
 def test_many_ranks_take_few_words() -> None:

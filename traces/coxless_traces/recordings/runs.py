@@ -92,6 +92,7 @@ def _distance(file: RecordedLines, run: list[RecordedLines], watchers: dict[str,
     watcher = watchers.get(file.name)
     return (
         not any(nonce is not None and first(other, "nonce") == nonce for other in own),
+        file.kind == "training" and all(other.pid != file.pid for other in own),
         not any(watcher is not None and watchers.get(other.name) is watcher for other in run),
         any(number is not None and _incarnation(other) == number for other in own),
         min(abs(began(other) - began(file)) for other in run),

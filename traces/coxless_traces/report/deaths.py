@@ -22,12 +22,12 @@ class Unended(NamedTuple):
 
 def unended_of(files: Sequence[RecordedFile], decided: Decided) -> list[Unended]:
     """All such processes. One that hangs for good looks the same as a dead one."""
-    last: dict[tuple[int, int], int] = defaultdict(int)
+    last: dict[tuple[int, int, int], int] = defaultdict(int)
     began: dict[tuple[str, int], list[int]] = defaultdict(list)
     runs = {file.name: _run_of(file) for file in files if file.kind == "rank"}
     for file in files:
         if file.kind == "training":
-            last[file.rank, file.pid] = max(last[file.rank, file.pid], *_times(file), 0)
+            last[file.process] = max(last[file.process], *_times(file), 0)
         elif file.kind == "rank":
             began[runs[file.name], file.rank].append(min(_times(file), default=0))
     left_out = _left_out(decided)
@@ -45,7 +45,7 @@ def unended_of(files: Sequence[RecordedFile], decided: Decided) -> list[Unended]
         if noticed is not None and watched_until.get(file.rank, 0) >= noticed:
             continue  # a supervisor that lived would have seen it end
         proof = "the others went on without it" if without else "a new process took its place" if replaced else ""
-        stepped = last[file.rank, file.pid]
+        stepped = last[file.process]
         found.append(Unended(file.rank, stepped if noticed and at < stepped < noticed else at, proof))
     return found
 

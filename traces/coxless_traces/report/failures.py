@@ -34,11 +34,11 @@ def failures_of(files: Sequence[RecordedFile], decided: Decided) -> dict[Iterati
     steps = defaultdict(list)
     for file in files:
         if file.kind == "training":
-            steps[file.rank, file.pid].append(file)
+            steps[file.process].append(file)
     against: dict[Iteration, dict[int, str]] = defaultdict(dict)
     for file in files:
         if file.kind == "rank":
-            for iteration, reason in _objections(file, steps[file.rank, file.pid]).items():
+            for iteration, reason in _objections(file, steps[file.process]).items():
                 against[iteration][file.rank] = reason
     return {each: _failure(each, against[each], decided) for each in decided.failed}
 

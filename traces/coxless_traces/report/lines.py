@@ -28,6 +28,13 @@ class RecordedFile:
     pid: int
     lines: list[tuple[int, Line]] = field(default_factory=list)
     """With their numbers in the file, from 1."""
+    run: int = 0
+    """Which run of the folder it belongs to; for a supervisor the last one."""
+
+    @property
+    def process(self) -> tuple[int, int, int]:
+        """The same for the rank file and the training file of a process. In containers two runs have the same pids."""
+        return self.run, self.rank, self.pid
 
     def each(self, read: Callable[[int, Line], None]) -> int:
         """Call `read` for every line. Returns how many lines it could not read."""
@@ -54,7 +61,8 @@ def read_files(folder: Path, progress: Progress = no_progress) -> tuple[list[Rec
     estimated = not all(map(one_clock, runs)) or not name_one_clock(files)
     if estimated:
         files = list({file.name: file for run in _in_turn(runs) for file in run}.values())
-    return [RecordedFile(*file) for file in sorted(files, key=lambda file: file.name)], estimated
+    numbers = {file.name: number for number, run in enumerate(runs) for file in run}
+    return [RecordedFile(*file, numbers[file.name]) for file in sorted(files, key=lambda file: file.name)], estimated
 
 
 def _in_turn(runs: list[list[RecordedLines]]) -> Iterator[list[RecordedLines]]:

@@ -4,8 +4,9 @@ import signal
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
+from coxless.protocol.text import printable
 from coxless_traces.report.deaths import Unended
-from coxless_traces.report.failures import failures_of
+from coxless_traces.report.failures import LONGEST, failures_of
 from coxless_traces.report.lines import Line, RecordedFile
 from coxless_traces.report.turns import Decided, Turn
 
@@ -108,7 +109,8 @@ def _of_a_rank(file: RecordedFile, found: list[Mark]) -> None:
                     )
                 last = line["e"]
             case "left":
-                found.append(Mark(line["b"], file.rank, "end", f"Rank {file.rank} left the crew."))
+                why = f" because of {printable(str(line['error'])[:LONGEST])}" if "error" in line else ""
+                found.append(Mark(line["b"], file.rank, "end", f"Rank {file.rank} left the crew{why}."))
             case "full":
                 found.append(
                     Mark(

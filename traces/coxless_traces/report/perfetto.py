@@ -45,7 +45,7 @@ def _of_the_crew(run: Run) -> Iterator[Event]:
 
 def _of_a_process(run: Run, file: RecordedFile, lane: int) -> Iterator[Event]:
     yield from _names(lane, f"rank {file.rank}, process {file.pid}", "iterations", "store operations")
-    for turn in turns_of(file, averaged_of(run.files, file.rank, file.pid), Decided()):
+    for turn in turns_of(file, averaged_of(run.files, file.process), Decided()):
         ready = turn.done if turn.ready is None else min(max(turn.ready, turn.began), turn.done)
         yield _slice(run, lane, ABOVE, f"iteration {turn.iteration.number}", turn.began, turn.done)
         yield _slice(run, lane, ABOVE, "its own part", turn.began, ready)

@@ -71,10 +71,14 @@ def recoveries_of(
         if deaths:  # the others may notice a death before the supervisor does
             began = min([deaths[0].at, *noticed])
         else:
-            began = int(median(waiting)) if waiting else decided.times[iteration.previous]
+            # The wait for a restart is no part of the agreement.
+            returned = [end for end in steps.get(("awaited", iteration.previous.number), ()) if since <= end <= at]
+            began = int(median(returned or waiting or [decided.times[iteration.previous]]))
         why = _why(old, new, {mark.rank for mark in deaths if mark.rank is not None})
         if not why and any(mark.kind == "store" for mark in meanwhile):
             why = "the store had lost its data"
+        elif not why and iteration.previous in decided.idle:
+            continue
         elif not why:
             why = "an update failed" if iteration.previous in decided.failed else "the same ranks agreed anew"
             failed = [mark.rank for mark in meanwhile if (mark.kind, mark.at) == ("failed", at)]
@@ -106,7 +110,7 @@ def _parts(iteration: Iteration, began: int, decided: Decided, steps: Steps) -> 
         "agreement": at,
         "group": last("opened", iteration.number, next_at),
         "transfer": last("shared", iteration.number, next_at),
-        "update": 0 if iteration in decided.failed else next_at,
+        "update": 0 if iteration in decided.failed or iteration in decided.idle else next_at,
     }
     parts, now = [], began
     for name, end in ends.items():

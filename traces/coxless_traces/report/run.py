@@ -8,6 +8,7 @@ from statistics import median_low
 
 from coxless_traces.recordings.files import Progress, no_progress
 from coxless_traces.report.deaths import unended_of
+from coxless_traces.report.idle import idle_of
 from coxless_traces.report.lines import RecordedFile, read_files
 from coxless_traces.report.marks import Mark, marks_of
 from coxless_traces.report.recoveries import Recovery, recoveries_of, steps_of
@@ -57,16 +58,22 @@ def read_run(folder: Path, progress: Progress = no_progress) -> Run:
     files, estimated = read_files(folder, progress)
     decided = Decided()
     turns: dict[int, list[Turn]] = {}
+    of_process: dict[tuple[int, int, int], list[Turn]] = {}
     for file in files:
         if file.kind == "rank":
-            turns.setdefault(file.rank, []).extend(turns_of(file, averaged_of(files, file.rank, file.pid), decided))
+            own = turns_of(file, averaged_of(files, file.process), decided)
+            turns.setdefault(file.rank, []).extend(own)
+            of_process.setdefault(file.process, []).extend(own)
     times = [time for file in files for _, line in file.lines for time in (line.get("b"), line.get("e")) if time]
     if not turns or not times:
         if files:
             raise ValueError(f"no recording in {folder} can be read: 'coxless validate' names the damaged lines")
         raise ValueError(f"{folder} has no recordings: run the job with COXLESS_TRACE=FOLDER")
     turns = {rank: sorted(turns[rank], key=lambda turn: turn.began) for rank in sorted(turns)}
-    waits = waits_of(turns, decided)
+    idle = idle_of(files, of_process)
+    decided.idle = decided.failed & idle.iterations
+    decided.failed -= decided.idle
+    waits = waits_of(turns, decided, idle.restarts)
     unended = unended_of(files, decided)
     marks = marks_of(files, turns, decided, unended)
     recoveries = recoveries_of(turns, decided, steps_of(files), marks)

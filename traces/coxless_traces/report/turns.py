@@ -48,6 +48,8 @@ class Decided:
     """When the first process was told of each iteration."""
     failed: set[Iteration] = field(default_factory=set)
     """The iterations whose update does not count."""
+    idle: set[Iteration] = field(default_factory=set)
+    """Those in which none was due. They are not among the failed ones."""
 
     @property
     def in_order(self) -> list[Iteration]:
@@ -121,15 +123,15 @@ def turns_of(file: RecordedFile, averaged: Mapping[int, int], decided: Decided) 
     return turns
 
 
-def averaged_of(files: Iterable[RecordedFile], rank: int, pid: int) -> dict[int, int]:
-    """When a process began to average its gradients, for each iteration (ns)."""
+def averaged_of(files: Iterable[RecordedFile], process: tuple[int, int, int]) -> dict[int, int]:
+    """When a process began to average its gradients, or to wait for a restart, for each iteration (ns)."""
     found: dict[int, int] = {}
 
     def read(_: int, line: Line) -> None:
-        if line["t"] in ("averaged", "failed"):  # a step that failed has waited, too
+        if line["t"] in ("averaged", "failed", "awaited"):  # a step that failed has waited, too
             found.setdefault(int(line["k"]), line["b"])
 
     for file in files:
-        if (file.kind, file.rank, file.pid) == ("training", rank, pid):
+        if (file.kind, file.process) == ("training", process):
             file.each(read)
     return found

@@ -22,19 +22,21 @@ class Wait(NamedTuple):
     """When they had waited enough: it was ready, or they went on without it (ns)."""
 
 
-def waits_of(turns: Mapping[int, Iterable[Turn]], decided: Decided) -> list[Wait]:
+def waits_of(turns: Mapping[int, Iterable[Turn]], decided: Decided, restarts: Mapping[Iteration, Wait]) -> list[Wait]:
     """The last rank of each iteration in which somebody waited.
 
     Args:
         turns: For each rank, the iterations of all its processes.
         decided: What the crew agreed on.
+        restarts: The waits for a rank that was being restarted.
     """
     ready: dict[Iteration, dict[int, int]] = defaultdict(dict)
     for rank, each in turns.items():
         for turn in each:
             if turn.ready is not None:
                 ready[turn.iteration][rank] = turn.ready
-    return [wait for each in decided.in_order if (wait := _wait(each, ready[each], decided)) is not None]
+    found = ((_wait(each, ready[each], decided), restarts.get(each)) for each in decided.in_order)
+    return [max(filter(None, both), key=lambda wait: wait.waited) for both in found if any(both)]
 
 
 def _wait(iteration: Iteration, ready: Mapping[int, int], decided: Decided) -> Wait | None:

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 from coxless.errors import (
     CollectiveError,
 )
+from coxless.runtime import recording
 from coxless.runtime.config import REJOIN_TIMEOUT, duration_from_env
 from coxless.training.data.generators import Generators
 from coxless.training.driver.attempt import Attempt, OnError
@@ -187,8 +188,10 @@ class Context(ABC):
         crew: Any = self.crew
         seconds = self.rejoin_timeout.total_seconds()
         logger.info("waiting up to %g s for ranks %s to come back", seconds, sorted(ranks))
+        began = recording.now()
         with self.termination:
             away: frozenset[int] = crew.await_return(ranks, self.rejoin_timeout)
+        self.recorded_steps.awaited(self.machine.number, ranks, began)
         if away:
             logger.warning("ranks %s have not come back, and are not waited for any longer", sorted(away))
         return away
