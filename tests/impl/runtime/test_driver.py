@@ -24,7 +24,10 @@ OTHER = Member(1, 1, "b")
 
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
-    return Clock().installed(monkeypatch, "runtime.driver", "runtime.peers")
+    # The connection gets the driver's deadlines. On the real clock they are past before its thread has reconnected.
+    return Clock().installed(
+        monkeypatch, "runtime.driver", "runtime.peers", "stores.connection", "stores.blocking_calls"
+    )
 
 
 @pytest.fixture

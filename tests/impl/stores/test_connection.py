@@ -224,9 +224,12 @@ def test_a_store_that_is_not_there_yet_is_asked_again_until_the_deadline(
     monkeypatch.setattr(module, "fresh_clone", starting)
     connection.reconnect(time.monotonic() + 30)
     assert not refusals
-    refusals.append(dist.DistNetworkError("refused\nat some place"))
+    clock = Clock().installed(monkeypatch, "stores.connection", "stores.blocking_calls")
+    monkeypatch.setattr(module, "fresh_clone", raising(dist.DistNetworkError("refused\nat some place")))
+    deadline = clock.now + 0.2
     with pytest.raises(StoreUnreachableError, match=r"cannot be reached: refused$"):
-        connection.reconnect(time.monotonic() - 1)
+        connection.reconnect(deadline)
+    assert clock.now == pytest.approx(deadline)
 
 
 def test_a_client_has_a_time_limit_of_its_own(store: VirtualStore, monkeypatch: pytest.MonkeyPatch) -> None:
