@@ -218,6 +218,11 @@ def test_only_the_first_saves_and_only_if_it_holds_the_state(machine):
     assert savers(machine, holder(0, replica=Replica.TORN), holder(1)) == []
 
 
+def test_no_checkpoint_passes_code_that_the_first_still_owes(machine):
+    first, second = meet(machine, holder(0), holder(1))
+    assert [machine.may_checkpoint(each) for each in (first, second, first._replace(gap=True))] == [True, False, False]
+
+
 def test_until_all_are_known_to_be_through_their_scripts_the_first_has_one_deputy(machine):
     def deputies(kind=Kind.CLOSE, **fields):
         state = ending(machine)._replace(kind=kind, roster=THREE, **fields)
@@ -398,6 +403,12 @@ def test_a_rank_that_is_a_call_ahead_goes_back_only_to_a_loop(machine):
     assert phases(machine, holder(0), holder(1, call=1)) == [Phase.SYNC, Phase.SYNC]
     assert phases(machine, holder(0), holder(1, Kind.CLOSE)) == [Phase.VOTE, Phase.EXITED]
     assert phases(machine, holder(0, Kind.ONCE), holder(1, Kind.ONCE, call=2)) == [Phase.VOTE, Failure.OTHER_CALL]
+
+
+@pytest.mark.parametrize("source", [Replica.FRESH, Replica.STALE, Replica.CURRENT])
+def test_a_rank_without_the_state_does_not_go_back_to_an_earlier_loop(machine, source):
+    ahead = holder(1, call=1, replica=Replica.TORN)
+    assert phases(machine, holder(0, replica=source), ahead) == [Phase.VOTE, Failure.OTHER_CALL]
 
 
 def test_the_break_of_a_senior_ends_the_loop_for_a_junior_and_not_the_other_way_round(machine):

@@ -14,7 +14,7 @@ from coxless_model.checker.results import Verdict
 from coxless_model.checker.search import explore
 from coxless_traces.training.mutants import guards
 from coxless_traces.training.system import ONE_FAULT, Training
-from coxless_traces.training.world import SCRIPTS, Machine
+from coxless_traces.training.world import SCRIPTS, Budgets, Machine
 
 SCHEMA = Path(__file__).parents[3] / "docs" / "reference" / "schemas" / "check.schema.json"
 FAULTS = {
@@ -75,6 +75,14 @@ def test_three_ranks_survive_any_one_fault(script):
 def test_two_ranks_survive_any_two_faults(script):
     result = explore(Training(2, 2, ONE_FAULT._replace(crashes=2, failed_votes=2, in_all=2), scripts=[script]))
     assert (result.verdict, result.counterexamples) == (Verdict.HOLDS, ())
+
+
+@pytest.mark.long
+def test_an_early_stop_before_the_first_update_survives_two_deaths_or_fails_for_want_of_the_state():
+    scripts = [script for script in SCRIPTS if script.breaks]
+    result = explore(Training(2, 1, Budgets(crashes=2, restarts=2), scripts=scripts))
+    assert (result.verdict, result.counterexamples) == (Verdict.HOLDS, ())
+    assert result.reached == {"the job exits 0": True}
 
 
 # --- The command

@@ -52,10 +52,11 @@ class Effects:
         held = any(each.machine.holds and each.member for each in world.living().values())
         knows = any(each.veteran or each.journal for each in world.living().values())
         if world.script and world.script.breaks == "variable" and world.reached and not knows:
-            world = world.note(excused=True)  # the variable is gone with its scripts
+            world = world.note(holders_lost=True)  # the variable is gone with its scripts
         torn = any(each.copy.torn for each in world.living().values())
-        if (world.reached or torn) and not held and not (world.ending and world.rescued):
-            world = world.note(excused=True)
+        begun = world.reached or world.ending  # after a `break` at position 0 there is a result, but no update
+        if (begun or torn) and not held and not (world.ending and world.rescued):
+            world = world.note(holders_lost=True)
         return world.spend("restarts") if again else world.note(excused=world.ghost.excused or bool(code))
 
     def save(self, world: World, rank: int) -> World:
@@ -74,6 +75,11 @@ class Effects:
         copy = process.final or self.state_of(process)
         saved = Saved(copy, process.journal, process.final is not None)
         return self.checked(world, rank, copy, "rescues")._replace(rescued=saved)
+
+    def terminated(self, world: World, rank: int) -> World:
+        """SIGTERM ends the process."""
+        keep = self.save if self.machine.may_checkpoint(world.of(rank).machine) else self.rescue
+        return self.ends(keep(world, rank), rank, 143)
 
     def raises(self, world: World, rank: int, *, caught: bool = False, unreachable: bool = False) -> World:
         """An exception passes through the driver or the loop. If it is caught, the script makes its call again."""
@@ -288,7 +294,7 @@ class Effects:
     def loud(self, world: World, rank: int, why: str) -> World:
         """A rank may fail only if the faults have left it no way."""
         assert world.script is not None
-        excused = world.ghost.excused or world.script.waiting < Waiting.BETWEEN_CALLS or world.script.uneven
+        excused = world.ghost.may_fail or world.script.waiting < Waiting.BETWEEN_CALLS or world.script.uneven
         return world.require(excused, "T5", f"rank {rank} fails needlessly: {why}")
 
 

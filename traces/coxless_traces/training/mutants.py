@@ -59,7 +59,9 @@ def mutated(name: str) -> Machine:
     name = guard_named(name)
     meeting, stepping = (_without(module, name) for module in _MODULES)
     vars(stepping)["rendezvous"] = meeting
-    return Machine(stepping.transition, stepping.may_save, stepping.heir, meeting.status, meeting.awaited)
+    return Machine(
+        stepping.transition, stepping.may_save, stepping.may_checkpoint, stepping.heir, meeting.status, meeting.awaited
+    )
 
 
 def _without(module: ModuleType, name: str) -> ModuleType:

@@ -103,7 +103,7 @@ class Training:
             spent = world.spend("crashes")
             yield _action(rank, "SIGKILL", _FAULT), effects.ends(spent, rank, 137)
             if machine.kind is Kind.LOOP and phase in (Phase.VOTE, Phase.WAIT, Phase.RENDEZVOUS, Phase.BEGIN):
-                yield _action(rank, "SIGTERM", _FAULT), effects.ends(effects.save(spent, rank), rank, 143)
+                yield _action(rank, "SIGTERM", _FAULT), effects.terminated(spent, rank)
         if not world.budgets.failed_votes:
             return
         spent = world.spend("failed_votes")
@@ -119,7 +119,7 @@ class Training:
                 lost = not any(each.machine.holds for each in caught.living().values())
                 yield (
                     _action(rank, "exception, steps() again", _FAULT),
-                    caught.note(excused=world.ghost.excused or lost),
+                    caught.note(holders_lost=world.ghost.holders_lost or lost),
                 )
         if phase is Phase.VOTE and process.vote is not None and machine.kind in (Kind.LOOP, Kind.CLOSE):
             yield _action(rank, "time out", _FAULT), effects.raises(spent, rank, caught=True, unreachable=True)
@@ -249,7 +249,7 @@ class Training:
         copies = {world.of(rank).copy._replace(shard=-1) for rank in members}
         world = world.require(len(copies) == 1, "T1", f"ranks {members} average the gradients of {sorted(copies)}")
         if world.script is not None and world.script.waiting is Waiting.ALWAYS:
-            whole = len(members) == self._ranks or world.ghost.excused
+            whole = len(members) == self._ranks or world.ghost.may_fail
             world = world.require(whole, "T5", f"ranks {members} go on, and have not waited for the others")
         for rank in done:
             early = bool(world.script and world.script.body)
@@ -312,7 +312,7 @@ class Training:
         total = iterations + max(more for _, more in script.calls)
         wanted = {(total, total + (script.breaks == "all"))}
         if script.breaks == "variable":  # the decision is lost with the last script that knows of it
-            wanted = {(total - 1, total), *([(total, total)] if world.ghost.excused else [])}
+            wanted = {(total - 1, total), *([(total, total)] if world.ghost.may_fail else [])}
         elif script.uneven and len(kinds) == 1:  # alone in the crew, it decides for it
             wanted |= {(total - 1, total - 1)} if world.budgets != self._budgets else set()
         for copy in filter(None, results):

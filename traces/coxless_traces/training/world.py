@@ -14,6 +14,7 @@ class Machine(NamedTuple):
 
     transition: Callable[[State, Event], State] = steps.transition
     may_save: Callable[[State], bool] = steps.may_save
+    may_checkpoint: Callable[[State], bool] = steps.may_checkpoint
     heir: Callable[[State], int] = steps.heir
     status: Callable[[State], Status] = rendezvous.status
     awaited: Callable[[State], frozenset[int]] = rendezvous.awaited
@@ -132,7 +133,13 @@ class Ghost(NamedTuple):
     logged: frozenset[int] = frozenset()
     """The positions whose result a first participant has logged."""
     excused: bool = False
-    """A rank was waited for in vain, a save has failed, or all holders were lost: the job may fail loudly."""
+    """A rank was waited for in vain or left behind, or a save has failed: the job may fail loudly."""
+    holders_lost: bool = False
+    """It may fail loudly then, too. If it exits 0, it still owes the code after each call."""
+
+    @property
+    def may_fail(self) -> bool:
+        return self.excused or self.holders_lost
 
 
 class World(NamedTuple):

@@ -27,7 +27,7 @@ from coxless.training.driver.loop import is_unwinding
 from coxless.training.driver.recorded_events import RecordedEvents
 from coxless.training.machine import state as machine
 from coxless.training.machine.state import Ballot, Event, Kind, Need, Phase, Waiting
-from coxless.training.machine.steps import may_save
+from coxless.training.machine.steps import may_checkpoint, may_save
 from coxless.training.restart.termination import Terminated
 from coxless.training.step import Step
 
@@ -221,14 +221,16 @@ class Driver(Context):
             self._note_half_an_update()
         if isinstance(error, Terminated):
             logger.warning("SIGTERM: this rank leaves at position %d", self.state.position)
-            if may_save(before):  # the others may leave, too; it is written while the process ends
+            if may_checkpoint(before):  # the others may leave, too; it is written while the process ends
                 self.storage.save(self.checkpoint, wait=False)
+            else:
+                self.rescue()
         elif before.kind is Kind.CLOSE and isinstance(error, CoxlessError):
             self.rescue()
         self.feed(machine.Raised(unreachable=isinstance(error, _UNREACHABLE)))
         if self.machine.phase in (Phase.COMPLETE, Phase.EXITED):
             logger.warning("all %d updates are made, and this rank ends without the others: %s", before.position, error)
-            if may_save(before) and before.kind is Kind.LOOP:
+            if may_checkpoint(before) and before.kind is Kind.LOOP:
                 self.storage.save(self.checkpoint)
             return True
         if self.machine.phase is Phase.ROLL_BACK:

@@ -170,6 +170,11 @@ def fail(rank: Context) -> NoReturn:
             "what it does after the loop, such as saving the model, may be missing. With once() another rank "
             "takes that over"
         )
+    if now.failure is Failure.OTHER_CALL and not now.holds and now.call > rank.plan.source.call:
+        raise StateLostError(
+            f"this rank has no state, and its script is at a later call than that of rank {rank.plan.source.rank}, "
+            f"which goes on from position {rank.plan.source.position}: start this rank again"
+        )
     if now.failure is Failure.OTHER_CALL:
         assert now.kind is not None
         raise StateMismatchError(

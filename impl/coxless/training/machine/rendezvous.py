@@ -37,8 +37,13 @@ def status(state: State) -> Status:
 
 
 def is_odd(row: Status, source: Status) -> bool:
-    """Whether a participant makes a call that the source does not. One that is a loop ahead goes back to its loop."""
-    return row.call >= source.call and (row.kind != source.kind or (row.call > source.call and row.kind != Kind.LOOP))
+    """Whether a participant makes a call that the source does not.
+
+    A holder that is a loop ahead has left its loop alone, and goes back to it. Any other is in the next phase of a job
+    that has gone back to an earlier one.
+    """
+    goes_back = row.kind == Kind.LOOP and row.replica == Replica.CURRENT
+    return row.call >= source.call and (row.kind != source.kind or (row.call > source.call and not goes_back))
 
 
 def plan(rows: Sequence[Status]) -> Plan:

@@ -51,6 +51,11 @@ def may_save(state: State) -> bool:
     return state.holds and state.first
 
 
+def may_checkpoint(state: State) -> bool:
+    """As `may_save`, for a checkpoint of the present state: a job that resumes from it skips the code before it."""
+    return may_save(state) and not state.gap
+
+
 def heir(state: State) -> int:
     """The first participant for the code after a final state that this rank has read from disk.
 
