@@ -458,6 +458,15 @@ def test_leaving_fails_only_if_the_first_is_gone_before_the_end_of_its_script(ma
     assert alone(gap=False) == alone(owner=1) == alone(Kind.ONCE) == [Phase.SYNC]
 
 
+def test_leaving_fails_if_each_rank_takes_another_one_for_the_first(machine):
+    def leaving(*owners):
+        return phases(machine, *(holder(rank, Kind.CLOSE, gap=True, owner=each) for rank, each in enumerate(owners)))
+
+    assert leaving(1, 0) == [Failure.FIRST_LOST] * 2
+    assert leaving(0, 0) == leaving(1, 1) == [Phase.SYNC] * 2
+    assert leaving(0, -1) == [Phase.SYNC, Failure.FIRST_LOST]
+
+
 def test_leaving_makes_no_holder_since_no_state_is_sent(machine):
     states = meet(machine, holder(0, Kind.CLOSE), holder(1, Kind.CLOSE, replica=Replica.TORN))
     assert after(machine, states[1], Done()).replica is Replica.TORN

@@ -33,6 +33,7 @@ def status(state: State) -> Status:
         waits=bool(awaited(state)),
         suspended=0 if state.need is None else state.reach,
         resumable=state.need is Need.ANYBODY or state.roster <= state.ranks,
+        owns=state.owner == state.rank,
     )
 
 

@@ -104,6 +104,8 @@ class Status(NamedTuple):
     """0, or the number of the collective in which its loop body waits, from 1 on."""
     resumable: int
     """These participants can complete that collective."""
+    owns: int
+    """It takes itself for the first participant of the code after the last call."""
 
 
 class Verdict(Enum):

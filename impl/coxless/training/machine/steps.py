@@ -186,6 +186,7 @@ def _decided(state: State, event: Decided) -> State:
 def _met(state: State, event: Met) -> State:
     plan = rendezvous.plan(event.rows)
     mine = rendezvous.status(state)
+    owned = any(row.owns for row in event.rows)  # a rank that has restored a final state may disagree on the owner
     state = _abandon(state)._replace(plan=plan)
     match plan.verdict:
         case Verdict.LOST:
@@ -201,7 +202,7 @@ def _met(state: State, event: Met) -> State:
             return _give_up(state)
         case Verdict.GO if state.kind is Kind.SUM and not plan.source.resumable:
             return _fail(state, Failure.PART_MISSING)
-        case Verdict.GO if state.kind is Kind.CLOSE and plan.gap and state.owner not in state.ranks:
+        case Verdict.GO if state.kind is Kind.CLOSE and plan.gap and not (owned and state.owner in state.ranks):
             return _fail(state, Failure.FIRST_LOST)
         case Verdict.GO:
             # The parts of a sum come from the code before it, which is owed until the sum is made.

@@ -10,7 +10,7 @@ from coxless.training.machine.text import event_of, words_of
 
 RANKS = st.frozensets(st.integers(0, 20))
 ROWS = st.dictionaries(st.integers(0, 20), st.tuples(*[st.integers(-1, 0)] * 2), min_size=1).map(
-    lambda said: tuple(Status(rank, *said[rank], *range(11)) for rank in sorted(said))
+    lambda said: tuple(Status(rank, *said[rank], *range(12)) for rank in sorted(said))
 )
 FIELDS = {"rows": ROWS} | dict.fromkeys(["ranks", "stayed", "holders", "restarting", "in_vain", "roster"], RANKS)
 
@@ -27,5 +27,5 @@ def test_an_event_is_read_as_it_was_written(event):
 
 def test_a_thousand_ranks_take_a_few_characters():
     assert words_of(Began(frozenset(range(1000)) - {5, 998})) == "Began 0-4,6-997,999"
-    rows = tuple(Status(rank, 3 if rank != 7 else 1, *[0] * 12) for rank in range(1000))
-    assert words_of(Met(rows)) == f"Met 0-6,8-999:3{',0' * 12};7:1{',0' * 12}"
+    rows = tuple(Status(rank, 3 if rank != 7 else 1, *[0] * 13) for rank in range(1000))
+    assert words_of(Met(rows)) == f"Met 0-6,8-999:3{',0' * 13};7:1{',0' * 13}"
