@@ -405,10 +405,10 @@ def test_a_rank_that_is_a_call_ahead_goes_back_only_to_a_loop(machine):
     assert phases(machine, holder(0, Kind.ONCE), holder(1, Kind.ONCE, call=2)) == [Phase.VOTE, Failure.OTHER_CALL]
 
 
-@pytest.mark.parametrize("source", [Replica.FRESH, Replica.STALE, Replica.CURRENT])
-def test_a_rank_without_the_state_does_not_go_back_to_an_earlier_loop(machine, source):
+def test_a_rank_without_the_state_does_not_go_back_to_an_earlier_loop(machine):
     ahead = holder(1, call=1, replica=Replica.TORN)
-    assert phases(machine, holder(0, replica=source), ahead) == [Phase.VOTE, Failure.OTHER_CALL]
+    for source in (Replica.FRESH, Replica.STALE, Replica.CURRENT):
+        assert phases(machine, holder(0, replica=source), ahead) == [Phase.VOTE, Failure.OTHER_CALL]
 
 
 def test_the_break_of_a_senior_ends_the_loop_for_a_junior_and_not_the_other_way_round(machine):
