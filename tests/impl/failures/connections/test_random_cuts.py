@@ -67,6 +67,7 @@ def test_a_long_run_with_random_cuts_loses_and_repeats_nothing(
             chance = random.Random(f"{seed}.{rank}")
             life = Life([], set())
             with coxless.join(proxy.addresses[rank], rank=rank, world_size=RANKS, **timing) as crew:
+                connected.wait(60)
                 for iteration in crew.iterations(until=LAST):
                     life.seen.append(iteration)
                     time.sleep(chance.random() * STEP)
@@ -77,13 +78,15 @@ def test_a_long_run_with_random_cuts_loses_and_repeats_nothing(
             return life
 
         cutter = threading.Thread(target=lambda: cuts.append(cut_at_random(proxy, seed, over)), daemon=True)
-        cutter.start()
+        # From the founding on. A cut while `join` tries the store is an error, and the first would come just then.
+        connected = threading.Barrier(RANKS, action=cutter.start)
         began = time.monotonic()
         try:
             lives = in_threads(RANKS, body)
         finally:
             over.set()
-            cutter.join(30)
+            if cutter.is_alive():
+                cutter.join(30)
         lasted = time.monotonic() - began
     assert [life.seen[-1].number for life in lives] == [LAST + 1] * RANKS
     assert_agreed(lives, LAST)
