@@ -103,7 +103,8 @@ def _ways(run: Run, node: Node, line: Waiting) -> list[Node]:
     ways, op = list(explain(run, node, line.thread, line.item)), line.item.op
     if op is not None and (line.item.kind == "broken" or line.item.unsure):
         spoiled = run.readers.spoiled_by(op, node.state.shared.store)
-        denied = any((place.thread, place.at) == (line.thread, line.at + 1) for place in spoiled)
+        later = line.item.end + run.slack
+        denied = any(place[:2] == (line.thread, line.at + 1) or place.begin > later for place in spoiled)
         shown = not denied and _any(node, run.readers.showing(op))
         ways.sort(key=lambda way: (way.state.shared.store != node.state.shared.store) != shown)
     return ways
@@ -146,8 +147,11 @@ def _of_operation(run: Run, node: Node, line: Waiting, op: Operation) -> Turn:
         if after is store:
             return Turn.SAFE
     turn = _of_write(run, node, line, op)
-    lost = (item.unsure or item.kind == "broken") and turn is Turn.LATE and not _any(node, run.readers.showing(op))
-    return Turn.OPEN if lost else turn
+    if not (item.unsure or item.kind == "broken"):
+        return turn
+    if turn is Turn.SAFE:  # it may have been lost, and a line that began after its end may show that
+        return Turn.OPEN if _any(node, run.readers.spoiled_by(op, store)) else turn
+    return Turn.OPEN if turn is Turn.LATE and not _any(node, run.readers.showing(op)) else turn
 
 
 def _of_write(run: Run, node: Node, line: Waiting, op: Operation) -> Turn:
