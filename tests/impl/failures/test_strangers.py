@@ -209,10 +209,19 @@ def reaches(host: str, port: int) -> bool:
     return False
 
 
+def unused_port():
+    """Free on every address: on another one, a test that runs meanwhile may have the same number."""
+    both = socket.has_dualstack_ipv6()
+    with socket.socket(socket.AF_INET6 if both else socket.AF_INET) as free:
+        if both:
+            free.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
+        free.bind(("", 0))
+        return free.getsockname()[1]
+
+
 @contextmanager
 def embedded(host: str) -> Iterator[int]:
-    with bind(host, 0) as free:
-        port: int = free.getsockname()[1]
+    port = unused_port()
     store = embedded_store(0, host, port)
     yield port
     del store
@@ -220,7 +229,7 @@ def embedded(host: str) -> Iterator[int]:
 
 @contextmanager
 def served(host: str) -> Iterator[int]:
-    with start_server(host) as server:
+    with start_server(host, unused_port()) as server:
         yield server.port
 
 
