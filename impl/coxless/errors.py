@@ -102,6 +102,10 @@ class AttemptsFailedError(CoxlessError):
     """Too many attempts at one position failed with the same participants. The message says why."""
 
 
+class PeerUnreachableError(CoxlessError, ConnectionError):
+    """This rank cannot connect to the others, and holds no state. The message names the interface or the links."""
+
+
 class NoProgressError(CoxlessError):
     """The weights are NaN, or `max_attempts` updates in a row had no finite gradient. The message says which."""
 

@@ -72,6 +72,11 @@ def process_note(rank: int) -> str:
     return f"process_of_rank_{rank}"
 
 
+def eviction(rank: int) -> str:
+    """Why the crew last went on without a live process of the rank (notes.py)."""
+    return f"eviction_of_rank_{rank}"
+
+
 def published(name: str) -> str:
     """A text that a rank has published (`Crew.publish`)."""
     return f"published:{name}"

@@ -1,7 +1,7 @@
 """What ranks say of themselves in the store, for people and `coxless.training`. No step of the protocol reads it."""
 
 import json
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from coxless.protocol.values import LONGEST_PUBLISHED, parse_member
 
@@ -51,23 +51,78 @@ class ProcessNote(NamedTuple):
     """How much of it (s) the rank waits for the others."""
     place: str = ""
     """The line at which the training loop was then, if it does not wait for the others: "train.py:42 in load"."""
+    timeout: float = 600.0
+    """How long (s) one advance may take."""
 
 
-def encode_note(note: ProcessNote) -> str:
+HUNG, CUT_OFF, FAILING = "hung", "cut_off", "failing"
+"""The causes of an eviction: its loop hangs; it cannot reach other ranks; attempts fail because of it."""
+
+
+class Eviction(NamedTuple):
+    """That the crew goes on without a member that is alive. Fields may be added, as to `ProcessNote`.
+
+    A rank that holds the state writes it for one that hangs. For the other causes the member writes it itself, and is
+    in quarantine then. It is void when the member has taken part in a later iteration (`ProcessNote.first`).
+    """
+
+    member: str = ""
+    """The rank and its incarnation, as `str(member)`."""
+    iteration: int = 0
+    """At whose barrier nobody waits for it."""
+    cause: str = ""
+    reason: str = ""
+    """For people. It comes from another host: show it with `printable`."""
+
+
+class HealthReport(NamedTuple):
+    """What a participant knows of why attempts fail. It publishes that under `health_of(rank)`."""
+
+    member: str = ""
+    host: str = ""
+    address: str = ""
+    """The IP address at which it answers probes; "": it does not."""
+    port: int = 0
+    iteration: int = 0
+    """The iteration that the following fields are about."""
+    unreachable: str = ""
+    """The ranks that fail its probe, with commas between them."""
+    cut_for: float = 0.0
+    """For how long (s) its probes have failed."""
+    own_errors: int = 0
+    """How many attempts in a row have failed by an error that arose on this rank."""
+    reason: str = ""
+    """The last of these errors, or why a probe failed. For people: show it with `printable`."""
+
+
+def health_of(rank: int) -> str:
+    """The name under which a rank publishes its `HealthReport`."""
+    return f"health_of_rank_{rank}"
+
+
+_Note = TypeVar("_Note", ProcessNote, Eviction, HealthReport)
+
+
+def encode_note(note: ProcessNote | Eviction | HealthReport) -> str:
     """The note as JSON in ASCII."""
     return json.dumps(note._asdict(), separators=(",", ":"))
 
 
 def parse_note(text: str) -> ProcessNote | None:
     """Parse a note. None for anything else: a note that cannot be read is no reason to show nothing."""
+    return parse_as(ProcessNote, text)
+
+
+def parse_as(kind: type[_Note], text: str | None) -> _Note | None:
+    """As `parse_note`, for any kind of note, and for a key that is missing."""
     try:
-        found = json.loads(text) if len(text) <= LONGEST_PUBLISHED else None
+        found = json.loads(text) if text is not None and len(text) <= LONGEST_PUBLISHED else None
     except (ValueError, RecursionError):
         return None
     if not isinstance(found, dict):
         return None
     known: dict[str, Any] = {}
-    for name, default in ProcessNote._field_defaults.items():
+    for name, default in kind._field_defaults.items():
         value = found.get(name, default)
         if type(value) is not type(default) and not (isinstance(default, float) and type(value) is int):
             return None
@@ -76,4 +131,4 @@ def parse_note(text: str) -> ProcessNote | None:
         parse_member(known["member"])
     except ValueError:
         return None
-    return ProcessNote(**known)
+    return kind(**known)

@@ -499,9 +499,11 @@ class Crew:
             heartbeat_interval=timing.heartbeat_interval.total_seconds(),
             heartbeat_timeout=timing.heartbeat_timeout.total_seconds(),
             join_timeout=timing.join_timeout.total_seconds(),
+            timeout=self._timeout,
         )
-        self._housekeeper.describe(note, lambda: self._driver.unfinished)
-        self._housekeeper.beat_as(member)
+        housekeeper = self._housekeeper
+        housekeeper.describe(note, lambda: self._driver.unfinished or housekeeper.alive_at == math.inf)
+        housekeeper.beat_as(member)
 
     # --- the end
 
@@ -632,6 +634,11 @@ def in_call(crew: Crew) -> Iterator[None]:
         yield
     finally:
         crew._housekeeper.alive()
+
+
+def driver_of(crew: Crew) -> Driver:
+    """The crew's way to the store and to its failure detector, for `coxless.training.health`."""
+    return crew._driver
 
 
 def checked_vote(ok: bool, holds: bool | None) -> tuple[bool, bool | None]:

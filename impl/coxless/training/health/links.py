@@ -1,0 +1,201 @@
+"""Probes of the links between ranks: TCP connections on Gloo's interface, apart from any process group.
+
+The peer's kernel answers a probe. So a rank that computes, or holds the GIL, is still found reachable.
+"""
+
+import errno
+import fcntl
+import ipaddress
+import os
+import selectors
+import socket
+import struct
+import sys
+import termios
+import threading
+import time
+import weakref
+from collections.abc import Mapping
+from contextlib import ExitStack, suppress
+from typing import NamedTuple
+
+from coxless.errors import PeerUnreachableError
+from coxless.protocol.variables import variable
+
+INTERFACE = "GLOO_SOCKET_IFNAME"
+_PAYLOAD = bytes(12 << 10)
+"""More than a jumbo frame, so that a path which drops only large packets fails the probe."""
+_AT_ONCE = 256
+"""Open sockets of one probe; the usual limit of a process is 1024."""
+_TICK = 0.005
+_SIOCGIFADDR = 0x8915
+
+
+class Address(NamedTuple):
+    """Where a rank answers probes."""
+
+    host: str
+    """An IP address."""
+    port: int
+
+    @property
+    def is_loopback(self) -> bool:
+        """Whether only processes of the same host reach it."""
+        return ipaddress.ip_address(self.host).is_loopback
+
+
+def own_host() -> str | None:
+    """The IP address at which Gloo listens: that of GLOO_SOCKET_IFNAME, else of the host name, else the loopback.
+
+    Returns:
+        None if the interface has no IPv4 address, or the system does not tell it.
+
+    Raises:
+        PeerUnreachableError: The variable names an interface that this host does not have.
+    """
+    names = variable(INTERFACE, os.environ)
+    if names is None:
+        return _address_of_host_name()
+    known = [name for _, name in socket.if_nameindex()]
+    wanted = [name for name in names.split(",") if name]
+    for name in wanted:
+        if name.partition(":")[0] not in known:  # "eth0:1" is a second address of eth0
+            raise PeerUnreachableError(
+                f"{INTERFACE} is {names!r}, and host {socket.gethostname()} has no interface {name!r}: set it to the "
+                f"one of {', '.join(known)} over which this host reaches the others"
+            )
+    return _address_of_interface(wanted[0]) if wanted else None
+
+
+def _address_of_interface(name: str) -> str | None:
+    if sys.platform == "linux":
+        with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as any_socket:
+            return socket.inet_ntoa(fcntl.ioctl(any_socket, _SIOCGIFADDR, struct.pack("256s", name.encode()))[20:24])
+    return None
+
+
+def _address_of_host_name() -> str:
+    with suppress(OSError, UnicodeError):
+        for family, kind, _, _, address in socket.getaddrinfo(socket.gethostname(), None, type=socket.SOCK_STREAM):
+            with suppress(OSError), socket.socket(family, kind) as candidate:
+                candidate.bind(address)
+                return str(address[0])
+    return "127.0.0.1"
+
+
+class Listener:
+    """Accepts probes on a free port, and discards what they send. Raises OSError if it cannot listen."""
+
+    def __init__(self, host: str) -> None:
+        server = socket.create_server((host, 0), family=_family(host), backlog=4096)
+        self.address = Address(host, server.getsockname()[1])
+        self._server = server
+        self._closed = threading.Event()
+        _listeners.add(self)
+        self._thread = threading.Thread(target=self._drain, name="coxless-probes", daemon=True)
+        self._thread.start()
+
+    def close(self) -> None:
+        """Stop listening."""
+        self._closed.set()
+        with suppress(OSError):
+            self._server.shutdown(socket.SHUT_RDWR)  # wakes the thread
+
+    def _drain(self) -> None:
+        """A backlog that nobody empties fills up, and the kernel then drops probes."""
+        accepted: dict[socket.socket, float] = {}
+        self._server.setblocking(False)
+        with self._server, selectors.PollSelector() as selector:
+            selector.register(self._server, selectors.EVENT_READ)
+            while not self._closed.is_set():
+                selector.select(1.0)
+                now = time.monotonic()
+                try:
+                    while True:
+                        accepted[self._server.accept()[0]] = now
+                except BlockingIOError:
+                    pass
+                except OSError:  # closed, or out of descriptors
+                    self._closed.wait(0.1)
+                # The payload fits into the receive buffer. The connection only has to outlive its acknowledgement.
+                for old in [each for each, at in accepted.items() if now - at > 5 or _has_ended(each)]:
+                    del accepted[old]
+                    old.close()
+        for each in accepted:
+            each.close()
+
+
+def _has_ended(connection: socket.socket) -> bool:
+    try:
+        while connection.recv(len(_PAYLOAD), socket.MSG_DONTWAIT):
+            pass
+    except BlockingIOError:
+        return False
+    except OSError:
+        pass
+    return True
+
+
+_listeners: weakref.WeakSet[Listener] = weakref.WeakSet()
+
+
+def _close_in_child() -> None:
+    """A loader's worker must not answer for a rank that has died."""
+    for listener in _listeners:
+        listener._server.close()
+
+
+os.register_at_fork(after_in_child=_close_in_child)
+
+
+def unreachable(addresses: Mapping[int, Address], timeout: float) -> dict[int, str]:
+    """Probe these ranks, and return those that fail, each with the reason. timeout: seconds, for every 256 of them."""
+    failed: dict[int, str] = {}
+    ranks = list(addresses)
+    for start in range(0, len(ranks), _AT_ONCE):
+        failed |= _probe({rank: addresses[rank] for rank in ranks[start : start + _AT_ONCE]}, timeout)
+    return failed
+
+
+def _probe(addresses: Mapping[int, Address], timeout: float) -> dict[int, str]:
+    failed: dict[int, str] = {}
+    deadline = time.monotonic() + timeout
+    with ExitStack() as opened, selectors.PollSelector() as connecting:
+        sending: dict[int, socket.socket] = {}
+        for rank, address in addresses.items():
+            try:
+                probe = opened.enter_context(socket.socket(_family(address.host)))
+            except OSError:  # this process is out of descriptors, which says nothing about the link
+                continue
+            probe.setblocking(False)
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))  # no TIME_WAIT
+            if (code := probe.connect_ex(address)) in (0, errno.EINPROGRESS):
+                connecting.register(probe, selectors.EVENT_WRITE, (rank, probe))
+            else:
+                failed[rank] = os.strerror(code)
+        while connecting.get_map() or sending:
+            late = time.monotonic() > deadline  # before the last look: this process may have been stopped
+            for key, _ in connecting.select(_TICK):
+                rank, probe = connecting.unregister(key.fileobj).data
+                try:
+                    probe.send(_PAYLOAD)
+                    sending[rank], late = probe, False
+                except OSError as error:
+                    failed[rank] = error.strerror or "no connection"
+            sending = {rank: probe for rank, probe in sending.items() if _unacknowledged(probe)}
+            if late:
+                failed |= {key.data[0]: "no answer" for key in connecting.get_map().values()}
+                return failed | dict.fromkeys(sending, "it connects, but large packets are lost")
+    return failed
+
+
+def _unacknowledged(probe: socket.socket) -> int:
+    """How many of the bytes sent the peer has not acknowledged; 0 where the system does not tell."""
+    if sys.platform != "linux":
+        return 0
+    count: int = struct.unpack("i", fcntl.ioctl(probe, termios.TIOCOUTQ, bytes(4)))[0]
+    return count
+
+
+def _family(host: str) -> socket.AddressFamily:
+    return socket.AF_INET6 if ":" in host else socket.AF_INET
