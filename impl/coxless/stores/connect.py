@@ -10,9 +10,9 @@ from torch.distributed import PrefixStore, Store
 from coxless.errors import UnfitStoreError
 from coxless.protocol.variables import bad_value, variable
 from coxless.stores.address import TcpAddress, host_and_port, kind_at, normalized, parse, redacted
-from coxless.stores.kinds import UNREGISTERED
+from coxless.stores.kinds import UNREGISTERED, StoreKind
 from coxless.stores.listening import bind, listen
-from coxless.stores.torch_stores import CONNECT_TIMEOUT, base_of, kind_of
+from coxless.stores.torch_stores import CONNECT_TIMEOUT, SPACE_TIMEOUT, base_of, kind_of
 
 
 def connect(address: str, *, timeout: timedelta = CONNECT_TIMEOUT) -> Store:
@@ -97,6 +97,25 @@ def _master(host: str, port: str) -> TcpAddress:
     if found is None:
         raise bad_value("MASTER_ADDR", redacted(host), "a host", "give a name or an IP address, without the port")
     return found
+
+
+def lack_of_space_at(address: str, *, timeout: timedelta = SPACE_TIMEOUT) -> str | None:
+    """Say in a sentence that the store is full or nearly so, and what to do; None if it is not, or does not tell.
+
+    It only reads, so it works where `connect` fails because the store is full.
+
+    Raises:
+        ValueError: The text is not an address.
+        CoxlessError: What `StoreKind.connect_to_read` raises.
+    """
+    kind = kind_at(address)
+    if type(kind).lack_of_space is StoreKind.lack_of_space:  # spare a store without a quota the connection
+        return None
+    store = kind.connect_to_read(normalized(address), timeout)
+    try:
+        return kind.lack_of_space(store, timeout)
+    finally:
+        kind.close(store)
 
 
 def refuse_unfit(store: Store, *, timeout: timedelta = CONNECT_TIMEOUT) -> None:

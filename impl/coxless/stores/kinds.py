@@ -118,6 +118,13 @@ class StoreKind:
         keys: list[str] = store.list_keys()
         return keys
 
+    def lack_of_space(self, store: "Store", timeout: timedelta) -> str | None:
+        """Say in a sentence that the store is full or nearly so, and what to do; None if it is not, or does not tell.
+
+        `store` may be what `connect_to_read` returns. It raises nothing, and ends within `timeout`.
+        """
+        return None
+
     def runs_server(self, store: "Store") -> bool:
         """Whether this process runs the server of the store, which ends with the process. Then its rank leaves last."""
         return False

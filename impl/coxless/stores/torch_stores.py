@@ -13,6 +13,8 @@ CONNECT_TIMEOUT = timedelta(seconds=10)
 """How long connecting to a store may take, unless the caller says otherwise."""
 CLONE_TIMEOUT = timedelta(seconds=2)
 """The time limit of a store that is cloned, and so of one attempt to connect."""
+SPACE_TIMEOUT = timedelta(seconds=1.5)
+"""How long a store may take to tell how full it is."""
 
 
 def base_of(store: Store) -> Store:
@@ -70,3 +72,8 @@ def runs_server(store: Store) -> bool:
 def socket_of(store: Store) -> socket.socket | None:
     """Return a duplicate of the socket that ends a blocked call when it is shut down; None if the store needs none."""
     return kind_of(store).socket_of(base_of(store))
+
+
+def lack_of_space(store: Store, timeout: timedelta = SPACE_TIMEOUT) -> str | None:
+    """Say in a sentence that the store is full or nearly so, and what to do; None if it is not, or does not tell."""
+    return kind_of(store).lack_of_space(base_of(store), timeout)

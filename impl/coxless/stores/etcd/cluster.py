@@ -29,6 +29,7 @@ from grpc.experimental import ChannelOptions
 from torch.distributed import DistError, DistNetworkError
 
 from coxless.stores.etcd.address import EtcdAddress
+from coxless.stores.etcd.space import FULL, Space, fullest
 
 logger = logging.getLogger(__name__)
 
@@ -53,6 +54,7 @@ _FINAL = {
 }
 _BEHIND = "required revision is a future revision"  # as far as the member knows
 _STALE_LOGIN = ("invalid auth token", "revision of auth store is old")
+_NO_SPACE = "database space exceeded"
 _TOO_LARGE = ("request is too large", "larger than max")
 
 _CHANNEL_OPTIONS = [
@@ -89,6 +91,7 @@ RANGE = Method("/etcdserverpb.KV/Range", rpc.RangeRequest, rpc.RangeResponse)
 GRANT = Method("/etcdserverpb.Lease/LeaseGrant", rpc.LeaseGrantRequest, rpc.LeaseGrantResponse)
 REVOKE = Method("/etcdserverpb.Lease/LeaseRevoke", rpc.LeaseRevokeRequest, rpc.LeaseRevokeResponse)
 AUTHENTICATE = Method("/etcdserverpb.Auth/Authenticate", rpc.AuthenticateRequest, rpc.AuthenticateResponse)
+STATUS = Method("/etcdserverpb.Maintenance/Status", rpc.StatusRequest, rpc.StatusResponse)
 # These are streams in both directions. Each is used for one request; the server sees a client that says no more.
 KEEP_ALIVE = Method("/etcdserverpb.Lease/LeaseKeepAlive", rpc.LeaseKeepAliveRequest, rpc.LeaseKeepAliveResponse)
 WATCH = Method("/etcdserverpb.Watch/Watch", rpc.WatchRequest, rpc.WatchResponse)
@@ -214,6 +217,20 @@ class Cluster:
             return self._stub(member, method, True)(request, timeout=limit, metadata=metadata), member, metadata
         except ValueError as error:
             raise Unanswered(str(error)) from None
+
+    def space(self, deadline: Deadline) -> Space | None:
+        """Return the fullest database of the members that answer, or None. It does not change whom other calls ask."""
+        found = []
+        for member in range(len(self._channels)):
+            try:
+                metadata = self._metadata(deadline)
+                limit = deadline.left() / (len(self._channels) - member)
+                status = self._stub(member, STATUS, False)(rpc.StatusRequest(), timeout=limit, metadata=metadata)
+            except (grpc.RpcError, Unanswered, Refused, ValueError) as error:
+                logger.debug("%s does not tell its size: %s", self.address.endpoints[member], error)
+            else:
+                found.append(Space.of(status))
+        return fullest(found) if found else None
 
     def saw(self, header: Any) -> bool:
         """Return whether the answer is from this cluster. If so, older answers are rejected from now on."""
@@ -382,4 +399,6 @@ def _contents(path: str) -> bytes | None:
 def _reason(code: grpc.StatusCode, details: str) -> str:
     if code is grpc.StatusCode.DEADLINE_EXCEEDED:
         return "no answer in time"
+    if _NO_SPACE in details:
+        return FULL
     return details.removeprefix("etcdserver: ") or code.name.lower().replace("_", " ")

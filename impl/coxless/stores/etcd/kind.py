@@ -55,6 +55,13 @@ class EtcdStoreKind(StoreKind):
         """Return the members and the run."""
         return str(store.etcd)
 
+    def lack_of_space(self, store: "EtcdStore | EtcdView", timeout: timedelta) -> str | None:
+        """Say that etcd has raised its alarm, or is near its quota."""
+        from coxless.stores.etcd.space import warning
+
+        space = store.space(timeout)
+        return None if space is None else warning(space)
+
 
 def _missing(address: EtcdAddress, error: ModuleNotFoundError) -> CoxlessError:
     return CoxlessError(f"{address} needs the extra 'etcd' ({error.name} is missing): pip install 'coxless[etcd]'")

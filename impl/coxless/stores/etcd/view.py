@@ -13,6 +13,7 @@ from torch.distributed import DistStoreError
 from coxless.stores.etcd.address import EtcdAddress
 from coxless.stores.etcd.cells import OPS, Layout
 from coxless.stores.etcd.cluster import TXN, Cluster, Deadline
+from coxless.stores.etcd.space import Space
 
 
 class EtcdView:
@@ -43,6 +44,10 @@ class EtcdView:
         request = rpc.TxnRequest(success=[self._layout.list_parts()])
         (response,) = self._cluster.call(TXN, request, Deadline(self._timeout)).responses
         return self._layout.names(response.response_range.kvs)
+
+    def space(self, timeout: timedelta) -> Space | None:
+        """Return how full etcd is; None if no member tells within `timeout`."""
+        return self._cluster.space(Deadline(timeout))
 
     def close(self) -> None:
         """Close the channels."""
