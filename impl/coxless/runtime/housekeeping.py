@@ -14,15 +14,17 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 
-from coxless.errors import CoxlessError, StoreUnreachableError
+from coxless.errors import CorruptStoreError, CoxlessError, StoreUnreachableError
 from coxless.events import happened
 from coxless.metrics.counts import COUNTS
 from coxless.metrics.pace import Pace, Step
 from coxless.protocol import keys
 from coxless.protocol.garbage import garbage
-from coxless.protocol.notes import ProcessNote, encode_note
+from coxless.protocol.notes import ProcessNote, encode_note, parse_as
 from coxless.protocol.operations import ConnectionBroken
+from coxless.protocol.text import printable
 from coxless.protocol.values import DEAD, LEFT, Beat, Member
+from coxless.runtime.peers.stragglers import Straggler, StragglerWatch
 from coxless.runtime.recording import Recorder, now
 from coxless.runtime.run_identity import prefix_of
 from coxless.stores.connection import Connection
@@ -38,6 +40,8 @@ them. This happens seldom, because TCPStore's client stops the whole process unt
 (`reply_within`)."""
 _LIST_KEYS_FROM_AT_THE_END = 24
 """The same when the rank leaves, and nobody trains any more."""
+_MOST_NAMED = 8
+"""So many hosts with stragglers are named at once."""
 _ROUND = 1.0
 """How long (s) the thread sleeps when nothing is due."""
 _POLL_INTERVAL = 0.05
@@ -94,8 +98,13 @@ class Housekeeper:
         crew, which has a deadline of its own. The training thread writes it."""
         self.first, self.failed = 0, 0
         """As in `ProcessNote`. The training thread writes them."""
+        self.participants: Sequence[Member] = ()
+        """Those of the present epoch. The training thread writes them."""
         self.pace = Pace()
         self._step = Step(0.0, 0.0)
+        self._judged = self._step
+        """The last measurement that the straggler watch has got."""
+        self._straggler_watch = StragglerWatch()
         self._note: ProcessNote | None = None
         self._waits: Callable[[], bool] = bool
         self._told = ""
@@ -226,6 +235,7 @@ class Housekeeper:
                 self._look_at_the_loop()
                 self._beat_if_due()
                 self._delete_pending()
+                self._name_stragglers()
                 complaint = ""
             except (ConnectionBroken, CoxlessError, RuntimeError) as error:  # a store may raise any RuntimeError
                 self._connection.broken = True
@@ -325,6 +335,29 @@ class Housekeeper:
             self._connection.ping()
         self._beats_sent = [beat]
 
+    def _name_stragglers(self) -> None:
+        me, members, watch = self._member, self.participants, self._straggler_watch
+        if me is None or self._step is self._judged:
+            return
+        self._judged = self._step
+        if not watch.wants_notes(me, members, self._step, time.monotonic()):
+            return
+        notes = {}
+        for member in members:
+            if self._stop.is_set():
+                return
+            self._beat_if_due()  # a thousand reads from a slow store take their time
+            if (note := self._note_of(member.rank)) is not None:
+                notes[member.rank] = note
+        if named := watch.to_name(me, members, notes, time.monotonic()):
+            _tell_of_stragglers(me, named)
+
+    def _note_of(self, rank: int) -> ProcessNote | None:
+        try:
+            return parse_as(ProcessNote, self._connection.read(keys.process_note(rank)))
+        except CorruptStoreError:  # it is only a hint
+            return None
+
     def _is_stalled(self, now: float) -> bool:
         silent = now - self.alive_at
         if silent <= self._stall:
@@ -388,6 +421,29 @@ class Housekeeper:
     def _delete_rare(self) -> None:
         while self._rare:
             self._deletions.append(self._rare.popleft())
+
+
+def _tell_of_stragglers(me: Member, named: Sequence[Straggler]) -> None:
+    """One event for each host, about its slowest rank: a slow host may have eight."""
+    by_host: dict[str, list[Straggler]] = {}
+    for each in named:
+        by_host.setdefault(each.host, []).append(each)
+    for slowest, *others in list(by_host.values())[:_MOST_NAMED]:
+        also = ", ".join(str(rank) for rank in sorted(each.member.rank for each in others))
+        happened(
+            "straggler",
+            logger,
+            logging.WARNING,
+            "rank %d on %s is a straggler: of %.3g s for each step, the others wait %.3g s for it%s. Look at that "
+            "host for other jobs, a hot GPU or a slow disk",
+            *(slowest.member.rank, printable(slowest.host), slowest.step, slowest.waited),
+            f" (and for rank{'s' * (len(others) > 1)} {also} there)" if others else "",
+            rank=me.rank,
+            suspect=slowest.member.rank,
+            host=slowest.host,
+            step=round(slowest.step, 6),
+            seconds=round(slowest.waited, 6),
+        )
 
 
 def place_of(thread: int) -> str:

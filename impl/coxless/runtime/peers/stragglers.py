@@ -1,0 +1,101 @@
+"""Stragglers: ranks for which the others wait in every iteration. No I/O: the caller reads the notes and the clock."""
+
+import math
+from collections.abc import Mapping, Sequence
+from statistics import median
+from typing import NamedTuple
+
+from coxless.metrics.pace import Step
+from coxless.protocol.notes import ProcessNote
+from coxless.protocol.values import Member
+
+MUCH = 0.2
+"""A rank is a straggler when the others wait for it during this part of each step."""
+SPELL = 18.0
+"""For how long (s) a watcher has to wait much before it reads the notes. A straggler is named after two spells."""
+SAMPLES = 3
+"""So many measurements a spell has at least, each of other iterations. One long evaluation is in only one of them."""
+REST = 600.0
+"""For how long (s) a watcher does not read again what it has explained, unless it waits longer than then."""
+
+
+class Straggler(NamedTuple):
+    """A rank for which the others wait. Durations are in seconds."""
+
+    member: Member
+    host: str
+    waited: float
+    """For how long the others wait for it in each iteration: their median."""
+    step: float
+    """How long an iteration takes."""
+
+
+def stragglers(members: Sequence[Member], notes: Mapping[int, ProcessNote]) -> list[Straggler]:
+    """The members that wait much less than most others, the slowest first. Nobody, unless all have measured a step."""
+    known = [(note, m) for m in members if (note := notes.get(m.rank)) and note.member == str(m) and note.step > 0]
+    if len(known) < max(2, len(members)):
+        return []
+    known.sort(key=lambda each: each[0].waited)
+    usual = median(note.waited for note, _ in known[1:])
+    step = median(note.step for note, _ in known)
+    late = [Straggler(member, note.host, usual - note.waited, step) for note, member in known]
+    return [each for each in late if each.waited > MUCH * step]
+
+
+class StragglerWatch:
+    """Decides when one rank reads the notes of all, and whom it names.
+
+    Only the first and the last participant ever read, since one of them may be on the slow host. They do so only while
+    they wait much themselves. So a crew without a straggler costs the store nothing, or a read of each note in ten
+    minutes if its collectives take long.
+    """
+
+    def __init__(self) -> None:
+        self._since, self._samples = math.inf, 0
+        """When the present spell began, and how many measurements it has."""
+        self._waited = 0.0
+        """The least that this rank has waited (s) in the spell."""
+        self._waited_at = -math.inf
+        """When this rank last waited much."""
+        self._explained = (0.0, -math.inf)
+        """So much waiting (s) is no reason to read, until this time."""
+        self._suspects: set[Member] = set()
+        self._named: dict[Member, float] = {}
+
+    def wants_notes(self, me: Member, members: Sequence[Member], step: Step, now: float) -> bool:
+        """Take a new measurement of this rank. If True, call `to_name` with the notes of the members."""
+        much = step.waited > MUCH * step.taken
+        if much:
+            if now - self._waited_at > REST + step.taken:
+                self._named = {}  # whoever is slow now had recovered
+            self._waited_at = now
+        explained, until = self._explained
+        news = much and (now >= until or step.waited - explained > MUCH * step.taken)
+        if not news or len(members) < 2 or me not in (members[0], members[-1]):
+            self._since, self._samples, self._suspects = math.inf, 0, set()
+            if not much:
+                self._explained = (0.0, -math.inf)
+            return False
+        self._waited = min(self._waited, step.waited) if self._samples else step.waited
+        self._since, self._samples = min(self._since, now), self._samples + 1
+        return self._samples >= SAMPLES and now - self._since >= SPELL
+
+    def to_name(
+        self, me: Member, members: Sequence[Member], notes: Mapping[int, ProcessNote], now: float
+    ) -> list[Straggler]:
+        """Those that were stragglers after two spells in a row. Each is named once, and again when twice as slow."""
+        found = stragglers(members, notes)
+        persistent = [each for each in found if each.member in self._suspects]
+        self._since, self._samples = now, 0
+        if self._suspects or not found:
+            # Where the suspects take turns it is worth another look soon: one of them may stay.
+            self._explained = (self._waited, now + (SPELL if found and not persistent else REST))
+        self._suspects = set() if self._suspects else {each.member for each in found}
+        first = notes.get(members[0].rank)
+        first_watches = first is not None and first.waited > MUCH * first.step
+        if me != members[0] and first_watches and all(each.member != members[0] for each in found):
+            return []  # the first names them
+        new = [each for each in persistent if each.waited >= 2 * self._named.get(each.member, 0.0)]
+        self._named = {m: waited for m, waited in self._named.items() if m in members}
+        self._named |= {each.member: each.waited for each in new}
+        return new
