@@ -93,8 +93,8 @@ class StragglerWatch:
         self._suspects = set() if self._suspects else {each.member for each in found}
         first = notes.get(members[0].rank)
         first_watches = first is not None and first.waited > MUCH * first.step
-        if me != members[0] and first_watches and all(each.member != members[0] for each in found):
-            return []  # the first names them
+        if me != members[0 if first_watches and all(each.member != members[0] for each in found) else -1]:
+            return []  # the other watcher names them
         new = [each for each in persistent if each.waited >= 2 * self._named.get(each.member, 0.0)]
         self._named = {m: waited for m, waited in self._named.items() if m in members}
         self._named |= {each.member: each.waited for each in new}
