@@ -73,6 +73,8 @@ class Eviction(NamedTuple):
     cause: str = ""
     reason: str = ""
     """For people. It comes from another host: show it with `printable`."""
+    position: int = -1
+    """Of the training, where the member has written it."""
 
 
 class HealthReport(NamedTuple):
@@ -93,6 +95,8 @@ class HealthReport(NamedTuple):
     """How many attempts in a row have failed by an error that arose on this rank."""
     reason: str = ""
     """The last of these errors, or why a probe failed. For people: show it with `printable`."""
+    stake: int = 0
+    """What is lost without it: the position of the state that it brings, and 1 more if the end of the job needs it."""
 
 
 def health_of(rank: int) -> str:

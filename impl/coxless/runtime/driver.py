@@ -134,7 +134,7 @@ class Driver:
             Add: self._add,
             Append: lambda op: connection.append(op.key, op.value),
             Read: lambda op: connection.read(op.key),
-            ReadHeartbeat: lambda op: peers.monitors() and peers.suspects(op.member),
+            ReadHeartbeat: lambda op: peers.monitors() and peers.goes_on_without(op.member),
             JoinTimedOut: lambda op: peers.join_timed_out(time.monotonic()),
         }
 

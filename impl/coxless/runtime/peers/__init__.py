@@ -1,10 +1,157 @@
-"""What a rank finds out about the others while it waits for them.
+"""What a rank finds out about the others while it waits for them: who is suspected, who never came, who is missing.
 
-peers.py       who is suspected, who never came, who is missing
 evictions.py   who is alive, and is not waited for any longer
+culprits.py    who has to go when attempts keep failing
 stragglers.py  who is always late
 """
 
-from coxless.runtime.peers.peers import Peers
+import logging
+import time
 
-__all__ = ["Peers"]
+from coxless.errors import CrewEndedError
+from coxless.events import happened
+from coxless.protocol import RankState, keys
+from coxless.protocol.values import DEAD, LEFT, Member, parse_heartbeat
+from coxless.runtime.abandoned_ranks import nobody_will_come
+from coxless.runtime.failure_detector import ALL_MONITOR, FailureDetector, is_monitor
+from coxless.runtime.peers.evictions import Evictions
+from coxless.stores.connection import Connection
+
+logger = logging.getLogger(__name__)
+
+
+class Peers:
+    """Answers the protocol's questions about the other ranks, by this rank's own clock.
+
+    The questions are the operations `ReadHeartbeat` and `JoinTimedOut`.
+    """
+
+    def __init__(
+        self, connection: Connection, state: RankState, failure_detector: FailureDetector, *, join_timeout: float
+    ) -> None:
+        """Start with nothing known.
+
+        Args:
+            connection: The training thread's connection.
+            state: What this rank knows; only read here.
+            failure_detector: Says who is silent for too long.
+            join_timeout: How long (s) founding waits for ranks that were never seen.
+        """
+        self._connection = connection
+        self._state = state
+        self._failure_detector = failure_detector
+        self.join_timeout = join_timeout
+        self.evictions = Evictions(connection, state)
+        self._founding: tuple[str, float] = ("", 0.0)
+        """The genesis that this rank founds on, and when it first saw it (time.monotonic())."""
+        self._left: set[Member] = set()
+        self._silent: set[Member] = set()
+        """Whom this rank suspects because of silence, as the log has told."""
+        self._waiting: tuple[int, float] = (0, 0.0)
+        """At which iteration members are missing, and since when (time.monotonic())."""
+        self._monitors: tuple[tuple[Member, ...], bool] = ((), True)
+        """Who was present when this rank last checked whether it is a monitor, and the answer."""
+
+    def join_timed_out(self, now: float) -> bool:
+        """Whether founding has waited long enough for ranks that were never seen.
+
+        The time counts from when this process first saw this genesis. A store that lost its data gets a new genesis. If
+        the old time still counted, a rank could found alone at once, and decide again what the others decided before
+        and are about to restore. The wait ends early when nobody else will come.
+        """
+        generation, since = self._founding
+        if generation != self._state.record.generation:
+            self._founding = (self._state.record.generation, now)
+            return False
+        return nobody_will_come(self._connection, self._state) or now - since >= self.join_timeout
+
+    def monitors(self) -> bool:
+        """Whether this rank reads the heartbeats of missing members.
+
+        In a large crew only a few ranks do. The others take everybody for alive and wait to be woken. All of the few
+        may die: so after three heartbeat timeouts everybody reads.
+        """
+        state = self._state
+        if len(state.listed) <= ALL_MONITOR:
+            return True
+        if self._waiting[0] != state.record.iteration:
+            self._waiting = (state.record.iteration, time.monotonic())
+        if self._monitors[0] is not state.seen:
+            self._monitors = (state.seen, is_monitor(state.me, state.seen))
+        return self._monitors[1] or time.monotonic() - self._waiting[1] > 3 * self._failure_detector.timeout
+
+    def suspects(self, member: Member) -> bool:
+        """Between two advances: whether the member is dead or evicted. Raises ConnectionBroken."""
+        return self.is_dead(member) or self.evictions.mark_of(member, time.monotonic()) is not None
+
+    def goes_on_without(self, member: Member) -> bool:
+        """At the barrier: whether this rank waits no longer for the member. Raises ConnectionBroken."""
+        return self.is_dead(member) or self.evictions.evicts(member, time.monotonic())
+
+    def is_dead(self, member: Member) -> bool:
+        """Read the member's heartbeat, and say whether this rank takes it for dead. Raises ConnectionBroken."""
+        key = keys.heartbeat(member)
+        value = self._connection.read(key)
+        if value is not None:
+            parse_heartbeat(key, value)
+        if value == LEFT and member not in self._left:
+            self._left.add(member)
+            self._end_if_deserted()
+        suspected = self._failure_detector.observe(member, value, time.monotonic())
+        if not suspected:
+            self._silent.discard(member)
+        elif value not in (DEAD, LEFT) and member not in self._silent:
+            self._silent.add(member)
+            self._tell_silence(member)
+        return suspected
+
+    def _tell_silence(self, member: Member) -> None:
+        seconds = self._failure_detector.silence(member)
+        happened(
+            "suspected",
+            logger,
+            logging.INFO,
+            "rank %d was silent for %.0f s: taken for dead",
+            member.rank,
+            seconds,
+            rank=self._state.rank,
+            suspect=member.rank,
+            seconds=round(seconds, 3),
+        )
+
+    def _end_if_deserted(self) -> None:
+        """End when every member has left and those who are here are too few.
+
+        Without this, a rank that comes back after the others have finished would wait for min_ranks until its deadline.
+        """
+        state = self._state
+        if state.is_member or state.record.iteration == 0 or len(state.seen) >= state.min_ranks:
+            return
+        if all(member in self._left or member.rank == state.rank for member, _ in state.listed):
+            raise CrewEndedError(
+                f"rank {state.rank}: every member of iteration {state.record.iteration} has left, "
+                f"and min_ranks is {state.min_ranks}: the job is over"
+            )
+
+    def missing(self) -> str:
+        """What this rank waits for, with the names of the missing ranks: for the error of a deadline that passed."""
+        state = self._state
+        k = state.record.iteration
+        present = {member.rank for member in state.seen} | {state.rank}
+        if k <= 0:
+            absent = [f"rank {rank} (never joined)" for rank in range(state.world_size) if rank not in present]
+            what = "founding"
+        else:
+            # Before this rank has read who is there, it may be any of the others.
+            missing = state.missing or ([] if state.seen else [m for m, _ in state.members or () if m != state.me])
+            absent = [
+                f"rank {m.rank} (silent for {self._failure_detector.silence(m):.0f} s as seen from here)"
+                for m in missing
+            ]
+            what = f"iteration {k + 1}"
+        if not absent and len(present) < state.min_ranks:
+            absent = [f"more ranks: {len(present)} present, min_ranks is {state.min_ranks}"]
+        hint = ""
+        if k <= 0 and len(present) >= state.min_ranks:
+            hint = f"; after a join_timeout of {self.join_timeout:g} s it goes on with {len(present)}"
+        return f"{what}: gave up waiting for {', '.join(absent) or 'the others to decide'}{hint}"

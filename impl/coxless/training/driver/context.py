@@ -12,10 +12,16 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from coxless.errors import (
+    AttemptsFailedError,
     CollectiveError,
+    CrewEndedError,
+    IncompleteSumError,
+    IterationTimeoutError,
+    StoreUnreachableError,
 )
 from coxless.runtime import recording
 from coxless.runtime.config import REJOIN_TIMEOUT, duration_from_env
+from coxless.runtime.crew import Crew, driver_of
 from coxless.training.data.generators import Generators
 from coxless.training.driver.attempt import Attempt, OnError
 from coxless.training.driver.journal import FinalState, Journal
@@ -25,6 +31,7 @@ from coxless.training.driver.recorded_events import RecordedEvents
 from coxless.training.driver.retry_budget import RetryBudget
 from coxless.training.driver.storage import Storage
 from coxless.training.group.crew_interface import CrewLike, IterationLike
+from coxless.training.health.monitor import Monitor
 from coxless.training.machine import state as machine
 from coxless.training.machine.state import Event, Kind, Need, Plan, Replica, Waiting
 from coxless.training.machine.steps import may_save, transition
@@ -42,6 +49,7 @@ REJOIN_PATIENCE = timedelta(minutes=1)
 """How long a sum waits for a missing rank, where no launcher says it."""
 FLUSH = 1.0
 """How long (s) the end of a call waits for keys to be deleted, should the store not answer."""
+_ENDS_ALL = (AttemptsFailedError, CrewEndedError, IncompleteSumError, IterationTimeoutError, StoreUnreachableError)
 CALLS = {
     Kind.LOOP: "a training loop",
     Kind.EVALUATE: "evaluate()",
@@ -82,7 +90,13 @@ class Context(ABC):
         self.crew, self.state, self.policy = crew, state, policy
         self.storage, self.own_steps, self.observer = storage, own_steps, observer
         self.termination = Termination()
-        self.participants = Participants(crew, state, transport, observer, self.termination.or_trouble(crew.trouble))
+        self.health: Monitor | None = None
+        """None in a crew of hosts."""
+        if isinstance(crew, Crew):
+            gloo, seconds = transport.backend == "gloo", transport.timeout.total_seconds()
+            self.health = Monitor(crew, gloo=gloo, timeout=seconds, max_attempts=policy.max_attempts)
+        watch = self.termination.or_trouble((self.health or crew).trouble)
+        self.participants = Participants(crew, state, transport, observer, watch)
         self.snapshot = StepSnapshot(state)
         self.journal = Journal()
         self.attempt: Attempt | None = None
@@ -183,8 +197,12 @@ class Context(ABC):
 
     def await_ranks(self, ranks: frozenset[int]) -> frozenset[int]:
         """Wait for ranks that are being restarted. Returns those that have not come."""
+        # A quarantine has no known end. Only a sum cannot do without the rank.
+        needed = self.sums or self.machine.kind is Kind.SUM
+        quarantined = frozenset() if needed or self.health is None else self.health.in_quarantine(ranks)
+        ranks -= quarantined
         if not ranks:
-            return ranks
+            return quarantined
         crew: Any = self.crew
         seconds = self.rejoin_timeout.total_seconds()
         logger.info("waiting up to %g s for ranks %s to come back", seconds, sorted(ranks))
@@ -194,7 +212,7 @@ class Context(ABC):
         self.recorded_steps.awaited(self.machine.number, ranks, began)
         if away:
             logger.warning("ranks %s have not come back, and are not waited for any longer", sorted(away))
-        return away
+        return away | quarantined
 
     def keep_final(self) -> None:
         """Keep the state with which a call ends."""
@@ -207,14 +225,29 @@ class Context(ABC):
         """What a checkpoint holds."""
         return self.journal.beside(self.state_dict())
 
-    def rescue(self) -> None:
-        """Save the state, if this rank is the one to do that: all holders may end now."""
-        if not may_save(self.machine):
+    def rescue(self, error: BaseException | None = None) -> None:
+        """Save the state, if this rank is the one to do that: all holders may end now. error: what ends this one."""
+        if not may_save(self.machine) and not (isinstance(error, _ENDS_ALL) and self._is_deputy(error)):
             return
         if self.journal.final is None:
             self.storage.rescue(self.checkpoint, final=False)
         elif (state := self.journal.at_last_call()) is not None:
             self.storage.rescue(partial(dict, state), final=True)
+
+    def _is_deputy(self, error: BaseException) -> bool:
+        """Whether this rank is the lowest holder that is left, where the first participant may not be."""
+        iteration, now = self.crew.iteration, self.machine
+        if not now.holds or now.plan is None:
+            return False
+        holders = {
+            member.rank for member, holds in zip(iteration.participants, iteration.holders, strict=True) if holds
+        }
+        holders = (holders or set(now.ranks)) | {now.rank}  # the list is of before the state was handed over
+        if isinstance(error, StoreUnreachableError):
+            holders.discard(now.plan.first)
+        elif isinstance(self.crew, Crew) and (driver := driver_of(self.crew)).unfinished:
+            holders &= {member.rank for member in driver.state.seen} | {now.rank}
+        return now.plan.first not in holders and now.rank == min(holders)
 
     @abstractmethod
     def suspend(self, error: CollectiveError, need: Need, reach: int) -> None:

@@ -3,19 +3,27 @@
 from __future__ import annotations
 
 import logging
+import time
+from collections.abc import Callable
+from functools import partial
 
 from coxless.errors import (
     CrewEndedError,
 )
+from coxless.runtime.iteration import Iteration
 from coxless.training.driver import recovery
 from coxless.training.driver.context import Context
 from coxless.training.group.crew_interface import IterationLike
+from coxless.training.health.monitor import Standing
 from coxless.training.machine import rendezvous
 from coxless.training.machine import state as machine
 from coxless.training.machine.state import Ballot, Event, Kind, Replica
 from coxless.training.machine.steps import counts
 
 logger = logging.getLogger(__name__)
+
+LONGEST_BACKOFF = 5.0
+"""Seconds, for a crew that does not tell its heartbeat interval."""
 
 
 def vote(rank: Context) -> Event:
@@ -59,8 +67,28 @@ def _advance(rank: Context) -> IterationLike:
         if now.stopped and now.gap and hasattr(rank.crew, "expect_no_update"):
             rank.crew.expect_no_update()
         yes = now.ballot in (Ballot.UPDATE, Ballot.WORK)
-        iteration: IterationLike = rank.crew.advance(yes, holds=yes or now.holds)
-    return iteration
+        advance: Callable[[], Iteration] = partial(rank.crew.advance, yes, holds=yes or now.holds)
+        health, budget = rank.health, rank.budget
+        if health is not None and rank.iteration is not None:
+            health.before_vote(Standing(now.position, _stake(now), budget.attempt))
+        if not yes:
+            _back_off(rank)
+        if health is None or now.kind is Kind.CLOSE:  # what a script does after its last call has no limit
+            return advance()
+        return health.advance(advance, in_loop=now.kind is Kind.LOOP and not now.gap)
+
+
+def _stake(now: machine.State) -> int:
+    brings = now.position if now.replica in (Replica.STALE, Replica.CURRENT) else 0
+    return brings + (now.kind is Kind.CLOSE and now.owner == now.rank)
+
+
+def _back_off(rank: Context) -> None:
+    timing = getattr(rank.crew, "timing", None)
+    longest = LONGEST_BACKOFF if timing is None else timing.heartbeat_interval.total_seconds()
+    if seconds := rank.budget.pause(longest):
+        time.sleep(seconds)
+        rank.crew.waited(seconds)
 
 
 def meet(rank: Context) -> Event:
@@ -70,7 +98,11 @@ def meet(rank: Context) -> Event:
     if rank.storage.saver is not None and now.kind is not Kind.CLOSE:
         rank.storage.saver.claim(rank.crew.run_id, begins=False)
     compares = now.holds and now.kind is not Kind.CLOSE
+    if rank.health is not None:
+        rank.health.meets(_stake(now))
     rows = rank.participants.rendezvous(rank.crew.iteration, rendezvous.status(now), compares=compares)
+    if rank.health is not None:
+        rank.health.connected()
     source = rendezvous.plan(rows).source
     if alone := [row.rank for row in rows if row.stopped and row.call > source.call]:
         rank.warn_once(

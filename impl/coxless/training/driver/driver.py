@@ -156,8 +156,10 @@ class Driver(Context):
             if error is None and not self._advanced_outside():
                 self._run(machine.Called(Kind.CLOSE))
             elif isinstance(error, Exception) and not isinstance(error, DivergedError):
-                self.rescue()
+                self.rescue(error)
         finally:
+            if self.health is not None:
+                self.health.close()
             self.participants.part(self.crew.iteration, flush=FLUSH if error is None else INTERRUPTED_FLUSH)
 
     def _begin_call(self) -> None:
@@ -245,4 +247,6 @@ class Driver(Context):
         iteration = self.crew.iteration
         reason = f"{error} (after {time.monotonic() - self.since:.1f} s)"
         self.budget.failed_here(self.state.position, iteration, reason)
+        if self.health is not None:
+            self.health.failed(error)
         self.tell("failed", reason=str(error))

@@ -12,6 +12,7 @@ from coxless.events import happened
 from coxless.protocol.notes import RAISED, SLOW
 from coxless.protocol.text import decode_text, printable
 from coxless.training.group.crew_interface import IterationLike
+from coxless.training.health.verdict import backoff
 
 logger = logging.getLogger(__name__)
 
@@ -86,6 +87,15 @@ class RetryBudget:
         """Counts the attempt that has begun, unless it was excused."""
         self._count += self._pending
         self._pending = False
+
+    @property
+    def attempt(self) -> int:
+        """The number of the present attempt with these participants at this position, from 1 on."""
+        return self._count + 1
+
+    def pause(self, longest: float) -> float:
+        """How long (s) to back off before the vote on the present attempt, which has failed. None follows the last."""
+        return backoff(self.attempt, longest) if self._pending and self.attempt < self._most else 0.0
 
     def excuse(self) -> None:
         """This iteration is spent on ranks that come back, and is no attempt."""

@@ -1,8 +1,11 @@
 """Gray failures: a rank that is alive and reaches the store, but with which the others cannot train.
 
-    links.py     the address at which the peers reach this rank, and the probe of theirs
-    culprits.py  who has to go, as a pure function of the reports in the store
-    monitor.py   publishes this rank's report, backs off, and keeps the quarantine
+    links.py       the probe of a link, and the listener that answers it
+    link_watch.py  whom this rank cannot reach, and since when
+    evidence.py    the reports and evictions in the store
+    verdict.py     what a rank does after a failed attempt, as pure functions
+    quarantine.py  the time that a culprit stays out
+    monitor.py     the driver of these
 
 docs/explanation/sick-hosts.md explains it.
 """

@@ -20,6 +20,7 @@ from contextlib import ExitStack, suppress
 from typing import NamedTuple
 
 from coxless.errors import PeerUnreachableError
+from coxless.protocol.notes import HealthReport
 from coxless.protocol.variables import variable
 
 INTERFACE = "GLOO_SOCKET_IFNAME"
@@ -42,6 +43,14 @@ class Address(NamedTuple):
     def is_loopback(self) -> bool:
         """Whether only processes of the same host reach it."""
         return ipaddress.ip_address(self.host).is_loopback
+
+
+def address_in(report: HealthReport | None) -> Address | None:
+    """The address that a rank has published, if it is one."""
+    with suppress(ValueError):
+        if report is not None and ipaddress.ip_address(report.address) and 0 < report.port < 1 << 16:
+            return Address(report.address, report.port)
+    return None
 
 
 def own_host() -> str | None:

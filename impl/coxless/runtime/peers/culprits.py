@@ -1,0 +1,56 @@
+"""Who has to go when attempts fail and all participants are alive: a pure function of their reports.
+
+Ranks that read the same reports name the same culprits. Ranks that read different ones lose time, and nothing else: a
+culprit only abstains from the barrier, and a rank that holds the state has to close it.
+"""
+
+from collections.abc import Collection, Mapping
+
+from coxless.protocol.notes import HealthReport
+
+
+def unreached(report: HealthReport) -> frozenset[int]:
+    """The ranks that fail the probe of this report's rank."""
+    words = report.unreachable.split(",")
+    return frozenset(int(word) for word in words if word.isascii() and word.isdigit() and len(word) < 10)
+
+
+def cut_links(ranks: Collection[int], reports: Mapping[int, HealthReport]) -> dict[int, set[int]]:
+    """For each rank those that it cannot reach, or that cannot reach it."""
+    cut: dict[int, set[int]] = {rank: set() for rank in ranks}
+    for rank in cut.keys() & reports.keys():
+        for other in unreached(reports[rank]) & (cut.keys() - {rank}):
+            cut[rank].add(other)
+            cut[other].add(rank)
+    return cut
+
+
+def culprits(ranks: Collection[int], holders: Collection[int], reports: Mapping[int, HealthReport]) -> frozenset[int]:
+    """The ranks without which the others have nothing to report against each other.
+
+    Two ranks conflict if their link is cut. Where no link is, they conflict if only one of them has errors of its own:
+    an error that all have is the script's. Ranks are kept one by one unless they conflict with one that is kept. First
+    come those that have reported, then holders, then those with most at stake, without errors, and with fewest
+    conflicts.
+
+    Args:
+        ranks: The participants.
+        holders: Those that hold the state.
+        reports: By rank, those about the present failure. A rank without one may be dead.
+    """
+    conflicts = cut_links(ranks, reports)
+    cut = any(conflicts.values())
+    failing = set() if cut else {rank for rank in ranks if rank in reports and reports[rank].own_errors}
+    if failing:
+        conflicts = {rank: set(ranks) - failing if rank in failing else failing for rank in ranks}
+
+    def precedence(rank: int) -> tuple[int, ...]:
+        # Only an error of its own makes a rank report at once, so silence counts against it only where links are cut.
+        stake = reports[rank].stake if rank in reports else max(each.stake for each in reports.values())
+        return cut and rank not in reports, rank not in holders, -stake, rank in failing, len(conflicts[rank]), rank
+
+    kept: set[int] = set()
+    for rank in sorted(ranks, key=precedence) if reports else ranks:
+        if not conflicts[rank] & kept:
+            kept.add(rank)
+    return frozenset(ranks) - kept

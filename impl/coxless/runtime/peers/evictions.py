@@ -1,0 +1,126 @@
+"""Eviction: a member whose heartbeats go on is not waited for, since its loop hangs or it has stepped aside.
+
+To the protocol that is a suspicion. Only a rank that holds the state evicts another holder, and whoever closes a
+barrier is in the next list. So an eviction never removes the last holder.
+"""
+
+import logging
+import math
+from typing import NamedTuple
+
+from coxless.events import happened
+from coxless.protocol import RankState, keys
+from coxless.protocol.notes import HUNG, Eviction, ProcessNote, encode_note, parse_as
+from coxless.protocol.text import printable
+from coxless.protocol.values import Member, epoch_start
+from coxless.stores.connection import Connection
+
+logger = logging.getLogger(__name__)
+
+WARN_AFTER = 30.0
+"""How long (s) a rank waits for a quiet loop before it names it, at most. It does so again after twice the time."""
+_LONGEST_GAP = 3.0
+"""So much (s) counts of the time between two questions. In a longer gap this process was stopped, or the store away."""
+
+
+class EvictionPolicy(NamedTuple):
+    """When a rank looks at the members that it waits for. By default it only warns. All times are in seconds."""
+
+    look_every: float = WARN_AFTER / 2
+    warn_after: float = WARN_AFTER
+    hung_after: float = math.inf
+
+
+def may_evict(state: RankState) -> bool:
+    """Whether this rank, at the barrier, holds the state, or takes part in an iteration that began with no holder."""
+    began_now = epoch_start(state.record.epoch) == state.record.iteration
+    nobody_holds = began_now and not any(holds for _, holds in state.listed)
+    return state.is_member and (state.flag != "j" or nobody_holds)
+
+
+def is_hung(note: ProcessNote, waited: float, limit: float) -> bool:
+    """Whether a loop has kept this rank waiting, and has not called the crew, for `limit` seconds each."""
+    return not note.waits and min(waited, note.quiet) >= limit
+
+
+class Evictions:
+    """Looks at the notes of the members that this rank waits for, in a collective or at the barrier."""
+
+    def __init__(self, connection: Connection, state: RankState) -> None:
+        self._connection, self._state = connection, state
+        self.policy = EvictionPolicy()
+        self.quiet: dict[Member, int] = {}
+        """For how long (s) the loops have not called the crew that this rank waits for, and may evict."""
+        self._iteration = -1
+        self._waited = self._asked_at = 0.0
+        self._looked: dict[Member, float] = {}
+        self._warned: dict[Member, float] = {}
+        self._marks: dict[Member, Eviction] = {}
+        self._told: set[Member] = set()
+
+    def evicts(self, member: Member, now: float) -> bool:
+        """Whether this rank, at the barrier, takes a beating member for gone. Raises ConnectionBroken."""
+        allowed = may_evict(self._state)
+        mark = self.mark_of(member, now, may_write=allowed)
+        if mark is None or not allowed:
+            return False
+        if member not in self._told:
+            self._told.add(member)
+            happened(
+                "evicted",
+                logger,
+                logging.WARNING,
+                "rank %d is evicted, and the others go on without it: %s",
+                *(member.rank, printable(mark.reason)),
+                rank=self._state.rank,
+                suspect=member.rank,
+                cause=mark.cause,
+            )
+        return True
+
+    def mark_of(self, member: Member, now: float, *, may_write: bool = False) -> Eviction | None:
+        """The member's eviction from the present iteration, if it has one. Raises ConnectionBroken."""
+        self._count(now)
+        if member in self._marks or self._waited - self._looked.get(member, 0.0) < self.policy.look_every:
+            return self._marks.get(member)
+        self._looked[member] = self._waited
+        mark = parse_as(Eviction, self._connection.read(keys.eviction(member.rank)))
+        if mark is None or mark[:2] != (str(member), self._iteration):
+            mark = self._look_at_the_loop(member, may_write)
+        if mark is not None:
+            self._marks[member] = mark
+            self.quiet.pop(member, None)
+        return mark
+
+    def _count(self, now: float) -> None:
+        if self._iteration != self._state.record.iteration:
+            self._iteration, self._waited, self._asked_at = self._state.record.iteration, 0.0, now
+            self.quiet, self._looked, self._warned, self._marks, self._told = {}, {}, {}, {}, set()
+        self._waited += min(now - self._asked_at, _LONGEST_GAP)
+        self._asked_at = now
+
+    def _look_at_the_loop(self, member: Member, may_write: bool) -> Eviction | None:
+        note = parse_as(ProcessNote, self._connection.read(keys.process_note(member.rank)))
+        if note is None or note.member != str(member):
+            return None
+        self.quiet[member] = note.quiet if may_write and not note.waits else 0
+        told = f"its loop on host {note.host} has not called the crew for {note.quiet} s"
+        told += f", and is at {note.place}" if note.place else ""
+        if may_write and is_hung(note, self._waited, self.policy.hung_after):
+            mark = Eviction(str(member), self._iteration, HUNG, f"{told}. If that is no hang, raise `timeout`")
+            self._connection.set(keys.eviction(member.rank), encode_note(mark))
+            self._connection.ping()
+            return mark
+        if self._state.is_member and is_hung(note, self._waited, self._warned.get(member, self.policy.warn_after)):
+            self._warned[member] = 2 * self._waited
+            happened(
+                "waiting",
+                logger,
+                logging.WARNING,
+                "waiting for rank %d: %s",
+                *(member.rank, printable(told)),
+                rank=self._state.rank,
+                suspect=member.rank,
+                seconds=note.quiet,
+            )
+        return None

@@ -1,0 +1,76 @@
+"""What the store says about the health of the ranks. Every read raises StoreUnreachableError within a few seconds."""
+
+from coxless.protocol import keys
+from coxless.protocol.notes import Eviction, HealthReport, encode_note, health_of, parse_as
+from coxless.protocol.values import Listed, Member, parse_members, parse_record, parse_signatures
+from coxless.runtime.crew import Crew, driver_of
+from coxless.runtime.iteration import Iteration
+from coxless.stores.connection import Connection
+
+
+class Evidence:
+    """Reads and writes over the training thread's connection, between two advances."""
+
+    def __init__(self, crew: Crew) -> None:
+        self._crew, self._driver = crew, driver_of(crew)
+        self.published = HealthReport()
+
+    @property
+    def me(self) -> Member:
+        """This rank and its incarnation."""
+        return self._crew.member
+
+    def publish(self, report: HealthReport) -> None:
+        """Publish this rank's report soon, if it has changed."""
+        if report != self.published:
+            self.published = report
+            self._crew.publish(health_of(self.me.rank), encode_note(report))
+
+    def report_of(self, member: Member) -> HealthReport | None:
+        """The latest report of this process."""
+        report = parse_as(HealthReport, self._read(keys.published(health_of(member.rank))))
+        return report if report is not None and report.member == str(member) else None
+
+    def reports(self, iteration: Iteration) -> dict[int, HealthReport]:
+        """The reports of the participants about this iteration or the one before, by rank."""
+        found = {m.rank: self.published if m == self.me else self.report_of(m) for m in iteration.participants}
+        oldest = max(1, iteration.number - 1)
+        return {rank: each for rank, each in found.items() if each is not None and each.iteration >= oldest}
+
+    def eviction_of(self, rank: int) -> Eviction | None:
+        """The last eviction of a process of this rank."""
+        return parse_as(Eviction, self._read(keys.eviction(rank)))
+
+    def step_aside(self, mark: Eviction) -> None:
+        """Tell the others that they need not wait for this member."""
+
+        def write(connection: Connection) -> None:
+            connection.set(keys.eviction(self.me.rank), encode_note(mark))
+            connection.ping()
+
+        self._driver.ask(write)
+
+    def is_past(self, iteration: Iteration) -> bool:
+        """Whether the crew has decided on a later iteration."""
+        text = self._read(keys.REGISTER)
+        return text is not None and parse_record(text).iteration > iteration.number
+
+    def is_shrinking(self, iteration: Iteration) -> bool:
+        """Whether a participant is gone, evicted or replaced: then the next attempt is not the same as this one."""
+        peers, participants = self._driver.peers, {member.rank: member for member in iteration.participants}
+        signatures = parse_signatures(iteration.number, self._read(keys.arrived(iteration.number)) or "")
+        if any(member.replaces(participants.get(member.rank, member)) for member, _ in signatures):
+            return True
+        return self._driver.ask(lambda _: any(peers.suspects(m) for m in participants.values() if m != self.me))
+
+    def living(self) -> list[Listed] | None:
+        """The members of the crew's present list whose heartbeats go on; None while that list is being replaced."""
+        register = self._read(keys.REGISTER)
+        epoch = "" if register is None else parse_record(register).epoch
+        if (text := self._read(keys.members(epoch))) is None:
+            return None
+        peers, listed = self._driver.peers, parse_members(epoch, text)
+        return self._driver.ask(lambda _: [each for each in listed if not peers.is_dead(each.member)])
+
+    def _read(self, key: str) -> str | None:
+        return self._driver.ask(lambda connection: connection.read(key))

@@ -1,0 +1,116 @@
+"""Which participants this rank cannot reach, and since when."""
+
+import logging
+import socket
+import time
+import weakref
+from collections.abc import Iterable
+
+from coxless.errors import PeerUnreachableError
+from coxless.events import happened
+from coxless.protocol.notes import HealthReport
+from coxless.protocol.text import printable
+from coxless.protocol.values import Member
+from coxless.training.health import links
+from coxless.training.health.evidence import Evidence
+
+logger = logging.getLogger(__name__)
+
+_NAMED = 4
+"""A message names so many ranks."""
+
+
+class LinkWatch:
+    """Answers the probes of the others, and probes them.
+
+    A probe says something only if it takes the backend's path. One that fails just after the process group was made
+    does not: a firewall may be in its way, or the backend uses another network. Such a peer is not probed.
+    """
+
+    def __init__(self, evidence: Evidence, *, gloo: bool, timeout: float) -> None:
+        """gloo: the backend is Gloo, whose interface is known. timeout: of a probe, in seconds."""
+        self._evidence, self._gloo, self._timeout = evidence, gloo, timeout
+        self.address: links.Address | None = None
+        self.misconfigured: PeerUnreachableError | None = None
+        """Why Gloo cannot listen on this host."""
+        self.failed: dict[int, str] = {}
+        """The ranks that failed the last probe, each with a sentence about it."""
+        self._since = 0.0
+        self._close: weakref.finalize[[], LinkWatch] | None = None
+        self._peers: dict[Member, HealthReport] = {}
+        self._reachable: dict[Member, bool] = {}  # just after a process group was made
+
+    def listen(self) -> None:
+        """Begin to answer probes, if this host can."""
+        if self.address is not None:
+            return
+        try:
+            self.misconfigured, host = None, links.own_host()
+            listener = None if host is None else links.Listener(host)
+        except PeerUnreachableError as error:
+            self.misconfigured = error if self._gloo else None
+        except OSError as error:
+            logger.info("this rank answers no probes: %s", error)
+        else:
+            if listener is not None:
+                self.address, self._close = listener.address, weakref.finalize(self, listener.close)
+
+    def close(self) -> None:
+        """Stop answering."""
+        if self._close is not None:
+            self._close()
+        self.address = None
+
+    @property
+    def cut_for(self) -> float:
+        """For how long (s) every probe has failed for somebody."""
+        return time.monotonic() - self._since if self.failed else 0.0
+
+    @property
+    def reason(self) -> str:
+        """Whom this rank cannot reach, and why."""
+        more = f"; and {len(self.failed) - _NAMED} more ranks" if len(self.failed) > _NAMED else ""
+        return "it cannot reach " + "; ".join(list(self.failed.values())[:_NAMED]) + more
+
+    def keep_only(self, members: Iterable[Member]) -> None:
+        """Forget all others."""
+        kept = set(members)
+        self._peers = {member: peer for member, peer in self._peers.items() if member in kept}
+        self._reachable = {member: passed for member, passed in self._reachable.items() if member in kept}
+        self.failed = {member.rank: self.failed[member.rank] for member in self._peers if member.rank in self.failed}
+
+    def calibrate(self, members: Iterable[Member]) -> None:
+        """A process group with these members works: find out which probes do. Raises StoreUnreachableError."""
+        self.failed = {}
+        addresses = self._addresses(member for member in members if not self._reachable.get(member))
+        # A firewall must not cost the whole timeout at every rendezvous.
+        timeout = self._timeout if addresses.keys() - self._reachable.keys() else self._timeout / 10
+        failed = links.unreachable({member.rank: address for member, address in addresses.items()}, timeout)
+        self._reachable |= {member: member.rank not in failed for member in addresses}
+
+    def probe(self, members: Iterable[Member], *, everybody: bool = False) -> None:
+        """Probe those of the members whose probe says something. Raises StoreUnreachableError."""
+        trusted = self._gloo or any(self._reachable.values())
+        addresses = self._addresses(each for each in members if everybody or self._reachable.get(each, trusted))
+        began, before = time.monotonic(), self.failed
+        failed = links.unreachable({member.rank: address for member, address in addresses.items()}, self._timeout)
+        self.failed = {each.rank: self._told(each, failed[each.rank]) for each in addresses if each.rank in failed}
+        if self.failed and not before:
+            self._since, rank = began, self._evidence.me.rank
+            happened("link_down", logger, logging.WARNING, "rank %d: %s", rank, self.reason, rank=rank, peers=[*failed])
+        elif before and not self.failed:
+            logger.warning("rank %d reaches the others again", self._evidence.me.rank)
+
+    def _addresses(self, members: Iterable[Member]) -> dict[Member, links.Address]:
+        others = [member for member in members if member != self._evidence.me]
+        for member in others:
+            if member not in self._peers and (report := self._evidence.report_of(member)) is not None:
+                self._peers[member] = report
+        found = {member: links.address_in(self._peers.get(member)) for member in others}
+        return {member: address for member, address in found.items() if address is not None}
+
+    def _told(self, member: Member, error: str) -> str:
+        peer = self._peers[member]
+        if links.Address(peer.address, peer.port).is_loopback and peer.host != socket.gethostname():
+            error = f"a loopback address: set {links.INTERFACE} on that host"
+        return printable(f"rank {member.rank} on host {peer.host} at {peer.address} ({error})")

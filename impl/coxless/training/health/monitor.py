@@ -1,0 +1,284 @@
+"""The driver of a rank's health: it gathers the evidence, and does what `verdict` says."""
+
+import math
+import socket
+import time
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from typing import NamedTuple
+
+from coxless.errors import AttemptsFailedError, CollectiveError, IterationTimeoutError, StoreUnreachableError
+from coxless.protocol.notes import CUT_OFF, FAILING, HUNG, Eviction, HealthReport
+from coxless.protocol.text import printable
+from coxless.runtime.crew import Crew, driver_of, in_call
+from coxless.runtime.iteration import Iteration
+from coxless.runtime.peers.culprits import unreached
+from coxless.runtime.peers.evictions import WARN_AFTER, EvictionPolicy
+from coxless.training.health.evidence import Evidence
+from coxless.training.health.link_watch import LinkWatch
+from coxless.training.health.quarantine import Quarantine, cannot_connect
+from coxless.training.health.verdict import FailedAttempt, Verdict, is_own_error, patience_with_links, verdict
+
+BODY_ERROR = "the loop body raised an error on "
+_LONGEST_REASON = 600
+
+
+class Standing(NamedTuple):
+    """What the training knows when an attempt has failed."""
+
+    position: int
+    stake: int
+    """See `HealthReport`."""
+    attempt: int
+    """The number of this failed attempt, from 1 on."""
+
+
+class Monitor:
+    """Watches the links while this rank waits, and takes it out of the crew when it is the culprit."""
+
+    def __init__(self, crew: Crew, *, gloo: bool, timeout: float, max_attempts: int) -> None:
+        """timeout: of a collective, in seconds."""
+        self._crew, self._timeout, self._most = crew, timeout, max_attempts
+        self._heartbeat_timeout = crew.timing.heartbeat_timeout.total_seconds()
+        self._tick = min(0.25, self._heartbeat_timeout / 20)
+        self._evidence = Evidence(crew)
+        self._watch = LinkWatch(self._evidence, gloo=gloo, timeout=max(0.5, self._heartbeat_timeout / 15))
+        self._quarantine = Quarantine(self._evidence, self._watch, crew.timing)
+        self._evictions = driver_of(crew).peers.evictions
+        self._evictions.policy = EvictionPolicy(2 * self._tick, min(WARN_AFTER, timeout / 2))
+        self._connected = self._ever_connected = False
+        self._met_at: dict[int, int] = {}  # the last iteration in which each rank came to a rendezvous
+        self._stake = 0
+        self._probe_due = self._asked_at = 0.0
+        self._probed_in = 0  # an iteration
+        self._failure: CollectiveError | None = None  # of the present iteration
+        self._told = False  # the crew has said why it fails
+        self._own_errors, self._failing_since = 0, 0.0
+
+    @property
+    def _iteration(self) -> Iteration:
+        assert self._crew.iteration is not None
+        return self._crew.iteration
+
+    def close(self) -> None:
+        """Stop answering probes."""
+        self._watch.close()
+
+    # -- a process group
+
+    def meets(self, stake: int) -> None:
+        """A rendezvous begins.
+
+        Raises:
+            PeerUnreachableError: Gloo has no interface here, and this rank holds no state.
+        """
+        iteration, self._connected, self._stake = self._iteration, False, stake
+        self._met_at |= dict.fromkeys((member.rank for member in iteration.participants), iteration.number)
+        self._watch.keep_only(iteration.participants)
+        if len(iteration.participants) == 1:
+            return
+        self._watch.listen()
+        if self._watch.misconfigured is not None and not iteration.holds:
+            self._evidence.publish(self._report(str(self._watch.misconfigured))._replace(own_errors=1))
+            raise self._watch.misconfigured
+        if self._evidence.published.member != str(self._crew.member):
+            self._evidence.publish(self._report()._replace(iteration=0))
+
+    def connected(self) -> None:
+        """The rendezvous has worked."""
+        self._connected = True
+        if len(self._iteration.participants) > 1:
+            self._ever_connected = True
+            with suppress(StoreUnreachableError):
+                self._watch.calibrate(self._iteration.participants)
+
+    def trouble(self) -> str | None:
+        """As `Crew.trouble`, and a link that is cut for good. A wait that lasts has the links probed."""
+        told = self._crew.trouble() or self._cut()
+        self._told = told is not None
+        return told
+
+    def _cut(self) -> str | None:
+        now, iteration = time.monotonic(), self._iteration
+        every = self._heartbeat_timeout / 15
+        if now - self._asked_at > 4 * self._tick + every:
+            self._probe_due = now + every  # another wait has begun
+        if now >= self._probe_due:
+            with suppress(StoreUnreachableError):
+                self._watch.probe(iteration.participants)
+                self._probed_in = iteration.number
+                self._evidence.publish(self._report())
+            self._probe_due = time.monotonic() + (self._tick if self._watch.failed else every)
+        self._asked_at = time.monotonic()
+        holds = iteration.holds or not any(iteration.holders)
+        if self._probed_in == iteration.number and self._watch.cut_for >= patience_with_links(
+            holds, self._heartbeat_timeout
+        ):
+            return self._watch.reason
+        return None
+
+    # -- a failed attempt
+
+    def failed(self, error: CollectiveError) -> None:
+        """The attempt has failed here."""
+        if self._failure is None:
+            self._failure = error
+            own = str(error).startswith(BODY_ERROR) or (not self._told and is_own_error(str(error)))
+            self._own_errors = self._own_errors + 1 if own else 0
+
+    def before_vote(self, standing: Standing) -> None:
+        """After a failed attempt: wait for a link, or step aside and serve a quarantine, if that is due.
+
+        Raises:
+            PeerUnreachableError: This rank is the culprit, and has never been connected.
+            AttemptsFailedError: Its loop body alone keeps raising errors, and the others have gone on.
+        """
+        error, self._failure, self._told, self._stake = self._failure, None, False, standing.stake
+        iteration = self._iteration
+        if error is None:
+            self._own_errors = 0
+            return
+        if standing.attempt == 1:
+            self._failing_since = time.monotonic()
+        last = max(standing.attempt, self._own_errors) >= self._most
+        if len(iteration.participants) == 1:
+            return
+        with in_call(self._crew), suppress(StoreUnreachableError):
+            if self._own_errors:
+                self._evidence.publish(self._report(str(error)))
+            # One failure is what a crash looks like, and recovery from that must not wait for probes.
+            if standing.attempt > 1 or last or self._probed_in == iteration.number or not self._ever_connected:
+                self._diagnose(error, standing, last)
+
+    def _diagnose(self, error: CollectiveError, standing: Standing, last: bool) -> None:
+        iteration, in_body = self._iteration, str(error).startswith(BODY_ERROR)
+        ranks = [member.rank for member in iteration.participants]
+        attempt = FailedAttempt(
+            self._crew.rank,
+            frozenset(ranks),
+            frozenset(rank for rank, holds in zip(ranks, iteration.holders, strict=True) if holds),
+            self._crew.world.min_ranks,
+            standing.attempt,
+            time.monotonic() - self._failing_since,
+            last,
+            in_body,
+        )
+        while not self._evidence.is_past(iteration) and not self._evidence.is_shrinking(iteration):
+            self._watch.probe(iteration.participants, everybody=not self._connected)
+            self._evidence.publish(self._report(str(error)))
+            reports = self._evidence.reports(iteration)
+            self._refuse_loopback(reports.values())
+            match verdict(attempt, reports, self._heartbeat_timeout):
+                case Verdict.HOLD:
+                    time.sleep(self._tick)
+                    continue
+                case Verdict.CUT_OFF:
+                    accusers = [rank for rank, each in reports.items() if self._crew.rank in unreached(each)]
+                    reason = self._watch.reason if self._watch.failed else f"ranks {accusers} cannot reach it"
+                    self._step_aside(CUT_OFF, reason, standing.position)
+                case Verdict.FAILING if in_body:
+                    self._leave_to_the_others(error, standing.position)
+                case Verdict.FAILING:
+                    self._step_aside(FAILING, _failing(error, reports, self._own_errors), standing.position)
+            return
+
+    def _refuse_loopback(self, reports: Iterable[HealthReport]) -> None:
+        address, host = self._watch.address, socket.gethostname()
+        if address is None or not address.is_loopback or self._ever_connected or self._iteration.holds:
+            return
+        if any(each.host != host and self._crew.rank in unreached(each) for each in reports):
+            raise cannot_connect(self._crew.rank, f"host {host} listens at the loopback address {address.host}")
+
+    def _leave_to_the_others(self, error: CollectiveError, position: int) -> None:
+        """An error that passes from rank to rank at one position is the script's or the data's, and ends the job."""
+        marks = (self._evidence.eviction_of(rank) for rank in self._met_at.keys() - {self._crew.rank})
+        before = self._iteration.number
+        if any(
+            mark and (mark.cause, mark.position) == (FAILING, position) and mark.iteration < before for mark in marks
+        ):
+            return
+        count = self._own_errors
+        if self._abstain(self._mark(FAILING, f"{count} attempts in a row failed there: {error}", position)):
+            self._own_errors = 0
+            raise AttemptsFailedError(
+                f"position {position}: {count} attempts failed on this rank, and the others go on without it; the "
+                f"last one: {printable(str(error))}"
+            )
+
+    def _step_aside(self, cause: str, reason: str, position: int) -> None:
+        mark = self._mark(cause, reason, position)
+        if self._abstain(mark):
+            self._own_errors = 0
+            self._quarantine.serve(mark, ever_connected=self._ever_connected)
+
+    def _mark(self, cause: str, reason: str, position: int) -> Eviction:
+        told = printable(f"on host {socket.gethostname()}, {reason}")[:_LONGEST_REASON]
+        return Eviction(str(self._crew.member), self._iteration.number, cause, told, position)
+
+    def _abstain(self, mark: Eviction) -> bool:
+        """Stay away from the barrier for a heartbeat timeout at most. Returns whether the others have gone on."""
+        self._evidence.step_aside(mark)
+        deadline = time.monotonic() + self._heartbeat_timeout
+        while not self._evidence.is_past(self._iteration):
+            if time.monotonic() > deadline:
+                return False
+            time.sleep(self._tick / 2)
+        return True
+
+    def _report(self, error: str = "") -> HealthReport:
+        watch = self._watch
+        return HealthReport(
+            str(self._crew.member),
+            socket.gethostname(),
+            *(watch.address or ("", 0)),
+            iteration=self._iteration.number,
+            unreachable=",".join(map(str, sorted(watch.failed))),
+            cut_for=round(watch.cut_for, 1),
+            own_errors=self._own_errors,
+            reason=(watch.reason if watch.failed else str(watch.misconfigured or error))[:_LONGEST_REASON],
+            stake=self._stake,
+        )
+
+    # -- the others
+
+    def advance(self, vote: Callable[[], Iteration], *, in_loop: bool) -> Iteration:
+        """Vote, and evict the members whose loops keep this rank waiting for longer than `timeout`.
+
+        Args:
+            vote: Advances the crew. It is called again after a timeout.
+            in_loop: The others are in a training loop. Between two calls they also have the time of an advance.
+        """
+        evictions, patient = self._evictions, self._evictions.policy
+        # After an error in its own loop body this rank is early, and the others are not late.
+        hung_after = self._timeout if in_loop and not self._own_errors else math.inf
+        try:
+            while True:
+                evictions.policy = patient._replace(hung_after=hung_after)
+                try:
+                    return vote()
+                except IterationTimeoutError:
+                    if max(evictions.quiet.values(), default=0) < self._crew.timing.timeout.total_seconds() / 2:
+                        raise
+                    hung_after, evictions.quiet = self._timeout, {}
+        finally:
+            evictions.policy = patient
+
+    def in_quarantine(self, ranks: Iterable[int]) -> frozenset[int]:
+        """Those of these absent ranks that have stepped aside."""
+        with suppress(StoreUnreachableError):
+            marks = {rank: self._evidence.eviction_of(rank) for rank in ranks}
+            return frozenset(
+                rank
+                for rank, mark in marks.items()
+                if mark is not None and mark.cause != HUNG and mark.iteration >= self._met_at.get(rank, 0)
+            )
+        return frozenset()
+
+
+def _failing(error: CollectiveError, reports: dict[int, HealthReport], own_errors: int) -> str:
+    if own_errors:
+        return f"the attempts fail with an error of its own: {error}"
+    for rank, report in reports.items():
+        if report.own_errors:
+            return f"it has no state, and rank {rank}, which has, fails to connect with it: {report.reason}"
+    return f"it has no state, and the attempts fail while it takes part: {error}"

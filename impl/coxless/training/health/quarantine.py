@@ -1,0 +1,77 @@
+"""The time that a culprit stays out of the crew."""
+
+import logging
+import time
+from contextlib import suppress
+
+from coxless.errors import PeerUnreachableError, StoreUnreachableError
+from coxless.events import happened
+from coxless.protocol.notes import Eviction
+from coxless.runtime.config import Timing
+from coxless.training.health.evidence import Evidence
+from coxless.training.health.link_watch import LinkWatch
+from coxless.training.health.links import INTERFACE
+
+logger = logging.getLogger(__name__)
+
+WINDOW = 3600.0
+"""A rank that was not in quarantine for so long (s) begins with the shortest delay again."""
+FIRST_CONNECTION = 3
+"""A process that has never had a process group ends at this eviction."""
+
+
+def delay(earlier: int, timing: Timing) -> float:
+    """The shortest quarantine (s) after so many earlier ones: 1 s, doubling up to 5 minutes, with default timing."""
+    first, longest = timing.heartbeat_interval.total_seconds() / 5, 10 * timing.heartbeat_timeout.total_seconds()
+    return min(longest, first * 2.0 ** min(earlier, 30))
+
+
+class Quarantine:
+    """Keeps a rank that was left behind from joining, until its delay is over and its probes pass."""
+
+    def __init__(self, evidence: Evidence, watch: LinkWatch, timing: Timing) -> None:
+        self._evidence, self._watch, self._timing = evidence, watch, timing
+        self._earlier, self._released = 0, 0.0
+
+    def serve(self, mark: Eviction, *, ever_connected: bool) -> None:
+        """Wait. It ends early when no other member is left.
+
+        Raises:
+            PeerUnreachableError: This process has never had a process group, and that does not seem to change.
+        """
+        began, rank = time.monotonic(), self._evidence.me.rank
+        earlier = self._earlier if began - self._released < WINDOW else 0
+        self._earlier, seconds = earlier + 1, delay(earlier, self._timing)
+        if not ever_connected and self._earlier >= FIRST_CONNECTION:
+            raise cannot_connect(rank, mark.reason)
+        message = "rank %d is in quarantine for %.3g s, and until it reaches the others: %s"
+        happened(
+            "quarantined", logger, logging.WARNING, message, rank, seconds, mark.reason,
+            rank=rank, seconds=seconds, cause=mark.cause,
+        )  # fmt: skip
+        while not self._is_over(time.monotonic() - began >= seconds):
+            if not ever_connected and time.monotonic() - began > self._timing.heartbeat_timeout.total_seconds():
+                raise cannot_connect(rank, mark.reason)
+            time.sleep(min(1.0, delay(0, self._timing)))
+        if not ever_connected and self._watch.failed:
+            raise cannot_connect(rank, mark.reason)
+        self._released = time.monotonic()
+
+    def _is_over(self, due: bool) -> bool:
+        with suppress(StoreUnreachableError):
+            if (living := self._evidence.living()) is None:
+                return False
+            if not any(each.member.rank != self._evidence.me.rank for each in living):
+                return True
+            if due:
+                self._watch.probe(each.member for each in living)
+                return not self._watch.failed
+        return False
+
+
+def cannot_connect(rank: int, reason: str) -> PeerUnreachableError:
+    """The error of a rank that has never had a process group."""
+    return PeerUnreachableError(
+        f"rank {rank} cannot connect to the other ranks: {reason}. Check {INTERFACE} (NCCL_SOCKET_IFNAME with NCCL) "
+        "and the firewall between the hosts; `coxless doctor` tests both"
+    )
