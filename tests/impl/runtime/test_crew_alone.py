@@ -168,7 +168,7 @@ def test_connecting_takes_no_longer_than_the_timeout_and_never_longer_than_ten_s
         limits.append(timeout.total_seconds())
         return dist.HashStore()
 
-    monkeypatch.setattr("coxless.runtime.crew.connect", connect)
+    monkeypatch.setattr("coxless.runtime.crew.joining.connect", connect)
     for timeout in (3, 30):
         join("somewhere:1", timeout=timedelta(seconds=timeout)).leave()
     assert limits == [3, 10]

@@ -42,7 +42,7 @@ def test_a_crew_that_meets_in_another_way_is_not_joined() -> None:
 
 
 def test_while_another_run_may_live_the_store_is_asked_now_and_then(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coxless.runtime.crew.POLL_INTERVAL", 0.05)
+    monkeypatch.setattr("coxless.runtime.crew.crew.POLL_INTERVAL", 0.05)
     looks: list[float] = []
 
     def settle(self: Claim) -> str | None:
@@ -97,7 +97,7 @@ class Connections:
         self.made: list[Connection] = []
         self.fail_at = 0
         """Which one cannot be made, counted from 1."""
-        monkeypatch.setattr("coxless.runtime.crew.Connection", self)
+        monkeypatch.setattr("coxless.runtime.crew.crew.Connection", self)
 
     def __call__(self, *arguments: Any, **options: Any) -> Connection:
         if self.fail_at == len(self.made) + 1:
@@ -136,7 +136,7 @@ FAILURES = {
         UnfitStoreError, 1, lambda _, connections: setattr(connections, "agree_on_barrier", raising(UnfitStoreError()))
     ),
     "no second connection": Failure(StoreUnreachableError, 1, at_connection(2)),
-    "no housekeeper": Failure(MemoryError, 2, at("coxless.runtime.crew.Housekeeper", MemoryError())),
+    "no housekeeper": Failure(MemoryError, 2, at("coxless.runtime.crew.crew.Housekeeper", MemoryError())),
 }
 
 
@@ -178,7 +178,7 @@ def test_a_crew_that_cannot_be_joined_keeps_no_lease_in_etcd(
 
 
 def test_a_store_that_is_back_at_the_deadline_may_have_lost_what_was_said(monkeypatch: pytest.MonkeyPatch) -> None:
-    clock = Clock().installed(monkeypatch, "runtime.driver", "runtime.peers")
+    clock = Clock().installed(monkeypatch, "runtime.driver", "runtime.peers.peers")
     store = VirtualStore(clock)
     driver: Driver = driver_on(store, patience=timedelta(seconds=0.25))
     driver.run(enter(driver.state), deadline=clock.now + 9)

@@ -176,7 +176,7 @@ def test_rank_0_does_not_take_an_embedded_store_away_from_those_who_are_not_done
 def test_rank_0_waits_for_the_others_only_so_long(
     free_port: int, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("coxless.runtime.crew.LAST_OUT_PATIENCE", 0.3)
+    monkeypatch.setattr("coxless.runtime.crew.crew.LAST_OUT_PATIENCE", 0.3)
     store = embedded_store(0, "127.0.0.1", free_port)
     left = threading.Event()
 

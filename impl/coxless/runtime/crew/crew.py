@@ -1,6 +1,5 @@
 """A rank's place in the crew: what training code holds and calls."""
 
-import atexit
 import logging
 import math
 import os
@@ -9,12 +8,10 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
-from dataclasses import fields
+from contextlib import ExitStack, contextmanager, suppress
 from datetime import timedelta
-from traceback import print_exc
 from types import TracebackType
-from typing import Self, TypedDict, Unpack
+from typing import Self
 
 from torch.distributed import Store
 
@@ -25,9 +22,10 @@ from coxless.metrics.counts import COUNTS
 from coxless.protocol import Decision, RankState, advance, enter, keys
 from coxless.protocol.notes import ProcessNote
 from coxless.protocol.values import Flag, Member, parse_published, parse_record, published_text
-from coxless.protocol.variables import path_variable, variable
+from coxless.protocol.variables import path_variable
 from coxless.runtime.abandoned_ranks import still_away
-from coxless.runtime.config import Settings, Timing, World, world_from
+from coxless.runtime.config import Timing, World
+from coxless.runtime.crew.leaving import LeaveCallbacks
 from coxless.runtime.driver import Driver
 from coxless.runtime.failure_detector import FailureDetector
 from coxless.runtime.fast_path import FastPath, fast_path
@@ -43,14 +41,12 @@ from coxless.runtime.run_identity import (
     Wanted,
     prefix_of,
     refuse_other,
-    wanted_run,
 )
-from coxless.stores.connect import connect, refuse_unfit, store_from_env
 from coxless.stores.connection import Connection
 from coxless.stores.outage import Outage
-from coxless.stores.torch_stores import CONNECT_TIMEOUT, address, close_store, runs_server
+from coxless.stores.torch_stores import CONNECT_TIMEOUT, address, runs_server
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("coxless.runtime.crew")
 
 LEAVE_PATIENCE = 2.0
 """How long (s) leaving may take when the store does not answer."""
@@ -568,64 +564,6 @@ class Crew:
         self._leave(value, last_out=kind is None, patience=INTERRUPTED_PATIENCE if interrupted else LEAVE_PATIENCE)
 
 
-class LeaveCallbacks:
-    """The callbacks of `before_leave`, and leaving at the end of the interpreter for their sake."""
-
-    def __init__(self) -> None:
-        self.user = threading.current_thread()
-        """The thread that advances the crew."""
-        self._pid = os.getpid()
-        self._on_main_thread = self.user is threading.main_thread()
-        self._callbacks: list[Callable[[BaseException | None], None]] = []
-        self._leaves_at_exit: AbstractContextManager[object] | None = None
-
-    def add(self, callback: Callable[[BaseException | None], None], crew: AbstractContextManager[object]) -> None:
-        """Hold the callback until `call`. So long `crew` is held too, if it has to leave at exit."""
-        self._callbacks.append(callback)
-        if self._leaves_at_exit is None and self._on_main_thread and variable("RANK", os.environ) is not None:
-            self._leaves_at_exit = crew
-            try:
-                # Runs before the other threads are joined. From Python 3.12 on, `atexit` is too late to start one.
-                threading._register_atexit(self._at_exit, early=True)  # type: ignore[attr-defined]
-            except (AttributeError, RuntimeError):
-                atexit.register(self._at_exit, early=False)
-
-    def call(self, error: BaseException | None, crew: AbstractContextManager[object]) -> None:
-        """Call and drop each callback. If one raises, the rest get its error, and `crew` leaves as after that error."""
-        if os.getpid() != self._pid:
-            return
-        if isinstance(error, SystemExit) and error.code in (0, None):
-            error = None
-        try:
-            while self._callbacks:
-                self._callbacks.pop()(error)
-        except BaseException as raised:
-            crew.__exit__(type(raised), raised, raised.__traceback__)
-            raise
-        finally:
-            self._leaves_at_exit = None
-
-    def _at_exit(self, *, early: bool) -> None:
-        crew = self._leaves_at_exit
-        if crew is None or os.getpid() != self._pid:
-            return
-        if self.user is not threading.main_thread() and self.user.is_alive():  # it trains on after the main thread
-            return
-        error = getattr(sys, "last_value", None)
-        try:
-            crew.__exit__(None if error is None else type(error), error, None)
-        except BaseException:  # noqa: BLE001  (it is printed)
-            # Python ignores an error here, and would end with code 0.
-            try:
-                print_exc()
-                if early:
-                    atexit._run_exitfuncs()
-                sys.stderr.flush()
-                sys.stdout.flush()
-            finally:
-                os._exit(1)
-
-
 @contextmanager
 def in_call(crew: Crew) -> Iterator[None]:
     """A wait with a deadline of its own: the stall timeout does not count it."""
@@ -646,116 +584,3 @@ def checked_vote(ok: bool, holds: bool | None) -> tuple[bool, bool | None]:
     if ok and holds is False:
         raise ValueError("ok=True with holds=False: a rank whose step worked holds the model state; vote ok=False")
     return bool(ok), holds
-
-
-def join(
-    store: Store | str | None = None,
-    *,
-    rank: int | None = None,
-    world_size: int | None = None,
-    min_ranks: int = 1,
-    run_id: str | None = None,
-    heartbeat_interval: timedelta = timedelta(seconds=5),
-    heartbeat_timeout: timedelta = timedelta(seconds=30),
-    patience: timedelta = timedelta(milliseconds=250),
-    join_timeout: timedelta = timedelta(minutes=5),
-    timeout: timedelta = timedelta(minutes=10),
-    stall_timeout: timedelta | None = None,
-) -> Crew:
-    """Take this rank's place in the crew. Does not wait for the others: the first iteration does.
-
-    These variables, which `coxless run` sets for its flags, win over the arguments: COXLESS_MIN_RANKS, and in seconds
-    COXLESS_HEARTBEAT_INTERVAL, COXLESS_HEARTBEAT_TIMEOUT, COXLESS_JOIN_TIMEOUT, COXLESS_ADVANCE_TIMEOUT (for `timeout`)
-    and COXLESS_STALL_TIMEOUT.
-
-    Args:
-        store: Any torch.distributed.Store that can carry the protocol (TCPStore with libuv, EtcdStore, HashStore
-            between threads, FileStore), or an address: "10.0.0.1:29400", "etcd://10.0.0.1:2379/job-17",
-            "file:///shared/job-17". None means COXLESS_STORE, or else MASTER_ADDR and MASTER_PORT. There rank 0 starts
-            a server, unless torchrun already runs one.
-        rank: Which rank this process is. From RANK when None.
-        world_size: How many ranks founding waits for. More may join later. From WORLD_SIZE when None.
-        min_ranks: No iteration is decided with fewer participants. Must be the same on all ranks.
-        run_id: The name of the run: the same on all its ranks, and different from that of every other job. None means
-            COXLESS_RUN_ID, TORCHELASTIC_RUN_ID or the number of the SLURM job, or else a name that the ranks on this
-            store agree on. docs/reference/running.md says when a store is free for another run.
-        heartbeat_interval: How often this rank sends a heartbeat. See `Timing` for all durations.
-        heartbeat_timeout: A member without a new heartbeat for so long is suspected.
-        patience: The longest time that a rank waits at a barrier before it checks who is missing.
-        join_timeout: How long founding waits for ranks that were never seen.
-        timeout: How long one advance may take.
-        stall_timeout: The heartbeats end after so long without a sign of life from the training loop. None means never.
-
-    Raises:
-        ValueError: For a bad argument or variable; TypeError for an argument of a wrong type.
-        OtherRunError: Another run uses the store. This is found out within a heartbeat timeout.
-        StoreUnreachableError: No store answered within ten seconds, or within `timeout` if that is shorter.
-        UnfitStoreError: The store cannot carry the protocol.
-    """
-    settings = Settings()
-    settings.check()
-    world = world_from(rank, world_size, 1)
-    world = World(world.rank, world.world_size, settings.min_ranks(min_ranks, world.world_size))
-    run = wanted_run(run_id)
-    timing = settings.timing(
-        heartbeat_interval=heartbeat_interval,
-        heartbeat_timeout=heartbeat_timeout,
-        patience=patience,
-        join_timeout=join_timeout,
-        timeout=timeout,
-        stall_timeout=stall_timeout,
-    )
-    return _open(store, world, timing, run)
-
-
-def _open(store: Store | str | None, world: World, timing: Timing, run: Wanted) -> Crew:
-    limit = min(CONNECT_TIMEOUT, timing.timeout)
-    deadline = time.monotonic() + limit.total_seconds()
-    if store is None:
-        opened = store_from_env(timeout=limit)
-    elif isinstance(store, str):
-        opened = connect(store, timeout=limit)
-    else:
-        refuse_unfit(store, timeout=limit)
-        opened = store
-    try:
-        return Crew(opened, world, timing, limit=timedelta(seconds=max(0.5, deadline - time.monotonic())), run=run)
-    except BaseException:
-        if opened is not store:
-            close_store(opened)
-        raise
-
-
-class Durations(TypedDict, total=False):
-    """The times of the protocol that `join` takes."""
-
-    heartbeat_interval: timedelta
-    heartbeat_timeout: timedelta
-    patience: timedelta
-    join_timeout: timedelta
-    timeout: timedelta
-
-
-class JoinOptions(Durations, total=False):
-    """What `join` takes besides the store."""
-
-    rank: int | None
-    world_size: int | None
-    min_ranks: int
-    run_id: str | None
-    stall_timeout: timedelta | None
-
-
-def join_within_host(
-    store: Store | str | None, rank: int | None, world_size: int | None, **durations: Unpack[Durations]
-) -> Crew:
-    """`join` for the ranks of one host. COXLESS_MIN_RANKS does not apply: they have to notice when one is missing."""
-    settings = Settings()
-    settings.check()
-    defaults = {field.name: (join.__kwdefaults__ or {})[field.name] for field in fields(Timing)}
-    return _open(store, world_from(rank, world_size, 1), settings.timing(**defaults | durations), wanted_run(None))
-
-
-def join_from_env(**options: Unpack[JoinOptions]) -> Crew:
-    """Call `join` with the store that the launcher has put into the environment."""
-    return join(None, **options)

@@ -1,0 +1,19 @@
+"""A rank's place in the crew: `crew` has what training code holds and calls, `joining` makes it, `leaving` ends it."""
+
+from coxless.runtime.crew.crew import LEAVE_PATIENCE, Crew, checked_vote, driver_of, in_call
+from coxless.runtime.crew.joining import Durations, JoinOptions, join, join_from_env, join_within_host
+from coxless.runtime.crew.leaving import LeaveCallbacks
+
+__all__ = [
+    "LEAVE_PATIENCE",
+    "Crew",
+    "Durations",
+    "JoinOptions",
+    "LeaveCallbacks",
+    "checked_vote",
+    "driver_of",
+    "in_call",
+    "join",
+    "join_from_env",
+    "join_within_host",
+]

@@ -1,0 +1,69 @@
+"""What runs before a rank leaves its crew, also if its script ends without leaving."""
+
+import atexit
+import os
+import sys
+import threading
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from traceback import print_exc
+
+from coxless.protocol.variables import variable
+
+
+class LeaveCallbacks:
+    """The callbacks of `before_leave`, and leaving at the end of the interpreter for their sake."""
+
+    def __init__(self) -> None:
+        self.user = threading.current_thread()
+        """The thread that advances the crew."""
+        self._pid = os.getpid()
+        self._on_main_thread = self.user is threading.main_thread()
+        self._callbacks: list[Callable[[BaseException | None], None]] = []
+        self._leaves_at_exit: AbstractContextManager[object] | None = None
+
+    def add(self, callback: Callable[[BaseException | None], None], crew: AbstractContextManager[object]) -> None:
+        """Hold the callback until `call`. So long `crew` is held too, if it has to leave at exit."""
+        self._callbacks.append(callback)
+        if self._leaves_at_exit is None and self._on_main_thread and variable("RANK", os.environ) is not None:
+            self._leaves_at_exit = crew
+            try:
+                # Runs before the other threads are joined. From Python 3.12 on, `atexit` is too late to start one.
+                threading._register_atexit(self._at_exit, early=True)  # type: ignore[attr-defined]
+            except (AttributeError, RuntimeError):
+                atexit.register(self._at_exit, early=False)
+
+    def call(self, error: BaseException | None, crew: AbstractContextManager[object]) -> None:
+        """Call and drop each callback. If one raises, the rest get its error, and `crew` leaves as after that error."""
+        if os.getpid() != self._pid:
+            return
+        if isinstance(error, SystemExit) and error.code in (0, None):
+            error = None
+        try:
+            while self._callbacks:
+                self._callbacks.pop()(error)
+        except BaseException as raised:
+            crew.__exit__(type(raised), raised, raised.__traceback__)
+            raise
+        finally:
+            self._leaves_at_exit = None
+
+    def _at_exit(self, *, early: bool) -> None:
+        crew = self._leaves_at_exit
+        if crew is None or os.getpid() != self._pid:
+            return
+        if self.user is not threading.main_thread() and self.user.is_alive():  # it trains on after the main thread
+            return
+        error = getattr(sys, "last_value", None)
+        try:
+            crew.__exit__(None if error is None else type(error), error, None)
+        except BaseException:  # noqa: BLE001  (it is printed)
+            # Python ignores an error here, and would end with code 0.
+            try:
+                print_exc()
+                if early:
+                    atexit._run_exitfuncs()
+                sys.stderr.flush()
+                sys.stdout.flush()
+            finally:
+                os._exit(1)
