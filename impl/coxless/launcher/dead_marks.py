@@ -22,6 +22,7 @@ from coxless.runtime.run_identity import parse_run, prefix_of, without_run
 from coxless.stores.address import redacted
 from coxless.stores.connect import connect
 from coxless.stores.connection import Connection
+from coxless.stores.outage import Outage
 from coxless.stores.torch_stores import close_store
 
 logger = logging.getLogger(__name__)
@@ -75,6 +76,15 @@ def expect_ranks(address: str, run_id: str, ranks: Iterable[int]) -> None:
         raise StoreUnreachableError(
             f"the store at {redacted(address)} failed before any rank was started, so start again: {reason}"
         ) from None
+    finally:
+        close_store(store)
+
+
+def connection_to(address: str, timeout: timedelta, outage: Outage | None = None) -> Connection:
+    """A new connection to the store. Raises what `connect` raises."""
+    store = connect(address, timeout=timeout)
+    try:
+        return Connection(store, outage=outage)  # it makes a client of its own
     finally:
         close_store(store)
 
@@ -233,11 +243,7 @@ class DeadMarker:
     def _connected(self) -> bool:
         try:
             if self._connection is None:
-                store = connect(self._address, timeout=timedelta(seconds=5))
-                try:
-                    self._connection = Connection(store)  # it makes a client of its own
-                finally:
-                    close_store(store)
+                self._connection = connection_to(self._address, timedelta(seconds=5))
             elif self._connection.broken:
                 self._connection.reconnect(time.monotonic() + 1.0)
         except (CoxlessError, RuntimeError, ValueError) as error:

@@ -13,6 +13,8 @@ class Kind(StrEnum):
     """What can happen in a run."""
 
     STARTED = "started"
+    HUNG = "hung"
+    REPLACED = "replaced"
     EXITED = "exited"
     MARKED_DEAD = "marked_dead"
     RESTARTED = "restarted"
@@ -23,6 +25,7 @@ class Kind(StrEnum):
     STORE_RESTARTED = "store_restarted"
     STORE_LOST = "store_lost"
     STOPPING = "stopping"
+    REGROUPING = "regrouping"
 
 
 NEVER_JOINED = "it never joined the crew"
@@ -65,6 +68,8 @@ class Event:
 
 _TEXTS = {
     Kind.STARTED: "started",
+    Kind.HUNG: "hangs, and is killed",
+    Kind.REPLACED: "was taken over",
     Kind.EXITED: "ended",
     Kind.MARKED_DEAD: "is marked dead",
     Kind.RESTARTED: "restarted",
@@ -75,6 +80,7 @@ _TEXTS = {
     Kind.STORE_RESTARTED: "restarted, empty",
     Kind.STORE_LOST: "cannot be restarted",
     Kind.STOPPING: "is being stopped",
+    Kind.REGROUPING: "restarts all ranks",
 }
 
 
@@ -91,12 +97,15 @@ class Exited:
 
     rank: int
     restarts: int
-    """How many times the rank has been restarted so far."""
+    """How many times the rank has been restarted so far, except after failures that others caused."""
     code: int | None
     signal: int | None
     ran: timedelta
     since: tuple[timedelta, ...] = ()
-    """How long ago each restart was. One that is missing here was just now."""
+    """How long ago each of these restarts was. One that is missing here was just now."""
+    excused: int = 0
+    """0 if the failure is the rank's own. Else other ranks or the store caused it, and it is the n-th such failure
+    since the rank last made progress. The supervisor itself ends such a series."""
 
 
 @dataclass(frozen=True)
@@ -123,7 +132,8 @@ def backoff(
     """A policy with exponential backoff: the n-th restart comes after first * 2**(n-1), but at most `longest`.
 
     Only restarts within the last `window` count, for the limit and for the delay. A job that runs for months can
-    therefore crash now and then.
+    therefore crash now and then. Failures that others caused have a backoff of their own, and do not count for the
+    limit, unless that is 0.
 
     Args:
         restarts: the most restarts of a rank within a window; 0 for none.
@@ -139,7 +149,9 @@ def backoff(
 
     def delay_of(exited: Exited) -> timedelta | None:
         recent = exited.restarts - sum(age >= window for age in exited.since)
-        if recent >= restarts:
+        if exited.excused and restarts:
+            recent = exited.excused - 1
+        elif recent >= restarts:
             return None
         delay: timedelta = first * 2 ** min(recent, 30)
         return min(longest, delay)

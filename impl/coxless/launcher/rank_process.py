@@ -140,6 +140,7 @@ class RankProcess:
         self._member_file = Path(name)
         self._members = open(handle, "rb", buffering=0)  # noqa: SIM115  (closed by `forget`)
         self._group_terminated = False
+        self._complained = False
         full = {**os.environ, "PYTHONUNBUFFERED": "1", **environment, "COXLESS_MEMBER_FILE": name}
         quiet_torch(full)
         if sys.platform.startswith("linux") and is_local(variable("COXLESS_STORE", full) or ""):
@@ -207,6 +208,12 @@ class RankProcess:
                 return True
             return False
 
+    def signal_descendant(self, pid: int, number: int) -> None:
+        """Send a signal to another process, if it is of this one's group: as the program that a shell script runs."""
+        with self._reaping, contextlib.suppress(OSError, OverflowError):
+            if self.returncode is None and pid > 0 and os.getpgid(pid) == self.pid:
+                os.kill(pid, number)
+
     def leaves_others(self) -> bool:
         """Whether the process was ended by SIGTERM while others of its group still run (Linux only).
 
@@ -231,16 +238,22 @@ class RankProcess:
         The list is complete once the process has ended.
         """
         try:
+            self._members.seek(0)
             named = self._member_file.read_bytes() if self._member_file.exists() else self._members.read()
         except OSError as error:
-            logger.warning("cannot read the member file of rank %d: %s", self.rank, error)
+            self._complain("cannot read the member file of rank %d: %s", error)
             return []
         lines = named.decode("ascii", errors="replace").split("\n")
         tokens = [line for line in lines[:-1] if line]  # the last line is incomplete unless it ends with a newline
         foreign = [token for token in tokens if not self._is_own(token)]
         if foreign:
-            logger.warning("rank %d wrote %.100r to its member file: that is not a member of it", self.rank, foreign[0])
+            self._complain("rank %d wrote %.100r to its member file: that is not a member of it", foreign[0])
         return [token for token in tokens if token not in foreign]
+
+    def _complain(self, message: str, about: object) -> None:
+        if not self._complained:  # the file is read again and again
+            self._complained = True
+            logger.warning(message, self.rank, about)
 
     def _is_own(self, token: str) -> bool:
         try:
@@ -252,6 +265,14 @@ class RankProcess:
         """Remove the member file."""
         self._members.close()
         self._member_file.unlink(missing_ok=True)
+
+
+def state_of(pid: int) -> str:
+    """The kernel's letter for a process, such as T if it is stopped; "" if there is none, or no /proc."""
+    try:
+        return Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()[0]
+    except (OSError, IndexError):
+        return ""
 
 
 def _lives_in_group(group: int) -> bool:

@@ -1,4 +1,4 @@
-"""Runs the ranks of a machine, restarts those that fail, and tells the crew at once which processes are dead.
+"""Runs the ranks of a machine, restarts those that fail or hang, and tells the crew at once which are dead.
 
 The supervisor takes no part in the protocol. If it is killed itself (SIGKILL), its ranks and its store server
 end too (Linux only). Processes that the ranks had started then go on, and the temporary folder of the run stays.
@@ -22,13 +22,16 @@ from typing import Self
 
 from coxless.events import happened
 from coxless.launcher.dead_marks import DeadMarker, expect_ranks, mark_dead
-from coxless.launcher.events import NEVER_JOINED, Event, Exited, Kind, RestartPolicy, backoff
+from coxless.launcher.events import Event, Exited, Kind, RestartPolicy, backoff
 from coxless.launcher.output import OnLine, OutputForwarder, print_line
+from coxless.launcher.rank import Rank
 from coxless.launcher.rank_process import RankProcess, rank_environment
 from coxless.launcher.signals import handling
 from coxless.launcher.store_server import SupervisedServer
+from coxless.launcher.watch.watcher import Watcher
 from coxless.protocol.variables import variable
-from coxless.runtime.config import RESCUE
+from coxless.runtime.config import JOIN_TIMEOUT, RESCUE, Settings
+from coxless.runtime.crew.launchers import END_FILE
 from coxless.runtime.recording import Recorder, recorder_from_env
 from coxless.runtime.run_identity import wanted_run, without_run
 from coxless.stores.address import normalized, parse
@@ -46,23 +49,7 @@ KILLED = 137
 
 _TICK = 0.02
 _RESCUE_FOLDER = "rescue"
-
-
-class _Rank:
-    """The state of one rank: it has a process, or waits for its restart, or has ended for good."""
-
-    def __init__(self) -> None:
-        self.process: RankProcess | None = None
-        self.restarted: list[float] = []
-        """The times of the restarts, on time.monotonic()."""
-        self.restart_at: float | None = None
-        self.ended: Kind | None = None
-        self.joined = False
-        """Whether any of its processes was a member of the crew."""
-
-    @property
-    def restarts(self) -> int:
-        return len(self.restarted)
+_JOIN_TIMEOUT = timedelta(minutes=5)  # as that of `join`
 
 
 @with_max_restarts(RestartPolicy, backoff)
@@ -147,10 +134,11 @@ class Supervisor:
         self._given_store = store
         self._serve_at = (host, port)
         self._first_rank = first_rank
-        self._ranks = {rank: _Rank() for rank in range(first_rank, first_rank + ranks)}
+        self._ranks = {rank: Rank(rank, self._restart, self._report) for rank in range(first_rank, first_rank + ranks)}
         self._folder: Path | None = None
         self._server: SupervisedServer | None = None
         self._marker: DeadMarker | None = None
+        self._watcher: Watcher | None = None
         self._forwarder: OutputForwarder | None = None
         self._recorder: Recorder | None = None
         self._stop_code: int | None = None
@@ -165,7 +153,8 @@ class Supervisor:
         """Start the store server, unless a store was given, and every rank. After an error, nothing is left running.
 
         Raises:
-            CoxlessError: the store cannot be started or reached, or the folder in COXLESS_TRACE cannot be written to.
+            CoxlessError: the store cannot be started or reached, another launcher runs one of these ranks, or the
+                folder in COXLESS_TRACE cannot be written to.
             OSError: the command cannot be executed.
         """
         try:
@@ -174,7 +163,12 @@ class Supervisor:
             if self._given_store is None:
                 self._server = SupervisedServer(*self._serve_at, self._report)
                 self._server.start()
-            else:
+            patience = Settings({**os.environ, **self._environment}).duration(JOIN_TIMEOUT) or _JOIN_TIMEOUT
+            self._watcher = Watcher(
+                self.store_address, self.run_id, self._ranks.values(), self.world_size, patience.total_seconds()
+            )
+            self._watcher.start(cancelled=lambda: self._stop_code is not None)
+            if self._given_store is not None:
                 expect_ranks(self._given_store, self.run_id, self._ranks)
             self._forwarder = OutputForwarder(self._on_line)
             self._folder = Path(tempfile.mkdtemp(prefix="coxless-run-"))
@@ -182,6 +176,8 @@ class Supervisor:
                 if self._stop_code is None:  # a signal may have stopped the run meanwhile
                     self._launch(rank)
             self._marker = DeadMarker(self.store_address, self._marked, run_id=self.run_id)
+            for state in self._ranks.values():
+                state.marker = self._marker
         except BaseException:
             self.stop(grace=timedelta(0))
             raise
@@ -194,17 +190,23 @@ class Supervisor:
         """
         if self._server is not None:
             self._server.check()
-        now = time.monotonic()
+        if self._watcher is None:
+            return False
+        groups, grace = self._watcher.groups, self._grace.total_seconds()
+        if groups.end_ranks(grace):
+            self._report(Kind.REGROUPING, detail="a process group of torch.distributed has lost a rank")
         for rank, state in self._ranks.items():
-            if state.process is not None:
-                self._check(rank, state, state.process)
-            elif state.restart_at is not None and now >= state.restart_at:
+            waited = state.process is None
+            state.check(grace)
+            if not waited and groups.undecided(state):
+                self._watcher.hurry()
+            elif waited and groups.may_restart(state, now := time.monotonic()):
                 state.restart_at = None
-                state.restarted.append(now)
+                state.restarts.restarted(now)
                 try:
                     self._launch(rank)
                 except OSError as error:  # no process or memory left, or the program was deleted
-                    self._failed(rank, state, None, None, timedelta(0), str(error))
+                    state.failed(None, None, detail=str(error))
         return self._lost_the_store or all(state.ended is not None for state in self._ranks.values())
 
     def run(self, *, handle_signals: bool = False) -> int:
@@ -251,6 +253,8 @@ class Supervisor:
         if grace is not None:
             self._grace = grace
         running = [(rank, state.process) for rank, state in self._ranks.items() if state.process is not None]
+        if self._watcher is not None:
+            self._watcher.claims.stopping = True
         if running:
             self._report(Kind.STOPPING)
         for _, process in running:
@@ -282,7 +286,7 @@ class Supervisor:
             running = [
                 (rank, process)
                 for rank, process in running
-                if (not over and process.leaves_others()) or not self._has_ended(rank, process)
+                if (not over and process.leaves_others()) or not self._ranks[rank].has_ended(process)
             ]
             if over and running:
                 self._had_to_kill = True
@@ -303,6 +307,9 @@ class Supervisor:
             # Nobody reads marks in a store server that is about to end. But a mark that is being written needs it
             # until then.
             self._marker.close(patience=2.0, write=self._server is None)
+        if self._watcher is not None:
+            ended = all(state.ended is not None for state in self._ranks.values())
+            self._watcher.close(stopped=not ended, write=self._server is None)
         if self._server is not None:
             self._server.close()
         if self._forwarder is not None:
@@ -314,7 +321,8 @@ class Supervisor:
         """Delete the temporary folder, except for the state that the ranks of a failed run have saved there."""
         rescue = folder / _RESCUE_FOLDER
         newest = max(rescue.rglob("position-*.pt"), key=os.path.getmtime, default=None)  # each crew has a folder
-        if self._outcome() == ALL_ENDED_WELL or newest is None:
+        unsaved = any(rescue.rglob(".unsaved"))  # the checkpoint folder lacks the last state: see training's Storage
+        if (self._outcome() == ALL_ENDED_WELL and not unsaved) or newest is None:
             shutil.rmtree(folder, ignore_errors=True)
             return
         self.rescued = newest.parent
@@ -370,7 +378,7 @@ class Supervisor:
     def _lost_the_store(self) -> bool:
         return self._server is not None and self._server.lost
 
-    def _known(self, rank: int) -> _Rank:
+    def _known(self, rank: int) -> Rank:
         if rank not in self._ranks:
             raise ValueError(f"rank {rank} does not run here: these are ranks {min(self._ranks)} to {max(self._ranks)}")
         return self._ranks[rank]
@@ -385,7 +393,7 @@ class Supervisor:
             local_rank=rank - self._first_rank,
             ranks=len(self._ranks),
             world_size=self.world_size,
-            restarts=state.restarts,
+            restarts=state.restarts.count,
             max_restarts=self._restart.max_restarts,
             store=self.store_address,
             run_id=self.run_id,
@@ -393,60 +401,13 @@ class Supervisor:
         environment[RESCUE] = str(self._folder / _RESCUE_FOLDER)
         if len(self._ranks) > 1 and variable("OMP_NUM_THREADS", os.environ) is None:
             environment["OMP_NUM_THREADS"] = "1"  # as torchrun does; otherwise each rank uses all cores
-        state.process = RankProcess(
-            rank, self.command, {**environment, **self._environment}, self._forwarder, self._folder
-        )
-        self._report(Kind.RESTARTED if state.restarts else Kind.STARTED, rank, pid=state.process.pid)
+        forwarder, folder = self._forwarder, self._folder
 
-    def _check(self, rank: int, state: _Rank, process: RankProcess) -> None:
-        if not self._has_ended(rank, process):
-            return
-        code, number = _exit_status(process)
-        if code == 0:
-            self._ended(rank, state, Kind.FINISHED)
-            self._report(Kind.FINISHED, rank, pid=process.pid, detail="" if state.joined else NEVER_JOINED)
-        else:
-            ran = timedelta(seconds=time.monotonic() - process.started)
-            self._failed(rank, state, code, number, ran)
+        def start(end_file: Path) -> RankProcess:
+            environment[END_FILE] = str(end_file)
+            return RankProcess(rank, self.command, {**environment, **self._environment}, forwarder, folder)
 
-    def _has_ended(self, rank: int, process: RankProcess) -> bool:
-        """Whether the process has ended. The first time that it has, report it, and mark its members as dead.
-
-        A process that ended with code 0 is marked as well, because it may not have left the crew.
-        """
-        if process.poll() is None:
-            return False
-        if self._ranks[rank].process is not process:
-            return True
-        self._ranks[rank].process = None
-        code, number = _exit_status(process)
-        tokens = process.tokens()
-        self._ranks[rank].joined |= bool(tokens)
-        self._report(
-            Kind.EXITED, rank, pid=process.pid, code=code, signal=number, detail="" if tokens else NEVER_JOINED
-        )
-        if self._marker is not None:
-            self._marker.mark(rank, tokens)
-        process.forget()
-        return True
-
-    def _failed(
-        self, rank: int, state: _Rank, code: int | None, number: int | None, ran: timedelta, detail: str = ""
-    ) -> None:
-        now = time.monotonic()
-        since = tuple(timedelta(seconds=now - at) for at in state.restarted)
-        delay = self._restart.delay(Exited(rank, state.restarts, code, number, ran, since))
-        if delay is None:
-            self._ended(rank, state, Kind.GAVE_UP)
-            self._report(Kind.GAVE_UP, rank, code=code, signal=number, detail=detail)
-        else:
-            state.restart_at = time.monotonic() + delay.total_seconds()
-
-    def _ended(self, rank: int, state: _Rank, how: Kind) -> None:
-        """The rank has ended for good. The others no longer wait for it, to found the crew or to return."""
-        state.ended = how
-        if self._marker is not None:
-            self._marker.abandon(rank)
+        state.launch(folder, start)
 
     def _marked(self, rank: int, tokens: tuple[str, ...]) -> None:
         self._report(Kind.MARKED_DEAD, rank, detail=", ".join(map(without_run, tokens)))
@@ -463,7 +424,7 @@ class Supervisor:
         signal: int | None = None,
         detail: str = "",
     ) -> None:
-        restarts = 0 if rank is None else self._ranks[rank].restarts
+        restarts = 0 if rank is None else self._ranks[rank].restarts.count
         event = Event(kind, time.monotonic(), rank, pid, restarts, code, signal, detail)
         fields = {"pid": pid, "restarts": restarts, "code": code, "signal": signal, "detail": detail}
         happened(event.name, logger, logging.DEBUG, "%s", event, rank=rank, **fields)
@@ -475,8 +436,3 @@ class Supervisor:
                     self._on_event(event)
             except Exception:  # an error in the callback must not end the supervisor and leave the ranks running
                 logger.exception("the on_event callback failed at %r", event)
-
-
-def _exit_status(process: RankProcess) -> tuple[int | None, int | None]:
-    assert process.returncode is not None
-    return (process.returncode, None) if process.returncode >= 0 else (None, -process.returncode)

@@ -59,13 +59,23 @@ def marks_of(
 def _supervised(file: RecordedFile, found: list[Mark]) -> None:
     """What `coxless run` saw of the processes and of its store."""
     stopping = False
+    hung: set[int] = set()
 
     def read(_: int, line: Line) -> None:
         nonlocal stopping
         at, rank, what = line["b"], line["rank"], line["what"]
         if what == "exited" and line["code"] != 0:
             how = f"with exit code {line['code']}" if line["signal"] is None else f"by {_name(line['signal'])}"
+            if line.get("pid") in hung:
+                hung.remove(line["pid"])
+                how += ", from its supervisor: it hung"
             found.append(Mark(at, int(rank), "end" if stopping else "death", f"Rank {int(rank)} ended {how}."))
+        elif what == "hung":
+            hung.add(line["pid"])
+        elif what == "replaced":
+            found.append(Mark(at, int(rank), "end", f"Rank {int(rank)} was taken over by another launcher."))
+        elif what == "regrouping":
+            found.append(Mark(at, None, "back", "All ranks are started again, for a new process group."))
         elif what == "restarted":
             found.append(Mark(at, int(rank), "back", f"Rank {int(rank)} was started again."))
         elif what == "gave_up":

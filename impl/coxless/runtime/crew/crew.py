@@ -20,11 +20,12 @@ from coxless.events import happened
 from coxless.metrics.catalogue import ITERATION, RUN
 from coxless.metrics.counts import COUNTS
 from coxless.protocol import Decision, RankState, advance, enter, keys
-from coxless.protocol.notes import ProcessNote
-from coxless.protocol.values import Flag, Member, parse_published, parse_record, published_text
-from coxless.protocol.variables import path_variable
+from coxless.protocol.notes import ProcessNote, parse_as
+from coxless.protocol.text import printable
+from coxless.protocol.values import Flag, Member, parse_member, parse_published, parse_record, published_text
 from coxless.runtime.abandoned_ranks import still_away
 from coxless.runtime.config import Timing, World
+from coxless.runtime.crew.launchers import Ending, cause_of, tell_ending, tell_member
 from coxless.runtime.crew.leaving import LeaveCallbacks
 from coxless.runtime.driver import Driver
 from coxless.runtime.failure_detector import FailureDetector
@@ -39,7 +40,6 @@ from coxless.runtime.run_identity import (
     POLL_INTERVAL,
     Claim,
     Wanted,
-    prefix_of,
     refuse_other,
 )
 from coxless.stores.connection import Connection
@@ -323,10 +323,14 @@ class Crew:
                 )
         except (IterationTimeoutError, StoreUnreachableError):
             self.waited(time.monotonic() - began)  # the advance that ends the iteration knows only its own time
+            if timeout is None:  # a caller with a timeout of its own expects this, and calls again
+                self._tell_ending(sys.exception())
             raise
         except CoxlessError as error:
             if self._over is None and isinstance(error, SupersededError):
+                error.args = (f"{error}{self._successor()}",)
                 happened("superseded", logger, logging.INFO, "%s", error, rank=self.rank)
+                self._tell_ending(error)
             self._over, self._fast = error, None
             raise
         made = iteration.committed and not iteration.rejoined
@@ -478,13 +482,8 @@ class Crew:
 
     def _announce(self, member: Member) -> None:
         """Start the heartbeats of the incarnation just taken, and tell the supervisor which member this process is."""
-        path = path_variable("COXLESS_MEMBER_FILE", os.environ)
-        if path and not self._of_hosts:
-            try:
-                with open(path, "a", encoding="ascii") as file:
-                    file.write(f"{prefix_of(self.run_id)}{member}\n")
-            except OSError as error:  # not fatal: if this process dies, the others wait for the heartbeat timeout
-                logger.warning("the supervisor cannot be told that this process is %s: %s", member, error)
+        if not self._of_hosts:
+            tell_member(self.run_id, member)
         timing = self.timing
         note = ProcessNote(
             member=str(member),
@@ -500,6 +499,22 @@ class Crew:
         housekeeper = self._housekeeper
         housekeeper.describe(note, lambda: self._driver.unfinished or housekeeper.alive_at == math.inf)
         housekeeper.beat_as(member)
+
+    def _successor(self) -> str:
+        """A sentence that says where the newer process of this rank runs; "" if the store does not tell."""
+        try:
+            note = parse_as(ProcessNote, self._driver.ask(lambda store: store.read(keys.process_note(self.rank))))
+        except CoxlessError:
+            return ""
+        if note is None or not parse_member(note.member).replaces(self.member):
+            return ""
+        return f". The newer one is process {note.pid} on host {printable(note.host[:255])}"
+
+    def _tell_ending(self, error: BaseException | None) -> None:
+        housekeeper = self._housekeeper
+        progressed = self._iteration is not None and self._iteration.number > housekeeper.first + housekeeper.failed
+        final = self._over if isinstance(self._over, SupersededError) else error
+        tell_ending(Ending(*cause_of(final), self._left and not self._of_hosts, progressed, self._timeout))
 
     # --- the end
 
@@ -537,6 +552,7 @@ class Crew:
         if self._left or os.getpid() != self._pid:  # a forked child that exits must not leave in its parent's name
             return
         self._fast, self._left = None, True
+        self._tell_ending(error)
         if self._recorder is not None:
             self._recorder.left(error)
         self._housekeeper.leave(patience=patience)

@@ -7,8 +7,10 @@ from typing import TypedDict, Unpack
 
 from torch.distributed import Store
 
+from coxless.errors import StoreUnreachableError
 from coxless.runtime.config import Settings, Timing, World, world_from
 from coxless.runtime.crew.crew import Crew
+from coxless.runtime.crew.launchers import Ending, cause_of, meet_launcher, tell_ending
 from coxless.runtime.run_identity import (
     Wanted,
     wanted_run,
@@ -74,7 +76,16 @@ def join(
         timeout=timeout,
         stall_timeout=stall_timeout,
     )
-    return _open(store, world, timing, run)
+    return _join(store, world, timing, run)
+
+
+def _join(store: Store | str | None, world: World, timing: Timing, run: Wanted) -> Crew:
+    meet_launcher()
+    try:
+        return _open(store, world, timing, run)
+    except StoreUnreachableError as error:
+        tell_ending(Ending(*cause_of(error), left=True, timeout=timing.timeout.total_seconds()))
+        raise
 
 
 def _open(store: Store | str | None, world: World, timing: Timing, run: Wanted) -> Crew:
@@ -122,7 +133,7 @@ def join_within_host(
     settings = Settings()
     settings.check()
     defaults = {field.name: (join.__kwdefaults__ or {})[field.name] for field in fields(Timing)}
-    return _open(store, world_from(rank, world_size, 1), settings.timing(**defaults | durations), wanted_run(None))
+    return _join(store, world_from(rank, world_size, 1), settings.timing(**defaults | durations), wanted_run(None))
 
 
 def join_from_env(**options: Unpack[JoinOptions]) -> Crew:

@@ -1,0 +1,199 @@
+"""One rank under the supervisor: it has a process, or waits for its restart, or has ended for good."""
+
+import contextlib
+import math
+import signal
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import NamedTuple, Protocol
+
+from coxless.launcher.dead_marks import DeadMarker
+from coxless.launcher.events import NEVER_JOINED, Kind, RestartPolicy
+from coxless.launcher.rank_process import RankProcess
+from coxless.launcher.restarts import Restarts
+from coxless.runtime.crew.launchers import REPLACED, STACK_SIGNAL, Ending, read_ending
+
+_READ_FILES_EVERY = 0.5
+"""Seconds between two looks at what a process has told."""
+_TIME_FOR_STACKS = 1.0
+"""Seconds that a hung process gets to print its stacks."""
+_TIME_TO_FAIL = 2.0
+"""Seconds that a process gets to end by itself, with its own traceback, when its process group is broken."""
+
+
+class Hang(NamedTuple):
+    """That a member hangs."""
+
+    token: str
+    pid: int
+    """The process that is the member; it may be a descendant of the rank's process."""
+    reason: str
+
+
+class _Report(Protocol):
+    def __call__(
+        self,
+        kind: Kind,
+        rank: int | None = None,
+        *,
+        pid: int | None = None,
+        code: int | None = None,
+        signal: int | None = None,
+        detail: str = "",
+    ) -> None: ...
+
+
+class Rank:
+    """The supervisor's thread calls its methods. The watcher's thread reads its attributes, and writes the findings."""
+
+    def __init__(self, number: int, policy: RestartPolicy, report: _Report) -> None:
+        self.number = number
+        self.process: RankProcess | None = None
+        self.marker: DeadMarker | None = None
+        self.restarts = Restarts(number)
+        self.restart_at: float | None = None
+        """On time.monotonic()."""
+        self.ended: Kind | None = None
+        self.joined = False
+        """Whether any of its processes was a member of the crew."""
+        self.token: str | None = None
+        """The member that its process is now, with the prefix of the run."""
+        self.hang: Hang | None = None
+        """A finding."""
+        self.taken_by = ""
+        """A finding: the launcher that has claimed this rank since."""
+        self.superseded: str | None = None
+        """A finding: the token of a member that has a successor."""
+        self._policy = policy
+        self._report = report
+        self._end_file = Path()
+        self._read_at = -math.inf
+        self._signals: list[tuple[float, int]] | None = None
+        """While the supervisor ends the process: which signals are still to be sent, and when."""
+        self._regroups = False
+        self._told_taken = False
+
+    def launch(self, folder: Path, start: Callable[[Path], RankProcess]) -> None:
+        """Start a process. `start` gets the file in which that may say why it ends. Raises OSError."""
+        self._end_file = folder / f"rank{self.number}.end"
+        with contextlib.suppress(OSError):
+            self._end_file.unlink()
+        self._signals, self._regroups = None, False
+        self.process = start(self._end_file)
+        self._report(Kind.RESTARTED if self.restarts.count else Kind.STARTED, self.number, pid=self.process.pid)
+
+    def check(self, grace: float) -> None:
+        """Do what is due, except for a restart. `grace`: seconds between SIGTERM and SIGKILL."""
+        process, now = self.process, time.monotonic()
+        if self.taken_by and not self._told_taken and self.ended is None:
+            self._told_taken = True
+            self._report(Kind.REPLACED, self.number, pid=process.pid if process else None, detail=f"by {self.taken_by}")
+        if process is None:
+            if self.taken_by:
+                self.give_up(f"it runs under {self.taken_by}")
+        elif not self.has_ended(process):
+            self._read_files(process, now)
+            self._follow_findings(process, now, grace)
+            while self._signals and self._signals[0][0] <= now:
+                number = self._signals.pop(0)[1]
+                process.signal(number, group=number != signal.SIGTERM)
+        elif process.returncode == 0 and not self._regroups and not (self.taken_by and self._signals is not None):
+            self._end(Kind.FINISHED)
+            self._report(Kind.FINISHED, self.number, pid=process.pid, detail="" if self.joined else NEVER_JOINED)
+        else:
+            self.failed(*_exit_status(process), ran=now - process.started, ending=read_ending(self._end_file))
+
+    def _read_files(self, process: RankProcess, now: float) -> None:
+        if now - self._read_at >= _READ_FILES_EVERY:
+            self._read_at = now
+            tokens = process.tokens()
+            self.joined |= bool(tokens)
+            self.token = tokens[-1] if tokens and not read_ending(self._end_file).left else None
+
+    def _follow_findings(self, process: RankProcess, now: float, grace: float) -> None:
+        if self._signals is not None:
+            return
+        if (hang := self.hang) is not None and hang.token == self.token:
+            self._report(Kind.HUNG, self.number, pid=process.pid, detail=hang.reason)
+            if hang.pid == process.pid:
+                process.signal(STACK_SIGNAL)
+            else:
+                process.signal_descendant(hang.pid, STACK_SIGNAL)
+            self._signals = [(now, signal.SIGCONT), (now + _TIME_FOR_STACKS, signal.SIGKILL)]
+        elif self.taken_by and (self.superseded == self.token if self.token else not process.tokens()):
+            # It would replace the other launcher's process when it joins. Or it is replaced, and may not learn so.
+            self._terminate(now + _TIME_TO_FAIL * bool(self.token), grace)
+
+    def _terminate(self, at: float, grace: float) -> None:
+        self._signals = [(at, signal.SIGTERM), (at, signal.SIGCONT), (at + grace, signal.SIGKILL)]
+
+    def regroup(self, grace: float) -> None:
+        """End the process, and restart the rank however that ends or has ended: all ranks have to begin anew."""
+        if self.process is not None:
+            self._regroups = True
+            if self._signals is None:
+                self._terminate(time.monotonic() + _TIME_TO_FAIL, grace)
+        elif self.ended is Kind.FINISHED:
+            self.ended = None
+            self.failed(0, None)
+
+    def has_ended(self, process: RankProcess) -> bool:
+        """Whether the process has ended. The first time that it has, report it, and mark its members as dead.
+
+        A process that ended with code 0 is marked as well, because it may not have left the crew.
+        """
+        if process.poll() is None:
+            return False
+        if self.process is not process:
+            return True
+        self.process = self.token = None
+        code, number = _exit_status(process)
+        tokens = process.tokens()
+        self.joined |= bool(tokens)
+        detail = "" if tokens else NEVER_JOINED
+        self._report(Kind.EXITED, self.number, pid=process.pid, code=code, signal=number, detail=detail)
+        if self.marker is not None:
+            self.marker.mark(self.number, tokens)
+        process.forget()
+        return True
+
+    def failed(
+        self, code: int | None, number: int | None, *, ran: float = 0.0, ending: Ending | None = None, detail: str = ""
+    ) -> None:
+        """Plan the restart after a failure, or give the rank up."""
+        now, ending = time.monotonic(), ending or Ending()
+        exited = self.restarts.failed(code, number, ran, ending, now)
+        delay = None
+        if self.taken_by:
+            detail = f"it runs under {self.taken_by}"
+        elif ending.cause == REPLACED:  # a restart would replace the newer process in turn
+            detail = ending.error
+        # A rank that has never joined may have the wrong address.
+        elif in_vain := self.restarts.in_vain(ending.timeout if self.joined else 0.0, now):
+            detail = f"{in_vain}, last with {ending.error}"
+        else:
+            delay = self._policy.delay(exited)
+        if delay is None:
+            self._end(Kind.GAVE_UP, abandon=ending.cause != REPLACED)
+            self._report(Kind.GAVE_UP, self.number, code=code, signal=number, detail=detail)
+        else:
+            self.restart_at = time.monotonic() + delay.total_seconds()
+
+    def give_up(self, detail: str) -> None:
+        """Cancel the restart that the rank waits for, if it does."""
+        if self.restart_at is not None:
+            self.restart_at = None
+            self._end(Kind.GAVE_UP)
+            self._report(Kind.GAVE_UP, self.number, detail=detail)
+
+    def _end(self, how: Kind, *, abandon: bool = True) -> None:
+        """The rank has ended here for good. Unless it runs elsewhere, the others no longer wait for it."""
+        self.ended = how
+        if self.marker is not None and abandon and not self.taken_by:
+            self.marker.abandon(self.number)
+
+
+def _exit_status(process: RankProcess) -> tuple[int | None, int | None]:
+    assert process.returncode is not None
+    return (process.returncode, None) if process.returncode >= 0 else (None, -process.returncode)

@@ -1,0 +1,5 @@
+"""What the supervisor learns from the store, in the thread of `watcher`.
+
+`hangs` finds the processes that hang, `claims` keeps two launchers from running one rank, and `process_groups` restarts
+a script on plain torch.distributed as a whole.
+"""

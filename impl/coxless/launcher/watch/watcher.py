@@ -1,0 +1,128 @@
+"""The thread in which the supervisor reads the store. A store that hangs therefore does not delay the supervisor."""
+
+import contextlib
+import logging
+import threading
+import time
+from collections.abc import Callable, Iterable
+
+from coxless.errors import CoxlessError, StoreUnreachableError
+from coxless.launcher.dead_marks import connection_to
+from coxless.launcher.rank import Rank
+from coxless.launcher.watch.claims import Claims
+from coxless.launcher.watch.hangs import Hangs
+from coxless.launcher.watch.process_groups import ProcessGroups
+from coxless.protocol.operations import ConnectionBroken
+from coxless.stores.address import redacted
+from coxless.stores.connection import Connection
+from coxless.stores.outage import Outage
+from coxless.stores.torch_stores import CONNECT_TIMEOUT
+
+logger = logging.getLogger(__name__)
+
+_RANKS_A_SECOND = 64
+_LONGEST_INTERVAL = 5.0
+"""The store is read each second, and in a crew of more than _RANKS_A_SECOND less often, down to this interval (s)."""
+_BETWEEN_ROUNDS = 0.2
+"""The interval (s) while the ranks of a process group wait for each other."""
+_STORE_ERRORS = (ConnectionBroken, CoxlessError, RuntimeError, ValueError)
+
+
+class Watcher:
+    """Claims the ranks of a launcher, and then sets their findings until it is closed."""
+
+    def __init__(self, address: str, run_id: str, ranks: Iterable[Rank], world_size: int, join_timeout: float) -> None:
+        """Nothing is read yet. run_id "": the ranks will agree on one. `join_timeout` is in seconds."""
+        self._ranks = list(ranks)
+        self._address = address
+        self._interval = min(max(1.0, world_size / _RANKS_A_SECOND), _LONGEST_INTERVAL)
+        self.claims = Claims(self._ranks, run_id, self._interval)
+        self.groups = ProcessGroups(self._ranks, world_size, join_timeout)
+        self._hangs = Hangs(self._ranks)
+        self._wake = threading.Event()
+        self._farewell: Callable[[Connection], None] | None = None
+        self._thread: threading.Thread | None = None
+
+    def start(self, cancelled: Callable[[], bool]) -> None:
+        """Return when the ranks may be started, or soon after `cancelled` says so.
+
+        Raises:
+            CoxlessError: A rank runs elsewhere, or the store cannot be reached.
+        """
+        try:
+            # The ranks log an outage.
+            connection = connection_to(self._address, CONNECT_TIMEOUT, Outage(logging.DEBUG))
+            # The thread releases the claims, so it runs whatever happens here.
+            self._thread = threading.Thread(target=self._run, args=(connection,), name="coxless-watcher", daemon=True)
+            try:
+                self._prepare(connection, cancelled)
+            except BaseException:
+                self._farewell = self.claims.release
+                raise
+            finally:
+                self._thread.start()
+        except CoxlessError:
+            raise
+        except (ConnectionBroken, RuntimeError) as error:  # all errors of torch's stores
+            reason = str(error).partition("\n")[0] or "the connection broke"
+            raise StoreUnreachableError(
+                f"the store at {redacted(self._address)} failed before any rank was started, so start again: {reason}"
+            ) from None
+
+    def _prepare(self, connection: Connection, cancelled: Callable[[], bool]) -> None:
+        self.claims.take(connection, cancelled)
+        if cancelled():
+            self._farewell = self.claims.release
+            return
+        self.groups.begin(connection)
+        self.groups.look(connection)
+        while self.groups.broken is not None and not cancelled():
+            time.sleep(_BETWEEN_ROUNDS)
+            self.claims.look(connection)
+            self.groups.look(connection)
+
+    def hurry(self) -> None:
+        """Look at once."""
+        self._wake.set()
+
+    def close(self, *, stopped: bool, write: bool, patience: float = 2.0) -> None:
+        """End the thread.
+
+        Args:
+            stopped: The run was stopped, and has not ended by itself.
+            write: Whether the store stays, and has to be told.
+            patience: The most seconds to wait for the thread.
+        """
+
+        def farewell(connection: Connection) -> None:
+            if write:
+                self.groups.end(connection, stopped=stopped)
+                self.claims.release(connection)
+
+        self._farewell = self._farewell or farewell
+        self._wake.set()
+        if self._thread is not None:
+            self._thread.join(patience)
+
+    def _run(self, connection: Connection) -> None:
+        looked = time.monotonic()
+        while self._farewell is None:
+            self._wake.wait(self._interval if self.groups.broken is None else _BETWEEN_ROUNDS)
+            self._wake.clear()
+            if self._farewell is not None:
+                break
+            try:
+                if connection.broken:
+                    connection.reconnect(time.monotonic() + 1.0)
+                    looked = time.monotonic()
+                self.claims.look(connection)
+                self.groups.look(connection)
+                # Time in which the store or this process stood still is nobody's silence.
+                before, looked = looked, time.monotonic()
+                self._hangs.look(connection, min(looked - before, 2 * self._interval))
+            except _STORE_ERRORS as error:
+                logger.debug("the store cannot be watched: %s", error)
+        with contextlib.closing(connection), contextlib.suppress(*_STORE_ERRORS):
+            if connection.broken:
+                connection.reconnect(time.monotonic() + 0.5)
+            self._farewell(connection)

@@ -1,0 +1,129 @@
+"""What a rank tells the supervisor of `coxless run`, and what it has to know of other launchers.
+
+It writes to files that the supervisor has named: they can be read when the store cannot.
+"""
+
+import atexit
+import contextlib
+import faulthandler
+import functools
+import json
+import logging
+import os
+import signal
+import sys
+from pathlib import Path
+from typing import NamedTuple
+
+from coxless.errors import (
+    CollectiveError,
+    IncompleteSumError,
+    IterationTimeoutError,
+    StoreUnreachableError,
+    SupersededError,
+)
+from coxless.protocol.values import Member
+from coxless.protocol.variables import path_variable, variable
+from coxless.runtime.run_identity import prefix_of
+
+logger = logging.getLogger("coxless.runtime.crew")
+
+MEMBER_FILE = "COXLESS_MEMBER_FILE"
+END_FILE = "COXLESS_END_FILE"
+STACK_SIGNAL: int = signal.SIGRTMIN + 7 if hasattr(signal, "SIGRTMIN") else signal.SIGIO
+"""Makes a supervised rank print the stacks of its threads. SIGUSR1 and SIGUSR2 belong to the script."""
+
+OWN, OTHERS, REPLACED = "own", "others", "replaced"
+"""The causes of an end: the process itself, as far as is known; other ranks or the store; a newer process."""
+_CAUSED_BY_OTHERS = (IterationTimeoutError, StoreUnreachableError, IncompleteSumError, CollectiveError)
+_LONGEST_CHAIN = 10
+
+
+class Ending(NamedTuple):
+    """What a process has last said about why it may end."""
+
+    cause: str = OWN
+    error: str = ""
+    """The class and the message of the error."""
+    left: bool = False
+    """It is no member any more, so its silence means nothing."""
+    progressed: bool = False
+    """It has taken part in an update that counts."""
+    timeout: float = 0.0
+    """How long (s) one advance may take."""
+
+
+def cause_of(error: BaseException | None) -> tuple[str, str]:
+    """`cause` and `error` of an Ending. It looks through `raise … from` and through `sys.exit` in a handler."""
+    for _ in range(_LONGEST_CHAIN):
+        if error is None:
+            break
+        if isinstance(error, (SupersededError, *_CAUSED_BY_OTHERS)):
+            cause = REPLACED if isinstance(error, SupersededError) else OTHERS
+            return cause, f"{type(error).__name__}: {error}"[:500]
+        error = error.__context__ if isinstance(error, SystemExit) else error.__cause__
+    return OWN, ""
+
+
+def read_ending(path: Path) -> Ending:
+    """What the process has written. Nothing, or anything else, says that the cause is its own."""
+    try:
+        ending = Ending(**json.loads(path.read_bytes()))
+    except (OSError, ValueError, TypeError, RecursionError):
+        return Ending()
+    return ending if list(map(type, ending)) == list(map(type, Ending())) else Ending()
+
+
+def tell_ending(ending: Ending) -> None:
+    """Replace what the supervisor was told before, if there is a supervisor."""
+    if path := path_variable(END_FILE, os.environ):
+        with contextlib.suppress(OSError):  # then the failure counts as this rank's own
+            partial = Path(f"{path}.{os.getpid()}")
+            partial.write_text(json.dumps(ending._asdict()), encoding="ascii")
+            partial.replace(path)
+
+
+def tell_member(run_id: str, member: Member) -> None:
+    """Tell the supervisor which member this process is, if there is a supervisor."""
+    if path := path_variable(MEMBER_FILE, os.environ):
+        try:
+            with open(path, "a", encoding="ascii") as file:
+                file.write(f"{prefix_of(run_id)}{member}\n")
+        except OSError as error:  # not fatal: if this process dies, the others wait for the heartbeat timeout
+            logger.warning("the supervisor cannot be told that this process is %s: %s", member, error)
+    tell_ending(Ending())
+
+
+def meet_launcher() -> None:
+    """Prepare this process for its launcher. Only the first call under each launcher does anything."""
+    if path_variable(END_FILE, os.environ):
+        _expect_supervisor()
+    elif (
+        variable("TORCHELASTIC_RUN_ID", os.environ)
+        and not path_variable(MEMBER_FILE, os.environ)
+        and variable("LOCAL_RANK", os.environ) == "0"
+    ):
+        _warn_of_torchrun()
+
+
+@functools.cache
+def _expect_supervisor() -> None:
+    # faulthandler needs no GIL, and no Python code has to run.
+    faulthandler.register(STACK_SIGNAL, file=2, all_threads=True)
+    atexit.register(_tell_uncaught_error, os.getpid())
+
+
+def _tell_uncaught_error(pid: int) -> None:
+    error, path = getattr(sys, "last_value", None), path_variable(END_FILE, os.environ)
+    if error is not None and path and os.getpid() == pid:
+        cause, text = cause_of(error)
+        tell_ending(read_ending(Path(path))._replace(cause=cause, error=text))
+
+
+@functools.cache
+def _warn_of_torchrun() -> None:
+    logger.warning(
+        "under torchrun this job does not survive the death of a rank: torchrun then ends the other ranks of that "
+        "machine, with --max-restarts those of all machines, and their state is lost. All ranks end with the machine "
+        "that has the rendezvous store. Start the job with 'coxless run', which takes torchrun's flags"
+    )
