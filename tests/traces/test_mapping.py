@@ -10,8 +10,9 @@ import coxless.protocol
 import coxless_model.spec.environment
 import coxless_model.spec.hardened
 import coxless_model.spec.recovery
+import coxless_model.spec.sickness
 from coxless.protocol import operations
-from coxless_model.spec.environment import STALE, hardened
+from coxless_model.spec.environment import GRAY, STALE, hardened
 from coxless_traces import mapping
 from coxless_traces.replay.walks import ONE_OF_EACH, walk
 
@@ -43,6 +44,9 @@ def model_steps() -> set[str]:
     for call in calls(Path(coxless_model.spec.environment.__file__)):
         if isinstance(call.func, ast.Name) and call.func.id == "Action":
             steps |= names_in(call, 1)
+    for call in calls(Path(coxless_model.spec.sickness.__file__)):
+        if isinstance(call.func, ast.Name) and call.func.id == "Event":
+            steps |= names_in(call, 0)
     return steps | {"restart", "second_process"}  # these two are chosen by a condition outside the Action call
 
 
@@ -75,6 +79,8 @@ def test_every_step_of_the_implementation_is_in_the_table() -> None:
 def test_random_walks_meet_no_step_and_no_note_that_the_table_lacks() -> None:
     everything = hardened(2, 2, missing=(), **ONE_OF_EACH, clock_skews=1, **dict.fromkeys(STALE, 1))
     met = [action for seed in range(150) for _, action, _ in walk(everything, seed, 150)]
+    gray = hardened(2, 3, missing=(), **dict.fromkeys(GRAY, 1))
+    met += [action for seed in range(30) for _, action, _ in walk(gray, seed, 100)]
     assert {action.name for action in met} <= TABLE
     notes = frozenset().union(*(mapping.variants(action.note) for action in met))
     assert notes == set(mapping.VARIANTS) - {""}

@@ -99,13 +99,30 @@ ENVIRONMENT = (
         "the layer in front of the store remembers the present value for one process (stale_store.py)",
     ),
     Row("lose_store", "", "the store is empty; the next operation with a reply gets ConnectionBroken"),
+    Row("hang", "", "the loop has not called the crew for `timeout`; its heartbeats go on (evictions.is_hung)"),
+    Row("wake_up", "", "the loop goes on, and votes"),
+    Row("restart_hung", "", "the supervisor has read the eviction; as crash and restart"),
+    Row("cut_link", "", "the probes between two ranks fail, and their reports name a culprit (culprits.culprits)"),
+    Row("heal_link", "", "the probes pass again"),
+    Row("step_aside", "", "the culprit writes its own eviction, and does not vote (health.Monitor)"),
+    Row("blame_itself", "", "the same by another rank: it has read other reports, or has errors of its own"),
+    Row("vote_after_all", "", "the others have not gone on within a heartbeat timeout, so it is about to vote"),
+    Row("end_quarantine", "", "it was left behind, and its probes pass (health.Quarantine); it is about to vote"),
 )
+OUTSIDE_THE_PROTOCOL = frozenset(
+    {"go_stale", "hang", "wake_up", "cut_link", "heal_link"}
+    | {"step_aside", "blame_itself", "vote_after_all", "end_quarantine"}
+)
+"""The actions that change no key of the protocol, and nothing that a generator knows."""
 
 VARIANTS = {
     "": "the operation works",
     "patience ran out": "the wait or the barrier ends with False",
     "wrong suspicion": "the member is alive but is suspected",
     "the step failed": "the vote is f, or j without the model state",
+    "link down": "the step had to fail, because of a cut link or because the rank has stepped aside",
+    "evicted": "the member beats, but hangs or has stepped aside; evictions.may_evict has to agree",
+    "early": "it votes although the others could have gone on without it",
     "reply lost": "the operation is performed; then ConnectionBroken is thrown into the generator",
     "not applied": (
         "the operation is not performed; ConnectionBroken is thrown, after set and append at the next operation that "
@@ -127,6 +144,9 @@ An action may have several notes, separated by commas.
 
 OF_A_STALE_STORE = frozenset({"fall_behind", "stale", "behind"})
 """The steps and notes that occur only if the store may answer with old values."""
+
+OF_GRAY_FAILURES = OUTSIDE_THE_PROTOCOL - {"go_stale"} | {"restart_hung", "link down", "evicted", "early"}
+"""Those that occur only with a budget for hangs, link faults or wrong blames."""
 
 AT = {"recover": "read_register", "count_in": "arrive", "await_barrier": "arrive"}
 """Names for the position of a model process that are no step names, with the step that the process takes next."""

@@ -31,6 +31,9 @@ FAULT_HELP = {
     "spared_wakes": "The winner does not wake ranks that wait.",
     "stale_reads": "A read returns any earlier value.",
     "monotonic_stale_reads": "A read returns an earlier value, not older than the last reply.",
+    "hangs": "A training loop stops, and its heartbeats go on.",
+    "link_faults": "Two ranks cannot reach each other.",
+    "wrong_blames": "A rank steps aside that is not the culprit of a cut link.",
     "skews": "A live rank looks stale to one reader (drawn only).",
 }
 

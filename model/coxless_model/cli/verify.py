@@ -26,11 +26,12 @@ from coxless_model.checker.search import explore
 from coxless_model.cli.values import Name, Real
 from coxless_model.runs import stale_read_runs as stale
 from coxless_model.runs.mutant_runs import check_mutant
-from coxless_model.spec.environment import Hardened, hardened
+from coxless_model.spec.environment import GRAY, Hardened, hardened
 from coxless_model.spec.mutants import EQUIVALENT, MUTANTS, Mutant
 from coxless_model.spec.two_phase_commit import TwoPhaseCommit
 
 SAFETY, FAIR = "S1-S8, L2's core, L3, deadlock", "L1, L2"
+SAFETY_OF_EVICTIONS = "S1-S9, L2's core, L3, L4, deadlock"
 
 
 class Job(NamedTuple):
@@ -112,6 +113,14 @@ JOBS: tuple[Job, ...] = (
     Job(2, 2, {"monotonic_stale_reads": 1, **ONE_OF_MANY}),
     Job(2, 2, {"monotonic_stale_reads": 1, "store_losses": 1, "crashes": 1, "restarts": 1}),
     Job(2, 2, {"monotonic_stale_reads": 1, "second_processes": 1, "suspicions": 1}),
+    Job(2, 3, {"hangs": 2, "failed_votes": 1}),
+    Job(2, 3, {"hangs": 1, "join_timeouts": 1}),
+    Job(2, 3, {"hangs": 1, "suspicions": 1, "lost_replies": 1}),
+    Job(2, 3, {"hangs": 1, "link_faults": 1}),
+    Job(2, 3, {"link_faults": 1, "wrong_blames": 1}),
+    Job(2, 4, {"link_faults": 1}),
+    Job(2, 2, {"hangs": 1, "link_faults": 1, "store_losses": 1}),
+    Job(3, 2, {"hangs": 1}),
     Job(2, 2, {"crashes": 1, "restarts": 1, "join_timeouts": 3}, kind="liveness"),
     Job(2, 2, {"suspicions": 1}, kind="liveness"),
     Job(2, 2, {"spared_wakes": 2, "crashes": 1, "join_timeouts": 2}, kind="liveness"),
@@ -122,6 +131,9 @@ JOBS: tuple[Job, ...] = (
     Job(2, 2, {"monotonic_stale_reads": 1, "suspicions": 1}, kind="liveness"),
     Job(2, 2, {"monotonic_stale_reads": 1, "lost_replies": 1}, kind="liveness"),
     Job(2, 2, {"monotonic_stale_reads": 1, "crashes": 1, "join_timeouts": 2}, kind="liveness"),
+    Job(2, 3, {"hangs": 1, "join_timeouts": 1}, kind="liveness"),
+    Job(2, 3, {"link_faults": 1}, kind="liveness"),
+    Job(2, 2, {"link_faults": 1, "wrong_blames": 1}, kind="liveness"),
     *(Job(number, 1, kind="two-phase commit", symmetry=False) for number in (3, 5, 7)),
     Job(5, 1, kind="two-phase commit"),
     *(Job(each.ranks, each.iterations, each.budgets, kind="stale", guard=each.name) for each in stale.BROKEN),
@@ -166,6 +178,8 @@ def searched(job: Job, limits: Limits) -> Row:
     if verdict is Verdict.HOLDS and missed:
         verdict, remark = Verdict.VIOLATED, f"never reached: {', '.join(missed)}"
     properties = SAFETY if job.kind == "safety" else "consistency, deadlock"
+    if not job.budgets.keys().isdisjoint(GRAY):
+        properties = SAFETY_OF_EVICTIONS
     return Row(
         job, properties, verdict, remark, result.states, result.transitions, result.depth, result.seconds, result.memory
     )

@@ -60,6 +60,15 @@ EVENTS: Mapping[str, str] = {
     "mark_dead": "A supervisor has seen the process end, and says so. That is faster than a timeout.",
     "lose_store": "Everything in the store is lost. The ranks have to put together what they know.",
     "join_timeout": "The rank has waited long enough for others. It may now begin with those who are there.",
+    "hang": "The training loop stands still. Its heartbeats go on, so the rank does not look dead.",
+    "wake_up": "The loop goes on. If the rank was evicted meanwhile, it will find out, and join again.",
+    "restart_hung": "The supervisor has read that its rank was evicted. It kills the process, and starts a new one.",
+    "cut_link": "Two ranks cannot reach each other. Every step in which both take part fails.",
+    "heal_link": "The two ranks reach each other again.",
+    "step_aside": "The reports blame this rank for the cut link. It does not vote, so the others go on without it.",
+    "blame_itself": "The rank steps aside, though no cut link is its fault. That costs time, and nothing else.",
+    "vote_after_all": "The others have not gone on without this rank, so it stops waiting for that.",
+    "end_quarantine": "The rank was left behind, and reaches the others. It may join again.",
 }
 """What happens to a process or to the store, in both protocols."""
 NOTES: Mapping[str, str] = {
@@ -70,6 +79,9 @@ NOTES: Mapping[str, str] = {
     "patience ran out": "The rank has waited for long enough, and looks who is missing.",
     "the step failed": "The training step of this rank failed, so the update must not count for anybody.",
     "wrong suspicion": "The rank is taken for dead, but it lives. It will find out, and join again.",
+    "evicted": "The rank beats, but it hangs or has stepped aside. The others go on without it.",
+    "link down": "The step had to fail: a link is cut, or this rank has stepped aside.",
+    "early": "The rank stops waiting to be left behind, though the others could have gone on without it.",
     "clock skew": "The clocks of the two hosts differ, so a live rank looks dead.",
     "spared": "Nobody can be waiting, so the winner saves itself the call.",
     "stale": "The store answered with something that is no longer true.",
@@ -80,7 +92,7 @@ NOTES: Mapping[str, str] = {
 
 def meaning(system: System, action: Action) -> str:
     """What the step is for, or what went wrong in it."""
-    for note in action.note.split(", "):
+    for note in action.note.replace("the step failed, link down", "link down").split(", "):
         if note in NOTES:
             return NOTES[note]
     return EVENTS.get(action.name) or (DRAWN if isinstance(system, Drawn) else HARDENED)[action.name]

@@ -12,6 +12,7 @@ from coxless_model.pictures.words import key, operation, reply, shortened
 from coxless_model.runs.itf import Deviation, TraceFile, execute
 from coxless_model.spec.drawn import Drawn
 from coxless_model.spec.environment import Hardened
+from coxless_model.spec.sickness import Cut
 from coxless_model.spec.store import REPLYLESS
 
 MOST_RANKS = 16
@@ -124,10 +125,18 @@ EVENTS: Mapping[str, str] = {
     "mark_dead": "its supervisor reports it dead",
     "lose_store": "dies, and comes back empty",
     "join_timeout": "the join timeout passes",
+    "hang": "hangs, and goes on beating",
+    "wake_up": "wakes up",
+    "restart_hung": "is killed by its supervisor, and started again",
+    "step_aside": "steps aside",
+    "blame_itself": "steps aside, though it is not the culprit",
+    "vote_after_all": "stops waiting to be left behind",
+    "end_quarantine": "leaves its quarantine",
 }
 FAULTS: Mapping[str, str] = {
     "the step failed": "its training step failed",
     "wrong suspicion": "wrong: it is alive",
+    "evicted": "evicted: it is alive",
     "clock skew": "wrong: the clocks differ",
     "stale": "this answer is old",
     "behind": "this answer is old",
@@ -138,6 +147,9 @@ LOST = ("connection lost", "not delivered", "not applied")
 
 def step(lane: int, before: State, action: Action, after: State) -> Step:
     """What there is to draw of one action."""
+    if isinstance(action.result, Cut):
+        what = "is cut" if action.name == "cut_link" else "heals"
+        return Step(lane, f"the link of rank {action.result.culprit} to rank {action.result.other} {what}")
     if action.name in EVENTS:
         return Step(
             lane,

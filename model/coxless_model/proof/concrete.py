@@ -71,9 +71,16 @@ def follow(seen: Seen, action: Action, after: ModelState) -> Seen:
     return Seen(after, decided, counted, looks)
 
 
+NOBODYS_STEP = (
+    *("restart", "second_process", "go_stale", "mark_dead"),
+    *("hang", "wake_up", "step_aside", "blame_itself", "vote_after_all", "end_quarantine"),
+)
+"""These must change nothing that the proof has. To it, a sick member is slow, and its eviction is a suspicion."""
+
+
 def process_of(state: ModelState, action: Action) -> Process | None:
     """The process that takes the step; None if no process takes it."""
-    if action.rank < 0 or action.name in ("restart", "second_process", "go_stale", "mark_dead"):
+    if action.rank < 0 or action.name in NOBODYS_STEP:
         return None
     found: Process = state.ranks[action.rank].processes[1 if "second process" in action.note else 0]
     return found

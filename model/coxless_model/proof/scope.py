@@ -9,6 +9,10 @@ OUTSIDE: dict[str, str] = {
         "The proof says that nothing wrong happens, not that something happens. It shows of L2 that no decision "
         "overlooks a joiner that has raised attention. The search checks within bounds that every fair run goes on."
     ),
+    "whom an eviction removes (S9, L4)": (
+        "To the proof an eviction is a suspicion, and it allows any suspicion: so S1 to S8 hold with evictions. That "
+        "the last holder stays, and that a cut link fails only one iteration, is checked within bounds."
+    ),
     "a store that stays small (L3)": (
         "The proof shows that no key is deleted too early. That each is deleted at some time is checked within bounds."
     ),

@@ -51,9 +51,12 @@ _SINCE_2 = _SINCE_1 | _shapes("processes highest floors gone truths", "went hold
 SHAPES = {1: _SINCE_1 | _shapes("processes highest floors gone"), 2: _SINCE_2, 3: _SINCE_2}
 """The records of each version. Released versions never change."""
 
-UNLESS_USUAL = frozenset({"stale_reads", "monotonic_stale_reads", "past", "kept"})
-"""Fields that are left out while they have their defaults: a trace of a store that never answers with the past does not
-speak of it.
+UNLESS_USUAL = frozenset(
+    {"stale_reads", "monotonic_stale_reads", "past", "kept"}
+    | {"hangs", "link_faults", "wrong_blames", "sickness", "evicted"}
+)
+"""Fields that are left out while they have their defaults: a trace without stale reads or gray failures does not speak
+of them.
 """
 
 

@@ -77,7 +77,7 @@ def trace_file(
     loop: int | None = None,
 ) -> TraceFile:
     """The trace of a system as a file's content."""
-    states = tuple(map(encode_state, trace.states))
+    states = tuple(encode_state(state, system) for state in trace.states)
     actions = tuple(map(encode_action, trace.actions))
     return TraceFile(title, prose, configuration(system), broken, wrong, tuple(states[0]), states, actions, loop)
 
@@ -128,9 +128,11 @@ def decode(value: Any) -> Any:
     raise ValueError(f"{json.dumps(value)[:60]} is not a value")
 
 
-def encode_state(state: State) -> dict[str, Any]:
-    """The shared part's fields and the ranks, each as a variable."""
+def encode_state(state: State, system: System | None = None) -> dict[str, Any]:
+    """The shared part's fields and the ranks, each as a variable. All states of a system have the same variables."""
     shared = encode(state.shared)
+    if isinstance(system, Hardened) and system.gray:
+        shared["sickness"] = encode(state.shared.sickness)
     variables = shared if hasattr(state.shared, "_fields") else {"shared": shared}
     return {**variables, "ranks": encode(state.ranks)}
 
@@ -329,7 +331,7 @@ def execute(system: System, trace: TraceFile, version: int = formats.VERSION) ->
 
     def differing(recorded: Mapping[str, Any]) -> str:
         """How the latest state differs from the recorded one."""
-        found = encode_state(states[-1])
+        found = encode_state(states[-1], system)
         if found != recorded:
             found = formats.restricted(found, shapes)
         if version < formats.VERSION and isinstance(system, Hardened):

@@ -10,6 +10,8 @@ The model has no single heartbeats. `read_heartbeat` gets its reply from what th
 - dead: a supervisor has marked it as dead.
 - left: it left on purpose.
 - silent: none of these.
+
+A member that is alive is also taken for silent if it is evicted: sickness.py says when.
 """
 
 from collections.abc import Hashable, Iterable, Iterator
@@ -17,6 +19,7 @@ from typing import Any, NamedTuple
 
 from coxless_model.checker.collapse import Component, KeyedField, Layout
 from coxless_model.checker.system import ENVIRONMENT, Action, Goal, Invariant, Situation, State, Step, StepKind
+from coxless_model.spec import sickness as sick
 from coxless_model.spec.ghost import (
     Ghost,
     GroundTruth,
@@ -25,6 +28,7 @@ from coxless_model.spec.ghost import (
     broke,
     contradictions,
     entered,
+    evicted,
     forgotten,
     founded_early,
     given_up,
@@ -35,9 +39,8 @@ from coxless_model.spec.ghost import (
     with_violations,
 )
 from coxless_model.spec.process import BROKEN, RUN_OVER, Move, Process, Setting, start
-from coxless_model.spec.properties import INVARIANTS, goals, leak, present
+from coxless_model.spec.properties import INVARIANTS, OF_EVICTIONS, expected, goals, leak, present, situations
 from coxless_model.spec.recovery import disconnected
-from coxless_model.spec.situations import expected, situations
 from coxless_model.spec.stale_reads import (
     once_held,
     remembering,
@@ -86,10 +89,18 @@ class Budgets(NamedTuple):
     """A read, or a wait, is answered as it would have been at any earlier time."""
     monotonic_stale_reads: int = 0
     """It is answered as it would have been at an earlier time, but not before the last reply that this process had."""
+    hangs: int = 0
+    """The loop of a member stops, and its heartbeats go on."""
+    link_faults: int = 0
+    """Two ranks cannot reach each other, though both reach the store."""
+    wrong_blames: int = 0
+    """A member steps aside that is not the culprit of a cut link: it has read other reports, or its own step fails."""
 
 
 STALE = ("stale_reads", "monotonic_stale_reads")
 """The budgets for stale reads. Recordings and random walks have none."""
+GRAY = ("hangs", "link_faults", "wrong_blames")
+"""The budgets for gray failures. A recording has none: there, an eviction is a wrong suspicion."""
 
 
 class Shared(NamedTuple):
@@ -100,6 +111,7 @@ class Shared(NamedTuple):
     ghost: Ghost
     leaked: tuple[Key, ...] = ()
     """The keys that may stay behind because a fault destroyed the intention to delete them."""
+    sickness: sick.Sickness = sick.HEALTHY
 
 
 class Rank(NamedTuple):
@@ -158,8 +170,13 @@ class Hardened(NamedTuple):
     """Continue after the store-loss clause is violated, where the protocol guarantees nothing."""
 
     @property
+    def gray(self) -> bool:
+        """Whether gray failures may happen."""
+        return bool(self.budgets.hangs or self.budgets.link_faults or self.budgets.wrong_blames)
+
+    @property
     def invariants(self) -> tuple[Invariant, ...]:
-        return INVARIANTS
+        return (*INVARIANTS, *OF_EVICTIONS) if self.gray else INVARIANTS
 
     @property
     def situations(self) -> tuple[Situation, ...]:
@@ -195,6 +212,7 @@ class Hardened(NamedTuple):
             *budgets,
             *(self._for_store_losses() if self.budgets.store_losses else ()),
             *((Component("store.past", 24),) if self.budgets.stale_reads else ()),
+            *((Component("sickness", 16), Component("ghost.evicted", 10)) if self.gray else ()),
             KeyedField("store.entries", room),
         )
 
@@ -213,7 +231,8 @@ class Hardened(NamedTuple):
 
     @property
     def step_kinds(self) -> tuple[StepKind, ...]:
-        return (self._protocol_steps, self._events)
+        usual = (self._protocol_steps, self._events)
+        return (*usual, self._sick_events) if self.gray else usual
 
     def local_steps(self, rank: int, shared: Shared, local: Rank) -> Iterator[Step]:
         for kind in self.step_kinds:
@@ -225,11 +244,46 @@ class Hardened(NamedTuple):
         for i, p in enumerate(local.processes):
             if p.at == "done" and p.conn == shared.store.instance:
                 continue
-            for move in moves(self.setting, rank, p):
+            for move, given in self._moves(rank, shared, p):
                 truth = voted(local.truths[i], p, move)
-                for action, after, q in outcomes(self.setting, rank, shared, p, move, truth):
+                for action, after, q in outcomes(self.setting, rank, given, p, move, truth):
                     note = ", ".join(filter(None, (action.note, "second process" if i else "")))
                     yield Step(action._replace(note=note), *self.followed(after, local, i, q, action, truth))
+
+    def _moves(self, rank: int, shared: Shared, p: Process) -> Iterator[tuple[Move, Shared]]:
+        """The moves that gray failures leave to the process, each with the shared part in which it is made."""
+        for move in moves(self.setting, rank, p):
+            if not self.gray or move.name == "clean_up" or not sick.is_training(p):
+                yield move, shared
+            elif sick.abstains(self.setting, shared.sickness, p):
+                continue
+            elif not sick.must_fail(shared.sickness, p):
+                yield move, shared
+            elif move.cost == "failed_votes":
+                ghost = with_violations(shared.ghost, *sick.failing_again(shared.sickness, p))
+                given = shared._replace(sickness=sick.failed(shared.sickness, p), ghost=ghost)
+                yield move._replace(note=joined(move.note, sick.LINK_DOWN)), given
+
+    def _sick_events(self, rank: int, shared: Shared, local: Rank) -> Iterator[Step]:
+        """A member hangs or steps aside, and what ends that."""
+        if shared.ghost.void and not self.beyond:
+            return
+        for i, p in enumerate(local.processes):
+            if not sick.is_training(p) or len(p.queue) > self.setting.lag:
+                continue
+            events = sick.member_events(
+                self.setting, shared.sickness, shared.ghost, p, lambda member: pulse(shared, member) == "alive"
+            )
+            for name, after, cost, note in events:
+                if (paid := spend(shared, cost)) is not None:
+                    action = Action(rank, name, None, None, joined(note, "second process" if i else ""))
+                    yield Step(action, paid._replace(sickness=after), local)
+        match local.processes:
+            case (p,) if p.at not in RUN_OVER and sick.may_be_killed(self.setting, shared.sickness, p):
+                ended = self._ended(shared, p, "fading")
+                ended = ended._replace(ghost=with_violations(ended.ghost, *sick.killing(shared.ghost, p)))
+                replaced = with_another(with_process(local, 0, None, GroundTruth()), start(shared.store.instance))
+                yield Step(Action(rank, "restart_hung", None, None), ended, replaced)
 
     def _events(self, rank: int, shared: Shared, local: Rank) -> Iterator[Step]:
         """The events that happen to the rank: a crash, a leave, a start."""
@@ -278,6 +332,8 @@ class Hardened(NamedTuple):
     def _ended(self, shared: Shared, p: Process, status: str) -> Shared:
         """The process has ended. `status` is the state of its heartbeat from now on."""
         shared = leaking(with_pulse(shared, p.me, status), leak(p, shared.store))
+        if self.gray:
+            shared = shared._replace(sickness=shared.sickness.without(p.me))
         return shared._replace(ghost=given_up(shared.ghost, p.me))
 
     def followed(
@@ -319,6 +375,8 @@ class Hardened(NamedTuple):
         if after.record is not None and before.record is not None:
             ghost = entered(shared.ghost, before, after, local.floors[i])
             shared = shared if ghost is shared.ghost else shared._replace(ghost=ghost)
+            if self.gray and after.member and after.k != before.k:
+                shared = shared._replace(sickness=sick.entering(self.setting, shared.sickness, after))
         return shared, with_process(local, i, after, truth_after(truth, before, after, action, told))
 
     def _starts(self, rank: int, shared: Shared, local: Rank) -> Iterator[Step]:
@@ -343,10 +401,14 @@ class Hardened(NamedTuple):
                     yield Action(member.rank, "mark_dead", op, None), with_pulse(marked, member, "dead")
         gone = spend(shared, "store_losses")
         if gone is not None:
+            gone = gone._replace(sickness=shared.sickness._replace(reported=(), declared=()))
             yield (
                 Action(ENVIRONMENT, "lose_store", None, None),
                 gone._replace(store=lost(shared.store), ghost=forgotten(shared.ghost), leaked=()),
             )
+        for cut, event in sick.link_events(self.setting, shared.sickness) if self.budgets.link_faults else ():
+            if (paid := spend(shared, event.cost)) is not None:
+                yield Action(ENVIRONMENT, event.name, None, cut), paid._replace(sickness=event.after)
 
     def permute_shared(self, shared: Shared, perm: Perm) -> Shared:
         entries = sorted(
@@ -357,6 +419,7 @@ class Hardened(NamedTuple):
             pulse=tuple(sorted((rename(member, perm), status) for member, status in shared.pulse)),
             ghost=rename(shared.ghost, perm),
             leaked=tuple(sorted(rename_key(key, perm) for key in shared.leaked)),
+            sickness=shared.sickness.renamed(perm) if self.gray else shared.sickness,
         )
 
     def permute_local(self, local: Rank, perm: Perm) -> Rank:
@@ -370,11 +433,14 @@ class Hardened(NamedTuple):
             rename_key(action.op[1], perm),
             *(rename(part, perm) for part in action.op[2:]),
         )
+        if isinstance(action.result, sick.Cut):
+            return action._replace(result=sick.Cut(*(perm[rank] for rank in action.result)))
         rank = action.rank if action.rank == ENVIRONMENT else perm[action.rank]
         return Action(rank, action.name, op, rename(action.result, perm), action.note)
 
     def fair(self, action: Action) -> Hashable | None:
-        if action.name in UNPROMISED or any(word in action.note for word in FAULTY):
+        note = action.note.replace(f"the step failed, {sick.LINK_DOWN}", "")  # the fault was the cut
+        if action.name in UNPROMISED or any(word in note for word in FAULTY):
             return None
         second = "second process" in action.note
         if action.name in ("clean_up", "join_timeout"):
@@ -384,8 +450,11 @@ class Hardened(NamedTuple):
         return (action.rank, second, "protocol")
 
 
-UNPROMISED = ("crash", "restart", "second_process", "leave", "mark_dead", "lose_store", "fall_behind")
-FAULTY = ("reply lost", "not applied", "wrong suspicion", "the step failed", "clock skew", "stale", "behind")
+UNPROMISED = (
+    *("crash", "restart", "second_process", "leave", "mark_dead", "lose_store", "fall_behind"),
+    *("hang", "wake_up", "restart_hung", "cut_link", "heal_link", "blame_itself"),
+)
+FAULTY = ("reply lost", "not applied", "wrong suspicion", "the step failed", "clock skew", "stale", "behind", "early")
 
 
 def with_another(local: Rank, new: Process) -> Rank:
@@ -453,7 +522,7 @@ def outcomes(
 
     `truth`: with what the move decides (`voted`).
     """
-    paid = spend(shared, move.cost)
+    paid = shared if sick.LINK_DOWN in move.note else spend(shared, move.cost)
     if paid is None:
         return
     name, op, note = move.name, move.op, move.note
@@ -510,6 +579,10 @@ def replies(
         yield there, shared, "" if there == THERE else "patience ran out"
     elif op[0] == "read" and op[1][0] == "heartbeat":
         status = pulse(shared, op[1][1])
+        if status == "alive" and (after := sick.evicting(setting, shared.sickness, p, op[1][1])) is not None:
+            ghost = evicted(heard(setting, shared.ghost, p, op, "silent"), p, op[1][1])
+            yield "silent", shared._replace(ghost=ghost, sickness=after), sick.EVICTED
+            return
         answer = beat(status)
         yield answer, shared._replace(ghost=heard(setting, shared.ghost, p, op, answer)), ""
         mistaken = spend(shared, "suspicions")

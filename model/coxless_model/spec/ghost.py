@@ -161,6 +161,8 @@ class Ghost(NamedTuple):
     """
     wrong: tuple["Violation", ...] = ()
     """The promises broken so far."""
+    evicted: tuple[Silence, ...] = ()
+    """Those of `silent` that are evictions."""
 
 
 def observe(
@@ -225,7 +227,7 @@ def set_to(
         if now.iteration <= ghost.decided:
             return back
         # A joiner has put back a decision that no member of it had learned of: it has happened after all.
-        return back._replace(decided=now.iteration, arrivals=(), promised=(), silent=())
+        return back._replace(decided=now.iteration, arrivals=(), promised=(), silent=(), evicted=())
     if was is None:
         return (
             with_violations(ghost, Violation("S2", f"iteration {now.iteration} came from nowhere"))
@@ -240,11 +242,19 @@ def heard(setting: Setting, ghost: Ghost, p: Process, op: Operation, answer: Any
     assert p.me is not None
     if op[1] == arrived_key(setting, p.k):
         kept = tuple(each for each in ghost.silent if each.by != p.me)
-        return ghost if kept == ghost.silent else ghost._replace(silent=kept)
+        if kept == ghost.silent:
+            return ghost
+        return ghost._replace(silent=kept, evicted=tuple(each for each in ghost.evicted if each in kept))
     if op[1][0] == "heartbeat" and answer != "beating":
         told = ghost._replace(silent=tuple(sorted({*ghost.silent, Silence(p.me, op[1][1])})))
         return given_up(told, op[1][1]) if ghost.adrift else told
     return ghost
+
+
+def evicted(ghost: Ghost, p: Process, member: Member) -> Ghost:
+    """The ghost after the process has taken the member for silent because of an eviction."""
+    assert p.me is not None
+    return ghost._replace(evicted=tuple(sorted({*ghost.evicted, Silence(p.me, member)})))
 
 
 def decision(
@@ -259,7 +269,7 @@ def decision(
     """The register went from `was` to `now`."""
     wrong = {*ghost.wrong, *_violations(setting, ghost, p, truth, was, now)}
     decided = max(ghost.decided, now.iteration)
-    ghost = ghost._replace(decided=decided, arrivals=(), promised=(), silent=(), wrong=tuple(sorted(wrong)))
+    ghost = ghost._replace(decided=decided, arrivals=(), promised=(), silent=(), evicted=(), wrong=tuple(sorted(wrong)))
     left = {*names(was.epoch.members)} - {*names(now.epoch.members)} if ghost.losing else set()
     living = [member for member in left if alive(member)]
     return ghost._replace(astray=tuple(sorted({*ghost.astray, *living}))) if living else ghost
@@ -306,6 +316,10 @@ def _violations(
         yield Violation(
             "S8", f"iteration {now.iteration - 1} {counts}, with the votes {','.join(sorted(votes)) or 'of nobody'}"
         )
+    for member, holds in was.epoch.members:
+        holder = holds or was.epoch.since < was.iteration
+        if holder and (p.me, member) in ghost.evicted and all(flags.get(other, "j") == "j" for other in listed):
+            yield Violation("S9", f"{{}} is evicted from {now.iteration}, and nobody else holds the state", member)
     for member in ghost.promised:
         if member not in listed and not any(newer(other, member) for other in listed):
             yield Violation("L2", "{} had raised attention to join, and was overlooked", member)
@@ -354,7 +368,9 @@ def forgotten(ghost: Ghost) -> Ghost:
 
     A decision that nobody had learned did not happen, and everyone must arrive again.
     """
-    ghost = ghost._replace(decided=ghost.learned, arrivals=(), promised=(), silent=(), adrift=ghost.learned > 0)
+    ghost = ghost._replace(
+        decided=ghost.learned, arrivals=(), promised=(), silent=(), evicted=(), adrift=ghost.learned > 0
+    )
     return ghost._replace(void=True) if ghost.adrift and ghost.astray else _claimed(ghost)
 
 

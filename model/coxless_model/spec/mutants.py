@@ -395,6 +395,49 @@ MUTANTS: tuple[Mutant, ...] = (
         "An update counts that nobody has.",
         "S8", 2, 1, {},
     ),
+    # --- Eviction ---
+    Mutant(
+        "evict_hung",
+        "wait for a member as long as it beats, though its loop hangs",
+        "One loop hangs, and all the others wait for ever.",
+        "L1", 2, 2, {"hangs": 1}, liveness=True,
+    ),
+    Mutant(
+        "evict_aside",
+        "wait for a member that has stepped aside",
+        "The culprit of a cut link offers to go, and the others wait for it all the same.",
+        "L1", 2, 2, {"link_faults": 1}, liveness=True,
+    ),
+    Mutant(
+        "holder_evicts",
+        "a rank without the model state evicts one that holds it",
+        "A rank that has just started throws out the only copy of the model.",
+        "S9", 2, 3, {"hangs": 1, "join_timeouts": 1},
+    ),
+    Mutant(
+        "void_eviction",
+        "the supervisor acts on an eviction although the member has taken part in a later iteration",
+        "A rank that has long recovered is killed, perhaps with the only copy of the model.",
+        "S9", 2, 2, {"hangs": 1},
+    ),
+    Mutant(
+        "step_aside",
+        "the culprit of a cut link votes like everybody else",
+        "It is listed again and again, and every step fails.",
+        "L4", 2, 3, {"link_faults": 1},
+    ),
+    Mutant(
+        "quarantine",
+        "a rank that was evicted joins again at once, though its link is still cut",
+        "Each time that it comes back, a step fails on all ranks.",
+        "L4", 2, 4, {"link_faults": 1},
+    ),
+    Mutant(
+        "vote_after_all",
+        "a member that has stepped aside never votes",
+        "The others cannot go on without it, and all wait for ever, even when the link has healed.",
+        "L1", 2, 2, {"link_faults": 1}, min_ranks=2, liveness=True,
+    ),
     # --- Clean-up ---
     Mutant(
         "spare_the_next",

@@ -102,7 +102,7 @@ OPENED = {
 
 
 def test_every_mutant_that_breaks_a_safety_property_without_a_store_loss_is_there() -> None:
-    unsafe = [each for each in MUTANTS if each.killed_by.startswith("S") and "store_losses" not in each.budgets]
+    unsafe = [each for each in MUTANTS if "S1" <= each.killed_by <= "S8" and "store_losses" not in each.budgets]
     assert {each.guard for each in unsafe} == OPENED.keys() - {"joiner_attention", "look_again"}
 
 

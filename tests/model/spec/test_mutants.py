@@ -12,7 +12,7 @@ from coxless_model.checker.search import explore
 from coxless_model.checker.system import violations
 from coxless_model.runs import itf
 from coxless_model.spec import hardened as hardened_steps
-from coxless_model.spec import process, recovery
+from coxless_model.spec import process, recovery, sickness
 from coxless_model.spec.environment import hardened
 from coxless_model.spec.mutants import EQUIVALENT, MUTANTS, Mutant, by_name, mutant
 from tests.model.runs.test_corpus import COMMITTED
@@ -57,7 +57,8 @@ def test_with_every_guard_the_same_bounds_hold(case: Case) -> None:
 
 def test_every_property_is_broken_by_some_mutant() -> None:
     """None of them is vacuous: for each there is a step less that breaks it."""
-    assert {which.killed_by for which in MUTANTS} >= {"S1", "S2", "S3", "S4", "S5", "S6", "S7", "S8", "L1", "L2", "L3"}
+    properties = {*(f"S{number}" for number in range(1, 10)), "L1", "L2", "L3", "L4"}
+    assert {which.killed_by for which in MUTANTS} >= properties
 
 
 @pytest.mark.slow
@@ -67,7 +68,8 @@ def test_an_equivalent_mutant_survives(which: Mutant) -> None:
 
 
 def test_every_guard_in_the_protocol_has_a_mutant_and_the_other_way_round() -> None:
-    source = "".join(Path(inspect.getfile(module)).read_text() for module in (hardened_steps, process, recovery))
+    modules = (hardened_steps, process, recovery, sickness)
+    source = "".join(Path(inspect.getfile(module)).read_text() for module in modules)
     quoted = set(re.findall(r'"(\w+)"', " ".join(re.findall(r"guards\(([^()]*)\)", source))))
     assert quoted == {each.guard for each in (*MUTANTS, *EQUIVALENT)}
 

@@ -84,6 +84,10 @@ return Phase.JOIN
 )
 
 MUTANTS = (
+    Mutant(
+        "holder_evicts",
+        (Edit("runtime.peers.evictions:may_evict", 'state.is_member and (state.flag != "j" or nobody_holds)', "True"),),
+    ),
     # --- The register ---
     mutant(
         "compare_set",
@@ -392,6 +396,12 @@ NONE_IN_THE_LIBRARY = {
         "this guard is in the caller: it trains only after join or advance has returned a decision that lists the rank"
     ),
     "end_of_run": "the library's protocol has no last iteration; the key `published:` says that the training is over",
+    "evict_hung": "this guard is in Evictions, by the clock; a replay asks only whether the rank may evict",
+    "evict_aside": "this guard is in Evictions, which reads the mark; a replay asks only whether the rank may evict",
+    "void_eviction": "this guard is in the supervisor, which a replay does not run",
+    "step_aside": "this guard is in health.Monitor, which a replay does not run",
+    "quarantine": "this guard is in health.Quarantine, which a replay does not run",
+    "vote_after_all": "this guard is in health.Monitor, which a replay does not run",
     "outrun": (
         "there is no difference to see: a rank that iteration k+2 lists only if it arrived at k+1 can be nowhere else "
         "(EQUIVALENT)"

@@ -66,8 +66,8 @@ def fuzz(context: click.Context, /, what: str, kind: str, address: str | None, o
     With a store as the target, the library takes each step as well, and has to do what the model does. A run that
     fails is shortened, written as a trace, and drawn.
 
-    Unless you say otherwise, there are 4 ranks and 6 iterations, and each fault may happen twice. A mutant has its own
-    bounds.
+    Unless you say otherwise, there are 4 ranks and 6 iterations, and each fault may happen twice, except for stale
+    reads, hangs, link faults and wrong blames. A mutant has its own bounds.
 
     Exit code: 0 no run failed, 1 one did, 2 wrong usage, or the store does not answer, 130 Ctrl-C.
     """

@@ -36,6 +36,10 @@ INVISIBLE = {
     "nonce": "the trace gives the nonces, so the library uses those that the mutant has drawn",
     "end_of_run": "the model says when the run is over; the replay does not ask what the library would do next",
     "patience": "the fault is that nothing happens after the last step; the library takes each step before it too",
+    "void_eviction": "the trace says when the supervisor kills a rank",
+    "step_aside": "the trace says when a rank steps aside",
+    "quarantine": "the trace says when a quarantine ends",
+    "vote_after_all": "the trace says when a rank that has stepped aside votes",
 }
 """The guards whose absence a replay cannot see, with the reason.
 

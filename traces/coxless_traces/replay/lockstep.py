@@ -16,14 +16,16 @@ from coxless.protocol import ConnectionBroken, Decision, Operation, RankState, a
 from coxless.protocol.operations import Delete, JoinTimedOut, Read, ReadHeartbeat, Wait
 from coxless.protocol.state import NOBODY, NOTHING
 from coxless.protocol.values import Flag, Listed, Member, Record
+from coxless.runtime.peers.evictions import may_evict
 from coxless_model.checker.system import ENVIRONMENT, Action, State, enabled
 from coxless_model.spec.environment import Hardened, Shared, outcomes
 from coxless_model.spec.ghost import GroundTruth
 from coxless_model.spec.process import Process
+from coxless_model.spec.sickness import EVICTED, At
 from coxless_model.spec.step_table import moves
 from coxless_model.spec.store import THERE
 from coxless_traces import translation
-from coxless_traces.mapping import AT, TRAINING, variants
+from coxless_traces.mapping import AT, OUTSIDE_THE_PROTOCOL, TRAINING, variants
 from coxless_traces.replay.stale_store import Layer
 from coxless_traces.replay.targets import Line, Target
 
@@ -231,7 +233,11 @@ class Lockstep:
             case "lose_store":
                 self.target.clear()
                 return []
-            case "go_stale":
+            case name if name in OUTSIDE_THE_PROTOCOL:
+                return []
+            case "restart_hung":
+                self.ranks[action.rank].pop().kill()
+                self.ranks[action.rank].append(self._start(action.rank))
                 return []
             case "mark_dead":
                 assert action.op is not None
@@ -301,6 +307,8 @@ class Lockstep:
             return [Difference("the operation", wanted, replica.operation)]
         if following is not None:
             self._draw(replica, following)
+        if differences := compare_eviction(shared, process, action, replica):
+            return differences
         notes = variants(action.note)
         reply: object = None
         if action.name == "await_barrier":
@@ -402,6 +410,18 @@ class Lockstep:
             for process, replica in zip(local.processes, self.ranks[rank], strict=True):
                 differences += compare_process(rank, process, replica)
         return differences
+
+
+def compare_eviction(shared: Shared, process: Process, action: Action, replica: Replica) -> list[Difference]:
+    """The trace says who hangs or has stepped aside. Whether this rank may evict it, the implementation says."""
+    notes = variants(action.note) - {"second process"}
+    if action.name != "read_heartbeat" or action.op is None or not notes <= {EVICTED}:
+        return []
+    member = action.op[1][1]
+    if member not in shared.sickness.hung and At(member, process.k) not in shared.sickness.declared:
+        return []
+    evicts = may_evict(replica.state)
+    return [] if evicts == (EVICTED in notes) else [Difference("whether it evicts", EVICTED in notes, evicts)]
 
 
 def compare_process(rank: int, process: Process, replica: Replica) -> list[Difference]:

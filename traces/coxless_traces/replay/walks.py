@@ -5,16 +5,16 @@ from collections.abc import Iterator
 from itertools import count
 
 from coxless_model.checker.system import Action, State, successors
-from coxless_model.spec.environment import STALE, Budgets, Hardened
+from coxless_model.spec.environment import GRAY, STALE, Budgets, Hardened
 from coxless_model.spec.step_table import moves
-from coxless_traces.mapping import ENVIRONMENT, OF_A_STALE_STORE, STEPS, VARIANTS, variants
+from coxless_traces.mapping import ENVIRONMENT, OF_A_STALE_STORE, OF_GRAY_FAILURES, STEPS, VARIANTS, variants
 from coxless_traces.replay.lockstep import Lockstep, reads_early
 from coxless_traces.replay.targets import Target
 
 Step = tuple[State, Action, State]
 
-ONE_OF_EACH = {name: 1 for name in Budgets._fields if name not in ("clock_skews", *STALE)}
-"""Each fault that the hardened protocol can notice may happen once. The store never answers with old values."""
+ONE_OF_EACH = {name: 1 for name in Budgets._fields if name not in ("clock_skews", *STALE, *GRAY)}
+"""Each fault that the hardened protocol can notice may happen once, except for stale reads and gray failures."""
 
 
 def replayable(before: State, action: Action) -> bool:
@@ -65,8 +65,8 @@ STEP_NAMES = tuple(row.step for row in STEPS)
 EVERYTHING = frozenset(
     (
         *STEP_NAMES,
-        *(row.step for row in ENVIRONMENT if row.step not in OF_A_STALE_STORE),
-        *(f"[{note}]" for note in VARIANTS if note and note not in OF_A_STALE_STORE),
+        *(row.step for row in ENVIRONMENT if row.step not in OF_A_STALE_STORE | OF_GRAY_FAILURES),
+        *(f"[{note}]" for note in VARIANTS if note and note not in OF_A_STALE_STORE | OF_GRAY_FAILURES),
         *(f"crash before {name}" for name in STEP_NAMES),
     )
 )

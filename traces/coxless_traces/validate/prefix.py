@@ -11,13 +11,13 @@ from typing import Any
 from coxless_model.checker.results import Trace
 from coxless_model.checker.system import Action, State, successors
 from coxless_model.runs import itf
-from coxless_model.spec.environment import STALE, Budgets, Hardened
+from coxless_model.spec.environment import GRAY, STALE, Budgets, Hardened
 from coxless_model.spec.process import RUN_OVER, Setting
 from coxless_model.spec.values import Member, Record
 from coxless_traces.validate.search import KEPT, Result
 
 ENOUGH = 1_000_000
-UNKNOWN = ("clock_skews", *STALE)
+UNKNOWN = ("clock_skews", *STALE, *GRAY)
 """Faults that the search never infers."""
 LARGEST = 100_000
 """The steps of a prefix times the square of its ranks: each state has each rank's list of members."""

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from coxless_model.checker.system import Action, State
-from coxless_model.spec.environment import STALE, Budgets, Hardened, Rank, Shared, outcomes, with_pulse
+from coxless_model.spec.environment import GRAY, STALE, Budgets, Hardened, Rank, Shared, outcomes, with_pulse
 from coxless_model.spec.ghost import GroundTruth, voted
 from coxless_model.spec.process import Move, Process, Setting
 from coxless_model.spec.step_table import STEPS
@@ -67,7 +67,7 @@ def run_of(recordings: list[Recording], seen_dead: list[int], losses: tuple[Item
     if not timed:
         seen_dead, losses = [FOREVER] * len(recordings), None
     setting = Setting(max(one.world_size for one in recordings), recordings[0].min_ranks, PLENTY, PLENTY)
-    budgets = Budgets(*(PLENTY for _ in Budgets._fields))._replace(lost_replies=0, **dict.fromkeys(STALE, 0))
+    budgets = Budgets(*(PLENTY for _ in Budgets._fields))._replace(lost_replies=0, **dict.fromkeys((*STALE, *GRAY), 0))
     threads = [thread for one in recordings for thread in (one.main, one.clean_up)]
     system = Hardened(setting, budgets, beyond=True)
     until = min(one.until for one in recordings)

@@ -133,7 +133,7 @@ def _events(action: Action) -> tuple[str, ...]:
     """What may have happened to the process in this transition, besides its own step."""
     if action.name in EVENTS:
         return (action.name, "end") if action.name == "take_incarnation" else (action.name,)
-    if action.name in ("crash", "leave"):
+    if action.name in ("crash", "leave", "restart_hung"):
         return ("end",)
     return ("end", "lose_connection") if any(word in action.note for word in BROKE) else ("end",)
 

@@ -21,7 +21,7 @@ NOT_COMPARED = {
 COMPARED = [
     each
     for each in MUTANTS
-    if each.killed_by.startswith("S") and "store_losses" not in each.budgets and each.guard not in NOT_COMPARED
+    if "S1" <= each.killed_by <= "S8" and "store_losses" not in each.budgets and each.guard not in NOT_COMPARED
 ]
 
 

@@ -1,0 +1,260 @@
+"""Gray failures: a member is alive and reaches the store, but the others cannot train with it.
+
+Its loop hangs, or the link between two ranks is cut. The answer to both is an *eviction*: a rank that waits at the
+barrier suspects the member although it beats. So the steps in hardened.py know nothing of this file. It says when such
+a suspicion happens, and what the sick member does meanwhile (docs/explanation/protocol.md, "Eviction").
+
+The model has no clock. `hang` is the moment at which a loop has been quiet for the timeout, and `cut_link` that at
+which the probes have shown a culprit. Before that, the member is only slow, or its step fails (`failed_votes`).
+"""
+
+from collections.abc import Callable, Iterator
+from typing import NamedTuple
+
+from coxless_model.spec.ghost import Ghost, Violation
+from coxless_model.spec.process import Process, Setting
+from coxless_model.spec.values import Member, Perm, names, rename
+
+EVICTED = "evicted"
+"""The note of a heartbeat that is read as silent because of an eviction."""
+LINK_DOWN = "link down"
+"""The note of a step that fails because of a cut link."""
+EARLY = "early"
+"""The note of a member that stops waiting for the others, although they could go on without it."""
+
+
+class Cut(NamedTuple):
+    """Two ranks that cannot reach each other. The reports in the store blame the first."""
+
+    culprit: int
+    other: int
+
+
+class At(NamedTuple):
+    member: Member
+    iteration: int
+
+
+class Sickness(NamedTuple):
+    hung: tuple[Member, ...] = ()
+    cuts: tuple[Cut, ...] = ()
+    aside: tuple[Member, ...] = ()
+    """They do not vote. Once the others have gone on, this is the quarantine."""
+    back: tuple[Member, ...] = ()
+    """They had stepped aside, and are about to vote that their step failed."""
+    reported: tuple[At, ...] = ()
+    """The evictions in the store that a waiter has written about a hung member. Supervisors act on them."""
+    declared: tuple[At, ...] = ()
+    """The evictions in the store that members have written about themselves. Waiters act on them."""
+    blamed: tuple[At, ...] = ()
+    """For L4: the iteration in which a culprit met its cut link."""
+
+    def idle(self, member: Member | None) -> bool:
+        """Whether its loop takes no step."""
+        return member in self.hung or member in self.aside
+
+    def blames(self, rank: int) -> bool:
+        return any(cut.culprit == rank for cut in self.cuts)
+
+    def without(self, member: Member | None) -> "Sickness":
+        """After the end of this member's process."""
+        return Sickness(
+            _minus(self.hung, member),
+            self.cuts,
+            _minus(self.aside, member),
+            _minus(self.back, member),
+            _not_of(self.reported, member),
+            _not_of(self.declared, member),
+            _not_of(self.blamed, member),
+        )
+
+    def renamed(self, perm: Perm) -> "Sickness":
+        cuts = sorted(Cut(perm[culprit], perm[other]) for culprit, other in self.cuts)
+        found: Sickness = rename(self._replace(cuts=()), perm)
+        return found._replace(cuts=tuple(cuts))
+
+
+HEALTHY = Sickness()
+
+
+class Event(NamedTuple):
+    """Something that happens to a member or a link. It uses no key of the protocol."""
+
+    name: str
+    after: Sickness
+    cost: str = ""
+    """The budget that pays for it, if it is a fault."""
+    note: str = ""
+
+
+def _plus(members: tuple[Member, ...], member: Member) -> tuple[Member, ...]:
+    return tuple(sorted({*members, member}))
+
+
+def _minus(members: tuple[Member, ...], member: Member | None) -> tuple[Member, ...]:
+    return tuple(other for other in members if other != member)
+
+
+def _not_of(entries: tuple[At, ...], member: Member | None) -> tuple[At, ...]:
+    return tuple(entry for entry in entries if entry.member != member)
+
+
+def _setting(entries: tuple[At, ...], entry: At) -> tuple[At, ...]:
+    """Each rank has one key, so an entry replaces the one before."""
+    return tuple(sorted((*_not_of(entries, entry.member), entry)))
+
+
+def is_training(p: Process) -> bool:
+    return p.member and p.at == "arrive"
+
+
+def known_holders(p: Process) -> tuple[Member, ...]:
+    """Who holds the state by the record of the process. A kept epoch says that of all its members (S7)."""
+    assert p.record is not None
+    return tuple(member for member, holds in p.members or () if holds or p.record.epoch.since < p.k)
+
+
+# --- The waiter -------------------------------------------------------------------------------------------------------
+
+
+def may_evict(p: Process) -> bool:
+    """It is a member, and holds the state unless nobody did when the iteration began."""
+    return p.member and (p.flag != "j" or not known_holders(p))
+
+
+def evicting(setting: Setting, sickness: Sickness, p: Process, member: Member) -> Sickness | None:
+    """What follows if the waiter evicts this absent member, which beats. None if it does not."""
+    if not may_evict(p) and setting.guards("holder_evicts"):
+        return None
+    if member in sickness.hung and setting.guards("evict_hung"):
+        return sickness._replace(reported=_setting(sickness.reported, At(member, p.k)))
+    if At(member, p.k) in sickness.declared and setting.guards("evict_aside"):
+        return sickness
+    return None
+
+
+# --- The sick member --------------------------------------------------------------------------------------------------
+
+
+def cuts_within(sickness: Sickness, p: Process) -> tuple[Cut, ...]:
+    """The cut links between participants of its iteration. With one of them, the step fails on every rank."""
+    ranks = {member.rank for member in names(p.members or ())}
+    return tuple(cut for cut in sickness.cuts if cut.culprit in ranks and cut.other in ranks)
+
+
+def must_fail(sickness: Sickness, p: Process) -> bool:
+    return is_training(p) and (p.me in sickness.back or bool(cuts_within(sickness, p)))
+
+
+def _is_culprit(sickness: Sickness, p: Process) -> bool:
+    assert p.me is not None
+    return p.me not in sickness.back and any(cut.culprit == p.me.rank for cut in cuts_within(sickness, p))
+
+
+def abstains(setting: Setting, sickness: Sickness, p: Process) -> bool:
+    """Whether the process does not vote now."""
+    return is_training(p) and (sickness.idle(p.me) or (_is_culprit(sickness, p) and setting.guards("step_aside")))
+
+
+def _blaming(sickness: Sickness, p: Process) -> Sickness:
+    assert p.me is not None
+    if not _is_culprit(sickness, p) or any(entry.member == p.me for entry in sickness.blamed):
+        return sickness
+    return sickness._replace(blamed=_setting(sickness.blamed, At(p.me, p.k)))
+
+
+def failed(sickness: Sickness, p: Process) -> Sickness:
+    """After the process has voted that its step failed, as it had to."""
+    return _blaming(sickness, p)._replace(back=_minus(sickness.back, p.me))
+
+
+def entering(setting: Setting, sickness: Sickness, p: Process) -> Sickness:
+    """The process takes part in a new iteration, so that what was said of it in earlier ones is void."""
+    reported = _not_of(sickness.reported, p.me) if setting.guards("void_eviction") else sickness.reported
+    return sickness._replace(reported=reported, declared=_not_of(sickness.declared, p.me))
+
+
+def member_events(
+    setting: Setting, sickness: Sickness, ghost: Ghost, p: Process, alive: Callable[[Member], bool]
+) -> Iterator[Event]:
+    """What may happen to a member that trains, or that would if it were well."""
+    assert p.me is not None
+    if p.me in sickness.hung:
+        yield Event("wake_up", sickness._replace(hung=_minus(sickness.hung, p.me)))
+    elif p.me in sickness.aside:
+        yield from _ends_of_waiting(setting, sickness, ghost, p, alive)
+    elif p.me not in sickness.back:
+        yield Event("hang", sickness._replace(hung=_plus(sickness.hung, p.me)), "hangs")
+        aside = _blaming(sickness, p)._replace(
+            aside=_plus(sickness.aside, p.me), declared=_setting(sickness.declared, At(p.me, p.k))
+        )
+        if not _is_culprit(sickness, p):
+            yield Event("blame_itself", aside, "wrong_blames")
+        elif setting.guards("step_aside"):
+            yield Event("step_aside", aside)
+
+
+def _ends_of_waiting(
+    setting: Setting, sickness: Sickness, ghost: Ghost, p: Process, alive: Callable[[Member], bool]
+) -> Iterator[Event]:
+    assert p.me is not None
+    back = sickness._replace(aside=_minus(sickness.aside, p.me), back=_plus(sickness.back, p.me))
+    if ghost.decided > p.k:
+        if not sickness.blames(p.me.rank) or not setting.guards("quarantine"):
+            yield Event("end_quarantine", back)
+    elif setting.guards("vote_after_all"):
+        waiting = [each for each in ghost.arrivals if alive(each.member)]
+        others_can = (
+            At(p.me, p.k) in sickness.declared
+            and len({each.member.rank for each in waiting}) >= setting.min_ranks
+            and any(
+                member in names(p.members or ()) and (flag != "j" or not known_holders(p)) for member, flag in waiting
+            )
+        )
+        excused = back._replace(blamed=_not_of(sickness.blamed, p.me))
+        yield Event("vote_after_all", excused, note=EARLY if others_can else "")
+
+
+def may_be_killed(setting: Setting, sickness: Sickness, p: Process) -> bool:
+    """Whether its supervisor may act on an eviction. That takes time, so the member may have woken meanwhile."""
+    return p.record is not None and any(
+        entry.member == p.me and (entry.iteration >= p.k or not setting.guards("void_eviction"))
+        for entry in sickness.reported
+    )
+
+
+# --- The links --------------------------------------------------------------------------------------------------------
+
+
+def link_events(setting: Setting, sickness: Sickness) -> Iterator[tuple[Cut, Event]]:
+    for culprit in range(setting.ranks):
+        for other in range(setting.ranks):
+            cut = Cut(culprit, other)
+            if cut in sickness.cuts:
+                healed = sickness._replace(cuts=tuple(each for each in sickness.cuts if each != cut))
+                blamed = tuple(entry for entry in healed.blamed if healed.blames(entry.member.rank))
+                yield cut, Event("heal_link", healed._replace(blamed=blamed))
+            elif culprit != other and Cut(other, culprit) not in sickness.cuts:
+                yield (
+                    cut,
+                    Event("cut_link", sickness._replace(cuts=tuple(sorted((*sickness.cuts, cut)))), "link_faults"),
+                )
+
+
+# --- What must not happen ---------------------------------------------------------------------------------------------
+
+
+def failing_again(sickness: Sickness, p: Process) -> Iterator[Violation]:
+    """L4, as the step of this process fails."""
+    culprits = {cut.culprit for cut in cuts_within(sickness, p)}
+    for member, iteration in sickness.blamed:
+        if member.rank in culprits and iteration < p.k and member in names(p.members or ()):
+            yield Violation("L4", f"the cut link of {{}} made iteration {iteration} fail, and now {p.k}", member)
+
+
+def killing(ghost: Ghost, p: Process) -> Iterator[Violation]:
+    """S9, as the supervisor kills this process."""
+    assert p.me is not None
+    another = any(each.member != p.me and each.flag != "j" for each in ghost.arrivals)
+    if p.k == ghost.decided and p.me in known_holders(p) and not another:
+        yield Violation("S9", "{} is killed, and no other holder of the model state has arrived", p.me)
