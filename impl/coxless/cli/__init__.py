@@ -1,0 +1,120 @@
+"""The `coxless` command, with `serve`, `run` and `status`.
+
+Other packages add commands by entry points "coxless.commands".
+"""
+
+import importlib.metadata
+import re
+
+try:
+    import click
+except ModuleNotFoundError:
+    raise SystemExit("coxless: the command line needs the extra 'cli': pip install 'coxless[cli]'") from None
+
+from coxless.cli.run_command import run
+from coxless.cli.store_commands import serve, status
+
+ENTRY_POINTS = "coxless.commands"
+
+# The commands in `coxless --help`, by use. Taken from the commands themselves, the summaries would need imports that
+# take a second or two.
+_USES = {
+    "Train": {
+        "run": "Run a script as several ranks, and restart the ranks that fail.",
+        "doctor": "Check that this cluster can run a job, and say what to fix.",
+        "status": "Show what a running crew does, and whom it waits for.",
+        "serve": "Run a store server until Ctrl-C or SIGTERM.",
+    },
+    "Run property tests": {
+        "fuzz": "Check the properties on random runs, and save a failure.",
+        "check": "Check the properties in every state, and save a failure.",
+        "verify": "Check the model within large bounds, and print a table.",
+        "mutants": "Remove each guard of the model, and expect a violation.",
+        "simulate": "Run the whole library in a simulated world, with faults.",
+        "prove": "Prove that the protocol is safe for any number of ranks.",
+        "refinement": "Check within bounds that the proof is about the model.",
+    },
+    "Generate failure traces": {
+        "trace": "Generate traces with faults, or list the named ones.",
+        "picture": "Draw a trace as SVG, HTML or Mermaid.",
+        "explore": "Step through the model or a trace, in a browser.",
+    },
+    "Compare model with implementation": {
+        "replay": "Let the library take the steps of a trace on a real store.",
+        "cover": "Replay every transition of the model on a real store.",
+        "validate": "Check the recording of a real run against the model.",
+        "report": "Show a recorded run as a page.",
+        "mapping": "Print which model action is which store operation.",
+    },
+}
+# Distributions whose name is not that of their module.
+_DISTRIBUTIONS = {"sklearn": "scikit-learn", "z3": "z3-solver"}
+
+
+class _Commands(click.Group):
+    """A group that imports a command only when it is used."""
+
+    def list_commands(self, ctx: click.Context) -> list[str]:
+        return sorted({*self.commands, *_entry_points()})
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        if cmd_name in self.commands:
+            return self.commands[cmd_name]
+        entry = _entry_points().get(cmd_name)
+        if entry is None:
+            return None
+        try:
+            command = entry.load()
+        except ModuleNotFoundError as error:
+            raise click.ClickException(_missing(cmd_name, error.name or "")) from None
+        return command if isinstance(command, click.Command) else None
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        installed = self.list_commands(ctx)
+        others = {name: "" for name in installed if not any(name in summaries for summaries in _USES.values())}
+        width = max(map(len, installed))
+        for use, summaries in (*_USES.items(), ("Other commands", others)):
+            if rows := [(name.ljust(width), summary) for name, summary in summaries.items() if name in installed]:
+                with formatter.section(use):
+                    formatter.write_dl(rows)
+
+
+def _usual_spelling(token: str) -> str:
+    """So that `--lost_replies` is `--lost-replies`. Click applies it to commands, options and choices."""
+    return token.replace("_", "-").lower() if len(token) > 1 else token
+
+
+def _entry_points() -> dict[str, importlib.metadata.EntryPoint]:
+    return {entry.name: entry for entry in importlib.metadata.entry_points(group=ENTRY_POINTS)}
+
+
+def _missing(command: str, module: str) -> str:
+    """The error message about a missing module. It names the extra that installs it, from the metadata of coxless."""
+    distribution = _DISTRIBUTIONS.get(module.partition(".")[0], module.partition(".")[0]).lower().replace("_", "-")
+    extras: dict[str, set[str]] = {}
+    for requirement in importlib.metadata.requires("coxless") or ():
+        name = re.match(r"[\w.-]+", requirement)
+        extra = re.search(r"extra == ['\"]([\w-]+)['\"]", requirement)
+        if name and extra:
+            extras.setdefault(extra.group(1), set()).add(name.group().lower().replace("_", "-"))
+    having = [extra for extra, names in extras.items() if distribution in names]
+    if having:
+        extra_name = min(having, key=lambda extra: len(extras[extra]))  # the smallest one
+        return f"'coxless {command}' needs the extra '{extra_name}': pip install 'coxless[{extra_name}]'"
+    return f"'coxless {command}' cannot be loaded: the module {module!r} is not installed"
+
+
+@click.group(
+    cls=_Commands, context_settings={"help_option_names": ["-h", "--help"], "token_normalize_func": _usual_spelling}
+)
+@click.version_option(package_name="coxless", message="%(package)s %(version)s")
+def main() -> None:
+    """Fault-tolerant iterations for PyTorch training jobs.
+
+    The ranks agree through a key-value store on which iteration comes next and which ranks take part in it. There is
+    no coordinator.
+    """
+
+
+for _command in (run, serve, status):
+    main.add_command(_command)

@@ -1,0 +1,239 @@
+"""`coxless run`."""
+
+import contextlib
+import difflib
+import os
+import shlex
+import shutil
+import sys
+import traceback
+import warnings
+from datetime import timedelta
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from coxless.cli.parameters import VariableOption, as_time
+from coxless.cli.placement_options import placed, placement_options
+from coxless.protocol.text import printable
+from coxless.protocol.variables import variable
+
+if TYPE_CHECKING:
+    from coxless.launcher import supervisor
+    from coxless.launcher.placement import Placement
+
+
+_EXIT_CODES = """\b
+Exit code:
+  0    every rank ended with 0
+  1    a rank failed and was not restarted, or the store was lost
+  2    wrong usage, or the run could not be started
+  129  stopped by SIGHUP (the terminal was closed; ignored under nohup)
+  130  stopped by Ctrl-C
+  143  stopped by SIGTERM
+  137  stopped by one of these, and a rank was killed because it
+       had not ended after --grace seconds
+"""
+
+
+@click.command(context_settings={"ignore_unknown_options": True, "allow_interspersed_args": False}, epilog=_EXIT_CODES)
+@placement_options
+@click.option(
+    "--restarts",
+    type=click.IntRange(min=0),
+    default=3,
+    show_default=True,
+    help="Maximum number of restarts of a rank within --restart-window.",
+)
+@click.option(
+    "--restart-window",
+    type=click.FloatRange(min=0, min_open=True),
+    callback=as_time,
+    default=3600,
+    show_default=True,
+    help="Seconds for which a restart counts. Older ones do not use up --restarts.",
+)
+@click.option(
+    "--backoff",
+    type=click.FloatRange(min=0),
+    callback=as_time,
+    default=0.5,
+    show_default=True,
+    help="Seconds before the first restart in a window; doubles with each further one, up to 30.",
+)
+@click.option(
+    "--grace",
+    type=click.FloatRange(min=0),
+    callback=as_time,
+    default=10,
+    show_default=True,
+    help="Seconds between SIGTERM and SIGKILL when the run is stopped.",
+)
+@click.option("--min-ranks", metavar="N", help="Train only while at least so many ranks take part.")
+@click.option("--heartbeat-interval", metavar="SECONDS", help="Time between two heartbeats of a rank.")
+@click.option("--heartbeat-timeout", metavar="SECONDS", help="A rank without a heartbeat for so long is left behind.")
+@click.option("--join-timeout", metavar="SECONDS", help="How long the first iteration waits for all ranks.")
+@click.option(
+    "--advance-timeout", metavar="SECONDS", help="How long a rank waits for the next iteration before it fails."
+)
+@click.option(
+    "--stall-timeout", metavar="SECONDS", help="A rank whose training loop hangs for so long stops its heartbeats."
+)
+@click.option("--collective-timeout", metavar="SECONDS", help="How long a collective may take.")
+@click.option(
+    "--rejoin-timeout",
+    metavar="SECONDS",
+    help="How long the others wait for a rank that is being restarted, where they need it.  "
+    "[default: 60; 0 with --restarts 0]",
+)
+@click.option("--checkpoint", metavar="FOLDER", help="Save checkpoints in this folder, and go on from the newest one.")
+@click.option(
+    "--events",
+    metavar="FILE",
+    cls=VariableOption,
+    envvar="COXLESS_EVENTS",
+    show_envvar=True,
+    type=click.Path(dir_okay=False, writable=True, path_type=Path),
+    help="Append what happens to the run and its ranks to this file, as lines of JSON.",
+)
+@click.option(
+    "--metrics-port",
+    type=click.IntRange(0, 65535),
+    help="Serve the metrics of all ranks here for Prometheus; 0: any free port.",
+)
+@click.option("--module", "-m", is_flag=True, help="SCRIPT is the name of a Python module.")
+@click.option("--no-python", is_flag=True, help="SCRIPT is any program, not a Python script.")
+@click.option("--quiet", "-q", is_flag=True, help="Do not print when ranks start, end and restart.")
+@click.argument("script")
+@click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
+def run(
+    placement: "Placement",
+    restarts: int,
+    restart_window: timedelta,
+    backoff: timedelta,
+    grace: timedelta,
+    events: Path | None,
+    metrics_port: int | None,
+    module: bool,
+    no_python: bool,
+    quiet: bool,
+    script: str,
+    arguments: tuple[str, ...],
+    **settings: str | None,
+) -> None:
+    """Run SCRIPT as several ranks, and restart the ranks that fail.
+
+    Each rank gets the environment variables that torchrun sets, and COXLESS_STORE. When a rank dies it is marked dead
+    at once, so that the others continue without waiting for the heartbeat timeout. Every line that a rank prints gets
+    a prefix: "[rank 2] …".
+
+    --min-ranks, the intervals and timeouts, and --checkpoint win over what the script says. They reach it as
+    COXLESS_MIN_RANKS and so on.
+
+    A line of torchrun works here too, with its PET_ variables. Without --ranks, SLURM's variables or the index of a
+    Kubernetes Job tell which machine this is.
+
+    To stop the run, each rank gets SIGTERM. A second Ctrl-C kills all ranks. SIGUSR1 and SIGUSR2 are forwarded to the
+    ranks; a rank that does not handle them ends.
+    """
+    # Check the arguments before the import of torch, which takes seconds.
+    if script.startswith("-") and not Path(script).is_file():
+        _refuse_unknown_option(script)
+    if no_python and shutil.which(script) is None:
+        raise click.UsageError(f"there is no program {script!r}")
+    if not no_python and not module and not Path(script).is_file():
+        raise click.UsageError(f"there is no file {script!r}; to run a module, add -m")
+    if not no_python and not module and script.endswith(".py"):
+        _refuse_bad_syntax(Path(script))
+    if events is not None:
+        try:
+            events.open("a").close()
+        except OSError as error:
+            raise click.UsageError(f"cannot write to {str(events)!r}: {error.strerror}") from None
+        os.environ["COXLESS_EVENTS"] = str(events.resolve())  # for this process and its ranks
+    command = [script, *arguments]
+    if not no_python:
+        command = [sys.executable, *(["-m"] if module else []), *command]
+
+    try:
+        from coxless import errors
+        from coxless.launcher import supervisor
+        from coxless.metrics import serving
+        from coxless.metrics.catalogue import RUN
+        from coxless.metrics.counts import COUNTS
+    except KeyboardInterrupt:  # from here on `run` handles the signal
+        sys.exit(130)
+    chosen = _variables(settings, placement.all_ranks)
+    inherited = {name for name in placement.defaults if variable(name, os.environ)}
+    defaults = {name: text for name, text in placement.defaults.items() if name not in inherited}
+    restarts = restarts if placement.restarts is None else placement.restarts
+    try:
+        with contextlib.ExitStack() as served:
+            environment: dict[str, str] = {}
+            if metrics_port is not None:
+                where, environment = served.enter_context(serving.served_run(metrics_port, placement.host))
+                if where is not None and not quiet:
+                    click.echo(f"[coxless] metrics: {where}", err=True)
+            place = served.enter_context(placed(placement, chosen, quiet=quiet))
+            crew = place.supervisor(
+                command,
+                restart=supervisor.backoff(restarts, first=backoff, window=restart_window),
+                environment=environment | defaults | chosen,
+                on_event=None if quiet else _report,
+                grace=grace if placement.grace is None else placement.grace,
+            )
+            if crew.run_id:  # else the ranks will tell
+                COUNTS.tell(RUN, None, label=crew.run_id)
+            code = crew.run(handle_signals=True)
+    except (errors.CoxlessError, ValueError, OSError) as error:
+        click.echo(printable(f"Error: {error}", lines=True), err=True)
+        sys.exit(2)
+    if crew.rescued is not None:
+        folder = shlex.quote(str(crew.rescued))
+        click.echo(
+            f"[coxless] the training state is saved in {folder}: to go on from it, add --checkpoint {folder}", err=True
+        )
+    sys.exit(code)
+
+
+def _variables(settings: dict[str, str | None], world_size: int) -> dict[str, str]:
+    """The variables for these flags. They are checked with the inherited ones: one error, not one from each rank."""
+    from coxless.runtime import config
+
+    flags = {f"COXLESS_{name.upper()}": text for name, text in settings.items() if text is not None}
+    together = config.Settings({**os.environ, **flags}, flags=flags)
+    try:
+        if config.MIN_RANKS in flags:  # the variable may count the ranks of several hosts (coxless.hosts)
+            together.min_ranks(1, world_size)
+        together.check()
+        folder = together.checkpoint()
+    except ValueError as error:
+        raise click.UsageError(str(error)) from None
+    return flags if folder is None else flags | {config.CHECKPOINT: str(folder)}
+
+
+def _refuse_unknown_option(word: str) -> None:
+    """Click takes an unknown option for SCRIPT. torchrun also takes abbreviations, so these get their full name."""
+    name = word.partition("=")[0].replace("_", "-")
+    known = [spelling for each in click.get_current_context().command.params for spelling in each.opts]
+    similar = [each for each in known if each.startswith(name)] or difflib.get_close_matches(name, known, cutoff=0.75)
+    raise click.NoSuchOption(printable(name), possibilities=similar[:3])
+
+
+def _refuse_bad_syntax(script: Path) -> None:
+    """Exit if the script is not valid Python: one error here, instead of one from each rank and each restart."""
+    try:
+        with warnings.catch_warnings(action="ignore"):
+            compile(script.read_bytes(), str(script), "exec", dont_inherit=True)
+    except SyntaxError as error:
+        click.echo("".join(traceback.format_exception_only(error)), err=True, nl=False)
+        sys.exit(2)
+    except ValueError as error:
+        click.echo(f"Error: {script}: {error}", err=True)
+        sys.exit(2)
+
+
+def _report(event: "supervisor.Event") -> None:
+    if event.code != 0:  # exit code 0 is followed by "finished"
+        click.echo(f"[coxless] {event}", err=True)

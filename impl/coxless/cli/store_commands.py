@@ -1,0 +1,70 @@
+"""`coxless serve` and `coxless status`."""
+
+import sys
+from pathlib import Path
+
+import click
+
+from coxless.cli.parameters import VariableArgument
+
+
+@click.command()
+@click.option(
+    "--host",
+    default="127.0.0.1",
+    show_default=True,
+    help="The only address to listen on; 0.0.0.0: all addresses.",
+)
+@click.option(
+    "--port",
+    default=29400,
+    show_default=True,
+    type=click.IntRange(0, 65535),
+    help="Port to listen on; 0: any free one.",
+)
+@click.option(
+    "--log-file",
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="File for the server's log messages; without it they are discarded.",
+)
+def serve(host: str, port: int, log_file: Path | None) -> None:
+    """Run a store server until Ctrl-C or SIGTERM.
+
+    When the server is ready, it prints one line of JSON: {"event": "ready", "host": …, "port": …, "pid": …}.
+
+    There is no password: anyone who can reach the address can read and change the whole store.
+    """
+    from coxless import errors
+    from coxless.stores import server
+
+    try:
+        server.serve(host, port, log_file=log_file)
+    except errors.CoxlessError as error:
+        raise click.ClickException(str(error)) from None
+
+
+@click.command()
+@click.argument("address", cls=VariableArgument, envvar="COXLESS_STORE")
+@click.option("--watch", "-w", is_flag=True, help="Look again and again, until Ctrl-C.")
+@click.option("--json", "as_json", is_flag=True, help="Print JSON; with --watch an object in each line.")
+def status(address: str, watch: bool, as_json: bool) -> None:
+    """Show what a running crew does, and whom it waits for.
+
+    ADDRESS is that of its store, as for 'coxless run --store'; 'coxless run' prints it when it starts a store. Without
+    it, COXLESS_STORE is taken.
+
+    This only reads. It looks for a second, or for up to ten to tell which ranks are silent. The exit code is 1 if the
+    store cannot be reached, or if no crew has used it.
+    """
+    from coxless import errors
+    from coxless.protocol.text import printable
+    from coxless.status import command
+
+    try:
+        sys.exit(command.status(address, watch=watch, as_json=as_json))
+    except errors.CoxlessError as error:
+        raise click.ClickException(printable(str(error), lines=True)) from None
+    except ValueError as error:
+        raise click.UsageError(str(error)) from None
+    except KeyboardInterrupt:
+        sys.exit(130)

@@ -1,0 +1,52 @@
+"""The flags of torchrun, and what becomes of each in `coxless run`. Each but two has a variable PET_NAME."""
+
+PLACING = {
+    "nproc-per-node": ("N", "As --ranks; also gpu, cpu or auto: one rank for each such device."),
+    "nnodes": ("N|MIN:MAX", "Number of machines. With MIN:MAX, training goes on while MIN machines' ranks take part."),
+    "node-rank": ("N", "The number of this machine, from 0.  [default: from the scheduler, or a free one]"),
+    "standalone": ("", "All ranks run on this machine, whatever the scheduler says."),
+    "master-addr": ("HOST", "The machine whose launcher runs the store. Not used with --store."),
+    "master-port": ("PORT", "The port of that store.  [default: 29500]"),
+    "rdzv-endpoint": ("HOST[:PORT]", "As --master-addr and --master-port, over which it wins."),
+    "rdzv-backend": ("NAME", "static or c10d. With c10d, a --node-rank that is taken is replaced by a free one."),
+}
+"""Name -> (its value in the help, "" for a switch; the help). With one of these, a line is one of torchrun's."""
+
+TRANSLATED = {
+    "rdzv-id": ("NAME", "As --run-id."),
+    "rdzv-conf": (
+        "KEY=VALUE,…",
+        "join_timeout: seconds to wait for the store (600). last_call_timeout: as --join-timeout.",
+    ),
+    "max-restarts": ("N", "As --restarts."),
+    "shutdown-timeout": ("SECONDS", "As --grace."),
+}
+
+IGNORED = {
+    "monitor-interval": "the end of a rank is noticed at once",
+    "start-method": "each rank is a new process",
+    "run-path": "each rank is a new process",
+    "role": "all ranks have the same role",
+    "tee": "the output of all ranks is printed, with the rank before each line",
+    "local-ranks-filter": "the output of all ranks is printed, with the rank before each line",
+    "event-log-handler": "--events FILE records the events",
+    "local-addr": "GLOO_SOCKET_IFNAME and NCCL_SOCKET_IFNAME choose the interface",
+    "signals-to-handle": "SIGTERM, SIGINT and SIGHUP stop the run, and SIGUSR1 and SIGUSR2 go to the ranks",
+}
+"""Name -> why. The job does the same without these."""
+
+_NO_FILES = "it writes no log files: redirect its output, in which each line begins with the rank"
+REFUSED = {
+    "log-dir": _NO_FILES,
+    "redirects": _NO_FILES,
+    "logs-specs": _NO_FILES,
+    "duplicate-stdout-filters": _NO_FILES,
+    "duplicate-stderr-filters": _NO_FILES,
+    "numa-binding": "it binds no rank to processors: call os.sched_setaffinity in the script, or use numactl",
+    "virtual-local-rank": "each rank sees all devices: choose one by LOCAL_RANK in the script",
+}
+"""Name -> why, and the way out. Without these the job would lack files, or run on other devices."""
+
+SWITCHES = ("standalone", "run-path", "virtual-local-rank", "module", "no-python")
+SHORT = {"redirects": "-r", "tee": "-t"}
+WITHOUT_VARIABLE = ("logs-specs", "numa-binding")
