@@ -23,7 +23,7 @@ from coxless.protocol.garbage import garbage
 from coxless.protocol.notes import ProcessNote, encode_note, parse_as
 from coxless.protocol.operations import ConnectionBroken
 from coxless.protocol.text import printable
-from coxless.protocol.values import DEAD, LEFT, Beat, Member
+from coxless.protocol.values import DEAD, LEFT, Beat, Member, parse_member
 from coxless.runtime.peers.stragglers import Straggler, StragglerWatch
 from coxless.runtime.recording import Recorder, now
 from coxless.runtime.run_identity import prefix_of
@@ -192,7 +192,7 @@ class Housekeeper:
         try:
             self._renew_connection(deadline)
             self._publish()
-            self._write_note(time.monotonic())  # so that the last failures are in it
+            self._write_last_note()
             # On the connection that carried the heartbeats, so that none of them can overtake it. The ping proves that
             # it arrived.
             self._connection.set(keys.heartbeat(self._member), LEFT)
@@ -315,6 +315,16 @@ class Housekeeper:
             self._connection.set(keys.process_note(self._member.rank), text)
             self._told = text
 
+    def _write_last_note(self) -> None:
+        """So that the last failures are in it. The note of a newer process stays, and this one is put beside it."""
+        if self._note is None or self._member is None:
+            return
+        there = self._note_of(self._member.rank)
+        if there is not None and parse_member(there.member).replaces(self._member):
+            self._connection.set(keys.published(replaced_of(self._member.rank)), encode_note(self._note))
+        else:
+            self._write_note(time.monotonic())
+
     def _beat_if_due(self) -> None:
         now = time.monotonic()
         if now < self._beat_due or self._member is None:
@@ -421,6 +431,11 @@ class Housekeeper:
     def _delete_rare(self) -> None:
         while self._rare:
             self._deletions.append(self._rare.popleft())
+
+
+def replaced_of(rank: int) -> str:
+    """The name under which a process publishes its note when it leaves, if a newer one has taken its rank."""
+    return f"replaced_of_rank_{rank}"
 
 
 def _tell_of_stragglers(me: Member, named: Sequence[Straggler]) -> None:

@@ -4,7 +4,9 @@
     look.py          what one look finds there
     observation.py   what several looks say together, by the clock of whoever looks
     report.py        the answers: who takes part, what is waited for and why
+    causes.py        what the ranks have reported of links, evictions and mounts
     diagnosis.py     the words for it, and what to do next
+    words.py         lists in a sentence
     screen.py        the report as text
     command.py       `coxless status` itself
 

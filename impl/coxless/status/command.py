@@ -70,6 +70,8 @@ def settled_report(source: Source) -> Report:
 
 
 def _is_settled(seen: Observation, report: Report) -> bool:
+    if any(cause.kind == "store_full" for cause in report.causes):
+        return True
     moves = seen.waited_since > seen.began
     if seen.seconds < (LEAST if moves else STILL):
         return False

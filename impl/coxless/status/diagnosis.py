@@ -1,20 +1,50 @@
 """Says in words what a crew does, what it waits for, and what somebody can do about it."""
 
+from dataclasses import replace
+
 from coxless.protocol.notes import FINISHED, RAISED, REACHED
 from coxless.protocol.text import decode_text
+from coxless.status.causes import causes_of
 from coxless.status.observation import Observation
-from coxless.status.report import Process, Report, State, Waiting, processes_of, slowest_of
+from coxless.status.report import Cause, Process, Report, State, Waiting, processes_of, slowest_of
+from coxless.status.words import listed, ranks_named
 
 STILL = 2.0
 """A crew is called waiting when it has not moved on for so many seconds while somebody looked."""
 QUIET = 5
 """A training loop that has not called the crew for so long (s), while others have, is what they wait for."""
-_NAMED = 8
-"""So many ranks are named in a sentence."""
 
 
 def report_on(seen: Observation, store: str) -> Report:
     """Answer the questions about what was seen. `store`: its address, without a password."""
+    report = _plain_report(seen, store)
+    causes = causes_of(seen.look, report.processes)
+    report = replace(report, causes=causes)
+    cause = _explanation(report)
+    if cause is None:
+        return report
+    if report.state in ("empty", "lost"):
+        return replace(report, summary=cause.text)
+    reason = f"{f'iteration {report.iteration}' if report.iteration else 'founding'} cannot end: {cause.text}"
+    ranks = () if cause.kind == "link_down" else cause.ranks
+    waiting = Waiting(ranks, seen.at - seen.waited_since, reason, (cause.advice,))
+    state: State = "founding" if report.state == "founding" else "waiting"
+    return replace(report, state=state, summary=reason, waiting=waiting, slowest=None)
+
+
+def _explanation(report: Report) -> Cause | None:
+    """The cause for which the crew stands still. Then those who are missing at the barrier only suffer from it."""
+    for cause in report.causes:
+        if cause.kind == "store_full" and report.state != "ended":
+            return cause
+        if report.state == "waiting" and report.waiting is not None:
+            awaited = set(report.waiting.ranks)
+            if cause.stalls or (cause.kind == "checkpoint" and awaited and awaited <= set(cause.ranks)):
+                return cause
+    return None
+
+
+def _plain_report(seen: Observation, store: str) -> Report:
     look = seen.look
     if look.run is None:
         foreign = f", and holds {look.keys} keys of other programs" if look.keys else ""
@@ -74,10 +104,10 @@ def _founding(seen: Observation) -> tuple[State, str, Waiting | None]:
         f"rank {rank} (never joined{', and will not be started again' if rank in look.abandoned else ''})"
         for rank in absent
     ]
-    reason = f"founding waits for {_listed(why)}" if why else "founding: the first iteration is being decided"
+    reason = f"founding waits for {listed(why)}" if why else "founding: the first iteration is being decided"
     advice = ["See whether these ranks were started, and what they have printed."] if why else []
     if why and len(present) >= minimum:
-        advice.append(f"After a join_timeout of {patience:g} s the crew begins with {_ranks(present)}.")
+        advice.append(f"After a join_timeout of {patience:g} s the crew begins with {ranks_named(present)}.")
     elif why:
         advice.append(f"min_ranks is {minimum}: the crew does not begin with {len(present)}.")
     return "founding", reason, Waiting(tuple(absent), seen.at - seen.waited_since, reason, tuple(advice))
@@ -92,7 +122,7 @@ def _state(seen: Observation, processes: tuple[Process, ...]) -> tuple[State, st
     if all(process.heartbeat in ("dead", "left") for process in members):
         if not dead:
             return "ended", f"the crew has ended: every rank has left, and the last iteration was {k}", None
-        summary = f"no rank is left at iteration {k}: {_ranks(dead)} died, and the others have left"
+        summary = f"no rank is left at iteration {k}: {ranks_named(dead)} died, and the others have left"
         if len(dead) == len(members):
             summary = f"no rank is left at iteration {k}: all have died"
         return "ended", summary, None
@@ -115,10 +145,12 @@ def _at_the_barrier(seen: Observation, members: list[Process], k: int) -> Waitin
     if here and len(here) < minimum and len(gone) == len(absent):
         ranks = [process.rank for process in gone]
         reason = f"iteration {k + 1} waits for more ranks: {len(here)} present, min_ranks is {minimum}"
-        reason += f" ({_ranks(ranks)} died or left)" if ranks else ""
+        reason += f" ({ranks_named(ranks)} died or left)" if ranks else ""
         return Waiting(tuple(ranks), seconds, reason, ("Start the ranks that are missing again.",))
     if absent:
-        reason = f"iteration {k + 1} waits for {_listed([f'rank {p.rank} ({_why(p)})' for p in absent])}"
+        # The other absent ones may wait for these in a collective.
+        absent = [p for p in absent if p.heartbeat != "beating" or (p.loop_quiet or 0) >= QUIET] or absent
+        reason = f"iteration {k + 1} waits for {listed([f'rank {p.rank} ({_why(p)})' for p in absent])}"
         return Waiting(tuple(p.rank for p in absent), seconds, reason, _advice(seen, absent))
     there = max(len(here), look.counted)
     return Waiting((), seconds, f"{there} of {len(members)} ranks have arrived at the end of iteration {k}", ())
@@ -132,7 +164,7 @@ def _in_the_loop(seen: Observation, members: list[Process], k: int) -> Waiting:
     if gone or 0 < len(quiet) < len(members):
         blamed = gone or quiet
         reason = (
-            f"iteration {k} cannot end without {_listed([f'rank {p.rank} ({_why(p)})' for p in blamed])}: "
+            f"iteration {k} cannot end without {listed([f'rank {p.rank} ({_why(p)})' for p in blamed])}: "
             "the others wait for it in a collective, or compute"
         )
         return Waiting(tuple(p.rank for p in blamed), seconds, reason, _advice(seen, blamed))
@@ -142,7 +174,7 @@ def _in_the_loop(seen: Observation, members: list[Process], k: int) -> Waiting:
         reason += f", for {longest} s or more"
     places = sorted({process.loop_place for process in members if process.loop_place})
     if places:
-        reason += f", at {_listed(places)}"
+        reason += f", at {listed(places)}"
     advice = ("If no step should take so long, see what a rank does: " + _look_into(members[0]),)
     return Waiting((), max(seconds, longest), reason, advice)
 
@@ -173,12 +205,17 @@ def _advice(seen: Observation, absent: list[Process]) -> tuple[str, ...]:
     if silent:
         timeout = max((note.heartbeat_timeout for note in seen.look.notes.values()), default=30.0)
         advice.append(
-            f"{_ranks([p.rank for p in silent])}: dead or frozen, or the network is gone. After a heartbeat_timeout of "
-            f"{timeout:g} s the others go on without it."
+            f"{ranks_named([p.rank for p in silent])}: dead or frozen, or the network is gone. "
+            f"After a heartbeat_timeout of {timeout:g} s the others go on without it."
         )
     if hung:
-        advice.append(f"{_ranks([p.rank for p in hung])}: a long step, or a hang. See where: {_look_into(hung[0])}")
-        advice.append("With stall_timeout in coxless.join the others go on without a rank whose loop hangs.")
+        advice.append(
+            f"{ranks_named([p.rank for p in hung])}: a long step, or a hang. See where: {_look_into(hung[0])}"
+        )
+        advice.append(
+            "DataParallel goes on without a rank whose loop hangs after its `timeout`; a loop of your own does with "
+            "stall_timeout in coxless.join."
+        )
     return tuple(advice)
 
 
@@ -186,12 +223,3 @@ def _look_into(process: Process) -> str:
     if process.pid is None:
         return f"py-spy dump --pid PID, on the machine of rank {process.rank}"
     return f"py-spy dump --pid {process.pid}, on {process.host}"
-
-
-def _ranks(ranks: list[int]) -> str:
-    return f"rank{'s' * (len(ranks) > 1)} {_listed(list(map(str, ranks)))}"
-
-
-def _listed(names: list[str]) -> str:
-    more = len(names) - _NAMED
-    return ", ".join(names[:_NAMED]) + (f" and {more} more" if more > 0 else "")

@@ -8,7 +8,17 @@ from typing import Any, NamedTuple
 
 from coxless.errors import CoxlessError
 from coxless.protocol import keys
-from coxless.protocol.notes import FINISHED, RAISED, REACHED, ProcessNote, parse_note
+from coxless.protocol.notes import (
+    FINISHED,
+    RAISED,
+    REACHED,
+    Eviction,
+    HealthReport,
+    ProcessNote,
+    health_of,
+    parse_as,
+    parse_note,
+)
 from coxless.protocol.values import (
     Listed,
     Member,
@@ -21,6 +31,7 @@ from coxless.protocol.values import (
     parse_record,
     parse_signatures,
 )
+from coxless.runtime.housekeeping import replaced_of
 from coxless.runtime.run_identity import parse_run, prefix_of
 from coxless.status.source import Reading
 
@@ -28,6 +39,8 @@ Read = Callable[[Iterable[str]], dict[str, str]]
 """Returns the values of those keys of the run that are there."""
 
 _RANK = re.compile(r"(?:process_of_rank_|rank_|given_up_)([0-9]{1,6})(?:_incarnation)?")
+_DOCTOR = "coxless_doctor/"
+"""The keys of `coxless doctor` begin with this. Its crew is no job."""
 _TOLD = (REACHED, FINISHED, RAISED)
 """What `coxless.training` publishes."""
 _ATTEMPTS = 5
@@ -56,9 +69,18 @@ class Look(NamedTuple):
     joined: Mapping[int, int] = MappingProxyType({})
     """How many processes each rank has had."""
     abandoned: frozenset[int] = frozenset()
-    """The ranks that their supervisor will not start again. Known only while the crew is founded."""
+    """The ranks that their supervisor will not start again."""
     told: Mapping[str, str] = MappingProxyType({})
     """What `coxless.training` has published, by name."""
+    evictions: Mapping[int, Eviction] = MappingProxyType({})
+    """By rank, as the next three. Each is the last one that was written, and may be old."""
+    health: Mapping[int, HealthReport] = MappingProxyType({})
+    storage: Mapping[int, str] = MappingProxyType({})
+    """What is wrong with the checkpoint folder; "": nothing."""
+    replaced: Mapping[int, ProcessNote] = MappingProxyType({})
+    """A process that was alive when a newer one took its rank."""
+    lack_of_space: str | None = None
+    """A sentence, if the store is full or nearly so."""
 
 
 def look_at(reading: Reading) -> Look:
@@ -68,6 +90,11 @@ def look_at(reading: Reading) -> Look:
         CorruptStoreError: A value that no member of a crew wrote.
         CoxlessError: Several crews share the store.
     """
+    lack = reading.lack_of_space()
+    return _look_at(reading)._replace(lack_of_space=lack)
+
+
+def _look_at(reading: Reading) -> Look:
     names = reading.names()
     count = None if names is None else len(names)
     root = _root(names or ())
@@ -111,6 +138,7 @@ def look_at(reading: Reading) -> Look:
 def _root(names: Iterable[str]) -> str:
     """What the keys of the crew begin with: a crew may have been given a PrefixStore."""
     roots = sorted(name.removesuffix(keys.RUN) for name in names if name.endswith("/" + keys.RUN) or name == keys.RUN)
+    roots = [root for root in roots if not root.startswith(_DOCTOR)]
     if len(roots) > 1 and "" not in roots:
         raise CoxlessError(f"{len(roots)} crews share this store, under {', '.join(map(repr, roots[:5]))}")
     return roots[0] if roots else ""
@@ -126,7 +154,8 @@ def _processes(read: Read, members: set[Member], names: list[str] | None) -> dic
         elif match := _RANK.fullmatch(name):
             ranks.add(int(match[1]))
     wanted = {keys.heartbeat(member) for member in members}
-    wanted |= {key(rank) for rank in ranks for key in (keys.process_note, keys.incarnation, keys.abandoned)}
+    of_ranks = (keys.process_note, keys.incarnation, keys.abandoned, keys.eviction, _health, _storage, _replaced)
+    wanted |= {key(rank) for rank in ranks for key in of_ranks}
     found = read(wanted if names is None else wanted & set(names))
     notes = {rank: parse_note(found.get(keys.process_note(rank), "")) for rank in sorted(ranks)}
     beats = {member: keys.heartbeat(member) for member in sorted(members)}
@@ -139,4 +168,28 @@ def _processes(read: Read, members: set[Member], names: list[str] | None) -> dic
         "notes": {rank: note for rank, note in notes.items() if note is not None},
         "joined": {rank: parse_counter(key, found[key]) for rank, key in counters.items() if key in found},
         "abandoned": frozenset(rank for rank in ranks if keys.abandoned(rank) in found),
+        "storage": {rank: found[_storage(rank)] for rank in sorted(ranks) if _storage(rank) in found},
+        **{
+            field: {rank: note for rank in sorted(ranks) if (note := parse_as(kind, found.get(key(rank))))}
+            for field, kind, key in _NOTES
+        },
     }
+
+
+def _health(rank: int) -> str:
+    return keys.published(health_of(rank))
+
+
+def _storage(rank: int) -> str:
+    return keys.published(f"training_storage_of_rank_{rank}")
+
+
+def _replaced(rank: int) -> str:
+    return keys.published(replaced_of(rank))
+
+
+_NOTES: tuple[tuple[str, Any, Callable[[int], str]], ...] = (
+    ("evictions", Eviction, keys.eviction),
+    ("health", HealthReport, _health),
+    ("replaced", ProcessNote, _replaced),
+)

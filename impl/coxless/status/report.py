@@ -1,19 +1,15 @@
 """What a crew does, as answers to the questions of somebody whose job hangs. `coxless status --json` prints it."""
 
 from dataclasses import dataclass
-from statistics import median
 from typing import Literal
 
 from coxless.protocol.values import DEAD, LEFT, Member, epoch_start, parse_heartbeat, parse_member
+from coxless.runtime.peers.stragglers import stragglers
 from coxless.status.observation import Observation
 
 Heartbeat = Literal["beating", "silent", "dead", "left", "none"]
 LATE = 1.0
 """A rank is called silent when its heartbeat is so many seconds late."""
-
-
-MUCH = 0.2
-"""A rank is called slow when the others wait for it during this part of each step."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +68,21 @@ class Slowest:
     """How long (s) an iteration takes."""
 
 
+@dataclass(frozen=True, slots=True)
+class Cause:
+    """Something that is wrong, as the ranks or the store have reported it."""
+
+    kind: str
+    """store_full, store_nearly_full, interface, cut_off, link_down, hung, failing, checkpoint or rank_taken."""
+    ranks: tuple[int, ...]
+    """Whom it is about; of a link both ends. Empty where it is no single rank."""
+    text: str
+    advice: str
+    """What somebody can do; empty if the text says it."""
+    stalls: bool
+    """Whether it keeps the crew from making updates now."""
+
+
 State = Literal["empty", "lost", "founding", "running", "waiting", "ended"]
 
 
@@ -110,6 +121,8 @@ class Report:
     """None where nobody is much slower than the others, or where it is not known."""
     last_error: str | None = None
     """The last error in a loop body that `coxless.training` caught. It may be old."""
+    causes: tuple[Cause, ...] = ()
+    """What is wrong, also where the crew goes on. Those from which others may follow come first."""
 
 
 def processes_of(seen: Observation) -> tuple[Process, ...]:
@@ -168,12 +181,5 @@ def _process(seen: Observation, member: Member, holds: bool | None) -> Process:
 
 def slowest_of(seen: Observation) -> Slowest | None:
     """Name the rank that waits least for the others, if these wait much longer."""
-    members, notes = seen.look.members, seen.look.notes
-    known = [note for member, _ in members if (note := notes.get(member.rank)) and note.step > 0]
-    if len(known) < max(2, len(members)):
-        return None
-    slowest, *others = sorted(known, key=lambda note: note.waited)
-    rank = parse_member(slowest.member).rank
-    waited = median(note.waited for note in others) - slowest.waited
-    step = median(note.step for note in known)
-    return Slowest(rank, waited, step) if waited > MUCH * step else None
+    found = stragglers([member for member, _ in seen.look.members], seen.look.notes)
+    return Slowest(found[0].member.rank, found[0].waited, found[0].step) if found else None

@@ -37,6 +37,10 @@ def screen_of(report: Report, *, lines: int | None = None) -> RenderableType:
     parts.append(Text.assemble((report.state, f"bold {_STYLES[report.state]}"), plain(f": {report.summary}")))
     if report.waiting is not None:
         parts += [Padding(plain(line), (0, 0, 0, 2)) for line in report.waiting.advice]
+    for cause in report.causes:
+        if cause.text not in report.summary:
+            parts.append(plain(cause.text, style="yellow"))
+            parts += [Padding(plain(cause.advice), (0, 0, 0, 2))] * bool(cause.advice)
     if report.slowest is not None and report.state == "running":
         slow = report.slowest
         parts.append(

@@ -5,6 +5,7 @@ The calls of a look run in a thread of their own. So a store that hangs delays n
 
 import contextlib
 import socket
+import time
 from collections.abc import Callable, Sequence
 from datetime import timedelta
 from functools import partial
@@ -16,7 +17,7 @@ from coxless.errors import CoxlessError, StoreUnreachableError
 from coxless.protocol.values import corrupt
 from coxless.stores.address import kind_at, normalized
 from coxless.stores.blocking_calls import Attempt
-from coxless.stores.kinds import Readable
+from coxless.stores.kinds import Readable, StoreKind
 
 T = TypeVar("T")
 
@@ -24,19 +25,31 @@ CONNECT_LIMIT = timedelta(seconds=3)
 """How long connecting may take."""
 LOOK_LIMIT = timedelta(seconds=3)
 """How long the store may take to answer all the questions of one look."""
+SPACE_LIMIT = timedelta(seconds=1)
+"""How much of that it may take to tell how full it is."""
+SPACE_EVERY = 3.0
+"""Seconds between two such questions: each member of etcd is asked, also one that is away."""
 
 
 class Reading:
     """What a look may ask of the store."""
 
-    def __init__(self, store: Readable, list_keys: Callable[[Readable], list[str]]) -> None:
+    def __init__(self, store: Readable, kind: StoreKind) -> None:
         self._store = store
-        self._list_keys = list_keys
+        self._kind = kind
+        self._space: tuple[float, str | None] | None = None
+
+    def lack_of_space(self) -> str | None:
+        """Say in a sentence that the store is full or nearly so; None if it has room, or does not tell."""
+        if self._space is None or time.monotonic() - self._space[0] >= SPACE_EVERY:
+            told = self._kind.lack_of_space(self._store, SPACE_LIMIT)
+            self._space = (time.monotonic(), told)
+        return self._space[1]
 
     def names(self) -> list[str] | None:
         """Return all keys, or None if the store cannot list them."""
         try:
-            return self._list_keys(self._store)
+            return self._kind.list_keys(self._store)
         except (AttributeError, NotImplementedError, UnicodeDecodeError):
             return None
 
@@ -66,6 +79,7 @@ class Source:
         self.where = str(self._kind.parse(address))
         """The address without a password."""
         self._store: Readable | None = None
+        self._reading: Reading | None = None
         self._socket: socket.socket | None = None
 
     def ask(self, question: Callable[[Reading], T]) -> T:
@@ -75,9 +89,7 @@ class Source:
             StoreUnreachableError: The store did not answer in time.
             CoxlessError: What else `StoreKind.connect_to_read` and the question raise.
         """
-        if self._store is None:
-            self._connect()
-        attempt = Attempt(partial(question, Reading(self._store, self._kind.list_keys)))  # type: ignore[arg-type]
+        attempt = Attempt(partial(question, self._reading or self._connect()))
         if not attempt.ended(LOOK_LIMIT.total_seconds()):
             self.close()
             raise StoreUnreachableError(
@@ -93,9 +105,11 @@ class Source:
             reason = str(error).partition("\n")[0]
             raise StoreUnreachableError(f"the store at {self.where} cannot be reached: {reason}") from None
 
-    def _connect(self) -> None:
+    def _connect(self) -> Reading:
         self._store = self._kind.connect_to_read(self._address, CONNECT_LIMIT)
         self._socket = self._kind.socket_of(self._store)
+        self._reading = Reading(self._store, self._kind)
+        return self._reading
 
     def close(self) -> None:
         """Close the connection, also while a call is blocked on it."""
@@ -105,7 +119,7 @@ class Source:
             self._socket.close()
         if self._store is not None:
             self._kind.close(self._store)
-        self._store = self._socket = None
+        self._store = self._reading = self._socket = None
 
 
 def _text_of(key: str, value: bytes) -> str:
