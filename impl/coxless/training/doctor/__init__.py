@@ -1,0 +1,13 @@
+"""The part behind `coxless doctor`: a rehearsal of a job on its hosts, which says what to fix.
+
+    command.py      the command line
+    examination.py  the checks in their order, on one host
+    findings.py     what the facts of all hosts mean, as pure functions
+    board.py        how the doctors of several hosts meet and tell each other, beside any job in the store
+    store.py        the check of the store
+    folder.py       the check of the checkpoint folder
+    ranks.py        starts and watches the ranks of this host
+    drill.py        the program of such a rank: collectives, then a training in which one rank is killed
+
+Every host judges the same facts, so all print the same lines and end with the same exit code.
+"""

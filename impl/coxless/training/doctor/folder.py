@@ -1,0 +1,92 @@
+"""The check of the checkpoint folder, from one host. It only adds a hidden file of its own, and takes it away again."""
+
+import os
+import shutil
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import TypeVar
+
+from coxless.stores.blocking_calls import Attempt
+from coxless.training.doctor.findings import Finding, Host, Level
+from coxless.training.restart.folder_check import check_folder
+
+T = TypeVar("T")
+
+HANG = 10.0
+"""A file system that has not answered for so long (s) hangs."""
+_CACHED = 5.0
+"""For how long (s) the file of another host may stay hidden by the caches of a network file system."""
+
+
+class Folder:
+    """Every access runs in a thread of its own: a mount that hangs gives no error."""
+
+    def __init__(self, path: str, me: Host) -> None:
+        self.path = Path(os.path.abspath(os.path.expanduser(path)))
+        self._me = me
+        self._made: list[Path] = []
+        """The folders that were missing, the innermost first."""
+        self._hangs = False
+
+    def write(self) -> list[Finding]:
+        """Do what saving a checkpoint does. The file stays, for the other hosts to find."""
+        try:
+            return self._within(HANG + 2.0, self._write)
+        except OSError as error:
+            how = "hangs. Check its mount" if self._hangs else f"cannot be used: {error.strerror or error}"
+            return [Finding(Level.FAILED, f"the checkpoint folder {self.path} {how}")]
+
+    def unseen(self, hosts: Sequence[Host]) -> list[Host]:
+        """Those whose file is not here. All have called `write`."""
+
+        def look() -> list[Host]:
+            deadline = time.monotonic() + _CACHED
+            while True:
+                names = os.listdir(self.path)
+                missing = [host for host in hosts if _name_of(host) not in names]
+                if not missing or time.monotonic() > deadline:
+                    return missing
+                time.sleep(0.25)
+
+        try:
+            return self._within(_CACHED + HANG, look)
+        except OSError:
+            return [host for host in hosts if host != self._me]
+
+    def remove_file(self) -> None:
+        """Take away what `write` has left."""
+        with suppress(OSError):
+            self._within(1.0 if self._hangs else HANG, (self.path / _name_of(self._me)).unlink)
+
+    def remove_folders(self) -> None:
+        """Take away the folders that `write` has made, unless something is in them."""
+        for folder in self._made:
+            with suppress(OSError):
+                self._within(1.0, folder.rmdir)
+
+    def _write(self) -> list[Finding]:
+        self._made = [folder for folder in (self.path, *self.path.parents) if not os.path.lexists(folder)]
+        if (trouble := check_folder(self.path, HANG)) is not None:
+            return [Finding(Level.FAILED, trouble)]
+        (self.path / _name_of(self._me)).touch()
+        largest = 0
+        for file in self.path.glob("position-*.pt"):
+            with suppress(FileNotFoundError):  # a job deletes its old ones
+                largest = max(largest, file.stat().st_size)
+        if (free := shutil.disk_usage(self.path).free) < largest:
+            text = f"{self.path} has {free >> 20} MiB free, and a checkpoint there has {largest >> 20} MiB: make room"
+            return [Finding(Level.FAILED, text)]
+        return []
+
+    def _within(self, limit: float, action: Callable[[], T]) -> T:
+        attempt = Attempt(action)
+        if not attempt.ended(limit):
+            self._hangs = True
+            raise TimeoutError
+        return attempt.result()
+
+
+def _name_of(host: Host) -> str:
+    return f".coxless-doctor-{host.nonce}"
