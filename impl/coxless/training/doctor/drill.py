@@ -19,7 +19,10 @@ import torch
 from torch import Tensor, nn
 from torch.distributed import PrefixStore, Store
 
+from coxless.protocol.variables import variable
+from coxless.runtime.config import world_from
 from coxless.runtime.crew import join
+from coxless.runtime.run_identity import wanted_run
 from coxless.stores.connect import store_from_env
 from coxless.training.doctor.findings import Outcome
 from coxless.training.group.crew_interface import IterationLike
@@ -58,7 +61,7 @@ class WrongNumbersError(Exception):
 def main() -> None:
     """Arguments: the orders as JSON, and the file for the outcomes. The rest is in the variables of `coxless run`."""
     orders, path = Orders(*json.loads(sys.argv[1])), sys.argv[2]
-    again = os.environ["TORCHELASTIC_RESTART_COUNT"] != "0"
+    again = wanted_run(None).restarted
     part = RECOVERY if again else COLLECTIVES
     try:
         rank = _Rank(orders, path)
@@ -82,7 +85,8 @@ def _report(path: str, part: str, outcome: Outcome) -> None:
 class _Rank:
     def __init__(self, orders: Orders, path: str) -> None:
         self._path = path
-        self._rank, self._size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+        world = world_from(None, None, 1)
+        self._rank, self._size = world.rank, world.world_size
         self._timeout = timedelta(seconds=orders.timeout)
         # First: the module of a backend may register its device.
         self._backend: str | MakeBackend = (
@@ -154,13 +158,14 @@ class _Rank:
 
 
 def _own_device(kind: str) -> torch.device:
-    if kind != "cuda":
-        return torch.device(kind)
-    index, count = int(os.environ["LOCAL_RANK"]), torch.cuda.device_count()
+    if kind not in ("cuda", "xpu"):
+        return torch.empty(0, device=kind).device
+    gpus = getattr(torch, kind)
+    index, count = int(variable("LOCAL_RANK", os.environ) or 0), gpus.device_count()
     if index >= count:
         raise RuntimeError(f"it needs a GPU of its own, and torch {torch.__version__} finds {count} on this host")
-    torch.cuda.set_device(index)
-    return torch.device("cuda", index)
+    gpus.set_device(index)
+    return torch.device(kind, index)
 
 
 def _expect(tensor: Tensor, value: float, what: str) -> None:
