@@ -7,42 +7,65 @@ import os
 import zlib
 from collections import Counter
 from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
+from coxless.errors import CheckpointError
+from coxless.protocol.text import printable
 from coxless.protocol.variables import path_variable
 from coxless.runtime.config import RESCUE
 from coxless.stores.torch_stores import address, base_of
 from coxless.training.group.crew_interface import CrewLike
 from coxless.training.restart.checkpoints import Checkpoints
-from coxless.training.restart.saver import Saver
+from coxless.training.restart.mount import Mount
+from coxless.training.restart.saver import GRACE, Saver
 from coxless.training.state.training_state import TrainingState
 from coxless.training.state.transfer import pack, unpack
 
 logger = logging.getLogger(__name__)
 
+UNSAVED = ".unsaved"
+"""A file of this name in a rescue folder tells the launcher to keep it: the user's folder lacks that state."""
 _named: Counter[str] = Counter()
 
 
 class Storage:
-    """Saves and finds states. A save that fails is logged, and ends nothing."""
+    """Saves and finds states. A save that fails is logged, and ends nothing. No call waits for ever for a folder."""
 
     def __init__(self, state: TrainingState, saver: Saver | None, crew: CrewLike) -> None:
         self._state = state
         self.saver = saver
         rescue = path_variable(RESCUE, os.environ)
         self._rescue = Checkpoints(Path(rescue, _name_of(crew)), keep=1) if rescue else None
+        # Waiting for a disk is bounded, and no hang of the loop for which the others should evict this rank.
+        self._waiting: Callable[[], object] = getattr(crew, "send_heartbeat", lambda: None)
+        if saver is not None:
+            saver.report, saver.waiting = partial(_publish, crew), self._waiting
 
     def save(self, state: Callable[[], Mapping[str, Any]], *, wait: bool = True) -> None:
-        """Write a checkpoint now, if there is a folder for them."""
+        """Write a checkpoint now, if there is a folder for them. If that is known to fail, rescue the state."""
         if self.saver is not None:
             self.saver.copy(self._state.position, state, self._state.structure().fixed)
             self.saver.write()
-            if wait:
-                self.saver.finish()
+            if wait or self.saver.mount.trouble():  # then `finish` returns at once
+                self._keep_unless(self.saver.finish(), state)
+
+    def _keep_unless(self, saved: bool, state: Callable[[], Mapping[str, Any]]) -> None:
+        """Put a state that the user's folder lacks into the rescue folder, and have the launcher keep that."""
+        if (rescue := self._rescue) is None:
+            return
+        with suppress(OSError):
+            if saved:
+                (rescue.folder / UNSAVED).unlink()
+            elif self._write(rescue, state):
+                folder = printable(str(rescue.folder))
+                logger.error("the state of position %d is saved in %s instead", self._state.position, folder)
+                (rescue.folder / UNSAVED).touch()
 
     def rescue(self, state: Callable[[], Mapping[str, Any]], *, final: bool) -> None:
-        """Save a state whose holders may all end now.
+        """Save a state whose holders may all end now. Several ranks may do that at once.
 
         final: it is that after a call. Such a state is no checkpoint: the script may have changed it before a `break`,
         and a later run that is to train on must not find its loop ended.
@@ -50,19 +73,47 @@ class Storage:
         if self.saver is not None and not final:
             self.save(state)
         elif self._rescue is not None:
-            try:
-                self._rescue.write(unpack(*pack(state())), self._state.structure().fixed)
-            except Exception as error:  # noqa: BLE001  (it must not hide the error that ends the script)
-                logger.warning("the state cannot be saved to %s: %s", self._rescue.folder, error)
+            self._write(self._rescue, state)
+
+    def _write(self, folder: Checkpoints, state: Callable[[], Mapping[str, Any]]) -> bool:
+        try:
+            write = partial(folder.write, unpack(*pack(state())), self._state.structure().fixed)
+            Mount(folder.folder).call(write, grace=GRACE, waiting=self._waiting)
+        except Exception as error:  # noqa: BLE001  (it must not hide the error that ends the script)
+            logger.warning("the state cannot be saved to %s: %s", folder.folder, error)
+            return False
+        return True
 
     def furthest(self, beyond: int) -> dict[str, Any] | None:
-        """The furthest state on disk after a position. Raises what `Checkpoints.furthest` does."""
-        folders = [each for each in (self._rescue, self.saver and self.saver.checkpoints) if each]
-        found = [folder.furthest(self._state.structure().fixed, beyond=beyond) for folder in folders]
-        best = max(filter(None, found), key=lambda state: state["position"], default=None)
-        if best is not None and self.saver is not None and best is found[-1]:
-            self.saver.loaded(best["position"])
+        """The furthest state on disk after a position.
+
+        Raises what `Checkpoints.furthest` does, and CheckpointError for a folder that hangs.
+        """
+        rescue, saver = self._rescue, self.saver
+        rescued = None if rescue is None else self._read(rescue, Mount(rescue.folder), GRACE, beyond)
+        saved = None if saver is None else self._read(saver.checkpoints, saver.mount, saver.grace, beyond)
+        best = max(filter(None, (rescued, saved)), key=lambda state: state["position"], default=None)
+        if best is not None and saver is not None and best is saved:
+            saver.loaded(best["position"])
         return best
+
+    def _read(self, folder: Checkpoints, mount: Mount, grace: float, beyond: int) -> dict[str, Any] | None:
+        read = partial(folder.furthest, self._state.structure().fixed, beyond=beyond)
+        try:
+            return mount.call(read, grace=grace, waiting=self._waiting)
+        except TimeoutError as error:
+            raise CheckpointError(
+                f"{error}. No rank holds the state, so the training cannot go on without knowing what is saved there. "
+                "Check the mount, and start the job again"
+            ) from None
+
+
+def _publish(crew: Any, trouble: str) -> None:
+    """Tell `coxless status`. An empty text also replaces what an earlier process of this rank has left."""
+    iteration = crew.iteration
+    if iteration is not None:
+        rank = iteration.participants[iteration.index].rank
+        crew.publish(f"training_storage_of_rank_{rank}", trouble[:500].encode("ascii", "backslashreplace").decode())
 
 
 def _name_of(crew: CrewLike) -> str:

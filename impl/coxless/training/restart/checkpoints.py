@@ -9,7 +9,7 @@ import re
 import time
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from errno import EINVAL, ENOENT
+from errno import EINVAL, ENOENT, ENOSYS, ENOTSUP, EOPNOTSUPP, EPERM, ESTALE, EXDEV
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -18,6 +18,8 @@ from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
 from coxless.errors import CheckpointError, StateMismatchError
+from coxless.protocol.text import printable
+from coxless.training.restart.mount import COMPUTING, SLOW, Errand, InPieces, doing
 from coxless.training.state.structure import Words, differences
 from coxless.training.state.transfer import digest_of
 
@@ -33,6 +35,10 @@ _ABANDONED = 600.0
 _RUNS = ".runs"
 """This file names the runs that have written to the folder, one in a line. Only the last one may write there."""
 _MOST_RUNS = 100
+_NO_RENAME = (ENOSYS, ENOTSUP, EOPNOTSUPP, EPERM, EXDEV, EINVAL)
+"""How file systems say that they do not rename."""
+_FIRST_LOOK = 1.0
+"""Seconds that the constructor waits for the file system."""
 
 
 class _NonFinite(NamedTuple):
@@ -53,6 +59,8 @@ class Checkpoints:
     The newest finite checkpoint is never deleted or replaced for one with NaN or infinity in its parameters or in the
     state of its optimizer. It stays in addition to the `keep` newest. If none is finite, the least diverged one stays.
 
+    Its methods block for as long as the file system does: call them in an `Errand`.
+
     This does not use `torch.distributed.checkpoint`. It reads a damaged file without an error, and the state of an
     optimizer comes back from it with other keys, so that the optimizer silently starts anew. Its strength is a state
     that is spread over ranks, and here each rank has all of it.
@@ -71,7 +79,8 @@ class Checkpoints:
         if keep < 1:
             raise ValueError(f"keep is {keep}: at least 1 checkpoint has to stay")
         self.folder = Path(folder)
-        if self.folder.is_file():
+        is_file = Errand(self.folder.is_file)
+        if is_file.wait(_FIRST_LOOK) and is_file.result():
             raise ValueError(f"checkpoint is {str(self.folder)!r}: this is a file, and a folder is needed")
         self._keep = keep
         self._run: str | None = None
@@ -91,16 +100,49 @@ class Checkpoints:
 
         Raises:
             OSError: The folder cannot be written to.
+            CheckpointError: Its file system does not rename.
         """
         self._run = run
         runs = self._runs()
         if runs[-1:] == [run] or (run in runs and not begins):
             return
-        self.folder.mkdir(parents=True, exist_ok=True)
-        partial = self._partial(_RUNS)
+        self._put("\n".join([*runs, run][-_MOST_RUNS:]), self.folder / _RUNS)
+
+    def check(self) -> None:
+        """Do with a small file what saving a checkpoint does.
+
+        Raises:
+            OSError: The folder cannot be written to.
+            CheckpointError: It cannot be listed, or its file system does not rename.
+        """
+        self._runs()
+        trial = self._partial("trial")
+        self._put("trial", trial)
+        doing("deleting a file")
+        with suppress(OSError):
+            trial.unlink()
+        self.positions()
+
+    def _put(self, text: str, path: Path) -> None:
+        partial = self._partial(path.name)
         try:
-            partial.write_text("\n".join([*runs, run][-_MOST_RUNS:]), encoding="ascii")
-            partial.replace(self.folder / _RUNS)
+            doing("making a file")
+            self.folder.mkdir(parents=True, exist_ok=True)
+            with partial.open("x", encoding="ascii") as file:
+                file.write(text)
+                file.flush()
+                os.fsync(file.fileno())
+            doing("renaming a file")
+            try:
+                partial.replace(path)
+            except OSError as error:
+                if error.errno not in _NO_RENAME:
+                    raise
+                raise CheckpointError(
+                    f"no checkpoint can be saved in {printable(str(self.folder))}: files cannot be renamed there "
+                    f"({error.strerror}), as in most buckets under Mountpoint for S3. Give a folder on a disk or a "
+                    "network file system, and copy the checkpoints from there"
+                ) from error
         finally:
             with suppress(OSError):
                 partial.unlink()
@@ -117,6 +159,7 @@ class Checkpoints:
                 checkpoints are still there.
         """
         position = int(state["position"])
+        doing("checking the state", COMPUTING)
         own = _non_finite(state)
         if own.values and (there := self._non_finite_at(position)) and there < own:
             logger.warning(
@@ -124,24 +167,32 @@ class Checkpoints:
             )
             return
         content = {"format": FORMAT, "trains": trains, **state}
+        doing("checking the state", COMPUTING)
+        content["digest"] = digest_of(content)
         partial = self._partial(_name(position))
         try:
+            doing("making a file")
             self.folder.mkdir(parents=True, exist_ok=True)
             with partial.open("xb") as file:
-                torch.save({**content, "digest": digest_of(content)}, file)
+                doing(f"writing {_name(position)}", SLOW)
+                torch.save(content, InPieces(file, _name(position)))
+                size = file.tell()
+                doing(f"flushing {_name(position)}", SLOW, size=size)
                 file.flush()
                 os.fsync(file.fileno())
                 self._counted[position] = os.fstat(file.fileno()).st_mtime_ns, own
             self._refuse_other_run()
-            try:
-                partial.replace(self.folder / _name(position))
-            except FileNotFoundError:
-                # Another rank has saved a later state meanwhile, and has cleaned up.
-                if max(self.positions(), default=-1) < position:
-                    raise
+            doing(f"renaming {_name(position)}", SLOW, size=size)  # over an object store it is a copy
+            partial.replace(self.folder / _name(position))
             _flush_folder(self.folder)
-        except RuntimeError as error:  # torch's word for a file that cannot be written
-            raise OSError(str(error).partition("\n")[0]) from error
+        except (OSError, RuntimeError) as error:  # the latter is torch's word for a file that cannot be written
+            cause = error if isinstance(error, OSError) else error.__context__
+            # Another rank may have saved this state or a later one meanwhile, and deleted the partial file.
+            if getattr(cause, "errno", None) not in (ENOENT, ESTALE) or max(self.positions(), default=-1) < position:
+                if isinstance(cause, OSError):
+                    raise cause from None
+                raise OSError(str(error).partition("\n")[0]) from error
+            _flush_folder(self.folder)
         finally:
             with suppress(OSError):
                 partial.unlink()
@@ -210,6 +261,7 @@ class Checkpoints:
         Raises:
             CheckpointError: The folder cannot be read.
         """
+        doing("listing it")
         try:
             names = os.listdir(self.folder)
         except FileNotFoundError:
@@ -222,6 +274,7 @@ class Checkpoints:
         return self.folder / f"{_PARTIAL}{os.urandom(4).hex()}-{name}"
 
     def _runs(self) -> list[str]:
+        doing(f"reading {_RUNS}")
         try:
             return (self.folder / _RUNS).read_text(encoding="ascii", errors="ignore").splitlines()
         except FileNotFoundError:
@@ -238,6 +291,7 @@ class Checkpoints:
     def _non_finite_at(self, position: int) -> _NonFinite | None:
         """None for a checkpoint that is damaged or gone. Raises OSError where the disk fails: it may be a good one."""
         path = self.folder / _name(position)
+        doing(f"looking at {path.name}")
         try:
             changed = path.stat().st_mtime_ns
             if position not in self._counted or self._counted[position][0] != changed:
@@ -263,9 +317,12 @@ class Checkpoints:
                 best,
             )
         for position in set(positions[self._keep :]) - {best}:
+            doing(f"deleting {_name(position)}", SLOW)
             (self.folder / _name(position)).unlink(missing_ok=True)
             self._counted.pop(position, None)
+        doing("listing it")
         for partial in self.folder.glob(f"{_PARTIAL}*"):
+            doing(f"deleting {partial.name}", SLOW)
             found = _NAME.search(partial.name)
             with suppress(FileNotFoundError):
                 if (found and int(found[1]) <= saved) or time.time() - partial.stat().st_mtime > _ABANDONED:
@@ -295,7 +352,11 @@ def _suspects(values: Iterable[object]) -> list[Tensor]:
 
 def _read(path: Path) -> dict[str, Any]:
     """Reads a file. Raises CheckpointError for one of a later version, and anything else for one that is damaged."""
-    saved: dict[str, Any] = torch.load(path, map_location="cpu", weights_only=True)
+    doing(f"opening {path.name}")
+    with path.open("rb") as file:
+        doing(f"reading {path.name}", SLOW)
+        saved: dict[str, Any] = torch.load(InPieces(file, path.name), map_location="cpu", weights_only=True, mmap=False)
+    doing("checking the state", COMPUTING)
     if saved["format"] > FORMAT:
         raise CheckpointError(
             f"a later version of coxless has written {path} (format {saved['format']}; this version reads formats up "
@@ -308,6 +369,7 @@ def _read(path: Path) -> dict[str, Any]:
 
 def _flush_folder(path: Path) -> None:
     """Makes sure that the names in a folder are on the disk, where the file system can do that."""
+    doing("flushing it", SLOW)
     descriptor = os.open(path, os.O_RDONLY)
     try:
         with suppress(OSError):

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import logging
+import math
 import threading
 import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -13,16 +16,26 @@ from torch import Tensor
 
 from coxless.errors import CheckpointError
 from coxless.events import happened
+from coxless.protocol.text import printable
 from coxless.training.restart.checkpoints import Checkpoints
+from coxless.training.restart.mount import SLICE, SLOW, Errand, Mount, doing
 from coxless.training.state.structure import Words
 from coxless.training.state.transfer import pack, unpack
 
 logger = logging.getLogger(__name__)
 
 THREAD = "coxless-checkpoint"
-"""The name of the thread that writes."""
+"""The name of the thread that keeps the process alive while a checkpoint is written."""
 _SILENCE = 3.0
 """Seconds that a rank waits for the disk before the log says so."""
+_IN_PASSING = 0.5
+"""Seconds that a change of participants waits for the folder."""
+GRACE = 30.0
+"""Seconds that a rank waits for a folder that hangs, where it needs the folder: at its start and at its end."""
+_REMINDER = 60.0
+"""While the folder hangs, a checkpoint that is left out is told at most once in so many seconds."""
+_MOST_COPIES = 2
+"""So many writes may hang at once. Each holds a copy of the state."""
 
 
 class _Copy(NamedTuple):
@@ -38,7 +51,9 @@ class Saver:
     begins after half as many updates, and the disk has the time of the other half. A disk that needs longer holds the
     training up.
 
-    The process does not end before the thread is done, unless it is killed.
+    A folder that hangs holds the training up once, until that is plain. Then nothing is saved until it answers again.
+
+    The process does not end before the checkpoint is written, unless it is killed or the folder hangs.
     """
 
     def __init__(self, checkpoints: Checkpoints, every: int, *, patience: float) -> None:
@@ -50,6 +65,13 @@ class Saver:
             patience: Seconds that the training waits for a checkpoint before it goes on without it.
         """
         self.checkpoints = checkpoints
+        self.mount = Mount(checkpoints.folder)
+        self.grace = min(GRACE, patience)
+        self.report: Callable[[str], object] = lambda trouble: None
+        """Gets what is wrong with the folder whenever that changes; "" for nothing."""
+        self.waiting: Callable[[], object] = lambda: None
+        """Called a few times a second while the training waits for the disk."""
+        self._folder = printable(str(checkpoints.folder))
         self._every = every
         self._interval = max(1, every // 2)
         self._patience = patience
@@ -57,10 +79,23 @@ class Saver:
         self._writing: threading.Thread | None = None
         self._saved = -1
         """The position of the last checkpoint that was begun here, or loaded."""
+        self._wanted: int | None = None
+        """That of the last one that was asked for."""
+        self._written = -1
+        """That of the last one that was begun here, once it is complete; or of the one that was loaded."""
+        self._writes: list[Errand[None]] = []
+        self._passing: Errand[object] | None = None
+        self._claim: Callable[[], None] | None = None
+        self._claimed: Callable[[], None] | None = None
+        """The last claim that has succeeded."""
+        self._failure = ""
+        """Why the last write or claim failed."""
+        self._remind_at = 0.0
+        self._reported: str | None = None
         self._whole = 0
         """The position from which the training would go on now."""
         self._given_up = False
-        """Whether the disk takes so long that the training does not wait for it any more."""
+        """Whether the disk takes so long that the training does not wait for it, until a checkpoint is complete."""
         self._first = False
         """Whether this rank was the first participant in the step before."""
         self._seen = 0
@@ -69,21 +104,56 @@ class Saver:
         """Whether there is something to save, as soon as the thread is done."""
 
     def claim(self, run: str, *, begins: bool) -> None:
-        """Take the folder for this run. See `Checkpoints.claim`. If that fails, the log says so."""
+        """Take the folder for this run; see `Checkpoints.claim`. If that fails or hangs, the log says so.
+
+        Raises:
+            CheckpointError: All ranks begin, and no checkpoint could ever be saved in the folder.
+        """
+        if begins or self._claim is self._claimed:  # else an earlier claim is still to be made
+            self._claim = partial(self.checkpoints.claim, run, begins=begins)
+        if begins:
+            with suppress(TimeoutError):
+                self.mount.call(partial(self._take_folder, begins=True), grace=0.0, waiting=self.waiting)
+        else:
+            self._in_passing(partial(self._take_folder, begins=False))
+        self._report()
+
+    def _take_folder(self, *, begins: bool) -> None:
         try:
-            self.checkpoints.claim(run, begins=begins)
-        except OSError as error:
-            logger.error("no checkpoints can be written, and the training goes on: %s", error)
+            self._complete_claim()
+            if begins:
+                self.checkpoints.check()
+        except (OSError, CheckpointError) as error:
+            if begins and isinstance(error, CheckpointError):
+                raise
+            before, self._failure = self._failure, _first_line(error)
+            if self._failure != before:
+                logger.error("no checkpoints can be written, and the training goes on: %s", self._failure)
+        else:
+            if not self._first:  # it writes nothing that could show the folder to be well again
+                self._failure = ""
+
+    def _complete_claim(self) -> None:
+        """A claim that has failed or hung is made again before anything else is written."""
+        if (claim := self._claim) is not None and claim is not self._claimed:
+            claim()
+            self._claimed = claim
+
+    def _in_passing(self, work: Callable[[], object]) -> None:
+        """Do something that the training need not wait for, unless the folder is behind with such work."""
+        if not self.mount.trouble() and (self._passing is None or self._passing.ended or self._passing.hangs()):
+            self._passing = self.mount.start(work)
+            self._passing.wait(_IN_PASSING)
 
     def loaded(self, position: int) -> None:
         """Note that the checkpoint of this position is there already."""
-        self._saved = position
+        self._saved = self._written = position
 
     def due(self, position: int, *, first: bool) -> bool:
         """Whether this rank has to copy the state, now that a step begins.
 
         A rank also saves when it becomes the first one. The one before may have died while it was saving, or its disk
-        may be gone with it.
+        may be gone with it. And it saves when a folder that hung answers again.
 
         Args:
             position: The number of updates so far.
@@ -91,11 +161,19 @@ class Saver:
         """
         was_first, self._first = self._first, first
         if first and not was_first:
-            self._whole = self._last_whole(position)
+            self._whole = 0
+            self._in_passing(partial(self._find_last_whole, position))
         again = position // self._interval > self._seen // self._interval  # an update may count as several
         self._seen = position
         self._due = first and position not in (0, self._saved) and (self._due or again or not was_first)
-        return self._due and (self._writing is None or not self._writing.is_alive())
+        self._report()
+        if trouble := self.mount.trouble():
+            self.mount.probe(self.checkpoints.check)
+            if self._due and again and time.monotonic() >= self._remind_at:
+                self._remind_at = time.monotonic() + _REMINDER
+                _not_saved(position, trouble)
+            return False
+        return self._due and (self._writing is None or not self._writing.is_alive() or self._write_hangs())
 
     def copy(self, position: int, state: Callable[[], Mapping[str, Any]], trains: Words) -> None:
         """Copy a state for `write`.
@@ -105,26 +183,29 @@ class Saver:
             state: `DataParallel.state_dict`.
             trains: What is trained, in words.
         """
-        self._due = False
+        self._due, self._wanted = False, position
         try:
             self._copy = _Copy(position, _copied(state()), trains)
         except Exception as error:  # noqa: BLE001  (no memory is left, or a part of the state cannot be saved)
-            _not_saved(position, error)
+            self._fail(position, _first_line(error))
 
     def write(self) -> None:
         """Begin to write what was copied, if that was not done yet. An earlier checkpoint is completed before."""
         copy, self._copy = self._copy, None
-        if copy is None or copy.position == self._saved:
+        if copy is None or copy.position == self._written:
+            return
+        if copy.position == self._saved and self._writing is not None and self._writing.is_alive():
             return
         self._saved = copy.position
+        before = None if self._write_hangs() else self._writing
         # No daemon: the process waits for it at its end.
-        writing = threading.Thread(target=self._write, args=(copy, self._writing), name=THREAD)
+        writing = threading.Thread(target=self._watch, args=(copy, before), name=THREAD)
         try:
             writing.start()
         except RuntimeError as error:  # the process may have no more threads
-            _not_saved(copy.position, error)
+            self._fail(copy.position, _first_line(error))
         else:
-            self._writing, self._given_up = writing, False
+            self._writing = writing
 
     def keep_up(self, reached: int) -> None:
         """Wait for the checkpoint that is being written, if more than `every` updates could be lost otherwise.
@@ -135,65 +216,118 @@ class Saver:
         writing = self._writing
         if writing is None or self._given_up or not self._first or reached - self._whole <= self._every:
             return
-        writing.join(min(_SILENCE, self._patience))
-        if not writing.is_alive():
-            return
-        logger.warning(
-            "the training waits until the checkpoint of position %d is written to %s, or more than %d updates could be "
-            "lost. Choose a larger `every`, or a faster disk",
-            self._saved,
-            self.checkpoints.folder,
-            self._every,
+        for slices in range(1, math.ceil(self._patience / SLICE) + 1):
+            writing.join(SLICE)
+            if not writing.is_alive() or self._whole >= reached - self._every:  # the listing may have come late
+                return
+            self.waiting()
+            if self.mount.trouble():
+                break
+            if slices == _SILENCE // SLICE:
+                logger.warning(
+                    "the training waits until the checkpoint of position %d is written to %s, or more than %d updates "
+                    "could be lost. Choose a larger `every`, or a faster disk",
+                    *(self._saved, self._folder, self._every),
+                )
+        self._given_up = True
+        logger.error(
+            "the checkpoint of position %d is still not written to %s after %.0f s, and the training goes on. If all "
+            "ranks die now, more than %d updates are lost",
+            *(self._saved, self._folder, slices * SLICE, self._every),
         )
-        writing.join(self._patience)
-        self._given_up = writing.is_alive()
-        if self._given_up:
-            logger.error(
-                "the checkpoint of position %d is still not written to %s after %.0f s, and the training goes on. If "
-                "all ranks die now, more than %d updates are lost",
-                self._saved,
-                self.checkpoints.folder,
-                self._patience,
-                self._every,
-            )
 
-    def _write(self, copy: _Copy, before: threading.Thread | None) -> None:
+    def finish(self) -> bool:
+        """Wait for the last checkpoint while the disk makes progress. Returns whether it is written.
+
+        If not, the log has an error.
+        """
+        writing, hung = self._writing, self.mount.trouble()
+        slices, silent, activity = 0, 0.0, self.mount.activity()
+        while writing is not None and writing.is_alive() and silent < self._patience:
+            writing.join(SLICE)
+            if not writing.is_alive() or (hung and self.mount.trouble()):  # the ranks have waited for that one already
+                break
+            self.waiting()
+            before, activity = activity, self.mount.activity()
+            slices, silent = slices + 1, silent + SLICE if activity == before else 0.0
+            if slices == _SILENCE // SLICE:
+                logger.warning(
+                    "waiting until the checkpoint of position %d is written to %s", self._saved, self._folder
+                )
+        self._report()
+        if self._wanted in (None, self._written):
+            return True
+        logger.error(
+            "the LAST checkpoint, of position %d, is NOT saved in %s: %s. A job that starts from there loses the "
+            "updates after its newest checkpoint",
+            *(self._wanted, self._folder, self.mount.trouble() or self._failure or "the disk is still busy with it"),
+        )
+        return False
+
+    def _watch(self, copy: _Copy, before: threading.Thread | None) -> None:
+        """Have a copy written, and wait until that is done or the folder has hung for long."""
         if before is not None:
             before.join()
+        self._writes = [each for each in self._writes if not each.ended]
+        if len(self._writes) >= _MOST_COPIES:
+            self._fail(copy.position, self.mount.trouble() or f"earlier writes to {self._folder} still hang")
+            return
+        grace = 0.0 if self.mount.trouble() else self.grace
+        errand = self.mount.start(partial(self._write, copy))
+        self._writes.append(errand)
+        while not errand.wait(SLICE):
+            if trouble := self.mount.trouble():
+                self._given_up = True
+            if errand.hangs(grace):
+                self._fail(copy.position, trouble or f"the write to {self._folder} hangs")
+                return
+
+    def _write_hangs(self) -> bool:
+        return bool(self._writes) and self._writes[-1].hangs()
+
+    def _write(self, copy: _Copy) -> None:
         started = time.monotonic()
         try:
+            self._complete_claim()
+            doing("writing a checkpoint", SLOW)
             self.checkpoints.write(copy.state, copy.trains)
         except Exception as error:  # noqa: BLE001  (no reason to end the training)
-            _not_saved(copy.position, error)
+            self._fail(copy.position, _first_line(error))
         else:
             self._whole = max(self._whole, copy.position)
+            if copy.position == self._saved:
+                self._written = copy.position
+            self._failure, self._given_up = "", False
             message, position = "saved the checkpoint of position %d", copy.position
             seconds = round(time.monotonic() - started, 3)
             happened("checkpoint_saved", logger, logging.INFO, message, position, position=position, seconds=seconds)
 
-    def _last_whole(self, position: int) -> int:
-        """The last checkpoint that another rank has left in this folder, and that is not beyond a position."""
-        try:
-            return max((each for each in self.checkpoints.positions() if each <= position), default=0)
-        except CheckpointError:
-            return 0  # it will be told when this rank saves
+    def _find_last_whole(self, position: int) -> None:
+        """Find the last checkpoint that another rank has left in this folder, and that is not beyond a position."""
+        with suppress(CheckpointError):  # it will be told when this rank saves
+            found = max((each for each in self.checkpoints.positions() if each <= position), default=0)
+            self._whole = max(self._whole, found)
 
-    def finish(self) -> None:
-        """Wait until the last checkpoint is written."""
-        if self._writing is None:
-            return
-        self._writing.join(_SILENCE)
-        if self._writing.is_alive():
-            logger.warning(
-                "waiting until the checkpoint of position %d is written to %s", self._saved, self.checkpoints.folder
-            )
-            self._writing.join()
+    def _fail(self, position: int, reason: str) -> None:
+        self._failure = reason
+        _not_saved(position, reason)
+
+    def _report(self) -> None:
+        """Only the training thread calls it: a crew is not for several threads."""
+        failure = self._failure and f"no checkpoint can be written to {self._folder}: {self._failure}"
+        trouble = self.mount.trouble() or failure
+        if trouble != self._reported:
+            self._reported = trouble
+            self.report(trouble)
 
 
-def _not_saved(position: int, error: Exception) -> None:
-    told = str(error).partition("\n")[0] or type(error).__name__
+def _not_saved(position: int, reason: str) -> None:
     message = "no checkpoint of position %d could be written, and the training goes on: %s"
-    happened("checkpoint_failed", logger, logging.ERROR, message, position, told, position=position, reason=told)
+    happened("checkpoint_failed", logger, logging.ERROR, message, position, reason, position=position, reason=reason)
+
+
+def _first_line(error: Exception) -> str:
+    return printable(str(error).partition("\n")[0]) or type(error).__name__
 
 
 def _copied(state: Mapping[str, Any]) -> Mapping[str, Any]:

@@ -1,0 +1,29 @@
+"""Finds out whether a folder can hold checkpoints, before a job depends on it."""
+
+from __future__ import annotations
+
+import os
+
+from coxless.errors import CheckpointError
+from coxless.protocol.text import printable
+from coxless.training.restart.checkpoints import Checkpoints
+from coxless.training.restart.mount import Errand
+
+
+def check_folder(folder: str | os.PathLike[str], limit: float = 10.0) -> str | None:
+    """Say in a sentence why no checkpoint could be saved in a folder; None if one could.
+
+    It makes the folder, and writes, renames and deletes a small file there. It returns after `limit` seconds at most.
+    """
+    name = printable(os.fspath(folder))
+    errand = Errand(lambda: Checkpoints(folder).check())
+    if not errand.wait(limit):
+        what = errand.operation.what
+        return f"the checkpoint folder {name} hangs: {what} got no answer within {limit:g} s. Check its mount"
+    try:
+        errand.result()
+    except OSError as error:
+        return f"the checkpoint folder {name} cannot be written to: {printable(error.strerror or str(error))}"
+    except (CheckpointError, ValueError) as error:
+        return printable(str(error))
+    return None

@@ -1,0 +1,206 @@
+"""Work on a folder whose file system may hang, as a hard NFS or Lustre mount does while its server is away.
+
+Such a call gives no error, and nothing can end it. So each piece of work is an `Errand` on a daemon thread, and its
+caller only waits while it makes progress. The work tells that by `doing` before each operation.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+import time
+from collections.abc import Callable
+from contextvars import ContextVar
+from pathlib import Path
+from typing import Any, BinaryIO, Generic, NamedTuple, TypeVar
+
+from coxless.protocol.text import printable
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+THREAD = "coxless-folder"
+"""The name of the threads that touch a folder."""
+QUICK = 5.0
+"""Seconds after which an operation on names, or on a tiny file, counts as hanging."""
+SLOW = 30.0
+"""The same for an operation that moves data."""
+COMPUTING = math.inf
+"""The same for work that touches no file."""
+SLICE = 0.25
+"""Seconds between two looks of somebody who waits."""
+_LEAST_RATE = 5e6
+"""Bytes a second. Flushing a file shows no progress, so it gets the time that it takes at this rate."""
+_PIECE = 8 << 20
+
+
+class _Operation(NamedTuple):
+    what: str
+    began: float
+    limit: float
+
+
+_errand: ContextVar[Errand[Any] | None] = ContextVar("errand", default=None)
+
+
+def doing(what: str, limit: float | None = None, *, size: int = 0) -> None:
+    """Note that an operation begins. Outside of an errand this does nothing.
+
+    Args:
+        what: For the log, such as "reading .runs".
+        limit: Seconds after which it counts as hanging; `QUICK` by default.
+        size: The bytes that it moves at once, for which it gets more time.
+    """
+    if (errand := _errand.get()) is not None:
+        errand.operation = _Operation(what, time.monotonic(), (limit or QUICK) + size / _LEAST_RATE)
+
+
+class InPieces:
+    """A file that reads and writes large buffers piece by piece, so that a slow disk differs from one that hangs."""
+
+    def __init__(self, file: BinaryIO, name: str) -> None:
+        self._file: Any = file
+        self._name = name
+
+    def write(self, data: Any) -> int:
+        """Write all of it."""
+        view = memoryview(data).cast("B") if len(data) else memoryview(b"")
+        for start in range(0, len(view), _PIECE):
+            doing(f"writing {self._name}", SLOW)
+            self._file.write(view[start : start + _PIECE])
+        return len(view)
+
+    def readinto(self, buffer: Any) -> int:
+        """Fill the buffer, as far as the file goes."""
+        view, done = memoryview(buffer), 0
+        while done < len(view):
+            doing(f"reading {self._name}", SLOW)
+            if not (count := self._file.readinto(view[done : done + _PIECE])):
+                break
+            done += count
+        return done
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._file, name)
+
+
+class Errand(Generic[T]):
+    """A piece of work on a daemon thread, which starts at once. The end of the process does not wait for it."""
+
+    def __init__(self, work: Callable[[], T]) -> None:
+        self.operation = _Operation("its work", time.monotonic(), SLOW)
+        """The one that is under way."""
+        self.ended = False
+        self._result: T
+        self._error: BaseException | None = None
+        self._thread = threading.Thread(target=self._run, args=(work,), name=THREAD, daemon=True)
+        try:
+            self._thread.start()
+        except RuntimeError:  # no thread is left, or the interpreter ends: a save without a limit is better than none
+            self._run(work)
+
+    def _run(self, work: Callable[[], T]) -> None:
+        token = _errand.set(self)
+        try:
+            self._result = work()
+        except Exception as error:  # noqa: BLE001  (raised by `result`)
+            self._error = error
+        finally:
+            _errand.reset(token)
+            self.ended = True
+
+    def wait(self, seconds: float) -> bool:
+        """Wait for its end, for so long at most. Returns whether it has ended."""
+        if not self.ended:
+            self._thread.join(seconds)
+        return self.ended
+
+    def hangs(self, grace: float = 0.0) -> bool:
+        """Whether its present operation has taken longer than its limit, by more than `grace` seconds."""
+        _, began, limit = self.operation
+        return not self.ended and time.monotonic() - began > limit + grace
+
+    def result(self) -> T:
+        """Return what the work returned, or raise what it raised. Only after its end."""
+        if self._error is not None:
+            raise self._error
+        return self._result
+
+
+class Mount:
+    """Runs the errands on one folder, and knows whether it hangs. The log says when that begins and ends."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = printable(str(folder))
+        self._lock = threading.Lock()
+        self._open: list[Errand[Any]] = []
+        self._trouble = ""
+        self._probe: Errand[Any] | None = None
+        self._before_probe: list[Errand[Any]] = []
+        self._pause = self._probe_at = 0.0
+
+    def start(self, work: Callable[[], T]) -> Errand[T]:
+        """Begin an errand."""
+        errand = Errand(work)
+        with self._lock:
+            self._open.append(errand)
+        return errand
+
+    def call(self, work: Callable[[], T], *, grace: float, waiting: Callable[[], object]) -> T:
+        """Do some work, and wait for as long as it makes progress.
+
+        Args:
+            work: What it returns or raises, this call does.
+            grace: Seconds to wait for an operation that counts as hanging.
+            waiting: Called a few times a second meanwhile.
+
+        Raises:
+            TimeoutError: The folder hangs. The work may still go on later.
+        """
+        errand = self.start(work)
+        while not errand.wait(SLICE):
+            self.trouble()
+            waiting()
+            if errand.hangs(grace):
+                raise TimeoutError(self._describe(errand))
+        return errand.result()
+
+    def trouble(self) -> str:
+        """Say in a sentence that the folder hangs, and in what; "" if it does not."""
+        with self._lock:
+            if self._probe is not None and self._probe.ended:
+                # A call may stay blocked for good although the folder answers, as after it was mounted anew.
+                self._open = [each for each in self._open if each not in self._before_probe]
+                self._probe, self._before_probe = None, []
+            self._open = [each for each in self._open if not each.ended]
+            stuck = next((each for each in self._open if each.hangs()), None)
+            if stuck is not None and not self._trouble:
+                self._trouble = self._describe(stuck)
+                self._pause, self._probe_at = QUICK, time.monotonic() + QUICK
+                logger.error("%s. Nothing is saved there until it answers: check its mount", self._trouble)
+            elif stuck is None and self._trouble:
+                self._trouble = ""
+                logger.warning("the checkpoint folder %s answers again", self._folder)
+            return self._trouble
+
+    def probe(self, work: Callable[[], object]) -> None:
+        """While the folder hangs, try now and then whether new calls end.
+
+        Each one that does not costs a thread, so the pauses double: a day leaves 14 of them.
+        """
+        if self.trouble() and time.monotonic() >= self._probe_at:
+            self._pause *= 2
+            self._probe_at = time.monotonic() + self._pause
+            before, probe = [each for each in self._open if each.hangs()], self.start(work)
+            with self._lock:
+                self._probe, self._before_probe = probe, before
+
+    def activity(self) -> list[object]:
+        """A value that changes whenever an errand makes progress."""
+        return [each.operation for each in self._open if not each.ended]
+
+    def _describe(self, errand: Errand[Any]) -> str:
+        what, began, _ = errand.operation
+        return f"the checkpoint folder {self._folder} hangs: {what} got no answer in {time.monotonic() - began:.0f} s"
