@@ -99,6 +99,8 @@ class Connection:
         self.prefix = ""
         """The prefix of each key: that of the run (`run_identity.py`). Set by the owner of the connection."""
         self._owned = False
+        self._refuses_writes: Callable[[], str] = str
+        """Says why the store takes no writes although it answers; "" if it does."""
         self._socket: socket.socket | None = None
         self._attempt: Attempt[Store] | None = None
         self._attempt_limit = ATTEMPT_LIMIT
@@ -125,6 +127,7 @@ class Connection:
         )
         """The store's operation of this name, or None. It sets another key together with the register, which saves etcd
         a commit."""
+        self._refuses_writes = getattr(store, "refuses_writes", str)
         self._socket = socket_of(store)
         self._owned = True
         self.flight += self.flight % 2  # an exception from a signal handler may have left it odd
@@ -180,6 +183,8 @@ class Connection:
 
         It is a compare_set with a value that no key holds: one round trip that neither blocks nor creates the key.
         """
+        if self._refuses_writes():  # an outage: no heartbeat gets there, so what it holds makes all ranks look dead
+            self.broken = True
         value = self._call(self.store.compare_set, self.prefix + key, keys.PROBE, keys.PROBE)
         return None if value == _PROBE else text_of(key, value)
 
@@ -332,7 +337,7 @@ class Connection:
                 takes it up.
         """
         self._close_socket()
-        reason = "it accepts connections but does not answer"
+        reason = self._refuses_writes() or "it accepts connections but does not answer"
         while True:
             if self._attempt is None and not self._has_held_off(deadline):
                 raise StoreUnreachableError(

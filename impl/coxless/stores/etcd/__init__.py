@@ -6,7 +6,7 @@
     waiting.py   waits for a key, with watch.py
     barrier.py   hears when barriers open, through one watch for all of them
     cluster.py   calls to the members of etcd, with a deadline each
-    space.py     how full etcd is, and what to do about it
+    space.py     how full etcd is, and what to do about it; space_watch.py warns in time
     view.py      reads the keys of a run without taking part in it
     kind.py      what the library has to know about an EtcdStore, with address.py
 

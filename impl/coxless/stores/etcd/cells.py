@@ -111,6 +111,8 @@ class Layout:
     def __init__(self, run: str) -> None:
         self.root = f"/coxless/{run}/".encode()
         self.lease = self.root + b"lease"
+        self.warned = self.root + b"warned"
+        """Exists while a process of the run has warned that etcd is nearly full."""
         self.openings = self.root + b"open/"
         self._keys = self.root + b"key/"
 

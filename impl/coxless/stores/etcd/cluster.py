@@ -29,7 +29,7 @@ from grpc.experimental import ChannelOptions
 from torch.distributed import DistError, DistNetworkError
 
 from coxless.stores.etcd.address import EtcdAddress
-from coxless.stores.etcd.space import FULL, Space, fullest
+from coxless.stores.etcd.space import FULL, Space, fullest, quota_in_metrics
 
 logger = logging.getLogger(__name__)
 
@@ -40,6 +40,8 @@ LONGEST_ATTEMPT = 5.0
 PROMPT = 0.2
 """An attempt with a time limit below this (s) says nothing about the member if it gets no answer."""
 _FOREVER = 10 * 365 * 86400.0
+_QUOTA_LASTS = 600.0
+"""For how long (s) a member's quota is remembered. It changes only when the member is restarted."""
 _FIRST_PAUSE, _LONGEST_PAUSE = 0.02, 0.2
 
 # Answers that would be the same if the call were repeated.
@@ -52,7 +54,8 @@ _FINAL = {
     grpc.StatusCode.OUT_OF_RANGE,
     grpc.StatusCode.UNIMPLEMENTED,
 }
-_BEHIND = "required revision is a future revision"  # as far as the member knows
+# Among those, the answers of one member that another one would not give.
+_OF_THE_MEMBER = ("required revision is a future revision", "not supported for learner")
 _STALE_LOGIN = ("invalid auth token", "revision of auth store is old")
 _NO_SPACE = "database space exceeded"
 _TOO_LARGE = ("request is too large", "larger than max")
@@ -170,6 +173,7 @@ class Cluster:
         """The highest revision of any answer: what this client has seen."""
         self._seeing = threading.Lock()
         self._id = 0
+        self._quotas: dict[int, tuple[int | None, float]] = {}
         self._astray: set[int] = set()
         """The members that have failed, or shown other data than this client's, since the last good answer."""
 
@@ -218,19 +222,29 @@ class Cluster:
         except ValueError as error:
             raise Unanswered(str(error)) from None
 
-    def space(self, deadline: Deadline) -> Space | None:
-        """Return the fullest database of the members that answer, or None. It does not change whom other calls ask."""
-        found = []
-        for member in range(len(self._channels)):
+    def space(self, deadline: Deadline, *, everywhere: bool = True) -> Space | None:
+        """Return the fullest database of the members that answer, or None. It does not change whom other calls ask.
+
+        `everywhere`: ask all members, and not only the one that answered last.
+        """
+        found, members = [], range(len(self._channels)) if everywhere else [self.current]
+        for asked, member in enumerate(members):
+            limit = deadline.left() / (len(members) - asked) / 2
             try:
-                metadata = self._metadata(deadline)
-                limit = deadline.left() / (len(self._channels) - member)
-                status = self._stub(member, STATUS, False)(rpc.StatusRequest(), timeout=limit, metadata=metadata)
+                stub = self._stub(member, STATUS, False)
+                space = Space.of(stub(rpc.StatusRequest(), timeout=limit, metadata=self._metadata(deadline)))
             except (grpc.RpcError, Unanswered, Refused, ValueError) as error:
                 logger.debug("%s does not tell its size: %s", self.address.endpoints[member], error)
             else:
-                found.append(Space.of(status))
+                found.append(space._replace(quota=space.quota or self._quota(member, limit)))
         return fullest(found) if found else None
+
+    def _quota(self, member: int, limit: float) -> int | None:
+        quota, until = self._quotas.get(member, (None, 0.0))
+        if time.monotonic() >= until:
+            quota = quota_in_metrics(self.address, self.address.endpoints[member], limit) or quota
+            self._quotas[member] = quota, time.monotonic() + _QUOTA_LASTS / (1 if quota else 10)
+        return quota
 
     def saw(self, header: Any) -> bool:
         """Return whether the answer is from this cluster. If so, older answers are rejected from now on."""
@@ -294,7 +308,8 @@ class Cluster:
         if any(words in details for words in _STALE_LOGIN):
             self._forget(metadata)
             return Unanswered(details)
-        if (code in _FINAL and _BEHIND not in details) or any(words in details for words in _TOO_LARGE):
+        final = code in _FINAL and not any(words in details for words in _OF_THE_MEMBER)
+        if final or any(words in details for words in _TOO_LARGE):
             return Refused(code, details)
         if code is grpc.StatusCode.DEADLINE_EXCEEDED and limit < PROMPT:
             return Unanswered("no answer in time")  # too little time to blame the member
@@ -310,6 +325,8 @@ class Cluster:
 
     def unreachable(self, deadline: Deadline, reason: str = "") -> DistNetworkError:
         """Return the error for a call that no member answered. `reason`: if it is not that of the last attempt."""
+        if (reason or self.trouble) == FULL:
+            return DistNetworkError(FULL)
         return DistNetworkError(
             f"no member of {self.address} answered within {deadline.total:g} s: "
             f"{reason or self.trouble or 'it had no time to'}"

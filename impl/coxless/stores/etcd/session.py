@@ -11,6 +11,7 @@ process that was away for too long says that the store has lost its data. Keys o
 import logging
 import os
 import threading
+import time
 from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -40,8 +41,13 @@ from coxless.stores.etcd.cluster import (
     Unanswered,
     gone_back,
 )
+from coxless.stores.etcd.space import FULL
+from coxless.stores.etcd.space_watch import watch_space
 
 logger = logging.getLogger(__name__)
+
+_TRIAL_PAUSE = 0.25
+"""Seconds between two writes that only find out whether etcd is still full."""
 
 
 class Outcome(NamedTuple):
@@ -93,6 +99,9 @@ class Session:
         self.layout = Layout(cluster.address.run)
         self.lost = ""
         """Why the keys are gone; empty as long as they are there."""
+        self.full = False
+        """Whether the last write was refused because etcd is full."""
+        self._trial_at = 0.0
         self.users = 0
         self._name = os.urandom(6).hex()
         self._slots: deque[_Slot] = deque()
@@ -103,6 +112,8 @@ class Session:
         self.lease, self.created, self.ttl = self._take_lease(deadline, after)
         self.openings = Openings(cluster, self.layout, self.lease)
         threading.Thread(target=self._keep_alive, name="coxless-etcd-lease", daemon=True).start()
+        watched = (cluster, self.layout, self.lease, self._stop)
+        threading.Thread(target=watch_space, args=watched, name="coxless-etcd-space", daemon=True).start()
 
     def token(self) -> bytes:
         """Return a name that no process has used before."""
@@ -143,6 +154,20 @@ class Session:
         # It has to read something: else the member would not ask the others.
         self.read([read(self.layout.lease)], deadline)
 
+    def check_room(self, deadline: Deadline) -> None:
+        """Raise DistNetworkError at once if etcd has refused a write because it is full, and still does."""
+        if self.full and time.monotonic() >= self._trial_at:
+            self._trial_at = time.monotonic() + _TRIAL_PAUSE
+            trial = rpc.TxnRequest(success=[put(self.layout.slot("trial"), b"", self.lease)])
+            try:
+                self.cluster.once(TXN, trial, deadline)
+            except (Unanswered, Replaced) as error:
+                self.full = str(error) == FULL  # any other trouble shows in the next call
+            else:
+                self.full = False
+        if self.full:
+            raise DistNetworkError(FULL)
+
     def write(self, conditions: list[Any], success: list[Any], failure: list[Any], deadline: Deadline) -> Outcome:
         """Do `success` if the conditions hold, else `failure`, exactly once.
 
@@ -176,8 +201,8 @@ class Session:
                 slot.in_flight = True
                 try:
                     response = self.cluster.once(TXN, request, deadline)
-                except TurnedAway:
-                    slot.in_flight = doubt
+                except TurnedAway as refusal:
+                    slot.in_flight, self.full = doubt, str(refusal) == FULL
                     continue  # send the same again: etcd does not count nested operations against its quota
                 except Unanswered:
                     doubt = True
@@ -192,7 +217,7 @@ class Session:
                 slot.in_flight = False
                 revision = response.header.revision
                 if response.succeeded:
-                    slot.revision = revision
+                    slot.revision, self.full = revision, self.full and doubt
                     inner = response.responses[0].response_txn if doubt else response
                     return Outcome(inner.succeeded, revision, inner.responses)
                 moved, receipt = self._moved(slot, response.responses, deadline)
@@ -406,6 +431,9 @@ def join(address: EtcdAddress, deadline: Deadline) -> Session:
         had = session.lease
         try:
             # Like a new connection: find out whether the keys are still there, and leave no earlier write in flight.
+            if session.full:
+                session.check_keys(deadline)  # else a session whose lease has ended would never be replaced
+                session.check_room(deadline)
             session.settle(deadline)
             session.check_keys(deadline)
             return session

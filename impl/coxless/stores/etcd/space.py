@@ -1,9 +1,15 @@
 """How full etcd's database is. At its quota etcd raises the alarm NOSPACE, and refuses writes until it is disarmed."""
 
+import http.client
+import re
+import ssl
 from collections.abc import Iterable
+from contextlib import closing
 from typing import Any, NamedTuple
 
-from google.protobuf.unknown_fields import UnknownFieldSet
+from google.protobuf.unknown_fields import UnknownFieldSet  # type: ignore[import-untyped]
+
+from coxless.stores.etcd.address import EtcdAddress
 
 DEFAULT_QUOTA = 2 << 30
 """etcd's quota (bytes) without `--quota-backend-bytes`."""
@@ -17,6 +23,9 @@ KEEP_ROOM = "start etcd with --auto-compaction-mode=periodic --auto-compaction-r
 FULL = (
     f"etcd is full (database space exceeded) and refuses every write. To go on, {MAKE_ROOM}; to prevent it, {KEEP_ROOM}"
 )
+SHORTEST_PAUSE, LONGEST_PAUSE = 1.0, 30.0
+"""Seconds between two looks of a process at the size."""
+_QUOTA_METRIC = re.compile(rb"^etcd_server_quota_backend_bytes (\S+)$", re.MULTILINE)
 _QUOTA_FIELD = 12
 """`dbSizeQuota` in the StatusResponse of etcd 3.6 and later. aetcd's messages are older."""
 
@@ -29,7 +38,7 @@ class Space(NamedTuple):
     in_use: int
     """Without the pages that a compaction has freed, which etcd uses again before the file grows."""
     quota: int | None
-    """None: the member does not tell, as before etcd 3.6."""
+    """None: the member does not tell."""
     alarm: bool
 
     @classmethod
@@ -38,7 +47,7 @@ class Space(NamedTuple):
         told = [field.data for field in UnknownFieldSet(status) if field.field_number == _QUOTA_FIELD]
         quota = getattr(status, "dbSizeQuota", 0) or (told[0] if told else 0)
         alarm = any("NOSPACE" in error for error in status.errors)
-        return cls(status.dbSize, status.dbSizeInUse or status.dbSize, quota or None, alarm)
+        return cls(status.dbSize, status.dbSizeInUse or status.dbSize, quota if quota > 0 else None, alarm)
 
     @property
     def share(self) -> float:
@@ -47,6 +56,34 @@ class Space(NamedTuple):
         if self.quota is None and self.size > quota and not self.alarm:
             return 0.0  # its quota is a larger one, and not known
         return (self.size if self.size > 0.95 * quota else self.in_use) / quota
+
+
+def quota_in_metrics(address: EtcdAddress, endpoint: str, limit: float) -> int | None:
+    """Return the quota from a member's page of metrics, or None. Before 3.6 etcd tells it nowhere else."""
+    try:
+        if address.tls:
+            context = ssl.create_default_context(cafile=address.ca or None)
+            if address.cert:
+                context.load_cert_chain(address.cert, address.key)
+            web: http.client.HTTPConnection = http.client.HTTPSConnection(endpoint, timeout=limit, context=context)
+        else:
+            web = http.client.HTTPConnection(endpoint, timeout=limit)
+        with closing(web):
+            web.request("GET", "/metrics")
+            found = _QUOTA_METRIC.search(web.getresponse().read())
+        return max(0, int(float(found[1]))) or None if found else None
+    except (OSError, ValueError, http.client.HTTPException):
+        return None
+
+
+def next_pause(pause: float, before: float, share: float) -> float:
+    """Return the seconds until the next look, from the growth of the share during the last pause.
+
+    The pauses double, and are shorter where the database would otherwise be full before the look after the next.
+    """
+    growth = (share - before) / pause
+    until_full = (1 - share) / growth if growth > 0 else LONGEST_PAUSE * 4
+    return max(SHORTEST_PAUSE, min(2 * pause, LONGEST_PAUSE, until_full / 4))
 
 
 def fullest(spaces: Iterable[Space]) -> Space:
@@ -63,7 +100,7 @@ def warning(space: Space) -> str | None:
     quota = (
         f"its quota of {_size(space.quota)}"
         if space.quota
-        else f"its default quota of {_size(DEFAULT_QUOTA)} (before 3.6 etcd does not tell whether it has another one)"
+        else f"its default quota of {_size(DEFAULT_QUOTA)}, unless it was given another one"
     )
     return (
         f"etcd's database has {_size(space.size)}, and refuses every write at {quota}. To make room, {MAKE_ROOM}; to "

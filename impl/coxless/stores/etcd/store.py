@@ -25,7 +25,7 @@ from coxless.stores.etcd.address import EtcdAddress, parse_etcd
 from coxless.stores.etcd.cells import OPS, Cell, came_at_least, nested, put
 from coxless.stores.etcd.cluster import GRACE, Deadline, Refused
 from coxless.stores.etcd.session import Outcome, Session, join, leave
-from coxless.stores.etcd.space import Space
+from coxless.stores.etcd.space import FULL, Space
 from coxless.stores.etcd.waiting import SLICE, wait_until_there
 from coxless_deprecated.signatures import Constant
 
@@ -240,6 +240,10 @@ class EtcdStore(Store):  # type: ignore[misc]  # torch's types are not followed
     def has_extended_api(self) -> bool:
         """Whether the store has `append`, `multi_get` and `multi_set`: it has."""
         return True
+
+    def refuses_writes(self) -> str:
+        """Say why etcd has refused this process's last write, if it is full; else return "". It asks nobody."""
+        return FULL if self._session.full else ""
 
     def space(self, timeout: timedelta) -> Space | None:
         """Return how full etcd is; None if no member tells within `timeout`."""

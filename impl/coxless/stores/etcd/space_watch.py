@@ -1,0 +1,54 @@
+"""Warns before etcd's quota is reached: every process of a run looks now and then, and one of them tells."""
+
+import contextlib
+import logging
+import threading
+from datetime import timedelta
+
+from aetcd import rpc
+from torch.distributed import DistError
+
+from coxless.events import happened
+from coxless.stores.etcd.cells import Layout, put, revision_is
+from coxless.stores.etcd.cluster import TXN, Cluster, Deadline, Unanswered
+from coxless.stores.etcd.space import NEARLY_FULL, SHORTEST_PAUSE, next_pause, warning
+
+logger = logging.getLogger(__name__)
+
+_LIMIT = timedelta(seconds=5)
+_ROOMY = NEARLY_FULL - 0.1
+"""Below this share of the quota, somebody has made room, and another warning may be due later."""
+
+
+def watch_space(cluster: Cluster, layout: Layout, lease: int, stop: threading.Event) -> None:
+    """Look at the size of the database until `stop` is set."""
+    pause, share, told = SHORTEST_PAUSE, 0.0, False
+    while not stop.wait(pause):
+        space = cluster.space(Deadline(_LIMIT), everywhere=False)
+        now = share if space is None else space.share
+        pause, share = next_pause(pause, share, now), now
+        if space is None or space.alarm:  # whoever wants to write tells of the alarm
+            continue
+        with contextlib.suppress(Unanswered, DistError):  # the next look tries again
+            if not told and share >= NEARLY_FULL:
+                first = rpc.TxnRequest(
+                    compare=[revision_is(layout.warned, 0)], success=[put(layout.warned, b"", lease)]
+                )
+                if _is_first(cluster, first):
+                    details = {"size": space.size, "quota": space.quota}
+                    happened("store_nearly_full", logger, logging.WARNING, "%s", warning(space), rank=None, **details)
+                told = True
+            elif told and share < _ROOMY:
+                forget = rpc.RequestOp(request_delete_range=rpc.DeleteRangeRequest(key=layout.warned))
+                told = not _applied(cluster, rpc.TxnRequest(success=[forget]))
+
+
+def _applied(cluster: Cluster, transaction: object) -> bool:
+    return bool(cluster.once(TXN, transaction, Deadline(_LIMIT)).succeeded)
+
+
+def _is_first(cluster: Cluster, transaction: object) -> bool:
+    try:
+        return _applied(cluster, transaction)
+    except Unanswered:  # it may have been applied, and two warnings are better than none
+        return True
