@@ -8,10 +8,11 @@ import struct
 import time
 from collections.abc import Callable, Iterator
 from datetime import timedelta
+from functools import partial
 from typing import TypeVar
 
 from torch import __version__ as torch_version
-from torch.distributed import Store, TCPStore
+from torch.distributed import DistNetworkError, Store, TCPStore
 
 from coxless.errors import CoxlessError, StoreUnreachableError, UnfitStoreError
 from coxless.protocol import keys
@@ -26,7 +27,11 @@ VANISHED_LIMIT = timedelta(seconds=0.3)
 """How long somebody who only looks waits for a key that was deleted between two requests."""
 LOCKED_LIMIT = timedelta(seconds=1)
 """How long a call may take that keeps the interpreter lock."""
+REFUSALS = 6
+"""So many times in a row a server has to hang up on a question before it counts as one that does not know it."""
+_FIRST_PAUSE, _LONGEST_PAUSE = 0.02, 0.5
 _TIMED_OUT = "Socket Timeout"
+_NOT_A_STORE = "Ping failed"
 _NO_LIBUV = (
     "was started with use_libuv=False, where compare_set wakes no waiter; "
     "start it with use_libuv=True, or with 'coxless serve'"
@@ -168,6 +173,7 @@ def _connected(where: TcpAddress, timeout: timedelta, checked: Callable[[TCPStor
         timeout,
         lambda: checked(TCPStore(host, port, is_master=False, wait_for_workers=False, timeout=limit, use_libuv=True)),
         str(where),
+        before_another=partial(_wait_for_listener, where, deadline, timeout),
     )
 
 
@@ -177,8 +183,8 @@ def _refuse_unfit_server(client: TCPStore) -> TCPStore:
     `libuvBackend` is only what the client was told, and what the client can ask is not what the server can answer. A
     server cannot be asked what it is, but it hangs up on a command that it does not know, and the client is lost. Only
     the server with libuv knows queues, and only a newer one knows the barrier. Something else may cut a connection,
-    too, so each question is asked twice. A client of an older torch cannot ask either question: then the server is
-    trusted.
+    too, so each question is asked up to `REFUSALS` times, with pauses that outlast a burst of cuts. A client of an
+    older torch cannot ask either question: then the server is trusted.
     """
     for command, question, problem in (
         ("queue_len", _count_nothing, _NO_QUEUES),
@@ -193,8 +199,12 @@ def _refuse_unfit_server(client: TCPStore) -> TCPStore:
                 # This raises if the server has died. If it lives, the question was what failed.
                 client = fresh_clone(client)
                 refusals += _TIMED_OUT not in str(error)  # else the server hung, which says nothing about what it knows
-            if refusals == 2:
-                raise UnfitStoreError(f"the TCPStore at {client.host}:{client.port} {problem}")
+            if refusals == REFUSALS:
+                raise UnfitStoreError(
+                    f"the TCPStore at {client.host}:{client.port} {problem}. Or else something between here and there "
+                    f"cuts connections: {refusals} in a row ended at the command {command!r}"
+                )
+            time.sleep(_FIRST_PAUSE * 2**refusals / 2)
     return client
 
 
@@ -209,18 +219,32 @@ def _meet_alone(client: TCPStore) -> None:
     client.delete_key(key)
 
 
-def _within(deadline: float, timeout: timedelta, action: Callable[[], T], address: str) -> T:
-    """Return what the action returns. Raises StoreUnreachableError at the deadline, or if no store answers."""
-    attempt = Attempt(action)
-    if not attempt.ended(deadline - time.monotonic()):
-        raise StoreUnreachableError(
-            f"something listens at {address} but does not answer as a store within {timeout.total_seconds():g} s: "
-            "is it hung, or another kind of server?"
-        )
-    try:
-        return attempt.result()
-    except CoxlessError:
-        raise
-    except (RuntimeError, OSError) as error:  # DistNetworkError and the like
-        reason = str(error).partition("\n")[0]
-        raise StoreUnreachableError(f"the store at {address} does not answer as one: {reason}") from error
+def _within(
+    deadline: float,
+    timeout: timedelta,
+    action: Callable[[], T],
+    address: str,
+    before_another: Callable[[], object] = lambda: None,
+) -> T:
+    """Return what the action returns. It is repeated when its connection is cut.
+
+    Raises StoreUnreachableError at the deadline, or if something else than a store answers.
+    """
+    pause, reason = _FIRST_PAUSE, ""
+    while (attempt := Attempt(action)).ended(deadline - time.monotonic()):
+        try:
+            return attempt.result()
+        except CoxlessError:
+            raise
+        except (RuntimeError, OSError) as error:  # DistNetworkError and the like
+            reason = str(error).partition("\n")[0]
+            cut = isinstance(error, DistNetworkError | OSError) and _NOT_A_STORE not in reason
+            if not cut or time.monotonic() + pause >= deadline:
+                raise StoreUnreachableError(f"the store at {address} does not answer as one: {reason}") from error
+        time.sleep(pause)
+        pause = min(2 * pause, _LONGEST_PAUSE)
+        before_another()
+    raise StoreUnreachableError(
+        f"something listens at {address} but does not answer as a store within {timeout.total_seconds():g} s: "
+        f"is it hung, or another kind of server?{reason and f' An earlier connection ended with: {reason}'}"
+    )

@@ -7,7 +7,8 @@ import logging
 import signal
 import socket
 import subprocess
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 from datetime import timedelta
 from types import SimpleNamespace
 from typing import Any
@@ -134,24 +135,53 @@ class Server:
 
 @pytest.fixture
 def asked(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tcp_store, "_FIRST_PAUSE", 0.0)
     monkeypatch.setattr(tcp_store, "fresh_clone", lambda client: client)
     monkeypatch.setattr(tcp_store, "_count_nothing", lambda client: client.queue_len())
 
 
 @pytest.mark.usefixtures("asked")
-def test_a_server_is_refused_when_it_hangs_up_on_the_same_question_twice() -> None:
-    """Once, and something else may have cut the connection."""
-    client: Any = Server("Connection reset by peer")
+def test_a_server_is_refused_when_it_always_hangs_up_on_a_question() -> None:
+    """Regression: two connections that something else had cut were taken for an unfit server."""
+    client: Any = Server(*["Connection reset by peer"] * 5)
     assert tcp_store._refuse_unfit_server(client) is client
-    client.errors = ["Connection reset by peer"] * 2
+    client.errors = ["Connection reset by peer"] * 6
     with pytest.raises(UnfitStoreError, match="the TCPStore at h:7 was started with use_libuv=False"):
         tcp_store._refuse_unfit_server(client)
 
 
 @pytest.mark.usefixtures("asked")
 def test_a_server_that_hangs_is_not_refused() -> None:
-    client: Any = Server(*["Socket Timeout"] * 5)
+    client: Any = Server(*["Socket Timeout"] * 9)
     assert tcp_store._refuse_unfit_server(client) is client
+
+
+def failing(*errors: Exception) -> Callable[[], str]:
+    left = list(errors)
+
+    def action() -> str:
+        if left:
+            raise left.pop(0)
+        return "connected"
+
+    return action
+
+
+def test_a_connection_that_is_cut_while_a_store_is_tried_is_made_again() -> None:
+    action = failing(dist.DistNetworkError("Connection reset by peer"), ConnectionResetError())
+    assert tcp_store._within(time.monotonic() + 60, timedelta(seconds=60), action, "h:7") == "connected"
+
+
+def test_cuts_without_end_are_named_at_the_deadline() -> None:
+    action = failing(*[dist.DistNetworkError("Connection reset by peer")] * 99)
+    with pytest.raises(StoreUnreachableError, match=r"h:7 .* Connection reset by peer"):
+        tcp_store._within(time.monotonic() + 0.5, timedelta(seconds=0.5), action, "h:7")
+
+
+def test_another_kind_of_server_is_not_asked_again() -> None:
+    action = failing(dist.DistNetworkError("Ping failed, invalid value returned from server"))
+    with pytest.raises(StoreUnreachableError, match="does not answer as one: Ping failed"):
+        tcp_store._within(time.monotonic() + 60, timedelta(seconds=60), action, "h:7")
 
 
 # --- clones

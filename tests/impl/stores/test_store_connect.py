@@ -17,6 +17,7 @@ import coxless
 from coxless.errors import AddressError, StoreUnreachableError, UnfitStoreError
 from coxless.stores.connect import connect, embedded_store, parse_address, refuse_unfit, store_from_env
 from coxless.stores.server import StoreServer, start_server
+from coxless_traces.testkit.proxy import Point, Proxy
 from tests.forked import Forked
 from tests.impl.crews import QUICK, crew_of, in_threads, stopped
 
@@ -302,3 +303,13 @@ def test_a_rank_makes_three_clients(server: StoreServer, monkeypatch: pytest.Mon
     with crew_of(server.address, 0, 1) as crew:
         crew.advance()
     assert sorted(made) == ["clone", "clone", "new"]
+
+
+@pytest.mark.long
+def test_a_cut_at_any_request_of_connecting_is_survived() -> None:
+    with start_server() as server, Proxy(server.address, parse=True) as proxy:
+        connect(proxy.addresses[0])
+        for sent, _ in proxy.requests():
+            proxy.begin(Point(0, sent.connection, sent.number, "request lost, reset"))
+            assert connect(proxy.addresses[0], timeout=timedelta(seconds=60)).add("n", 0) == 0
+            assert proxy.done() is not None
