@@ -8,6 +8,32 @@ groups:
       - record: rank:coxless_waiting:rate5m
         expr: rate(coxless_waiting_seconds_total[5m]) * on (job, instance) group_left (run) coxless_run_info
 
+      # The series of a target that has died vanish, and do not become 0. These are the machines that had a run.
+      - record: instance:coxless_run_info:gone
+        expr: max_over_time(coxless_run_info[1h]) unless on (job, instance) coxless_run_info
+
+      - alert: RunIsGone
+        expr: count by (run) (instance:coxless_run_info:gone) unless count by (run) (coxless_run_info)
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "No machine of run {{ $labels.run }} answers: it has died, or it has finished."
+
+      - alert: MachineIsGone
+        expr: instance:coxless_run_info:gone and on (run) coxless_run_info
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} does not answer, and run {{ $labels.run }} goes on."
+
+      # A job that has died before it was first read, or long ago.
+      - alert: TargetIsDown
+        expr: up{job="coxless"} == 0 unless on (job, instance) instance:coxless_run_info:gone
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Nothing serves metrics at {{ $labels.instance }}."
+
       # Whatever the reason is, the counter stands still.
       - alert: TrainingStandsStill
         expr: sum by (run) (rank:coxless_iterations:increase5m) == 0
@@ -50,3 +76,45 @@ groups:
         annotations:
           summary: "On {{ $labels.instance }}, more than a tenth of the updates do not count."
           description: "The log of a rank has the event update_failed, and before it the reason."
+
+      # A rank that hangs cannot tell, so the others do. One that is cut off or failing tells itself: see below.
+      - alert: RankWasEvicted
+        expr: |
+          sum by (run) (
+            increase(coxless_evictions_total{cause="hung"}[30m]) * on (job, instance) group_left (run) coxless_run_info
+          ) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "Run {{ $labels.run }} went on without a rank that hung."
+          description: "The event evicted in the log names it."
+
+      - alert: RankIsQuarantined
+        expr: increase(coxless_quarantines_total[30m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "Rank {{ $labels.rank }} on {{ $labels.instance }} was cut off or failing, and stayed out."
+
+      - record: run:coxless_checkpoints:increase30m
+        expr: |
+          sum by (run, result) (
+            increase(coxless_checkpoints_total[30m]) * on (job, instance) group_left (run) coxless_run_info
+          )
+
+      - alert: CheckpointsFail
+        expr: |
+          run:coxless_checkpoints:increase30m{result="failed"} > 0
+            unless on (run) run:coxless_checkpoints:increase30m{result="saved"} > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "Run {{ $labels.run }} has saved no checkpoint for half an hour, although it tries."
+          description: "`coxless status ADDRESS` names the folder and the cause."
+
+      # The warning comes once in a run. It may be there already when Prometheus first reads the counter.
+      - alert: StoreIsNearlyFull
+        expr: |
+          increase(coxless_store_nearly_full_total[6h]) > 0
+            or (coxless_store_nearly_full_total > 0 unless coxless_store_nearly_full_total offset 6h)
+        labels: {severity: critical}
+        annotations:
+          summary: "The etcd of {{ $labels.instance }} is near its quota, at which the job stands still."
+          description: "`coxless status ADDRESS` says how to make room."

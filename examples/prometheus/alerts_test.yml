@@ -71,3 +71,90 @@ tests:
             exp_annotations:
               summary: On a, more than a tenth of the updates do not count.
               description: The log of a rank has the event update_failed, and before it the reason.
+
+  - name: machine b dies after 5 minutes and a after 15; c is started again as another run; d has never answered
+    interval: 1m
+    input_series:
+      - {series: 'coxless_run_info{job="coxless", instance="a", run="first"}', values: "1x15 stale"}
+      - {series: 'coxless_run_info{job="coxless", instance="b", run="first"}', values: "1x5 stale"}
+      - {series: 'coxless_run_info{job="coxless", instance="c", run="second"}', values: "1x5 stale"}
+      - {series: 'coxless_run_info{job="coxless", instance="c", run="third"}', values: "_x6 1x30"}
+      - {series: 'up{job="coxless", instance="a"}', values: "1x15 0x30"}
+      - {series: 'up{job="coxless", instance="d"}', values: "0x45"}
+    alert_rule_test:
+      - {eval_time: 12m, alertname: RunIsGone}
+      - eval_time: 12m
+        alertname: MachineIsGone
+        exp_alerts:
+          - exp_labels: {severity: warning, job: coxless, instance: b, run: first}
+            exp_annotations: {summary: "b does not answer, and run first goes on."}
+      - {eval_time: 25m, alertname: MachineIsGone}
+      - eval_time: 25m
+        alertname: RunIsGone
+        exp_alerts:
+          - exp_labels: {severity: critical, run: first}
+            exp_annotations: {summary: "No machine of run first answers: it has died, or it has finished."}
+      - eval_time: 25m
+        alertname: TargetIsDown
+        exp_alerts:
+          - exp_labels: {severity: warning, job: coxless, instance: d}
+            exp_annotations: {summary: Nothing serves metrics at d.}
+
+  - name: after 10 minutes a rank hangs, rank 1 is cut off, and etcd is nearly full; that of b was so from the start
+    interval: 1m
+    input_series:
+      - {series: 'coxless_run_info{job="coxless", instance="a", run="first"}', values: "1x60"}
+      - {series: 'coxless_evictions_total{job="coxless", instance="a", rank="0", cause="hung"}', values: "0x10 1x50"}
+      - {series: 'coxless_quarantines_total{instance="a", rank="1"}', values: "0x10 1x50"}
+      - {series: 'coxless_store_nearly_full_total{instance="a"}', values: "0x10 1x50"}
+      - {series: 'coxless_store_nearly_full_total{instance="b"}', values: "1x10 stale"}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: RankWasEvicted}
+      - {eval_time: 5m, alertname: RankIsQuarantined}
+      - eval_time: 5m
+        alertname: StoreIsNearlyFull
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: b}
+            exp_annotations:
+              summary: The etcd of b is near its quota, at which the job stands still.
+              description: "`coxless status ADDRESS` says how to make room."
+      - eval_time: 15m
+        alertname: RankWasEvicted
+        exp_alerts:
+          - exp_labels: {severity: warning, run: first}
+            exp_annotations:
+              summary: Run first went on without a rank that hung.
+              description: The event evicted in the log names it.
+      - eval_time: 15m
+        alertname: RankIsQuarantined
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a, rank: 1}
+            exp_annotations: {summary: "Rank 1 on a was cut off or failing, and stayed out."}
+      - eval_time: 15m
+        alertname: StoreIsNearlyFull
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: a}
+            exp_annotations:
+              summary: The etcd of a is near its quota, at which the job stands still.
+              description: "`coxless status ADDRESS` says how to make room."
+      - {eval_time: 50m, alertname: RankWasEvicted}
+      - {eval_time: 50m, alertname: RankIsQuarantined}
+
+  - name: the checkpoint folder hangs from minute 10 to minute 50
+    interval: 1m
+    input_series:
+      - {series: 'coxless_run_info{job="coxless", instance="a", run="first"}', values: "1x60"}
+      - series: 'coxless_checkpoints_total{job="coxless", instance="a", rank="0", result="saved"}'
+        values: "0+1x10 10x39 11+1x9"
+      - series: 'coxless_checkpoints_total{job="coxless", instance="a", rank="0", result="failed"}'
+        values: "0x10 1+1x39 40x9"
+    alert_rule_test:
+      - {eval_time: 20m, alertname: CheckpointsFail}
+      - eval_time: 45m
+        alertname: CheckpointsFail
+        exp_alerts:
+          - exp_labels: {severity: critical, run: first, result: failed}
+            exp_annotations:
+              summary: Run first has saved no checkpoint for half an hour, although it tries.
+              description: "`coxless status ADDRESS` names the folder and the cause."
+      - {eval_time: 55m, alertname: CheckpointsFail}

@@ -12,6 +12,7 @@ SHORT = (0.0001, 0.0003, 0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.
 LONG = SHORT[6:]
 """The buckets of what seldom happens, and takes longer (s)."""
 PHASES = ("detection", "agreement", "group", "transfer")
+CAUSES = ("hung", "cut_off", "failing")
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,9 +73,22 @@ REJOINS = Metric(
 SUSPICIONS = Metric(
     "coxless_suspicions", "counter", "The rank took another one for dead, which was silent for the `heartbeat_timeout`."
 )
+EVICTIONS = Metric(
+    "coxless_evictions",
+    "counter",
+    "The rank went on without another one that was alive. `cause`: that one was `hung`, `cut_off` or `failing`.",
+    "cause",
+    CAUSES,
+)
+QUARANTINES = Metric(
+    "coxless_quarantines", "counter", "The rank stayed out for a while, because it was why attempts failed."
+)
 SUPERSEDED = Metric("coxless_superseded", "counter", "A process of the rank ended because a newer one had replaced it.")
 STORE_OUTAGES = Metric("coxless_store_outages", "counter", "The store did not answer the rank.")
 STORE_AWAY = Metric("coxless_store_outage_seconds", "counter", "How long these outages took, once they have ended.")
+STORE_WARNINGS = Metric(
+    "coxless_store_nearly_full", "counter", "A process has warned that etcd is near its quota.", of_rank=False
+)
 RECOVERY = Metric(
     "coxless_recovery_seconds",
     "histogram",
@@ -93,7 +107,8 @@ TRANSFER = Metric(
 CHECKPOINTS = Metric(
     "coxless_checkpoints",
     "counter",
-    "Checkpoints of the rank. `result`: `saved` or `failed`.",
+    "Checkpoints of the rank. `result`: `saved`, or `failed`, also once a minute while the folder hangs and one is "
+    "due.",
     "result",
     ("saved", "failed"),
 )
@@ -122,9 +137,12 @@ METRICS = (
     WAITING,
     REJOINS,
     SUSPICIONS,
+    EVICTIONS,
+    QUARANTINES,
     SUPERSEDED,
     STORE_OUTAGES,
     STORE_AWAY,
+    STORE_WARNINGS,
     RECOVERY,
     TRANSFER,
     CHECKPOINTS,
@@ -160,6 +178,12 @@ def additions(event: str, details: Mapping[str, Any]) -> Iterator[tuple[Metric, 
             yield REJOINS, "", 1
         case "suspected":
             yield SUSPICIONS, "", 1
+        case "evicted":
+            yield EVICTIONS, details["cause"], 1
+        case "quarantined":
+            yield QUARANTINES, "", 1
+        case "store_nearly_full":
+            yield STORE_WARNINGS, "", 1
         case "superseded":
             yield SUPERSEDED, "", 1
         case "store_away":

@@ -31,7 +31,8 @@ class CrewCollector(Collector):
             if metric.kind == "gauge":
                 yield _gauge(metric, states)
             elif self._ranks is not None or not metric.by_supervisor:
-                yield _total(metric, ranks if metric.of_rank else [None], totals)
+                serves_a_run = ranks or self._ranks is not None
+                yield _total(metric, [None] if serves_a_run and not metric.of_rank else ranks, totals)
 
 
 def _gauge(metric: Metric, states: Numbers) -> Family:

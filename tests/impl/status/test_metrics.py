@@ -124,6 +124,18 @@ def test_what_happens_is_counted() -> None:
     assert totals[Key(RECOVERY.name, 2, "transfer", "sum")] == 0.25
 
 
+def test_sick_ranks_and_a_store_that_fills_are_counted() -> None:
+    happened("evicted", logger, logging.INFO, "", rank=2, suspect=1, cause="hung")
+    happened("quarantined", logger, logging.INFO, "", rank=2, seconds=5.0, cause="cut_off")
+    happened("store_nearly_full", logger, logging.INFO, "", size=9, quota=10)
+    totals, _ = COUNTS.copy()
+    assert totals == {
+        Key("coxless_evictions", 2, "hung"): 1,
+        Key("coxless_quarantines", 2): 1,
+        Key("coxless_store_nearly_full", None): 1,
+    }
+
+
 def test_the_metrics_know_only_events_that_there_are() -> None:
     source = Path(additions.__code__.co_filename).read_text(encoding="utf-8")
     assert set(re.findall(r'case "(\w+)"', source)) <= set(EVENTS)
