@@ -35,8 +35,10 @@ PLACEHOLDERS = {
     "HOST:PORT": "127.0.0.1:29400",
 }
 SCHEDULER = {"SLURM_NODEID": "1", "SLURM_NNODES": "2", "JOB_COMPLETION_INDEX": "1"}
+MEET = "coxless.launcher.rendezvous._Node.arrive"
 WORK = {
-    "run": ["coxless.launcher.supervisor.Supervisor.run", "coxless.metrics.serving.served_run"],
+    "run": ["coxless.launcher.supervisor.Supervisor.run", MEET, "coxless.metrics.serving.served_run"],
+    "doctor": ["coxless.training.doctor.examination.Examination", MEET],
     "serve": ["coxless.stores.server.serve"],
     "status": ["coxless.status.command.status"],
     "check": ["coxless_model.cli.commands.explore", "coxless_model.cli.commands.simulate"],
@@ -132,6 +134,7 @@ def outcome(words, cheap):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(os, "environ", os.environ.copy())  # `run` sets variables for its ranks
         patch.setattr(ThreadingHTTPServer, "serve_forever", interrupt)
+        patch.setattr("coxless.cli.placement_options._count", lambda device: 8)
         for target in () if cheap else WORK[words[0]]:
             patch.setattr(target, accept)
         return CliRunner().invoke(main, words)
@@ -202,6 +205,7 @@ def test_command_lines_are_found_in_every_kind_of_code():
         ("check drawn --lag 1", "knows no lag"),
         ("replay --processes two_winners", "leave out --processes"),
         ("run --ranks 2 no_such.py", "there is no file"),
+        ("run --nnodes 2 train.py", "need one store"),
         ("fuzz --minutes 1", "No such option"),
     ],
 )

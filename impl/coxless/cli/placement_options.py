@@ -11,7 +11,7 @@ import click
 from click.core import ParameterSource
 
 from coxless.cli.parameters import VariableOption
-from coxless.launcher import torchrun_flags
+from coxless.launcher.placement import torchrun_flags
 from coxless.protocol.text import printable
 
 if TYPE_CHECKING:
@@ -84,7 +84,7 @@ def placement_options(command: Callable[..., None]) -> Callable[..., None]:
 
     @functools.wraps(command)
     def with_placement(**arguments: Any) -> None:
-        from coxless.launcher.placement import place
+        from coxless.launcher.placement.translation import place
 
         source = click.get_current_context().get_parameter_source
         flags = {

@@ -17,9 +17,9 @@ from typing import Any
 
 from coxless.errors import AddressError, CoxlessError, StoreUnreachableError
 from coxless.events import happened
-from coxless.launcher import nodes, supervisor
+from coxless.launcher import supervisor
 from coxless.launcher.events import Event, Kind
-from coxless.launcher.placement import Placement, Rendezvous
+from coxless.launcher.placement import Placement, Rendezvous, nodes
 from coxless.launcher.signals import STOPPING, handling
 from coxless.launcher.store_server import SupervisedServer
 from coxless.protocol.operations import ConnectionBroken
@@ -30,6 +30,7 @@ from coxless.stores.blocking_calls import start_in_torch
 from coxless.stores.connect import connect
 from coxless.stores.connection import Connection
 from coxless.stores.listening import resolve
+from coxless.stores.outage import Outage
 from coxless.stores.torch_stores import CONNECT_TIMEOUT, close_store
 
 logger = logging.getLogger(__name__)
@@ -158,6 +159,7 @@ class _Node:
                 reason = str(error) or f"the store at {redacted(self.store)} has stopped answering"
             if self._rendezvous.endpoint is None:
                 raise StoreUnreachableError(reason)
+            reason = reason.partition(". ")[0]  # without its advice, which is for --store
             if time.monotonic() > self._deadline:
                 raise StoreUnreachableError(
                     f"no launcher has started the store at {self.store} within {self._patience:g} s: start "
@@ -180,8 +182,8 @@ class _Node:
             return
         try:
             own = _own_address(endpoint.host)
-        except AddressError as error:  # the name of a pod is known only a while after its start
-            raise StoreUnreachableError(str(error)) from None
+        except AddressError:  # the name of a pod is known only a while after its start
+            raise StoreUnreachableError(f"no machine is known by the name {endpoint.host!r}") from None
         if own is None and not serves:
             return
         if own is None and listen is None:
@@ -210,7 +212,7 @@ class _Node:
     def _connect(self, limit: timedelta) -> Connection:
         store = connect(self.store, timeout=limit)
         self._closing.callback(close_store, store)
-        connection = Connection(store)
+        connection = Connection(store, outage=Outage(logging.DEBUG))  # the ranks tell of an outage
         self._closing.callback(connection.close)
         connection.prefix = self._prefix
         return connection

@@ -1,0 +1,64 @@
+"""Which ranks run on this machine, and where their store is.
+
+Start with `translation.py`, which makes a `Placement` of flags and variables without any I/O. What only the store can
+tell is left to `launcher.rendezvous`, and `nodes.py` has its keys.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from datetime import timedelta
+
+from coxless.stores.address import TcpAddress
+
+
+@dataclass(frozen=True)
+class Rendezvous:
+    """How the launchers of several machines meet."""
+
+    nodes: int
+    least: int
+    """So many are sure to come."""
+    node: int | None
+    """The number of this machine, if anything says it."""
+    fixed: bool
+    """Whether it has to be that number. Otherwise it is one that is free."""
+    endpoint: TcpAddress | None = None
+    """Where one of the launchers runs the store; None: there is a store already."""
+    serves: bool | None = None
+    """Whether that is this launcher; None: if the endpoint is an address of this machine."""
+    listen: str | None = None
+    """The address to listen on; None: that of the endpoint."""
+    patience: timedelta | None = None
+    """How long to wait for the store; None: the default."""
+
+
+@dataclass(frozen=True)
+class Placement:
+    """What a command line asks for. The first seven fields are arguments of `Supervisor`."""
+
+    ranks: int
+    first_rank: int = 0
+    world_size: int | None = None
+    store: str | None = None
+    host: str = "127.0.0.1"
+    port: int = 0
+    run_id: str | None = None
+    rendezvous: Rendezvous | None = None
+    """If there is one, it settles `store` and `first_rank`."""
+    ranks_given: bool = True
+    restarts: int | None = None
+    grace: timedelta | None = None
+    defaults: Mapping[str, str] = field(default_factory=dict)
+    """Variables for the ranks, unless they are set."""
+    notes: tuple[str, ...] = ()
+    """What the user should be told."""
+
+    @property
+    def all_ranks(self) -> int:
+        """The world size, also where the line does not name it."""
+        return self.world_size or self.first_rank + self.ranks
+
+    @property
+    def alone(self) -> bool:
+        """Whether all ranks run here."""
+        return self.all_ranks == self.ranks

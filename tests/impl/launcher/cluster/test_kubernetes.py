@@ -1,0 +1,45 @@
+"""The manifest of docs/how-to/many-machines.md fits Kubernetes' schema, and its command places each pod."""
+
+import pytest
+from click.testing import CliRunner
+
+from coxless.cli import main, placement_options
+from coxless.launcher.supervisor import Supervisor
+from tests.docs.test_code_blocks import blocks
+
+pytestmark = pytest.mark.long
+
+schema = pytest.importorskip("kubernetes_validate", reason="kubernetes-validate is not installed")
+yaml = pytest.importorskip("yaml", reason="PyYAML is not installed")
+
+(MANIFEST,) = (block.code for block in blocks() if block.reason.endswith("cluster/test_kubernetes.py"))
+
+
+def validate(text: str) -> None:
+    schema.validate(yaml.safe_load(text), schema.latest_version(), strict=True)
+
+
+def test_the_manifest_fits_the_schema() -> None:
+    validate(MANIFEST)
+
+
+@pytest.mark.parametrize("field", ["completionMode", "backoffLimitPerIndex", "secretKeyRef", "medium"])
+def test_the_schema_rejects_a_misspelt_field(field: str) -> None:
+    with pytest.raises(schema.ValidationError, match=f"{field}s"):
+        validate(MANIFEST.replace(field, f"{field}s"))
+
+
+def test_the_pods_run_all_ranks_and_each_once(monkeypatch: pytest.MonkeyPatch, tmp_path) -> None:
+    spec = yaml.safe_load(MANIFEST)["spec"]
+    (container,) = spec["template"]["spec"]["containers"]
+    program, *words = container["command"]
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "train.py").touch()
+    ranks: list[tuple[int, int]] = []
+    monkeypatch.setattr(placement_options, "_count", {"gpu": container["resources"]["limits"]["nvidia.com/gpu"]}.get)
+    monkeypatch.setattr(Supervisor, "run", lambda self, **_: ranks.extend((r, self.world_size) for r in self._ranks))
+    for index in range(spec["completions"]):
+        done = CliRunner().invoke(main, words, env={"JOB_COMPLETION_INDEX": str(index), "COXLESS_STORE": "etcd://e/r"})
+        assert done.exit_code == 0, done.output
+    assert (program, spec["parallelism"]) == ("coxless", spec["completions"])
+    assert ranks == [(rank, 16) for rank in range(16)]
