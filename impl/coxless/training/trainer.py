@@ -6,6 +6,7 @@ import math
 import os
 import weakref
 from collections.abc import Callable, Generator, Mapping, Sequence
+from contextlib import nullcontext
 from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -113,7 +114,8 @@ class DataParallel:
             optimizer: One optimizer, or a sequence of them.
             scheduler: One scheduler, or a sequence of them. They step after each committed update.
             scaler: Makes the steps of the optimizers, for mixed precision with float16.
-            backend: "gloo", "nccl", or a function that makes a process group.
+            backend: "gloo", "nccl", or a function that makes a process group. Any group but Gloo's is treated as NCCL
+                needs it: it is aborted after a failure, and an update counts only if every participant has voted yes.
             timeout: How long a collective may take. Choose it longer than anything that one rank does while the others
                 wait, such as an evaluation. `coxless run --collective-timeout` wins over it.
             bucket_bytes: How many bytes of gradients are sent at once.
@@ -243,7 +245,9 @@ class DataParallel:
             optimizers_of(self.optimizer), [*schedulers_of(self.scheduler), *self._state.registered.values()]
         )
         _trained.add(self.crew)
-        yield from self._driver.turns(total, token)
+        # For a GPU, autograd would run the hooks on a thread of its own, and no signal handler would run meanwhile.
+        with nullcontext() if self._state.device.type == "cpu" else torch.autograd.set_multithreading_enabled(False):
+            yield from self._driver.turns(total, token)
 
     def evaluate(self, function: Callable[[Any], Any], dataset: Any, *, batch_size: int, **options: Any) -> Any:
         """Returns the sum of a function over all batches of a dataset. Each sample counts once, whoever dies.
@@ -307,12 +311,12 @@ class DataParallel:
         total: Tensor = driver.together(
             Kind.SUM, lambda: sum_of(driver.participants, tensor, counts=driver.machine.rank in driver.machine.roster)
         )
-        return total.to(driver.participants.device, copy=True)
+        return total.to(tensor.device, copy=True)
 
     def all_reduce(self, tensor: Tensor) -> Tensor | None:
         """Returns the sum of a tensor over the participants, as `sum`. In a loop body it never waits for a dead rank.
 
-        It returns None instead, and the attempt fails at the end of the loop body.
+        It returns None instead, and the attempt fails at the end of the loop body. The sum lies on the tensor's device.
         """
         attempt = self._driver.in_body()
         return self._sum(tensor) if attempt is None else attempt.all_reduce(tensor, None)

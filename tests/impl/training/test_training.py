@@ -16,7 +16,8 @@ from torch import nn
 
 from coxless.errors import UnfinishedJobError
 from coxless.training import DataParallel, Step, TrainingFinishedError, batch_at
-from coxless.training.group.epoch_group import Cleaner, make_gloo
+from coxless.training.group.current_group import Cleaner
+from coxless.training.group.epoch_group import make_gloo
 from tests.impl.training.ranks import (
     BATCH,
     OVERHEAD,

@@ -149,6 +149,15 @@ def test_an_update_needs_the_first_in_the_next_iteration_only_if_the_body_went_o
     assert after(machine, reducing, Reduced(early=False), first_gone).phase is Phase.APPLY
 
 
+def test_an_update_that_may_be_stale_counts_only_if_every_participant_has_voted_yes(machine):
+    reducing = after(machine, computing(machine), Continued(1))
+    other_gone = COMMIT._replace(ranks=ONLY_0, stayed=ONLY_0, holders=ONLY_0, same_epoch=False)
+    restarted = other_gone._replace(ranks=BOTH)
+    reduced = Reduced(early=False, unanimous=True)
+    phases = [after(machine, reducing, reduced, decided).phase for decided in (COMMIT, other_gone, restarted)]
+    assert phases == [Phase.APPLY, Phase.SETTLED, Phase.SETTLED]
+
+
 def test_a_rank_without_the_state_votes_no_on_its_gradients(machine):
     state = after(machine, computing(machine), Loaded(7), Continued(1), Reduced(early=False))
     assert (state.phase, state.ballot) == (Phase.VOTE, Ballot.NO)

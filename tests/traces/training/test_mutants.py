@@ -86,3 +86,11 @@ def test_an_effect_that_raises_is_a_violation_and_no_crash_of_the_checker():
 
     (found,) = explore(Training(2, 1, Budgets(), machine=Machine(status=status))).counterexamples
     assert (found.property, found.wrong) == ("T1", "an effect raises KeyError('status')")
+
+
+def test_without_the_yes_of_every_rank_a_peer_of_one_that_aborts_commits_stale_gradients():
+    scripts = [each for each in SCRIPTS if each.nccl]
+    system = Training(2, 1, ONE_FAULT, machine=without("reduced: event.unanimous -> False"), scripts=scripts)
+    (found,) = explore(system, limits=LIMITS, properties=["T1"]).counterexamples
+    assert "commits stale gradients at position 0" in found.wrong
+    assert any(action.name.startswith("abort and end") for action in found.trace.actions)

@@ -29,6 +29,8 @@ FAULTS = {
     "failed transfer",
     "failed read of the progress",
     "be left behind",
+    "abort, stale numbers for [0]",
+    "abort and end, stale numbers for [0]",
     *(f"{collective} times out" for collective in ("rendezvous", "reduce")),
     *(f"{collective} fails only here" for collective in ("rendezvous", "sync", "body", "reduce", "work")),
 }

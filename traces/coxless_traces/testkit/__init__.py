@@ -5,6 +5,7 @@
     crew.py           runs a crew of real processes to its end
     rank.py           what each of these processes does
     differential/     a fault at every point in turn, compared with the undisturbed run
+    gpu/              a second device, and a backend that fails as NCCL does
     store_process.py  the store of a crew
     fork_server.py    starts all of them in milliseconds
     proxy.py          cuts connections to a store

@@ -145,7 +145,7 @@ class Effects:
             world = world.require(False, "T2", f"rank {rank} trains on after the job has ended")
         roster = process.roster or process.machine.ranks
         doomed = not roster <= process.machine.ranks
-        world = world.but(rank, snapshot=process.copy, at="top", roster=roster, doomed=doomed)
+        world = world.but(rank, snapshot=process.copy, at="top", roster=roster, doomed=doomed, stale=False)
         world = world.but(rank, veteran=process.veteran or not process.machine.position)
         return self.feed(world, rank, events.Began(roster))
 
@@ -180,6 +180,7 @@ class Effects:
     def _apply(self, world: World, rank: int) -> World:
         process = world.of(rank)
         position, copy = process.machine.position, process.copy._replace(updates=process.copy.updates + 1)
+        world = world.require(not process.stale, "T1", f"rank {rank} commits stale gradients at position {position}")
         assert world.script is not None
         logged = not world.script.body or position in world.ghost.logged
         world = world.require(logged, "T2", f"position {position} counts, and the first has not logged its result")

@@ -4,6 +4,7 @@ A step that concerns one process alone commutes with those of the others, so onl
 """
 
 from collections.abc import Hashable, Iterable, Iterator, Mapping
+from itertools import combinations
 from typing import Any
 
 from coxless.training.machine import state as events
@@ -170,6 +171,23 @@ class Training:
                 if name == "sync" and not living[rank].machine.holds and living[rank].machine.kind is not Kind.CLOSE:
                     torn = self._effects.feed(after, rank, events.Loading()).but(rank, copy=Copy(torn=True))
                     yield _action(rank, "failed transfer", _FAULT), self._effects.raises(torn, rank, caught=True)
+            if name == "reduce" and world.script is not None and world.script.nccl and len(members) > 1:
+                yield from self._aborts(world, members)
+
+    def _aborts(self, world: World, members: list[int]) -> Iterator[Move]:
+        """A rank aborts the all-reduce, and any of the others get stale numbers. It votes no, or ends before that."""
+        for rank in members:
+            others = [each for each in members if each != rank]
+            for stale in (some for count in range(len(others)) for some in combinations(others, count + 1)):
+                after = self._reduce(world, members, others)
+                for each in stale:
+                    after = after.but(each, stale=True)
+                if world.budgets.failed_votes:
+                    name = f"abort, stale numbers for {list(stale)}"
+                    yield _action(rank, name, _FAULT), self._fails(after.spend("failed_votes"), rank)
+                if world.budgets.crashes:
+                    name = f"abort and end, stale numbers for {list(stale)}"
+                    yield _action(rank, name, _FAULT), self._effects.ends(after.spend("crashes"), rank, 143)
 
     def _collective_of(self, process: Process) -> str | None:
         machine = process.machine
@@ -252,8 +270,8 @@ class Training:
             whole = len(members) == self._ranks or world.ghost.may_fail
             world = world.require(whole, "T5", f"ranks {members} go on, and have not waited for the others")
         for rank in done:
-            early = bool(world.script and world.script.body)
-            world = self._effects.feed(world.but(rank, copy=min(copies)), rank, events.Reduced(early))
+            reduced = events.Reduced(bool(world.script and world.script.body), bool(world.script and world.script.nccl))
+            world = self._effects.feed(world.but(rank, copy=min(copies)), rank, reduced)
         return world
 
     def _work(self, world: World, members: list[int], done: list[int]) -> World:

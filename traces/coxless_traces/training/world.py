@@ -33,6 +33,9 @@ class Script(NamedTuple):
     """A collective in the loop body: "sum" or "evaluate". The first participant logs its result."""
     breaks: str = ""
     """Who leaves the first loop in its last step: "all"; those with a "variable" of all steps; or "rank 0" alone."""
+    nccl: bool = False
+    """When a rank aborts an all-reduce, the others may complete it with stale numbers. Only that of the gradients is
+    not confirmed before the vote: for any other collective this is the fault that it fails."""
 
     @property
     def uneven(self) -> bool:
@@ -55,6 +58,7 @@ SCRIPTS = (
     Script("a final test and save", (_LOOP, (Kind.EVALUATE, 0), (Kind.ONCE, 0))),
     Script("a final sum without a launcher", (_LOOP, (Kind.SUM, 0)), Waiting.IN_COLLECTIVES),
     Script("a rank that is asked for fewer updates", (_MORE,), breaks="rank 0 by its total"),
+    Script("a plain loop on NCCL", (_LOOP,), folder=False, nccl=True),
 )
 
 
@@ -94,6 +98,8 @@ class Process(NamedTuple):
     roster: frozenset[int] = frozenset()
     """Among whom its attempt divides the batch."""
     doomed: bool = False
+    stale: bool = False
+    """Its gradients are not the sum over the ranks, and it does not know."""
     journal: tuple[Entry, ...] = ()
     final: Copy | None = None
     pending: Saved | None = None

@@ -36,7 +36,8 @@ class Generators:
         of_torch, of_python, of_numpy = self._seeds
         torch.default_generator.manual_seed(of_torch ^ salt)
         if self._device is not None:
-            self._device.manual_seed(of_torch ^ salt)
+            # `manual_seed` is for the current device, which need not be the model's.
+            (getattr(self._device, "manual_seed_all", None) or self._device.manual_seed)(of_torch ^ salt)
         random.seed(of_python ^ salt)
         if self._numpy:
             self._numpy.random.seed((of_numpy ^ salt) % 2**32)

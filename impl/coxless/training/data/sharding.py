@@ -9,12 +9,13 @@ import torch
 from torch import Tensor
 
 
-def generator(seed: int, *parts: int | str) -> torch.Generator:
+def generator(seed: int, *parts: int | str, device: torch.device | str = "cpu") -> torch.Generator:
     """A random generator that depends only on its arguments: the same on every rank, in every process, at every retry.
 
-    For dropout or augmentation give the data position and the participant's index as parts.
+    For dropout or augmentation give the data position and the participant's index as parts. device: of the tensors
+    that are drawn with it.
     """
-    return torch.Generator().manual_seed(seed_of(seed, *parts))
+    return torch.Generator(device).manual_seed(seed_of(seed, *parts))
 
 
 def seed_of(seed: int, *parts: int | str) -> int:
@@ -63,4 +64,4 @@ def shard(batch: Tensor, index: int, size: int) -> Tensor:
 
 @lru_cache(maxsize=2)
 def _order(seed: int, number: int, samples: int) -> Tensor:
-    return torch.randperm(samples, generator=generator(seed, "pass", number))
+    return torch.randperm(samples, generator=generator(seed, "pass", number), device="cpu")

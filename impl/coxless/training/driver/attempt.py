@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 import time
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Literal, Protocol
 
 import torch
@@ -196,14 +196,17 @@ class Attempt:
     def _average(self, *, early: bool) -> Update:
         if self.failure is not None:
             raise self.failure
-        host, started = self._host, time.monotonic()
+        host, group = self._host, self._host.participants.group
+        if group.size > 1:
+            _drain(host.state.parameters())
+        started, waited = time.monotonic(), group.waited
         averager, begun, self._begun = host.participants.averager, self._begun, None
         if averager is not begun:
             averager.begin(self.step, self._digest, host.snapshot.buffers.kept)
         try:
             update = averager.average(early=early, settings=host.snapshot.settings_digest())
         finally:  # where a rank has died, the others have waited longest
-            host.crew.waited(time.monotonic() - started)
+            host.crew.waited(group.waited - waited)
         self._means, self._digest = averager.means() if early else [], None
         if update.total == 0:
             host.snapshot.buffers.roll_back()
@@ -222,7 +225,7 @@ class Attempt:
             return sum_of(participants, tensor, counts=self.rank in self.roster)
 
         total: Tensor | None = self.collective(SUM, perform, need)
-        return None if total is None else total.to(participants.device, copy=True)
+        return None if total is None else total.to(tensor.device, copy=True)
 
     def sum(self, tensor: Tensor) -> Tensor:
         """The sum of a tensor over the roster. Raises IncompleteSumError."""
@@ -316,6 +319,17 @@ class Attempt:
             raise self.failure
         assert self.update is not None
         return self.update
+
+
+def _drain(parameters: Sequence[Tensor]) -> None:
+    """Wait until the GPU has made the backward pass. That time is this rank's own, and no wait for the others.
+
+    Only for its stream: the whole device would include the collectives.
+    """
+    if parameters and not parameters[0].is_cpu:
+        device = parameters[0].device
+        if current_stream := getattr(getattr(torch, device.type, None), "current_stream", None):
+            current_stream(device).synchronize()
 
 
 def sum_of(participants: Participants, tensor: Tensor, *, counts: bool) -> Tensor:

@@ -82,13 +82,13 @@ class Participants:
         """Where tensors must lie to be sent."""
         if self._transport.backend == "gloo":
             return torch.device("cpu")
-        return next((parameter.device for parameter in self._state.model.parameters()), torch.device("cpu"))
+        return self._state.device
 
     def rendezvous(self, iteration: IterationLike, mine: Status, *, compares: bool) -> tuple[Status, ...]:
         """Make a new process group, and return the status of all. compares: whether to send a digest of the weights."""
         started = time.monotonic()
         self.part(iteration)
-        group = self._current.meet(iteration)
+        group = self._current.meet(iteration, self.device)
         self._state.look_again()
         digests = (*self._state.fingerprints(), self._state.weights_digest() if compares else 0)
         table, _ = exchange_rows(group, [*mine, *(n for each in digests for n in halves(each))], device=self.device)
@@ -105,7 +105,8 @@ class Participants:
     def broadcast(self, tree: Callable[[], object], rank: int) -> Any:
         """What `tree` returns on the participant of this rank."""
         source = self.index_of(rank)
-        return broadcast_state(self.group, tree() if source == self.group.index else None, source, device=self.device)
+        sent = tree() if source == self.group.index else None
+        return broadcast_state(self.group, sent, source, device=self.device, home=self._state.device)
 
     def sync(
         self,

@@ -63,12 +63,14 @@ def reduce(rank: Context) -> Event:
         rank.own_steps.check_gradients()
     scaled = rank.state.scaler is not None and rank.state.scaler.scaler.is_enabled()
     if update.total > 0 and rank.policy.check_finite and not scaled and not rank.participants.averager.finite():
+        rank.participants.group.confirm()
         if rank.budget.retries(position):
             raise CollectiveError("the gradients are NaN or infinite")
         rank.budget.void(position, _NOT_FINITE)
         rank.snapshot.buffers.roll_back()
         attempt.update = update._replace(total=0.0)
     elif update.empty and attempt.step._cut is not None:
+        rank.participants.group.confirm()
         missing = rank.machine.expected - rank.machine.ranks
         if missing and rank.await_ranks(missing) != missing:  # their samples may be too much for those that are left
             raise CollectiveError("no rank has a gradient, and ranks that were missing have come back")
@@ -76,7 +78,9 @@ def reduce(rank: Context) -> Event:
         rank.budget.void(position, _EMPTY)
     elif update.total > 0:
         rank.budget.void(position, None)
-    return machine.Reduced(early=update.early and not rank.policy.keeps_ranks)
+    if update.early and rank.policy.keeps_ranks:  # an early average is confirmed, and this front end repeats no attempt
+        return machine.Reduced(early=False)
+    return machine.Reduced(update.early, unanimous=rank.participants.group.may_be_stale)
 
 
 def apply(rank: Context) -> Event:

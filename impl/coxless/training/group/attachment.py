@@ -50,7 +50,7 @@ class Attachment:
         """Writes what this participant says."""
         self._row.pack_into(self._written, self._first, *row)
         self._written[self._rows :] = bytes(flags)
-        self._room.copy_(self._sent)
+        self._room.copy_(self._sent, non_blocking=True)  # the bytes stay as they are until `read` has waited
 
     def read(self) -> tuple[list[tuple[float, ...]], list[bool]]:
         """Returns the rows of all participants, and for each flag whether anybody has it."""

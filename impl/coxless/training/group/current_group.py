@@ -2,12 +2,24 @@
 
 from __future__ import annotations
 
+import logging
+import time
 import weakref
+from collections.abc import Iterable
 from datetime import timedelta
 
+import torch
+from torch.distributed.distributed_c10d import Store
+
+from coxless.protocol.operations import ConnectionBroken
+from coxless.stores.connection import Connection
+from coxless.stores.outage import Outage
 from coxless.training.group.crew_interface import CrewLike, IterationLike
-from coxless.training.group.epoch_group import Cleaner, EpochGroup, MakeBackend, Watch, open_group
+from coxless.training.group.epoch_group import EpochGroup, MakeBackend, Watch, open_group, prefix_of_meeting
 from coxless.training.group.pending_work import Background
+from coxless.training.group.sentinel import Lookout
+
+RECONNECT_LIMIT = 5.0  # seconds
 
 
 class CurrentGroup:
@@ -33,6 +45,12 @@ class CurrentGroup:
         self._background = Background()
         self._cleaner = Cleaner(crew.store)
         weakref.finalize(self, self._background.end, self._cleaner.close).atexit = False
+        self._tried = False  # the backend
+        self._lookout: Watch | None = None
+        if backend != "gloo" and hasattr(crew, "timing"):
+            lookout = Lookout(crew)
+            self._lookout = lookout.trouble
+            weakref.finalize(self, lookout.close).atexit = False
 
     def covers(self, iteration: IterationLike) -> bool:
         """Whether the group of this iteration's epoch is there. Raises RuntimeError for one that has failed."""
@@ -42,9 +60,11 @@ class CurrentGroup:
             raise RuntimeError(f"the group of epoch {iteration.epoch} failed, and yet the crew kept the epoch")
         return True
 
-    def meet(self, iteration: IterationLike) -> EpochGroup:
-        """Makes the group of an iteration's participants. Raises CollectiveError."""
+    def meet(self, iteration: IterationLike, device: torch.device | None = None) -> EpochGroup:
+        """Makes the group of an iteration's participants. device: see `open_group`. Raises CollectiveError."""
         self.met = iteration
+        # The last survivor needs no backend, and must not wait for one.
+        needless, self._tried = self._tried and len(iteration.participants) == 1, True
         self.group = open_group(
             self._crew.store,
             _meeting(iteration),
@@ -52,8 +72,10 @@ class CurrentGroup:
             len(iteration.participants),
             watch=self._watch,
             background=self._background,
-            backend=self._backend,
+            backend="gloo" if needless else self._backend,
             timeout=self._timeout,
+            device=device,
+            lookout=self._lookout,
         )
         return self.group
 
@@ -62,7 +84,7 @@ class CurrentGroup:
         if self.group is not None:
             self.group.close()
         self.group, met, self.met = None, self.met, None
-        if met is None or len(met.participants) == 1:
+        if met is None or (len(met.participants) == 1 and self._backend == "gloo"):
             return
         name, gone = _meeting(met), {met.index}
         remaining = [index for index, member in enumerate(met.participants) if member in successor.participants]
@@ -74,6 +96,46 @@ class CurrentGroup:
     def flush(self, timeout: float) -> None:
         """Waits until the keys are deleted, at most so long (s)."""
         self._background.flush(timeout=timeout)
+
+
+class Cleaner:
+    """Deletes what the meetings of participants have left in the store; for the background thread.
+
+    Over a connection of its own, since the crew's may be blocked in a wait, which is made at first use.
+    """
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._connection: Connection | None = None
+
+    def delete(self, epoch: str, indices: Iterable[int], *, backend: str | MakeBackend = "gloo") -> None:
+        """Delete what these participants of `epoch` have left. Raises CoxlessError or ConnectionBroken; it may be left.
+
+        Gloo leaves one address for each of them, under a known name. Of other backends all that is under the epoch's
+        prefix goes. A participant deletes its own; those of the dead are deleted by one of the living. Nobody reads
+        them after the epoch.
+        """
+        mine = list(indices)
+        try:
+            self._delete(epoch, mine, backend)
+        except ConnectionBroken:  # that shows only when it is used
+            self._delete(epoch, mine, backend)
+
+    def close(self) -> None:
+        """Close the connection, if there is one."""
+        if self._connection is not None:
+            self._connection.close()
+
+    def _delete(self, epoch: str, indices: list[int], backend: str | MakeBackend) -> None:
+        if self._connection is None:
+            self._connection = Connection(self._store, outage=Outage(logging.DEBUG))  # the crew's own say it
+        elif self._connection.broken:
+            self._connection.reconnect(time.monotonic() + RECONNECT_LIMIT)
+        prefix = f"{prefix_of_meeting(epoch)}/"
+        names = [f"{prefix}0/{index}" for index in indices]
+        for key in names if backend == "gloo" else self._connection.list_keys():
+            if key.startswith(prefix):
+                self._connection.delete(key)
 
 
 def _meeting(iteration: IterationLike) -> str:

@@ -4,17 +4,21 @@ A collective of Gloo does not notice every crash: the neighbours of a killed ran
 the group's timeout. So nothing here blocks in the backend for long. After a short while the crew is asked whether the
 step can still complete (`watch`). Whoever gets an error drops the group, which closes its sockets and so frees those
 still in it.
+
+Any other backend is taken for NCCL, which reports no death at all, and has to be aborted (`sentinel.py`). After an
+abort its collectives complete with stale numbers, on the other ranks too. So a result counts only once it is confirmed.
 """
 
 from __future__ import annotations
 
+import hashlib
 import logging
 import re
 import threading
 import time
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import ExitStack
 from datetime import timedelta
 from functools import partial
@@ -25,15 +29,14 @@ import torch.distributed as dist
 from torch.distributed.distributed_c10d import Store
 
 from coxless.errors import CollectiveError, CoxlessError
-from coxless.protocol.operations import ConnectionBroken
 from coxless.stores.blocking_calls import leak_in_forks, start_in_torch
-from coxless.stores.connection import Connection
-from coxless.stores.outage import Outage
 from coxless.stores.torch_stores import close_store, fresh_clone, is_transient
 from coxless.training.group.direct_sum import DirectSum, suits
-from coxless.training.group.pending_work import Background
+from coxless.training.group.nccl import current_accelerator, make_current, make_nccl, prepare_environment
+from coxless.training.group.pending_work import Background, poll, wait_in_gloo
 from coxless.training.group.scheduling import batch_threads
 from coxless.training.group.sealed_store import NamedPrefix, SealedStore
+from coxless.training.group.sentinel import Sentinel, overdue
 
 logger = logging.getLogger(__name__)
 
@@ -44,8 +47,6 @@ WATCH_AFTER = (
     0.05  # seconds of waiting before the crew is asked for the first time: a healthy collective is over by then
 )
 WATCH_EVERY = 0.1  # seconds between two questions
-RECONNECT_LIMIT = 5.0  # seconds
-FIRST_NAP, LONGEST_NAP = 50e-6, 1e-3  # seconds between two looks at pending work; grows by half each time
 
 
 def make_gloo(store: Store, rank: int, size: int, timeout: timedelta) -> Any:
@@ -64,13 +65,6 @@ def _forget(store: SealedStore) -> None:
     pass
 
 
-def make_nccl(store: Store, rank: int, size: int, timeout: timedelta) -> Any:
-    """An NCCL group on the current CUDA device."""
-    options = dist.ProcessGroupNCCL.Options()
-    options._timeout = timeout
-    return dist.ProcessGroupNCCL(store, rank, size, options)
-
-
 BACKENDS: dict[str, MakeBackend] = {"gloo": make_gloo, "nccl": make_nccl}
 
 
@@ -81,19 +75,58 @@ class EpochGroup:
     before the first is waited for. All participants have to start the same ones in the same order.
     """
 
-    def __init__(self, backend: Any, index: int, size: int, *, watch: Watch, background: Background) -> None:
+    def __init__(
+        self,
+        backend: Any,
+        index: int,
+        size: int,
+        *,
+        watch: Watch,
+        background: Background,
+        timeout: timedelta = timedelta(minutes=5),
+        device: torch.device | None = None,
+        lookout: Watch | None = None,
+        name: str = "",
+    ) -> None:
+        """Take over a backend. The arguments from `timeout` on matter only if it is not Gloo.
+
+        Args:
+            backend: Has `allreduce` and `broadcast` as torch's backends do, and `abort` if it needs that.
+            index: The place of this participant.
+            size: The number of participants.
+            watch: Says why a collective cannot complete, or None. Called regularly by the thread that waits for one.
+            background: Holds the work that is given up.
+            timeout: How long a collective may take.
+            device: Where tensors must lie to be sent.
+            lookout: As `watch`, for another thread, while work is pending and nobody waits for it.
+            name: Of the meeting, the same on all participants.
+        """
         self.index = index
         self.size = size
+        self.waited = 0.0
+        """For how long (s) `finish` has waited so far."""
         self._backend = backend  # None when closed, or when there is nobody to talk to
         self._watch = watch
+        self._timeout, self._device, self._name = timeout.total_seconds(), device, name
         self._closed = False
         self._pending: deque[_Pending] = deque()
-        self._park = partial(_park, self._pending, background)
-        if size > 1:
+        self._sentinel: Sentinel | None = None
+        self._confirmations = 0
+        self._unconfirmed = False
+        self._used = torch.device("cpu")  # by the latest collective
+        if backend is not None and type(backend) is not dist.ProcessGroupGloo:
+            self._sentinel = Sentinel(backend, self._timeout, lookout, device)
+        self._park = partial(_park, self._pending, background, self._sentinel)
+        if backend is not None:
             background.start()  # no thread can be started any more when the process ends
             # A group that is dropped with pending work would block until its timeout, at the end of the process as
             # well.
             weakref.finalize(self, self._park)
+
+    @property
+    def may_be_stale(self) -> bool:
+        """Whether a collective can complete with wrong numbers when a peer has given up: with any backend but Gloo."""
+        return self._sentinel is not None
 
     @property
     def closed(self) -> bool:
@@ -107,11 +140,11 @@ class EpochGroup:
 
     def start_all_reduce(self, tensor: torch.Tensor) -> None:
         """Begins what `all_reduce` does. Nobody may touch `tensor` until `finish` returns."""
-        self._start(lambda backend: backend.allreduce([tensor]), tensor)
+        self._start_in_place(lambda backend, sent: backend.allreduce([sent]), tensor)
 
     def direct_sum(self, tensor: torch.Tensor) -> DirectSum | None:
         """Returns a quicker way than `start_all_reduce` to sum this flat tensor, if there is one."""
-        gloo = isinstance(self._backend, dist.ProcessGroupGloo)
+        gloo = type(self._backend) is dist.ProcessGroupGloo
         return DirectSum(tensor, self.index, self.size) if gloo and suits(tensor, self.size) else None
 
     def start_direct(self, direct: DirectSum) -> None:
@@ -129,10 +162,118 @@ class EpochGroup:
         """Begins what `broadcast` does. Nobody may touch `tensor` until `finish` returns."""
         options = dist.BroadcastOptions()
         options.rootRank, options.rootTensor = source, 0
-        self._start(lambda backend: backend.broadcast([tensor], options), tensor)
+        self._start_in_place(lambda backend, sent: backend.broadcast([sent], options), tensor)
 
     def finish(self) -> None:
-        """Waits until all that was started has completed."""
+        """Waits until all that was started has completed, with its true result."""
+        self.finish_unconfirmed()
+        self.confirm()
+
+    def finish_unconfirmed(self) -> None:
+        """As `finish`. But the results may be stale until `confirm` returns, or all participants have voted yes."""
+        began = time.monotonic()
+        try:
+            self._complete()
+        finally:
+            self.waited += time.monotonic() - began
+
+    def confirm(self) -> None:
+        """Returns once the results so far are known to be true; at once with Gloo. All participants have to call it.
+
+        They sum a number that is new to the group. Each sends it only after its own work has completed without an
+        abort, and no stale buffer holds the sum. So the right sum shows that nobody has aborted the work before it.
+        """
+        if not self._unconfirmed:
+            return
+        self._unconfirmed, self._confirmations = False, self._confirmations + 1
+        digest = hashlib.sha256(f"{self._name} {self._confirmations}".encode()).digest()
+        token = 1 + int.from_bytes(digest[:4], "big")
+        total = torch.full((1,), token, dtype=torch.float64, device=self._used)
+        self._launch(lambda backend: backend.allreduce([total]), total)
+        self.finish_unconfirmed()
+        self._unconfirmed = False
+        if total.item() != token * self.size:
+            self.close()
+            raise CollectiveError("a collective has completed with stale numbers: another rank has given it up")
+
+    def voted(self) -> None:
+        """Notes that all participants have voted yes, which confirms the results so far."""
+        self._unconfirmed = False
+
+    def abort(self, reason: str) -> None:
+        """Fails what is pending, and all that follows. Any thread may call this. With Gloo it does nothing."""
+        if self._sentinel is not None:
+            self._sentinel.trip(reason)
+
+    def close(self) -> None:
+        """Drops the group. What is still pending is aborted; with Gloo it goes on in the background."""
+        self._closed = True
+        self._park()
+        self._backend = None
+
+    def _connect(self, *, guess: bool) -> None:
+        """Makes a first collective, in which a backend such as NCCL connects. guess: nobody has named the device."""
+        if self._sentinel is None:
+            return
+        device, cpu = self._device, torch.device("cpu")
+        for self._used in dict.fromkeys([cpu, device or cpu] if guess else [device or cpu]):
+            self._unconfirmed, self._confirmations = True, 0
+            self._device = self._used
+            try:
+                return self.confirm()
+            except ValueError as error:
+                refusal = _reason(error)
+        self.close()
+        raise ValueError(
+            f"the backend refuses a tensor on {self._used} ({refusal}): move the model to the backend's device before "
+            'the training begins, or take "gloo"'
+        )
+
+    def _start_in_place(self, launch: Callable[[Any, torch.Tensor], Any], tensor: torch.Tensor) -> None:
+        """NCCL takes only contiguous tensors on its device. Another one travels as a copy."""
+        device = (self._device or tensor.device) if tensor.is_cpu else tensor.device
+        if self._sentinel is None or (tensor.is_contiguous() and tensor.device == device):
+            self._start(lambda backend: launch(backend, tensor), tensor)
+        else:
+            copy = tensor.detach().to(device, copy=True, memory_format=torch.contiguous_format)
+            self._start(lambda backend: launch(backend, copy), copy, partial(tensor.detach().copy_, copy))
+
+    def _start(
+        self, launch: Callable[[Any], Any], tensor: torch.Tensor, then: Callable[[], object] = lambda: None
+    ) -> None:
+        if self._closed:
+            raise CollectiveError("the process group of this epoch is closed")
+        if self.size == 1:
+            return
+        self.confirm()  # stale numbers may have led this rank to another collective than the others
+        self._launch(launch, tensor, then)
+
+    def _launch(
+        self, launch: Callable[[Any], Any], tensor: torch.Tensor, then: Callable[[], object] = lambda: None
+    ) -> None:
+        sentinel = self._sentinel
+        if sentinel is not None:
+            sentinel.expect(None)
+        if (reason := self._aborted()) is None:
+            try:
+                work = launch(self._backend)
+            except CoxlessError:
+                raise
+            except RuntimeError as error:
+                reason = self._aborted() or _reason(error)
+            else:
+                self._pending.append(_Pending(work, self._backend, tensor, then))
+                if sentinel is not None:
+                    self._used = tensor.device
+                    sentinel.expect(work)
+                return
+        self.close()
+        raise CollectiveError(reason)
+
+    def _aborted(self) -> str | None:
+        return None if self._sentinel is None else self._sentinel.failure
+
+    def _complete(self) -> None:
         while self._pending:
             try:
                 trouble = self._wait(self._pending[0].work)
@@ -143,40 +284,21 @@ class EpochGroup:
                 self.close()
                 raise CollectiveError(trouble)
             self._pending.popleft().then()
-
-    def close(self) -> None:
-        """Drops the group. What is still pending goes on in the background."""
-        self._closed = True
-        self._park()
-        self._backend = None
-
-    def _start(
-        self, launch: Callable[[Any], Any], tensor: torch.Tensor, then: Callable[[], None] = lambda: None
-    ) -> None:
-        if self._closed:
-            raise CollectiveError("the process group of this epoch is closed")
-        if self.size == 1:
-            return
-        try:
-            work = launch(self._backend)
-        except CoxlessError:
-            raise
-        except RuntimeError as error:
-            reason = _reason(error)
-        else:
-            self._pending.append(_Pending(work, self._backend, tensor, then))
-            return
-        self.close()
-        raise CollectiveError(reason)
+            self._unconfirmed = self.may_be_stale
+        if self._sentinel is not None:
+            self._sentinel.rest()
 
     def _wait(self, work: Any) -> str | None:
         """Returns None when the work has completed well, or why it has not or will not."""
         # Gloo's own wait wakes this thread at once, and nothing happens to the work when it returns too early. Other
         # backends abort it.
-        wait = _wait_in_gloo if isinstance(self._backend, dist.ProcessGroupGloo) else _poll
-        seconds = WATCH_AFTER
+        wait = wait_in_gloo if self._sentinel is None else poll
+        seconds, deadline = WATCH_AFTER, time.monotonic() + self._timeout
         while not wait(work, seconds):
-            trouble = self._watch()
+            trouble = self._aborted() or self._watch()
+            if self._sentinel is not None:
+                self._sentinel.looked()
+                trouble = trouble or (overdue(self._timeout) if time.monotonic() > deadline else None)
             if trouble is not None and not work.is_completed():
                 return trouble
             seconds = WATCH_EVERY
@@ -185,8 +307,8 @@ class EpochGroup:
         except CoxlessError:
             raise
         except RuntimeError as error:
-            return _reason(error)
-        return None
+            return self._aborted() or _reason(error)
+        return self._aborted()
 
 
 class _Pending(NamedTuple):
@@ -195,38 +317,17 @@ class _Pending(NamedTuple):
     work: Any
     backend: Any
     tensor: torch.Tensor
-    then: Callable[[], None]
+    then: Callable[[], object]
     """What is left to do when it has completed."""
 
 
-def _park(pending: deque[_Pending], background: Background) -> None:
+def _park(pending: deque[_Pending], background: Background, sentinel: Sentinel | None) -> None:
+    if sentinel is not None:
+        sentinel.close()
     while pending:
         entry = pending.popleft()
         if not entry.work.is_completed():
             background.hold(*entry)
-
-
-def _wait_in_gloo(work: Any, seconds: float) -> bool:
-    """Waits so long for the work; says whether it has ended."""
-    try:
-        work.wait(timedelta(seconds=seconds))
-    except CoxlessError:
-        raise
-    except RuntimeError:
-        return bool(work.is_completed())
-    return True
-
-
-def _poll(work: Any, seconds: float) -> bool:
-    """As `_wait_in_gloo`, for every backend."""
-    deadline = time.monotonic() + seconds
-    nap = FIRST_NAP
-    while not work.is_completed():
-        if time.monotonic() >= deadline:
-            return False
-        time.sleep(nap)
-        nap = min(1.5 * nap, LONGEST_NAP)
-    return True
 
 
 def open_group(
@@ -239,103 +340,99 @@ def open_group(
     background: Background,
     backend: str | MakeBackend = "gloo",
     timeout: timedelta = timedelta(minutes=5),
+    device: torch.device | None = None,
+    lookout: Watch | None = None,
 ) -> EpochGroup:
     """Makes the process group of `epoch` with the other participants, who meet under that name in `store`.
 
     The meeting blocks inside the backend until all have come, and, on a store that is stopped, until it resumes. It
     runs on a thread and a connection of its own, so that it can be left behind when `watch` gives a reason, or after
-    `timeout`. A name is for one meeting: its keys lead to participants of then. Raises `CollectiveError`;
-    CorruptStoreError for a key that no participant wrote; ValueError for an unknown backend.
+    `timeout`. A name is for one meeting: its keys lead to participants of then. `device` and `lookout`: see
+    `EpochGroup`.
+
+    A group of one needs no backend. One other than "gloo" is tried out all the same, and a failure is logged.
+
+    Raises `CollectiveError`; CorruptStoreError for a key that no participant wrote; ValueError for an unknown backend,
+    or one that refuses the device.
     """
     if isinstance(backend, str) and backend not in BACKENDS:
         raise ValueError(
             f"backend {backend!r} is not one of {', '.join(BACKENDS)}; pass a function that makes the group instead"
         )
     make = BACKENDS[backend] if isinstance(backend, str) else backend
-    if size == 1:
+    if backend != "gloo":
+        prepare_environment(timeout)
+    elif size == 1:
         return EpochGroup(None, index, size, watch=watch, background=background)
-
-    met = threading.Event()
-    made: list[Any] = []
+    own_device = None if backend == "gloo" else device or current_accelerator()
+    met, left = threading.Event(), threading.Event()
+    made: list[EpochGroup] = []
     failures: list[BaseException] = []
 
     def meet() -> None:
         try:
+            make_current(own_device)
             with ExitStack() as opened:
                 own = fresh_clone(store)
                 opened.callback(close_store, own)
                 own.set_timeout(timeout)  # else a `get` of a deleted address waits for five minutes
-                made.append(leak_in_forks(make(NamedPrefix(_prefix(epoch), own), index, size, timeout)))
+                new = leak_in_forks(make(NamedPrefix(prefix_of_meeting(epoch), own), index, size, timeout))
                 # The backend may use its store as long as it lives. An EtcdStore does not close itself.
-                weakref.finalize(made[0], background.call, opened.pop_all().close).atexit = False
+                weakref.finalize(new, background.call, opened.pop_all().close).atexit = False
+            options: dict[str, Any] = {"timeout": timeout, "device": own_device, "lookout": lookout, "name": epoch}
+            made.append(group := EpochGroup(new, index, size, watch=lambda: None, background=background, **options))
+            if left.is_set():
+                group.close()
+            else:
+                group._connect(guess=device is None)
         except BaseException as error:  # noqa: BLE001  (raised below, in the caller's thread)
             failures.append(error)
         met.set()
 
     # When it is left behind, `made` dies with this thread: an unused group without work is destroyed without waiting.
     start_in_torch(meet, f"coxless-group-{epoch}")
+    try:
+        _await_meeting(met, failures, watch, timeout.total_seconds())
+    except BaseException as error:
+        left.set()
+        while made:
+            made.pop().abort("this rank has left the meeting")
+        if size > 1 or not isinstance(error, CollectiveError | ValueError):
+            raise
+        logger.warning("this rank is alone and goes on, but its backend would not work with others: %s", error)
+    if size == 1:
+        while made:
+            made.pop().close()
+        return EpochGroup(None, index, size, watch=watch, background=background)
+    made[0]._watch = watch  # only now: it belongs to this thread
+    return made.pop()
+
+
+def _await_meeting(met: threading.Event, failures: list[BaseException], watch: Watch, timeout: float) -> None:
     wait = WATCH_AFTER
-    deadline = time.monotonic() + timeout.total_seconds() + WATCH_EVERY  # the backend's own error says more
+    deadline = time.monotonic() + timeout + WATCH_EVERY  # the backend's own error says more
     while not met.wait(wait):
         trouble = watch()
         if trouble is None and time.monotonic() > deadline:
-            trouble = f"not all have met within {timeout.total_seconds():g} s"
+            trouble = f"not all have met within {timeout:g} s"
         if trouble is not None and not met.is_set():
             raise CollectiveError(f"while the group was made: {trouble}")
         wait = WATCH_EVERY
     if failures:
         # No network's doing: another attempt would end in the same way.
-        if not is_transient(failures[0]):
+        if not is_transient(failures[0]) and not isinstance(failures[0], CollectiveError):
             raise failures[0]
         raise CollectiveError(f"while the group was made: {_reason(failures[0])}")
-    return EpochGroup(made.pop(), index, size, watch=watch, background=background)
 
 
-class Cleaner:
-    """Deletes what the meetings of participants have left in the store; for the background thread.
-
-    Over a connection of its own, since the crew's may be blocked in a wait, which is made at first use.
-    """
-
-    def __init__(self, store: Store) -> None:
-        self._store = store
-        self._connection: Connection | None = None
-
-    def delete(self, epoch: str, indices: Iterable[int], *, backend: str | MakeBackend = "gloo") -> None:
-        """Delete what these participants of `epoch` have left. Raises CoxlessError or ConnectionBroken; it may be left.
-
-        Gloo leaves one address for each of them, under a known name. Of other backends all that is under the epoch's
-        prefix goes. A participant deletes its own; those of the dead are deleted by one of the living. Nobody reads
-        them after the epoch.
-        """
-        mine = list(indices)
-        try:
-            self._delete(epoch, mine, backend)
-        except ConnectionBroken:  # that shows only when it is used
-            self._delete(epoch, mine, backend)
-
-    def close(self) -> None:
-        """Close the connection, if there is one."""
-        if self._connection is not None:
-            self._connection.close()
-
-    def _delete(self, epoch: str, indices: list[int], backend: str | MakeBackend) -> None:
-        if self._connection is None:
-            self._connection = Connection(self._store, outage=Outage(logging.DEBUG))  # the crew's own say it
-        elif self._connection.broken:
-            self._connection.reconnect(time.monotonic() + RECONNECT_LIMIT)
-        prefix = f"{_prefix(epoch)}/"
-        names = [f"{prefix}0/{index}" for index in indices]
-        for key in names if backend == "gloo" else self._connection.list_keys():
-            if key.startswith(prefix):
-                self._connection.delete(key)
-
-
-def _prefix(epoch: str) -> str:
+def prefix_of_meeting(epoch: str) -> str:
+    """Under this prefix a meeting has its keys in the store."""
     return f"process_group:{epoch}"
 
 
 def _reason(error: BaseException) -> str:
-    """What Gloo says, without the place in its source and its advice."""
+    """What the backend says, without the place in its source and its advice."""
     line = str(error).partition("\n")[0].partition(" This is typically")[0]
+    if cause := str(error).partition("\nLast error:\n")[2].partition("\n")[0]:  # NCCL names it last
+        line = f"{line}: {cause}"
     return re.sub(r"^\[[^\]]*:\d+\] ", "", line) or type(error).__name__

@@ -1,4 +1,4 @@
-"""A thread for what the training thread must not wait for: pending process groups and clean-up."""
+"""Pending work: short waits for it, and a thread for what the training thread must not wait for."""
 
 from __future__ import annotations
 
@@ -6,9 +6,13 @@ import logging
 import threading
 import time
 from collections.abc import Callable
+from datetime import timedelta
 from queue import Empty, SimpleQueue
+from typing import Any
 
 from torch.distributed import Work
+
+from coxless.errors import CoxlessError
 
 logger = logging.getLogger(__name__)
 
@@ -18,6 +22,7 @@ POLL_INTERVAL = 0.02
 """Seconds between two looks at the pending work. The others wait until the group of it is dropped."""
 IDLE = 1.0
 """Seconds between two looks for work when there is none."""
+FIRST_NAP, LONGEST_NAP = 50e-6, 1e-3  # seconds between two looks at pending work; grows by half each time
 
 
 class Background:
@@ -102,3 +107,26 @@ class Background:
                 split[entry[0].is_completed()].append(entry)
             self._parked = split[False]
         # The completed ones go out of scope here, on this thread: that is where their groups are destroyed.
+
+
+def wait_in_gloo(work: Any, seconds: float) -> bool:
+    """Waits so long for the work; says whether it has ended."""
+    try:
+        work.wait(timedelta(seconds=seconds))
+    except CoxlessError:
+        raise
+    except RuntimeError:
+        return bool(work.is_completed())
+    return True
+
+
+def poll(work: Any, seconds: float) -> bool:
+    """As `wait_in_gloo`, for every backend."""
+    deadline = time.monotonic() + seconds
+    nap = FIRST_NAP
+    while not work.is_completed():
+        if time.monotonic() >= deadline:
+            return False
+        time.sleep(nap)
+        nap = min(1.5 * nap, LONGEST_NAP)
+    return True

@@ -307,6 +307,8 @@ class Reduced(NamedTuple):
     """The gradients are reduced. `early`: the loop body went on after that, and the first may have done more there."""
 
     early: bool
+    unanimous: bool = False
+    """The backend completes with stale numbers when a peer aborts. Only the yes of every participant rules that out."""
 
 
 class Loading(NamedTuple):

@@ -242,7 +242,7 @@ def _reduced(state: State, event: Reduced) -> State:
     assert state.plan is not None
     if not state.holds:
         return _failed(state, Failed())
-    witnesses = frozenset([state.plan.first] if event.early else [])
+    witnesses = state.ranks if event.unanimous else frozenset([state.plan.first] if event.early else [])
     return state._replace(phase=Phase.VOTE, ballot=Ballot.UPDATE, witnesses=witnesses)
 
 

@@ -11,16 +11,23 @@ VERSION = 1
 MOST_RANKS = 4096
 """In a set that is read: a few characters must not take much time."""
 _NONE = "-"
+_ADDED = {"Reduced": "0"}
+"""Events whose last field is newer than the format. It is left out where it has this value."""
 
 
 def words_of(event: Event) -> str:
     """The event as text: "Began 0-3,5"."""
     name = type(event).__name__
-    return " ".join([name, *(form.write(value) for form, value in zip(_FIELDS[name], event, strict=True))])
+    words = [form.write(value) for form, value in zip(_FIELDS[name], event, strict=True)]
+    if name in _ADDED and words[-1] == _ADDED[name]:
+        words.pop()
+    return " ".join([name, *words])
 
 
 def event_of(name: str, *words: str) -> Event:
     """The event that was written so. Raises ValueError or KeyError."""
+    if name in _ADDED and len(words) == len(_FIELDS[name]) - 1:
+        words = (*words, _ADDED[name])
     event: Event = _EVENTS[name](*(form.read(word) for form, word in zip(_FIELDS[name], words, strict=True)))
     return event
 

@@ -19,7 +19,11 @@ class Delivery:
     def __init__(self, contents: Contents, names: Sequence[str], device: torch.device) -> None:
         """names: of the buffers. Each is looked up when it is needed: a loop body may put another one in its place."""
         self._contents, self._names = contents, names
-        self._copies = Copies(self._buffers(), device)
+        buffers = self._buffers()
+        self._copies = Copies(buffers, buffers[0].device if buffers else device)
+        # Buffers on a GPU go to Gloo in one piece: each copy between the two waits for the GPU.
+        memory = self._copies.memory
+        self._sent = memory if memory.device == device else torch.zeros_like(memory, device=device)
 
     def start(self, group: EpochGroup, source: int, *, fits: bool = True) -> None:
         """Begins to send the buffers of participant `source` to all.
@@ -28,10 +32,14 @@ class Delivery:
         """
         if fits and group.index == source:
             self._copies.fill(self._buffers())
-        group.start_broadcast(self._copies.memory, source)
+            if self._sent is not self._copies.memory:
+                self._sent.copy_(self._copies.memory)
+        group.start_broadcast(self._sent, source)
 
     def take(self) -> None:
         """Gives this participant the buffers that came."""
+        if self._sent is not self._copies.memory:
+            self._copies.memory.copy_(self._sent)
         try:
             with torch.no_grad():
                 torch._foreach_copy_(self._buffers(), self._copies.each)

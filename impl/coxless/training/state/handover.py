@@ -23,6 +23,7 @@ from coxless.errors import (
 from coxless.training.group.agreement import exchange_rows, odd_ones
 from coxless.training.group.crew_interface import IterationLike
 from coxless.training.group.epoch_group import EpochGroup
+from coxless.training.state.placement import ON_DEVICE
 from coxless.training.state.structure import Words, differences
 from coxless.training.state.training_state import TrainingState
 from coxless.training.state.transfer import broadcast_state, digest_of, refuse_state
@@ -166,7 +167,8 @@ def _give(group: EpochGroup, give: Callable[[], dict[str, Any]], source: int, de
     """Sends the state. What cannot be sent is told, and is no reason for this rank to end."""
     try:
         state = give()
-        tree = {"state": state, "digests": {part: digest_of(value) for part, value in state.items()}}
+        digests = {part: digest_of(value) for part, value in state.items() if part != ON_DEVICE}
+        tree = {"state": state, "digests": digests}
     except Exception as error:  # noqa: BLE001  (of the user's own state_dict, too: told, here and on the rank that joins)
         reason = f"{type(error).__name__}: {error}"
         logger.error("this rank holds the state and cannot send it, so no rank can join: %s", reason)

@@ -19,6 +19,7 @@ from coxless.training.group.agreement import weights_digest
 from coxless.training.state.buffers import Snapshot, all_owners, named_owners, not_persistent, put_buffers
 from coxless.training.state.contents import Contents
 from coxless.training.state.optimizer_state import load_state, state_of
+from coxless.training.state.placement import ON_DEVICE, moved, paths_on_device
 from coxless.training.state.several import Optimizers, Scaler, Schedulers, optimizers_of, step_schedulers
 from coxless.training.state.structure import Structure, cheap_key, loose_parameters, parameter_names, structure_of
 from coxless.training.state.transfer import pack
@@ -74,6 +75,11 @@ class TrainingState:
         """What the optimizer trains, in its order; frozen ones as well."""
         return [parameter for group in self.optimizer.param_groups for parameter in group["params"]]
 
+    @property
+    def device(self) -> torch.device:
+        """Where the model lies: the device of its first parameter that is not on the CPU, else the CPU."""
+        return next((each.device for each in self.model.parameters() if not each.is_cpu), torch.device("cpu"))
+
     def versions(self) -> list[int]:
         """Changes when something writes into a parameter, unless it goes through `.data`."""
         return [parameter._version for parameter in self.parameters()]
@@ -124,7 +130,7 @@ class TrainingState:
         """See `DataParallel.state_dict`."""
         values = self.values.state_dict()
         names = parameter_names(self.model, self.optimizer)
-        return {
+        state = {
             "position": self.position,
             "model": self.model.state_dict(),
             "optimizer": state_of(self.optimizer),
@@ -138,13 +144,34 @@ class TrainingState:
             "samples": self.samples,
             **({"values": values} if values else {}),
         }
+        if self.device.type != "cpu":
+            state[ON_DEVICE] = paths_on_device(self._placeless(state))
+        return state
+
+    def _placeless(self, state: Mapping[str, Any]) -> dict[str, Any]:
+        """The parts of a state whose tensors may have no place to be copied into."""
+        parameters = {name for name, _ in self.model.named_parameters(remove_duplicate=False)}
+        held = {**state["model"], **state.get("buffers", {})}
+        buffers = {name: each for name, each in held.items() if name not in parameters and isinstance(each, Tensor)}
+        return {"buffers": buffers, "registered": state.get("registered", {}), "values": state.get("values", {})}
+
+    def _placed(self, state: Mapping[str, Any]) -> dict[str, Any]:
+        """Those parts, with each tensor on the kind of device that it was saved from."""
+        parts, device = self._placeless(state), self.device
+        if device.type == "cpu":
+            return parts
+        if ON_DEVICE not in state:  # of a model on the CPU, or of an earlier version
+            return parts | {"buffers": {name: each.to(device) for name, each in parts["buffers"].items()}}
+        placed: dict[str, Any] = moved(parts, state[ON_DEVICE], device)
+        return placed
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """See `DataParallel.load_state_dict`."""
         # Before the rest, which would refuse them: buffers that have grown, and parameter groups that were added.
         held = {**state["model"], **state.get("buffers", {})}
         self._add_buffers(state, held)
-        put_buffers(self.model, {name: value for name, value in held.items() if isinstance(value, Tensor)})
+        placed = self._placed(state)
+        put_buffers(self.model, placed["buffers"])
         self._add_groups(state)
         self._check_groups(state.get("groups"))
         self.model.load_state_dict(state["model"])
@@ -161,14 +188,14 @@ class TrainingState:
             parameter.requires_grad_(trained.get(names[id(parameter)], parameter.requires_grad))
         if self.scheduler is not None:
             self.scheduler.load_state_dict(state["scheduler"])
-        for name, value in state.get("registered", {}).items():
+        for name, value in placed["registered"].items():
             if name not in self.registered:
                 raise KeyError(
                     f"the state has something registered as {name!r}, and here is nothing of that name: register it "
                     "first"
                 )
             load_state(self.registered[name], value, keep_dtypes=keep_dtypes)
-        self.values.load_state_dict(state.get("values", {}))
+        self.values.load_state_dict(placed["values"])
         self.samples = self._earlier = state.get("samples", "")
         self.position = int(state["position"])
         self._buffers = None  # whoever compares with the latest ones goes on to do so

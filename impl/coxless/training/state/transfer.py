@@ -162,14 +162,20 @@ def _hash(tensor: Tensor) -> str:
 
 
 def broadcast_state(
-    group: EpochGroup, tree: object, source: int, *, device: torch.device | str = "cpu", keep: bool = True
+    group: EpochGroup,
+    tree: object,
+    source: int,
+    *,
+    device: torch.device | str = "cpu",
+    keep: bool = True,
+    home: torch.device | None = None,
 ) -> Any:
     """Sends the state of participant `source` to all, and returns it; `tree` matters only there.
 
     The received tensors are new; nothing of the receiver is touched. They lie on the CPU if they do so at the source,
-    as some counters of optimizers have to, else on `device`, which must suit the backend. What arrived is compared
-    with a digest of what was sent. A transfer that fails leaves the receiver as it was. keep: whether this
-    participant wants the state; if not, None is returned.
+    as some counters of optimizers have to, else on `home`, by default on `device`, which must suit the backend. What
+    arrived is compared with a digest of what was sent. A transfer that fails leaves the receiver as it was. keep:
+    whether this participant wants the state; if not, None is returned.
 
     Raises `CollectiveError`; `CorruptStateError` for something that is no state, DamagedStateError for one that did
     not arrive as it was sent; TypeError, at the source, when `tree` holds something that `pack` cannot take, and then
@@ -198,7 +204,7 @@ def broadcast_state(
     if not keep:
         _broadcast_bytes(group, None, source, device, total)
         return None
-    places = ["cpu" if cpu else device for cpu in on_cpu]
+    places = ["cpu" if cpu else home or device for cpu in on_cpu]
     tensors = [
         torch.empty(sizes, dtype=dtype, device=where) for (dtype, sizes), where in zip(described, places, strict=True)
     ]

@@ -18,6 +18,7 @@ from coxless.training.step import Step
 
 _SAME_SAMPLES = "Give `Batches` the same dataset, batch size and seed on every rank"
 _SAME_BATCH = "Skip a batch on all ranks or on none, and give `set_epoch` the epoch of the loop"
+_LARGEST = 1e100  # sums and products of smaller numbers cannot overflow
 
 
 class Row(NamedTuple):
@@ -78,6 +79,17 @@ class Consistency:
 def check_weights(iteration: IterationLike, position: int, rows: Sequence[Row]) -> None:
     """Raises DivergedError on all participants if their digests differ."""
     compare(iteration, range(len(rows)), [(position, (int(row.digest_high), int(row.digest_low))) for row in rows])
+
+
+def lead_to_the_vote(rows: Sequence[Row]) -> bool:
+    """Whether nothing follows from these rows but an update: no error, no comparison, no more of the loop body.
+
+    Then they may be stale, since the vote will show that. All other rows are confirmed before they are acted on.
+    """
+    compared = {(*row[:4], row.samples, row.length, row.batch, row.whole) for row in rows}
+    special = any(row.digest_high or row.digest_low or row.early or row.again for row in rows)
+    sound = all(0 <= row.weight <= row.whole < _LARGEST and abs(row.metric) < _LARGEST for row in rows)
+    return len(compared) == 1 and sound and not special
 
 
 def samples_of(step: Step) -> tuple[int, int, int]:

@@ -18,7 +18,7 @@ from coxless.training.group.attachment import Attachment
 from coxless.training.group.bucket import Bucket, buckets
 from coxless.training.group.epoch_group import EpochGroup
 from coxless.training.step import Step
-from coxless.training.update.consistency import Consistency, Row
+from coxless.training.update.consistency import Consistency, Row, lead_to_the_vote
 
 logger = logging.getLogger(__name__)
 
@@ -52,6 +52,7 @@ class Reducer:
         self.buckets: list[Bucket] = []  # made when they are first needed
         self._hooks: list[RemovableHandle] = []
         self._order: list[Tensor] = []  # the parameters, as the backward passes of the last step came to them
+        self._row: Row | None = None  # as it was sent
         self._passes: list[int] = []  # for each bucket how often its last gradient changes in a step, once planned
         self._next, self._sent = 0, (0.0, 0.0)  # the first bucket that is not started; weight and whole of the others
 
@@ -63,6 +64,7 @@ class Reducer:
     def begin(self, step: Step) -> None:
         """Has the hooks send the gradients of this step."""
         self.step, self._next = step, 0
+        self._group.voted()  # or it would not serve another step
         for bucket in self.buckets:
             bucket.reclaim()
         if self._options.overlap and self._group.size > 1 and not self._passes:
@@ -136,6 +138,7 @@ class Reducer:
         present = [flag for bucket in self.buckets for flag in bucket.look(weight)]
         some = any(present)
         row = row._replace(has_gradient=some, again=row.again or stale or (some and not whole))
+        self._row = row
         self._attachment.write(row, [*present, *moved])
         for number in range(self._next, len(self.buckets)):
             if some and not row.again:
@@ -146,9 +149,15 @@ class Reducer:
 
     def finish(self) -> tuple[list[Row], list[bool]]:
         """Waits for `start_rest`. Returns all rows, and for each flag whether anybody has it."""
-        self._group.finish()
-        rows, flags = self._attachment.read()
-        return list(map(Row._make, rows)), flags
+        if self._group.may_be_stale:
+            self._group.finish_unconfirmed()  # a usual step needs no further collective
+        else:
+            self._group.finish()
+        numbers, flags = self._attachment.read()
+        rows = list(map(Row._make, numbers))
+        if self._group.may_be_stale and not (rows[self._group.index] == self._row and lead_to_the_vote(rows)):
+            self._group.confirm()
+        return rows, flags
 
     def all_reduce(self, weight: float, whole: float) -> None:
         """Outside the steady state: sums the gradients, once the rows are known."""

@@ -20,7 +20,8 @@ from coxless.protocol.operations import ConnectionBroken
 from coxless.stores.server import start_server
 from coxless.training import Background, CollectiveError, EpochGroup, open_group
 from coxless.training.group import epoch_group as groups
-from coxless.training.group.epoch_group import Cleaner, make_gloo
+from coxless.training.group.current_group import Cleaner
+from coxless.training.group.epoch_group import make_gloo
 from coxless.training.group.sealed_store import NamedPrefix, SealedStore, seal
 from tests.impl.crews import stopped
 from tests.impl.training.ranks import with_groups

@@ -5,7 +5,7 @@ from typing import get_args
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coxless.training.machine.state import Began, Event, Met, Status
+from coxless.training.machine.state import Began, Event, Met, Reduced, Status
 from coxless.training.machine.text import event_of, words_of
 
 RANKS = st.frozensets(st.integers(0, 20))
@@ -29,3 +29,8 @@ def test_a_thousand_ranks_take_a_few_characters():
     assert words_of(Began(frozenset(range(1000)) - {5, 998})) == "Began 0-4,6-997,999"
     rows = tuple(Status(rank, 3 if rank != 7 else 1, *[0] * 13) for rank in range(1000))
     assert words_of(Met(rows)) == f"Met 0-6,8-999:3{',0' * 13};7:1{',0' * 13}"
+
+
+def test_an_event_that_was_recorded_before_it_had_its_last_field_is_read():
+    assert event_of("Reduced", "1") == Reduced(early=True, unanimous=False)
+    assert [words_of(Reduced(False, unanimous)) for unanimous in (False, True)] == ["Reduced 0", "Reduced 0 1"]

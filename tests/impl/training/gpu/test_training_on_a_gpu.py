@@ -23,6 +23,7 @@ def ends_of(backend: str, ranks: int, total: int) -> list[tuple[str, str, str]]:
     environment = {**os.environ, "GLOO_SOCKET_IFNAME": "lo"}
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=240, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
+    assert "its backend would not work" not in done.stdout + done.stderr
     return re.findall(r"position (\d+), incarnation (\d+), weights (\w+)", done.stdout)
 
 
@@ -35,5 +36,5 @@ def test_a_rank_that_is_killed_comes_back_to_the_same_weights_on_the_gpu() -> No
 
 
 def test_one_rank_trains_on_the_gpu() -> None:
-    """A group of one makes no backend, so this does not use NCCL."""
+    """It makes an NCCL group of one for a first collective, and trains without it."""
     assert [position for position, *_ in ends_of("nccl", 1, 50)] == ["50"]

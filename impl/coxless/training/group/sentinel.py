@@ -1,0 +1,160 @@
+"""A thread that aborts a backend such as NCCL, whose collectives wait for ever for a rank that is gone.
+
+The training thread cannot be relied on for that. Its loop body may be in `torch.cuda.synchronize()`, which waits for
+the gradients that are on their way. And an abort may block.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+import weakref
+from collections.abc import Callable
+from typing import Any
+
+import torch
+
+from coxless.errors import CoxlessError
+from coxless.protocol import keys
+from coxless.protocol.operations import ConnectionBroken
+from coxless.runtime.failure_detector import FailureDetector
+from coxless.runtime.progress_check import _moved_on
+from coxless.runtime.run_identity import prefix_of
+from coxless.stores.connection import REPLY_LIMIT, Connection
+from coxless.stores.outage import Outage
+from coxless.training.group.nccl import make_current
+
+logger = logging.getLogger(__name__)
+
+LOOK_AFTER = 1.0
+"""Seconds for which the training thread has not looked at its pending work, before the sentinel does."""
+LOOK_EVERY = 0.25
+"""Seconds between two of its looks."""
+ABORT_PATIENCE = 1.0
+"""Seconds for which `close` waits for the abort, which goes on after that."""
+
+
+class Sentinel:
+    """Aborts one backend: when it is told to, when `lookout` gives a reason, or when work is too old."""
+
+    def __init__(
+        self, backend: Any, timeout: float, lookout: Callable[[], str | None] | None, device: torch.device | None
+    ) -> None:
+        """timeout: in seconds. lookout: says why a collective cannot complete; called on the sentinel's thread."""
+        self.failure: str | None = None
+        """Why the backend was aborted. It is set before that, since aborted work looks like work that has succeeded."""
+        self._timeout, self._lookout = timeout, lookout
+        self._pending: tuple[float, Any] | None = None  # when the latest work was launched, and that work once it is
+        self._looked = 0.0
+        self._tripped, self._closed = threading.Event(), threading.Event()
+        self._thread = threading.Thread(target=self._run, args=(backend, device), name="coxless-sentinel", daemon=True)
+        self._thread.start()
+
+    def expect(self, work: Any) -> None:
+        """Note the latest work. None: it is being launched, which may block as well."""
+        self._looked = time.monotonic()
+        self._pending = self._looked, work
+
+    def looked(self) -> None:
+        """Note that the training thread watches the pending work itself."""
+        self._looked = time.monotonic()
+
+    def rest(self) -> None:
+        """Note that nothing is pending."""
+        self._pending = None
+
+    def trip(self, reason: str) -> None:
+        """Have the backend aborted. Any thread may call this."""
+        self.failure = self.failure or reason
+        self._tripped.set()
+
+    def close(self) -> None:
+        """Have the backend aborted, and the thread end."""
+        if not self._closed.is_set():
+            self.trip("the process group of this epoch is closed")
+            self._closed.set()
+            if self._thread is not threading.current_thread():  # a finalizer runs on any thread
+                self._thread.join(ABORT_PATIENCE)
+
+    def _run(self, backend: Any, device: torch.device | None) -> None:
+        while not self._tripped.wait(LOOK_EVERY):
+            if reason := self._trouble():
+                self.trip(reason)
+        launching = self._pending is not None and self._pending[1] is None
+        _abort(backend, device)
+        if launching:  # that launch may make its communicator only now
+            self._closed.wait()
+            _abort(backend, device)
+        self._pending = None
+
+    def _trouble(self) -> str | None:
+        pending, now = self._pending, time.monotonic()
+        if pending is None or now - self._looked < LOOK_AFTER:
+            return None
+        # The work is asked last: that can block while another thread waits for the device.
+        since, work = pending
+        try:
+            reason = self._lookout() if self._lookout is not None else None
+            if reason is None and now - since > self._timeout and (work is None or not work.is_completed()):
+                reason = overdue(self._timeout)
+        except RuntimeError as error:
+            reason = str(error)
+        return reason if self._pending is not None else None
+
+
+def overdue(timeout: float) -> str:
+    """The reason for which work is given up after so many seconds."""
+    return f"a collective has not completed within {timeout:g} s"
+
+
+def _abort(backend: Any, device: torch.device | None) -> None:
+    try:
+        make_current(device)
+        if hasattr(backend, "abort"):
+            backend.abort()
+    except Exception as error:  # noqa: BLE001  (the group is given up, whatever has become of it)
+        logger.warning("the process group could not be aborted: %s", str(error).partition("\n")[0])
+
+
+class Lookout:
+    """As `Crew.trouble`, for the sentinel: over a connection of its own, and with no sign that the loop is alive."""
+
+    def __init__(self, crew: Any) -> None:
+        """The connection is made at first use."""
+        self._crew = weakref.proxy(crew)  # finalizers refer to this object
+        self._connection: Connection | None = None
+        self._detector = FailureDetector(timeout=crew.timing.heartbeat_timeout.total_seconds(), longest_gap=REPLY_LIMIT)
+        self._lock = threading.Lock()  # the sentinel of the group before may still be asking
+
+    def trouble(self) -> str | None:
+        """Why the present iteration cannot complete, or None; also when the store does not answer."""
+        with self._lock:
+            try:
+                return self._ask(self._connected(), self._crew.iteration)
+            except (CoxlessError, ConnectionBroken, ReferenceError):
+                self._detector.pause()
+                return None
+
+    def close(self) -> None:
+        """Close the connection, if there is one."""
+        if self._connection is not None:
+            self._connection.close()
+
+    def _connected(self) -> Connection:
+        if self._connection is None:
+            self._connection = Connection(self._crew.store, outage=Outage(logging.DEBUG))  # the crew's own say it
+            self._connection.prefix = prefix_of(self._crew.run_id)
+        elif self._connection.broken:
+            self._connection.reconnect(time.monotonic() + REPLY_LIMIT)
+        return self._connection
+
+    def _ask(self, connection: Connection, iteration: Any) -> str | None:
+        if reason := _moved_on(connection, iteration):
+            return reason
+        # Each rank watches the next. Whoever finds one gone votes no, and the others see that vote.
+        members = iteration.participants
+        member = members[(iteration.index + 1) % len(members)]
+        self._detector.forget_all_but({member})
+        gone = self._detector.observe(member, connection.read(keys.heartbeat(member)), time.monotonic())
+        return f"rank {member.rank} is gone" if gone else None
