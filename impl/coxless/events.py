@@ -25,7 +25,7 @@ EVENTS = {
     "`failing`.",
     "link_down": "The probes of this rank do not reach the ranks in `peers`.",
     "quarantined": "This rank is why attempts fail, and stays out for `seconds` at least. `cause`: as of `evicted`.",
-    "straggler": "The others have waited for one rank, `suspect`, for much of their time.",
+    "straggler": "In every `step` (s) the others wait `seconds` for one rank, `suspect`, on `host`.",
     "superseded": "A newer process of this rank has replaced this one, which ends.",
     "update_skipped": "The update at a position is skipped: its gradients are not finite, or no rank has any.",
     "update_failed": "The update of an iteration does not count: a rank voted so, or none that made it is left.",
@@ -46,6 +46,7 @@ EVENTS = {
     "rank_started": "`coxless run` has started a rank.",
     "rank_exited": "The process of a rank has ended, by `code` or by `signal`.",
     "rank_hung": "The crew has gone on without a process that hangs, and `coxless run` ends it.",
+    "rank_replaced": "Another launcher has taken the rank over. This one does not restart it.",
     "rank_marked_dead": "The others know that the process has ended.",
     "rank_restarted": "The rank has a new process.",
     "rank_gave_up": "The rank will not be restarted.",
@@ -54,6 +55,7 @@ EVENTS = {
     "store_died": "The store server has ended.",
     "store_restarted": "The store server runs again, empty.",
     "store_lost": "The store server cannot be restarted, and the run ends.",
+    "run_regrouping": "A script on plain torch.distributed has lost a rank, and all ranks are restarted.",
     "run_stopping": "`coxless run` ends its ranks, because it was told to.",
 }
 """Every event, and what it means."""

@@ -28,7 +28,8 @@ class ProgressCheck:
             self._next_to_ask = (self._next_to_ask + 1) % len(others)
             member = others[self._next_to_ask]
             if self._driver.peers.suspects(member):
-                return f"rank {member.rank} is gone"
+                evicted = self._driver.peers.evictions.has_marked(member)
+                return f"rank {member.rank} {'has stepped aside' if evicted else 'is gone'}"
         return None
 
 

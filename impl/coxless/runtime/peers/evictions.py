@@ -56,7 +56,7 @@ class Evictions:
         self._looked: dict[Member, float] = {}
         self._warned: dict[Member, float] = {}
         self._marks: dict[Member, Eviction] = {}
-        self._told: set[Member] = set()
+        self._told: dict[int, tuple[str, int]] = {}
 
     def evicts(self, member: Member, now: float) -> bool:
         """Whether this rank, at the barrier, takes a beating member for gone. Raises ConnectionBroken."""
@@ -64,8 +64,13 @@ class Evictions:
         mark = self.mark_of(member, now, may_write=allowed)
         if mark is None or not allowed:
             return False
-        if member not in self._told:
-            self._told.add(member)
+        self.tell(member, mark)
+        return True
+
+    def tell(self, member: Member, mark: Eviction) -> None:
+        """Log an eviction, once."""
+        if self._told.get(member.rank) != mark[:2]:
+            self._told[member.rank] = mark[:2]
             happened(
                 "evicted",
                 logger,
@@ -74,9 +79,8 @@ class Evictions:
                 *(member.rank, printable(mark.reason)),
                 rank=self._state.rank,
                 suspect=member.rank,
-                cause=mark.cause,
+                cause=printable(mark.cause),
             )
-        return True
 
     def mark_of(self, member: Member, now: float, *, may_write: bool = False) -> Eviction | None:
         """The member's eviction from the present iteration, if it has one. Raises ConnectionBroken."""
@@ -92,10 +96,14 @@ class Evictions:
             self.quiet.pop(member, None)
         return mark
 
+    def has_marked(self, member: Member) -> bool:
+        """Whether `mark_of` has found an eviction of this member."""
+        return member in self._marks
+
     def _count(self, now: float) -> None:
         if self._iteration != self._state.record.iteration:
             self._iteration, self._waited, self._asked_at = self._state.record.iteration, 0.0, now
-            self.quiet, self._looked, self._warned, self._marks, self._told = {}, {}, {}, {}, set()
+            self.quiet, self._looked, self._warned, self._marks = {}, {}, {}, {}
         self._waited += min(now - self._asked_at, _LONGEST_GAP)
         self._asked_at = now
 

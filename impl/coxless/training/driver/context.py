@@ -198,7 +198,7 @@ class Context(ABC):
     def await_ranks(self, ranks: frozenset[int]) -> frozenset[int]:
         """Wait for ranks that are being restarted. Returns those that have not come."""
         # A quarantine has no known end. Only a sum cannot do without the rank.
-        needed = self.sums or self.machine.kind is Kind.SUM
+        needed = self.machine.kind is Kind.SUM or (self.sums and self.machine.need is Need.ROSTER)
         quarantined = frozenset() if needed or self.health is None else self.health.in_quarantine(ranks)
         ranks -= quarantined
         if not ranks:

@@ -48,6 +48,8 @@ def vote(rank: Context) -> Event:
         rejoined=iteration.rejoined,
         same_epoch=before is not None and before.epoch == iteration.epoch,
     )
+    if iteration.rejoined:
+        rank.budget.forget()
     if not counts(now, decided):
         rank.budget.failed()
         if now.dirty and now.need is None and rank.policy.keeps_ranks:
@@ -116,6 +118,8 @@ def meet(rank: Context) -> Event:
 def wait(rank: Context) -> Event:
     """Wait for the ranks that this one misses."""
     rank.budget.excuse()
+    if hasattr(rank.crew, "expect_no_update"):
+        rank.crew.expect_no_update()
     return machine.Waited(rank.await_ranks(rendezvous.awaited(rank.machine)))
 
 

@@ -97,6 +97,10 @@ class RetryBudget:
         """How long (s) to back off before the vote on the present attempt, which has failed. None follows the last."""
         return backoff(self.attempt, longest) if self._pending and self.attempt < self._most else 0.0
 
+    def forget(self) -> None:
+        """The others have gone on without this rank, and count anew when it is back."""
+        self._participants = ()
+
     def excuse(self) -> None:
         """This iteration is spent on ranks that come back, and is no attempt."""
         self._pending = False

@@ -7,5 +7,5 @@
     quarantine.py  the time that a culprit stays out
     monitor.py     the driver of these
 
-docs/explanation/sick-hosts.md explains it.
+docs/reference/sick-hosts.md explains it.
 """

@@ -18,6 +18,8 @@ logger = logging.getLogger(__name__)
 
 _NAMED = 4
 """A message names so many ranks."""
+_FORGIVING = 4
+"""So many seconds without an outage make up for one second of it."""
 
 
 class LinkWatch:
@@ -27,15 +29,23 @@ class LinkWatch:
     does not: a firewall may be in its way, or the backend uses another network. Such a peer is not probed.
     """
 
-    def __init__(self, evidence: Evidence, *, gloo: bool, timeout: float) -> None:
-        """gloo: the backend is Gloo, whose interface is known. timeout: of a probe, in seconds."""
-        self._evidence, self._gloo, self._timeout = evidence, gloo, timeout
+    def __init__(self, evidence: Evidence, *, gloo: bool, timeout: float, memory: float) -> None:
+        """Listen to nothing yet.
+
+        Args:
+            evidence: Where the addresses of the others are.
+            gloo: The backend is Gloo, whose interface is known.
+            timeout: Of a probe, in seconds.
+            memory: So much (s) of earlier outages counts for the next one at most.
+        """
+        self._evidence, self._gloo, self._timeout, self._memory = evidence, gloo, timeout, memory
         self.address: links.Address | None = None
         self.misconfigured: PeerUnreachableError | None = None
         """Why Gloo cannot listen on this host."""
         self.failed: dict[int, str] = {}
         """The ranks that failed the last probe, each with a sentence about it."""
         self._since = 0.0
+        self._last_outage = (0.0, 0.0)  # its `cut_for`, and when it ended
         self._close: weakref.finalize[[], LinkWatch] | None = None
         self._peers: dict[Member, HealthReport] = {}
         self._reachable: dict[Member, bool] = {}  # just after a process group was made
@@ -63,7 +73,7 @@ class LinkWatch:
 
     @property
     def cut_for(self) -> float:
-        """For how long (s) every probe has failed for somebody."""
+        """For how long (s) probes have failed. Recent outages count too, so that a link which flaps is found."""
         return time.monotonic() - self._since if self.failed else 0.0
 
     @property
@@ -81,7 +91,7 @@ class LinkWatch:
 
     def calibrate(self, members: Iterable[Member]) -> None:
         """A process group with these members works: find out which probes do. Raises StoreUnreachableError."""
-        self.failed = {}
+        self._end_outage()
         addresses = self._addresses(member for member in members if not self._reachable.get(member))
         # A firewall must not cost the whole timeout at every rendezvous.
         timeout = self._timeout if addresses.keys() - self._reachable.keys() else self._timeout / 10
@@ -92,13 +102,21 @@ class LinkWatch:
         """Probe those of the members whose probe says something. Raises StoreUnreachableError."""
         trusted = self._gloo or any(self._reachable.values())
         addresses = self._addresses(each for each in members if everybody or self._reachable.get(each, trusted))
-        began, before = time.monotonic(), self.failed
+        began = time.monotonic()
         failed = links.unreachable({member.rank: address for member, address in addresses.items()}, self._timeout)
+        if not failed:
+            self._end_outage()
+            return
+        before, rank = self.failed, self._evidence.me.rank
         self.failed = {each.rank: self._told(each, failed[each.rank]) for each in addresses if each.rank in failed}
-        if self.failed and not before:
-            self._since, rank = began, self._evidence.me.rank
+        if not before:
+            seconds, ended = self._last_outage
+            self._since = began - max(0.0, seconds - (began - ended) / _FORGIVING)
             happened("link_down", logger, logging.WARNING, "rank %d: %s", rank, self.reason, rank=rank, peers=[*failed])
-        elif before and not self.failed:
+
+    def _end_outage(self) -> None:
+        if self.failed:
+            self._last_outage, self.failed = (min(self.cut_for, self._memory), time.monotonic()), {}
             logger.warning("rank %d reaches the others again", self._evidence.me.rank)
 
     def _addresses(self, members: Iterable[Member]) -> dict[Member, links.Address]:

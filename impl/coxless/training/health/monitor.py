@@ -17,10 +17,19 @@ from coxless.runtime.peers.evictions import WARN_AFTER, EvictionPolicy
 from coxless.training.health.evidence import Evidence
 from coxless.training.health.link_watch import LinkWatch
 from coxless.training.health.quarantine import Quarantine, cannot_connect
-from coxless.training.health.verdict import FailedAttempt, Verdict, is_own_error, patience_with_links, verdict
+from coxless.training.health.verdict import (
+    FailedAttempt,
+    Verdict,
+    is_own_error,
+    patience_with_links,
+    probe_interval,
+    verdict,
+)
 
 BODY_ERROR = "the loop body raised an error on "
 _LONGEST_REASON = 600
+_NEW_WAIT = 1.0
+"""A collective that waits asks for trouble far more often (s)."""
 
 
 class Standing(NamedTuple):
@@ -42,14 +51,20 @@ class Monitor:
         self._heartbeat_timeout = crew.timing.heartbeat_timeout.total_seconds()
         self._tick = min(0.25, self._heartbeat_timeout / 20)
         self._evidence = Evidence(crew)
-        self._watch = LinkWatch(self._evidence, gloo=gloo, timeout=max(0.5, self._heartbeat_timeout / 15))
+        self._watch = LinkWatch(
+            self._evidence,
+            gloo=gloo,
+            timeout=max(0.5, self._heartbeat_timeout / 15),
+            memory=patience_with_links(True, self._heartbeat_timeout),
+        )
         self._quarantine = Quarantine(self._evidence, self._watch, crew.timing)
         self._evictions = driver_of(crew).peers.evictions
         self._evictions.policy = EvictionPolicy(2 * self._tick, min(WARN_AFTER, timeout / 2))
         self._connected = self._ever_connected = False
         self._met_at: dict[int, int] = {}  # the last iteration in which each rank came to a rendezvous
         self._stake = 0
-        self._probe_due = self._asked_at = 0.0
+        self._probe_due = self._waits_since = 0.0
+        self._asked = (0, 0.0)  # in which iteration `trouble` was last called, and when
         self._probed_in = 0  # an iteration
         self._failure: CollectiveError | None = None  # of the present iteration
         self._told = False  # the crew has said why it fails
@@ -99,23 +114,21 @@ class Monitor:
         return told
 
     def _cut(self) -> str | None:
-        now, iteration = time.monotonic(), self._iteration
-        every = self._heartbeat_timeout / 15
-        if now - self._asked_at > 4 * self._tick + every:
-            self._probe_due = now + every  # another wait has begun
+        now, iteration, watch = time.monotonic(), self._iteration, self._watch
+        size, (number, asked_at) = len(iteration.participants), self._asked
+        if number != iteration.number or now - asked_at > _NEW_WAIT:
+            self._waits_since = now
+            self._probe_due = now + probe_interval(0.0, size, self._heartbeat_timeout)
         if now >= self._probe_due:
             with suppress(StoreUnreachableError):
-                self._watch.probe(iteration.participants)
+                watch.probe(iteration.participants)
                 self._probed_in = iteration.number
                 self._evidence.publish(self._report())
-            self._probe_due = time.monotonic() + (self._tick if self._watch.failed else every)
-        self._asked_at = time.monotonic()
-        holds = iteration.holds or not any(iteration.holders)
-        if self._probed_in == iteration.number and self._watch.cut_for >= patience_with_links(
-            holds, self._heartbeat_timeout
-        ):
-            return self._watch.reason
-        return None
+            healthy = probe_interval(now - self._waits_since, size, self._heartbeat_timeout)
+            self._probe_due = time.monotonic() + (self._tick if watch.failed else healthy)
+        self._asked = iteration.number, time.monotonic()
+        patience = patience_with_links(iteration.holds or not any(iteration.holders), self._heartbeat_timeout)
+        return watch.reason if self._probed_in == iteration.number and watch.cut_for >= patience else None
 
     # -- a failed attempt
 
@@ -163,11 +176,11 @@ class Monitor:
             last,
             in_body,
         )
+        self._refuse_loopback()
         while not self._evidence.is_past(iteration) and not self._evidence.is_shrinking(iteration):
             self._watch.probe(iteration.participants, everybody=not self._connected)
             self._evidence.publish(self._report(str(error)))
             reports = self._evidence.reports(iteration)
-            self._refuse_loopback(reports.values())
             match verdict(attempt, reports, self._heartbeat_timeout):
                 case Verdict.HOLD:
                     time.sleep(self._tick)
@@ -182,11 +195,11 @@ class Monitor:
                     self._step_aside(FAILING, _failing(error, reports, self._own_errors), standing.position)
             return
 
-    def _refuse_loopback(self, reports: Iterable[HealthReport]) -> None:
+    def _refuse_loopback(self) -> None:
         address, host = self._watch.address, socket.gethostname()
         if address is None or not address.is_loopback or self._ever_connected or self._iteration.holds:
             return
-        if any(each.host != host and self._crew.rank in unreached(each) for each in reports):
+        if any(each and each.host != host for each in map(self._evidence.report_of, self._iteration.participants)):
             raise cannot_connect(self._crew.rank, f"host {host} listens at the loopback address {address.host}")
 
     def _leave_to_the_others(self, error: CollectiveError, position: int) -> None:
@@ -255,13 +268,20 @@ class Monitor:
             while True:
                 evictions.policy = patient._replace(hung_after=hung_after)
                 try:
-                    return vote()
+                    iteration = vote()
+                    break
                 except IterationTimeoutError:
                     if max(evictions.quiet.values(), default=0) < self._crew.timing.timeout.total_seconds() / 2:
                         raise
                     hung_after, evictions.quiet = self._timeout, {}
         finally:
             evictions.policy = patient
+        with suppress(StoreUnreachableError):  # another rank may have closed the barrier before this one has looked
+            for member in () if iteration.rejoined else iteration.left:
+                mark = self._evidence.eviction_of(member.rank)
+                if mark is not None and mark[:2] == (str(member), iteration.number - 1):
+                    evictions.tell(member, mark)
+        return iteration
 
     def in_quarantine(self, ranks: Iterable[int]) -> frozenset[int]:
         """Those of these absent ranks that have stepped aside."""

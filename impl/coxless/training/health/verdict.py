@@ -58,6 +58,14 @@ def patience_with_links(holds: bool, heartbeat_timeout: float) -> float:
     return heartbeat_timeout / (2 if holds else 6)
 
 
+def probe_interval(waited: float, participants: int, heartbeat_timeout: float) -> float:
+    """The time (s) until a rank that has waited so long in a collective probes its links, which were all up.
+
+    Everybody probes everybody, so it grows with a crew of more than 64.
+    """
+    return min(max(heartbeat_timeout / 15, waited / 2), heartbeat_timeout / 3) * max(1.0, participants / 64)
+
+
 def verdict(attempt: FailedAttempt, reports: Mapping[int, HealthReport], heartbeat_timeout: float) -> Verdict:
     """What this rank does, given the reports of the participants, its own among them."""
     rank, ranks, holders = attempt[:3]
