@@ -20,7 +20,7 @@ class ProgressCheck:
 
     def trouble(self, iteration: Iteration) -> str | None:
         """Why this iteration cannot complete, or None. Raises StoreUnreachableError."""
-        return self._driver.ask(lambda connection: _moved_on(connection, iteration) or self._gone(iteration))
+        return self._driver.ask(lambda connection: moved_on(connection, iteration) or self._gone(iteration))
 
     def _gone(self, iteration: Iteration) -> str | None:
         others = [member for member in iteration.participants if member != iteration.me]
@@ -33,7 +33,8 @@ class ProgressCheck:
         return None
 
 
-def _moved_on(connection: Connection, iteration: Iteration) -> str | None:
+def moved_on(connection: Connection, iteration: Iteration) -> str | None:
+    """Why the iteration cannot complete, by the register and the votes; or None."""
     text = connection.read(keys.REGISTER)
     if text is None:  # the store has lost its data, and nobody has restored it yet: each rank does so when it advances
         return None
