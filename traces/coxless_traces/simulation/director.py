@@ -11,8 +11,9 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
-from coxless_traces.simulation.faults import NOBODYS, OF_A_JOB, Fault
+from coxless_traces.simulation.faults import GRAY, NOBODYS, OF_A_JOB, Fault
 from coxless_traces.simulation.machine.scheduler import Process
+from coxless_traces.simulation.network.links import Cut
 from coxless_traces.simulation.world import Place, World
 
 SETTLES = 120.0
@@ -91,6 +92,8 @@ class Director:
             return world.disk.newest > 0
         if fault.kind in (*NOBODYS, "slow rank", "fail", "clock"):
             return True
+        if fault.kind in GRAY and all_train:
+            return True  # the library itself has to spare a holder
         struck = self._struck(fault)
         units = world.hosts if world.setup.hosts else [[place] for place in places]
         spared = (unit for unit in units if not any(place in struck for place in unit))
@@ -98,7 +101,9 @@ class Director:
 
     def _struck(self, fault: Fault) -> list[Place]:
         place = self._world.places[fault.rank]
-        return self._world.hosts[place.host] if fault.kind == "kill supervisor" else [place]
+        if fault.kind == "cut pair":
+            return [place, self._world.places[(fault.rank + 1) % len(self._world.places)]]
+        return self._world.hosts[place.host] if fault.kind in ("kill supervisor", "cut host") else [place]
 
     def _do_at_message(self, fault: Fault, process: Process) -> None:
         def strike() -> None:
@@ -115,12 +120,41 @@ class Director:
         self._tell("done", fault)
         world = self._world
         over = world.scheduler.now + fault.lasts
+        if fault.kind in GRAY and world.setup.loop == "training" and world.calm < world.scheduler.now:
+            self._expect_progress(fault)
         world.calm = max(world.calm, over)
         self._acting.append((fault.kind, over))
         self._changes = 0.0
         do = self._to_the_store if fault.kind in (*NOBODYS, "lose local store") else self._to_a_rank
         for undo in (self._to_the_job if fault.kind in OF_A_JOB else do)(fault, over):
             world.scheduler.call_at(over, undo)
+
+    def _expect_progress(self, fault: Fault) -> None:
+        """While a gray fault lasts, and no other comes, the others go on. Not in a job, whose sums need all."""
+        world, pace = self._world, self._world.pace
+        limit = (world.collective_timeout if fault.kind == "hang" else 0.0) + 2 * pace.heartbeat_timeout + 8 * pace.step
+        faults, committed = self.done.total(), world.observer.committed
+
+        def look() -> None:
+            disturbed = self.done.total() > faults or world.job_has_ended or world.observer.void
+            if not disturbed and world.observer.committed < committed + 3:
+                world.observer.say(world.scheduler.now, f"L4: the crew has not gone on within {limit:g} s of {fault}")
+
+        if fault.lasts > limit and all(map(self._trains, world.places)):
+            world.scheduler.call_at(world.scheduler.now + limit, look)
+
+    def _cut_links(self, fault: Fault, over: float) -> None:
+        world, struck = self._world, self._struck(fault)
+        these = frozenset(place.rank for place in struck)
+        those = frozenset(place.rank for place in world.places) - these
+        if fault.kind == "cut pair":
+            these, those = frozenset({fault.rank}), these - {fault.rank}
+        refuses = fault.kind == "refuse peers" or (fault.kind != "drop peers" and world.scheduler.random.random() < 0.5)
+        world.network.cuts.append(Cut(these, those, over, refuses))
+        for rank in these | those:
+            # Either side may go: the one that stays has to hold the state. So no other fault can count on either.
+            place = world.places[rank]
+            place.cut_until, place.touched = max(place.cut_until, over), max(place.touched, over)
 
     def _to_the_job(self, fault: Fault, over: float) -> Iterator[Callable[[], object]]:
         """Do the fault, and yield what ends it."""
@@ -131,6 +165,7 @@ class Director:
             yield partial(setattr, world.disk, condition, False)
             return
         world.disk.all_died()
+        world.observer.all_died = world.observer.last
         world.orphaned.update(world.server.held())
         for place in world.places:
             place.touched = max(place.touched, over + world.pace.heartbeat_interval)
@@ -175,8 +210,14 @@ class Director:
             for each in self._struck(fault):
                 # It stays silent until its next heartbeat, and the others notice that by then.
                 each.touched = max(each.touched, over + world.pace.heartbeat_interval)
-            place.restart = fault.lasts
+            place.restart = place.restart if fault.kind in GRAY else fault.lasts
+        if fault.kind in ("freeze", "partition", "vanish"):
+            place.silenced = process
         match fault.kind:
+            case "hang":
+                place.hangs = fault.lasts
+            case kind if kind in GRAY:
+                self._cut_links(fault, over)
             case "slow rank":
                 place.slowness = 10.0
                 yield partial(setattr, place, "slowness", 1.0)

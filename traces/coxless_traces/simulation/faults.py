@@ -7,7 +7,7 @@ mistakes than one in which everything does.
 import json
 import math
 import random
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from operator import index
 from pathlib import Path
 from typing import NamedTuple
@@ -40,8 +40,15 @@ KINDS = {
     "lose local store": "in a crew of hosts: the store of a rank's host is killed, and comes back empty",
     "lose leader": "etcd has no leader; a write that failed may take effect later",
     "stale member": "a member of etcd answers reads with the past",
+    "hang": "in a training: the loop of a rank stands still, and its heartbeats go on",
+    "drop peers": "in a training: the packets between a rank and the other ranks are dropped",
+    "refuse peers": "in a training: they are answered with a reset",
+    "cut pair": "in a training: a rank and the next one cannot reach each other, in one of these two ways",
+    "cut host": "in a training: the ranks of a host cannot reach those of the other host",
 }
 """The kinds of faults, and what they do."""
+GRAY = ("hang", "drop peers", "refuse peers", "cut pair", "cut host")
+"""Those after which every rank is alive, and reaches the store."""
 OF_A_JOB = ("kill all", "slow disk", "full disk")
 """Those that need checkpoints."""
 NOBODYS = ("slow network", "hang store", "lose store", "lose store at will", "lose leader", "stale member", *OF_A_JOB)
@@ -75,17 +82,27 @@ def kinds_in(setup: Setup) -> list[str]:
     """The kinds of faults that such a world has."""
     lacks: tuple[str, ...] = () if setup.store == "etcd" else ("lose leader", "stale member")
     lacks += () if setup.loop == "job" else OF_A_JOB
+    lacks += () if setup.evicts else GRAY
     return [kind for kind in KINDS if kind not in lacks and (setup.hosts or kind != "lose local store")]
 
 
 def plan(seed: int, setup: Setup, seconds: float) -> tuple[Fault, ...]:
-    """The faults of a run."""
-    chance = random.Random(f"faults {seed}")
+    """The faults of a run. Gray ones are drawn apart, so that the others are the same in a world that has none."""
+    gray = _gray(random.Random(f"gray {seed}"), setup, seconds) if setup.evicts else ()
+    return tuple(sorted((*_others(random.Random(f"faults {seed}"), setup, seconds), *gray), key=lambda each: each.at))
+
+
+def _gray(chance: random.Random, setup: Setup, seconds: float) -> Iterator[Fault]:
+    kinds = [kind for kind in GRAY if chance.random() < 0.2]
+    for _ in range(chance.randint(1, max(2, round(seconds / 60))) if kinds else 0):
+        yield _drawn(chance, chance.uniform(0.0, seconds), chance.choice(kinds), chance.randrange(setup.ranks))
+
+
+def _others(chance: random.Random, setup: Setup, seconds: float) -> tuple[Fault, ...]:
     share = chance.choice((0.15, 0.5))  # among few kinds, each strikes often
     # After a loss at will little is promised, so few seeds have it.
-    kinds = [
-        kind for kind in kinds_in(setup) if chance.random() < (share / 5 if kind == "lose store at will" else share)
-    ]
+    possible = [kind for kind in kinds_in(setup) if kind not in GRAY]
+    kinds = [kind for kind in possible if chance.random() < (share / 5 if kind == "lose store at will" else share)]
     every = min(chance.choice((5.0, 20.0, 60.0, 200.0)), seconds / 10)  # seconds between two faults
     faults = []
     at, rank = chance.uniform(0.0, every), chance.randrange(setup.ranks)
@@ -112,6 +129,8 @@ def mutated(faults: Sequence[Fault], times: Sequence[float], setup: Setup, chanc
 def _drawn(chance: random.Random, at: float, kind: str, rank: int) -> Fault:
     # Most faults are short; some outlast every time limit but the heartbeat timeout, and a few that one, too.
     lasts = round(chance.choice((0.01, 0.3, 3.0, 12.0, 45.0)) * chance.uniform(0.3, 1.0), 3)
+    if kind in GRAY and chance.random() < 0.5:  # it outlasts the timeout of a collective
+        lasts = round(chance.uniform(100.0, 400.0), 3)
     return Fault(round(at, 3), kind, rank, lasts, chance.choice((0, chance.randrange(1, 16), RARE)))
 
 

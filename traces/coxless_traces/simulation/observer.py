@@ -36,6 +36,8 @@ class Observer:
         """The latest iteration that the register has held."""
         self.void = False
         """The store was lost beyond the clause: S1 to S8 are no longer promised."""
+        self.all_died = 0
+        """The iteration in which all ranks were killed, until others hold the state; otherwise 0."""
         self.committed_at = 0.0
         self.committed = 0
         self.rejoined = 0
@@ -74,7 +76,7 @@ class Observer:
     # --- the ranks
 
     def entered(self, now: float, process: Process, iteration: Iteration) -> None:
-        """Note what a rank was told (S1, S4, S5, S6, S8)."""
+        """Note what a rank was told (S1, S4, S5, S6, S8, S9)."""
         number, me = iteration.number, iteration.participants[iteration.index]
         agreed = Agreed(
             iteration.epoch, iteration.participants, iteration.holders, iteration.committed, iteration.winner
@@ -96,6 +98,10 @@ class Observer:
         last = self._agreed.get(number - 1)
         if first is agreed and last is not None:
             self._check_commit(now, number, agreed, last)
+            if any(last.holders) and not any(agreed.holders) and not self.all_died:
+                self._broken(now, f"S9: nobody holds the state in iteration {number}")
+        if first is agreed and any(agreed.holders) and self.all_died and number > self.all_died + 2:
+            self.all_died = 0
         self._agreed.pop(number - KEPT, None)
         self._state.pop(number - KEPT, None)
         self._witness.pop(number - KEPT, None)

@@ -9,8 +9,8 @@ from typing import Any
 import coxless
 import coxless.hosts
 from coxless import CrewEndedError, Iteration, IterationTimeoutError, StoreUnreachableError
-from coxless.errors import UnfinishedJobError
-from coxless.runtime.crew import LEAVE_PATIENCE
+from coxless.errors import PeerUnreachableError, UnfinishedJobError
+from coxless.runtime.crew import LEAVE_PATIENCE, Crew
 from coxless.stores.torch_stores import CONNECT_TIMEOUT, close_store
 from coxless.training.restart import saver
 from coxless_traces.simulation.machine.scheduler import Process
@@ -20,6 +20,8 @@ LEFT_ALONE = 3
 """The exit code of a rank that has left before the end. Its supervisor starts it again."""
 NO_STORE = 4
 """The exit code of a rank that found no store. It is started again, too."""
+CANNOT_CONNECT = 5
+"""The exit code of a rank that has never reached the others. It is started again."""
 LATE = 3.0
 """By how much (s) a call may miss its deadline: the operation in flight has to end."""
 A_FEW_SECONDS = 5.0
@@ -33,6 +35,11 @@ class WatchedCrew:
 
     def __init__(self, world: World, place: Place, crew: Any) -> None:
         self._world, self._place, self._crew = world, place, crew
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:  # type: ignore[override]
+        """A trainer watches the health only of a `Crew`."""
+        return Crew if isinstance(self._crew, Crew) else WatchedCrew
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._crew, name)
@@ -78,7 +85,7 @@ def main(loop: Loop, world: World, place: Place) -> None:
         nonlocal leaving
         place.finished, leaving = finished and error is None, world.scheduler.now
 
-    with _writes_to_the_end(world), crew:
+    with _writes_to_the_end(world), _may_not_connect(world, place), crew:
         crew.before_leave(leaves)
         try:
             finished = loop(world, place, WatchedCrew(world, place, crew))
@@ -125,6 +132,18 @@ def _writes_to_the_end(world: World) -> Iterator[None]:
     finally:
         while any(task.name == saver.THREAD and not task.done for task in tasks):
             world.scheduler.sleep(0.1)
+
+
+@contextlib.contextmanager
+def _may_not_connect(world: World, place: Place) -> Iterator[None]:
+    """A cut link may end only a process that was started beside it, and has no state."""
+    began = world.scheduler.now
+    try:
+        yield
+    except PeerUnreachableError:
+        if place.cut_until < began or (place.iteration is not None and place.iteration.holds):
+            raise
+        raise SystemExit(CANNOT_CONNECT) from None
 
 
 @contextlib.contextmanager

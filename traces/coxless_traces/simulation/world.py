@@ -1,6 +1,7 @@
 """One simulated run: the ranks, their supervisors, the stores, and what the faults have done to them."""
 
 import json
+import math
 import shutil
 import signal
 import tempfile
@@ -14,16 +15,19 @@ from typing import Any, NamedTuple
 from coxless import Iteration, StoreUnreachableError
 from coxless.launcher.events import RestartPolicy
 from coxless.launcher.output import OutputForwarder
-from coxless.launcher.rank_process import RankProcess
+from coxless.launcher.rank_process import RankProcess, state_of
 from coxless.launcher.supervisor import Supervisor
+from coxless.launcher.watch import claims
 from coxless.protocol import keys
-from coxless.protocol.notes import ENDED
+from coxless.protocol.notes import ENDED, HUNG, Eviction, parse_as
 from coxless.runtime.config import REJOIN_TIMEOUT
+from coxless.runtime.crew.launchers import STACK_SIGNAL, meet_launcher
 from coxless.stores.connect import connect
 from coxless_traces.simulation.disk import Disk
 from coxless_traces.simulation.machine.scheduler import Process, Scheduler
 from coxless_traces.simulation.network.gloo import Gloo
 from coxless_traces.simulation.network.links import Link, Network
+from coxless_traces.simulation.network.probes import Probes
 from coxless_traces.simulation.network.tcp_store import Server, SimulatedStore
 from coxless_traces.simulation.observer import Observer
 
@@ -40,6 +44,11 @@ class Setup(NamedTuple):
     loop: str = "numbers"
     hosts: int = 0
     """So many hosts are a crew of hosts. 0: the ranks are the members, under two supervisors."""
+
+    @property
+    def evicts(self) -> bool:
+        """Whether the library does anything about hung loops and cut links in such a world."""
+        return self.loop != "numbers" and not self.hosts
 
 
 class Pace(NamedTuple):
@@ -74,6 +83,14 @@ class Place:
     """How long (s) after its end it is started again."""
     touched: float = 0.0
     """When the last fault that may silence it is over."""
+    hangs: float = 0.0
+    """For how long (s) its loop is to hang in its next step."""
+    hung: tuple[Process | None, float] = (None, 0.0)
+    """The process whose loop hung last, and since when."""
+    silenced: Process | None = None
+    """The last process that a fault has kept from sending heartbeats."""
+    cut_until: float = -math.inf
+    """When the last cut link is over for which it may be blamed."""
 
     @property
     def runs(self) -> bool:
@@ -121,7 +138,11 @@ class World:
             (RankProcess, partial(SimulatedRank, self)),
             (OutputForwarder, Forwarder),
             (connect, self._connect),
+            (state_of, self._state_of),
+            (claims._kernel, lambda: ""),  # each process has a host of its own
+            (meet_launcher, lambda: None),  # it would register handlers in the real process
             *Gloo(self.network).standins(),
+            *Probes(self.network).standins(),
             *self.disk.standins(),
         ]
         """What the library has to find in place of its own."""
@@ -141,6 +162,14 @@ class World:
 
     def _written(self, key: str, value: bytes) -> None:
         self.observer.register(self.scheduler.now, key, value)
+        for place in self.places if b"cause" in value else ():
+            if key.endswith(keys.eviction(place.rank)) and (mark := parse_as(Eviction, value.decode())):
+                self._check_eviction(place, mark)
+
+    def _check_eviction(self, place: Place, mark: Eviction) -> None:
+        now, (process, since) = self.scheduler.now, place.hung
+        if mark.cause == HUNG and (process is not place.process or now - since < self.collective_timeout):
+            self.observer.say(now, f"rank {place.rank} is evicted, and has not hung for the timeout: {mark.reason}")
 
     def start(self, host: int) -> None:
         """Start the supervisor of a host, which starts its ranks."""
@@ -166,6 +195,16 @@ class World:
         """The place of what the supervisor of this host calls `rank`."""
         return self.hosts[host][rank] if self.setup.hosts else self.places[rank]
 
+    def _state_of(self, pid: int) -> str:
+        living = (each for each in self.scheduler.processes if each.pid == pid and each.code is None)
+        return next(("T" if each.frozen else "S" for each in living), "")
+
+    def taken_for_hung(self, place: Place) -> None:
+        """A supervisor is about to kill this rank. It has to have hung, or to have been silenced by a fault."""
+        process, now = place.process, self.scheduler.now
+        if process is not place.hung[0] and process is not place.silenced and not self.observer.void:
+            self.observer.say(now, f"the supervisor takes rank {place.rank} for hung, and nothing has silenced it")
+
     def links_of(self, process: Process) -> list[Link]:
         return [link for each in (self.server, *self.local_servers) for link in each.links if link.owner is process]
 
@@ -185,6 +224,11 @@ class World:
     def computes(self, place: Place) -> bool:
         """Take the time of a step. Returns whether it has worked."""
         chance = self.scheduler.random
+        if place.hangs:
+            seconds, place.hangs, place.hung = place.hangs, 0.0, (place.process, self.scheduler.now)
+            self.calm = max(self.calm, self.scheduler.now + seconds)
+            place.touched = max(place.touched, self.scheduler.now + seconds)
+            self.scheduler.sleep(seconds)
         self.scheduler.sleep(chance.uniform(0.5, 1.5) * self.pace.step * place.slowness)
         return not (place.fails and chance.random() < 0.5)
 
@@ -233,13 +277,14 @@ class SimulatedRank:
         self.rank = rank
         self.started = scheduler.now
         self.returncode: int | None = None
-        self._place = place
+        self._world, self._place = world, place
         self._send_signal = scheduler.send_signal
         with tempfile.NamedTemporaryFile(dir=folder, delete=False) as file:
             self._members = Path(file.name)
         own = {**supervisor.environment, **environment, "COXLESS_MEMBER_FILE": file.name}
         name = f"rank{place.rank} process {len(scheduler.processes)}"
         self._process = scheduler.process(name, partial(world.main, world, place), own)
+        world.network.ranks[self._process] = place.rank
         supervisor.at_end += [partial(scheduler.kill, self._process), partial(shutil.rmtree, folder, True)]
         self._process.at_end += [partial(scheduler.wake, supervisor.tasks[0]), partial(world.ended, self._process)]
         place.finished = False
@@ -254,6 +299,8 @@ class SimulatedRank:
         return self.returncode
 
     def signal(self, number: int, *, group: bool = False) -> bool:
+        if self._process.code is None and number == STACK_SIGNAL:
+            self._world.taken_for_hung(self._place)
         if self._process.code is None and number in (signal.SIGKILL, signal.SIGTERM):
             self._send_signal(self._process, number)
         return self._process.code is None

@@ -2,11 +2,14 @@
 
 The neighbours of a peer that is gone get an error, and the others hang until a neighbour gives up.
 A collective may complete for some and fail for others, and leaves rubbish in the tensor where it fails.
+Across a cut link it fails at once if packets are refused, and waits for the link if they are dropped.
 """
 
+import math
 import weakref
 from datetime import timedelta
 from functools import partial, reduce
+from itertools import combinations
 from typing import Any, Literal
 
 import torch
@@ -97,6 +100,9 @@ class Peer:
     def start(self, tensor: torch.Tensor, source: Source, into: torch.Tensor) -> Work:
         number, self.started = self.started, self.started + 1
         work = self.pending[number] = Work(self, tensor, source, into)
+        if self.network.cuts and any(self.network.refuses(self.owner, peer.owner) for peer in self.ring):
+            work.end("Connection reset by peer")
+            self.close()
         self.notice()
         parts = [peer.pending[number] for peer in self.ring if number in peer.pending and not peer.closed]
         if len(parts) == len(self.ring):
@@ -105,6 +111,8 @@ class Peer:
             every = torch.stack([each.tensor for each in parts])
             common = every[source] if isinstance(source, int) else reduce(torch.add, every)
             sent = max(self.network.scheduler.now, *(self.network.cut_off.get(peer.owner, 0.0) for peer in self.ring))
+            for one, other in combinations(self.ring, 2) if self.network.cuts else ():
+                sent = max(sent, self.network.passes_at(one.owner, other.owner))
             for peer in self.ring:
                 result = _rows_for(peer.index, every) if source == "each" else common
                 peer._last = max(peer._last, sent + self.network.latency())
@@ -150,7 +158,20 @@ class ProcessGroup:
         for other in range(size):
             store.wait([f"0/{other}"], timeout)
             ring.append(peers[int(store.get(f"0/{other}"))])
+        if self.gloo.network.cuts:
+            self._connect(ring, timeout.total_seconds())
         self._peer.ring = ring
+
+    def _connect(self, ring: list[Peer], timeout: float) -> None:
+        """Of two peers the later one connects. The other one waits for that, and learns nothing of a refusal."""
+        me, network = self._peer, self.gloo.network
+        scheduler, refused = network.scheduler, [peer for peer in ring if network.refuses(me.owner, peer.owner)]
+        if any(peer.index < me.index for peer in refused):
+            raise RuntimeError("Gloo connectFullMesh failed with connect: Connection refused")
+        wait = math.inf if refused else max(network.passes_at(me.owner, peer.owner) for peer in ring) - scheduler.now
+        scheduler.sleep(min(wait, timeout))
+        if wait > timeout:
+            raise RuntimeError("Gloo connectFullMesh failed with Connect timeout")
 
     def allreduce(self, tensors: list[torch.Tensor]) -> Work:
         return self._peer.start(tensors[0], "sum", tensors[0])

@@ -3,7 +3,7 @@
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from torch.distributed import DistNetworkError
 
@@ -17,6 +17,16 @@ _NAMES = b"0123456789abcdef"
 """Without these, a key no longer names iterations, members and epochs."""
 
 
+class Cut(NamedTuple):
+    """No traffic passes between two sets of ranks. Their connections to the store work."""
+
+    these: frozenset[int]
+    those: frozenset[int]
+    until: float
+    refuses: bool
+    """Packets are answered with a reset. Otherwise they are dropped, and TCP sends them again."""
+
+
 class Network:
     """How long messages take. Faults change it."""
 
@@ -26,6 +36,8 @@ class Network:
         """The average additional time (s) of each message."""
         self.cut_off: dict[Process, float] = {}
         """Until when the messages of a process wait."""
+        self.ranks: dict[Process, int] = {}
+        self.cuts: list[Cut] = []
         self._at_message: dict[Process, list[tuple[int, Callable[[], object]]]] = {}
         self._seen: dict[tuple[Any, ...], int] = {}
 
@@ -41,6 +53,19 @@ class Network:
                 action()
             else:
                 self.at_message(process, max(count - 1, RARE), action)
+
+    def _between(self, one: Process, other: Process) -> list[Cut]:
+        ends = {self.ranks.get(one), self.ranks.get(other)}
+        return [cut for cut in self.cuts if cut.until > self.scheduler.now and ends & cut.these and ends & cut.those]
+
+    def refuses(self, one: Process, other: Process) -> bool:
+        """Whether packets between two ranks are answered with a reset."""
+        return any(cut.refuses for cut in self._between(one, other))
+
+    def passes_at(self, one: Process, other: Process) -> float:
+        """When a packet that one rank sends to another one now gets through."""
+        partitioned = (self.cut_off.get(each, 0.0) for each in (one, other))
+        return max(self.scheduler.now, *partitioned, *(cut.until for cut in self._between(one, other)))
 
     def latency(self) -> float:
         """Draw how long one message takes."""
