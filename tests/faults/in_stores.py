@@ -310,6 +310,15 @@ FAULTS: tuple[Fault, ...] = (
         "os.kill(os.getpid(), signal.SIGTERM)", "pass",
         "after its supervisor was killed, a store runs for ever",
         (f"{STORE}test_a_server_ends_when_its_parent_is_gone",)),
+    # --- a full etcd, and a learner
+    Fault("stores.connection:Connection.read",
+        "self._refuses_writes()", "False",
+        "while etcd is full, the ranks take each other for dead",
+        ("impl/stores/etcd/test_etcd_space.py::test_a_full_etcd_blames_no_rank_and_the_crew_goes_on_when_there_is_room",)),
+    Fault("stores.etcd.cluster",
+        "'not supported for learner'", "'nothing'",
+        "a rank that happens to ask a learner of etcd 3.6 cannot join",
+        ("impl/stores/etcd/test_etcd_space.py::test_a_learner_is_passed_over",)),
     # --- stores.tcp_store
     Fault("stores.tcp_store:TcpStoreKind.clone",
         "socket.create_connection((origin.host, origin.port), timeout=CLONE_TIMEOUT.total_seconds()).close()", "pass",

@@ -29,7 +29,7 @@ from grpc.experimental import ChannelOptions
 from torch.distributed import DistError, DistNetworkError
 
 from coxless.stores.etcd.address import EtcdAddress
-from coxless.stores.etcd.space import FULL, Space, fullest, quota_in_metrics
+from coxless.stores.etcd.space import FULL, Space, fullest, space_in_metrics
 
 logger = logging.getLogger(__name__)
 
@@ -57,6 +57,7 @@ _FINAL = {
 # Among those, the answers of one member that another one would not give.
 _OF_THE_MEMBER = ("required revision is a future revision", "not supported for learner")
 _STALE_LOGIN = ("invalid auth token", "revision of auth store is old")
+_DENIED = "permission denied"
 _NO_SPACE = "database space exceeded"
 _TOO_LARGE = ("request is too large", "larger than max")
 
@@ -95,6 +96,7 @@ GRANT = Method("/etcdserverpb.Lease/LeaseGrant", rpc.LeaseGrantRequest, rpc.Leas
 REVOKE = Method("/etcdserverpb.Lease/LeaseRevoke", rpc.LeaseRevokeRequest, rpc.LeaseRevokeResponse)
 AUTHENTICATE = Method("/etcdserverpb.Auth/Authenticate", rpc.AuthenticateRequest, rpc.AuthenticateResponse)
 STATUS = Method("/etcdserverpb.Maintenance/Status", rpc.StatusRequest, rpc.StatusResponse)
+ALARM = Method("/etcdserverpb.Maintenance/Alarm", rpc.AlarmRequest, rpc.AlarmResponse)
 # These are streams in both directions. Each is used for one request; the server sees a client that says no more.
 KEEP_ALIVE = Method("/etcdserverpb.Lease/LeaseKeepAlive", rpc.LeaseKeepAliveRequest, rpc.LeaseKeepAliveResponse)
 WATCH = Method("/etcdserverpb.Watch/Watch", rpc.WatchRequest, rpc.WatchResponse)
@@ -234,15 +236,28 @@ class Cluster:
                 stub = self._stub(member, STATUS, False)
                 space = Space.of(stub(rpc.StatusRequest(), timeout=limit, metadata=self._metadata(deadline)))
             except (grpc.RpcError, Unanswered, Refused, ValueError) as error:
-                logger.debug("%s does not tell its size: %s", self.address.endpoints[member], error)
+                where = self.address.endpoints[member]
+                logger.debug("%s does not tell its status: %s", where, error)
+                if _DENIED in str(error) and (shown := space_in_metrics(self.address, where, limit)):
+                    found.append(shown._replace(alarm=self._has_alarm(member, limit, deadline)))
             else:
                 found.append(space._replace(quota=space.quota or self._quota(member, limit)))
         return fullest(found) if found else None
 
+    def _has_alarm(self, member: int, limit: float, deadline: Deadline) -> bool:
+        try:
+            answer = self._stub(member, ALARM, False)(
+                rpc.AlarmRequest(), timeout=limit, metadata=self._metadata(deadline)
+            )
+        except (grpc.RpcError, Unanswered, Refused, ValueError):
+            return False
+        return any(each.alarm == rpc.AlarmType.NOSPACE for each in answer.alarms)
+
     def _quota(self, member: int, limit: float) -> int | None:
         quota, until = self._quotas.get(member, (None, 0.0))
         if time.monotonic() >= until:
-            quota = quota_in_metrics(self.address, self.address.endpoints[member], limit) or quota
+            shown = space_in_metrics(self.address, self.address.endpoints[member], limit)
+            quota = quota if shown is None else shown.quota
             self._quotas[member] = quota, time.monotonic() + _QUOTA_LASTS / (1 if quota else 10)
         return quota
 

@@ -25,7 +25,11 @@ FULL = (
 )
 SHORTEST_PAUSE, LONGEST_PAUSE = 1.0, 30.0
 """Seconds between two looks of a process at the size."""
-_QUOTA_METRIC = re.compile(rb"^etcd_server_quota_backend_bytes (\S+)$", re.MULTILINE)
+_METRICS = (
+    b"etcd_mvcc_db_total_size_in_bytes",
+    b"etcd_mvcc_db_total_size_in_use_in_bytes",
+    b"etcd_server_quota_backend_bytes",
+)
 _QUOTA_FIELD = 12
 """`dbSizeQuota` in the StatusResponse of etcd 3.6 and later. aetcd's messages are older."""
 
@@ -58,8 +62,11 @@ class Space(NamedTuple):
         return (self.size if self.size > 0.95 * quota else self.in_use) / quota
 
 
-def quota_in_metrics(address: EtcdAddress, endpoint: str, limit: float) -> int | None:
-    """Return the quota from a member's page of metrics, or None. Before 3.6 etcd tells it nowhere else."""
+def space_in_metrics(address: EtcdAddress, endpoint: str, limit: float) -> Space | None:
+    """Return what a member's page of metrics says, or None. The alarm is not on it.
+
+    Before 3.6 etcd tells its quota nowhere else. And 3.5.30 tells its status to no user but root.
+    """
     try:
         if address.tls:
             context = ssl.create_default_context(cafile=address.ca or None)
@@ -70,9 +77,10 @@ def quota_in_metrics(address: EtcdAddress, endpoint: str, limit: float) -> int |
             web = http.client.HTTPConnection(endpoint, timeout=limit)
         with closing(web):
             web.request("GET", "/metrics")
-            found = _QUOTA_METRIC.search(web.getresponse().read())
-        return max(0, int(float(found[1]))) or None if found else None
-    except (OSError, ValueError, http.client.HTTPException):
+            found = dict(re.findall(rb"^(etcd_\w+) (\S+)$", web.getresponse().read(), re.MULTILINE))
+        size, in_use, quota = (int(float(found[name])) for name in _METRICS)
+        return Space(size, in_use, quota if quota > 0 else None, alarm=False)
+    except (OSError, KeyError, ValueError, http.client.HTTPException):
         return None
 
 

@@ -145,6 +145,17 @@ def test_a_user_with_the_rights_to_his_runs_keys_needs_no_others(guarded: LocalE
 
 
 @pytest.mark.slow
+def test_a_user_other_than_root_learns_how_full_etcd_is(guarded: LocalEtcd) -> None:
+    store = EtcdStore(guarded.address("job", login=f"job:{ESCAPED}"))
+    for _ in range(20):  # its token lasts a second
+        store.set("used", "1")
+        if space := store.space(timedelta(seconds=60)):
+            break
+    assert space is not None
+    assert (space.size > 0, space.quota, space.alarm) == (True, 2 << 30, False)
+
+
+@pytest.mark.slow
 def test_a_token_that_has_expired_is_renewed(guarded: LocalEtcd) -> None:
     store = connect(guarded.address("job", login=f"job:{ESCAPED}"))
     assert isinstance(store, EtcdStore)
