@@ -184,7 +184,6 @@ class Checkpoints:
             self._refuse_other_run()
             doing(f"renaming {_name(position)}", SLOW, size=size)  # over an object store it is a copy
             partial.replace(self.folder / _name(position))
-            _flush_folder(self.folder)
         except (OSError, RuntimeError) as error:  # the latter is torch's word for a file that cannot be written
             cause = error if isinstance(error, OSError) else error.__context__
             # Another rank may have saved this state or a later one meanwhile, and deleted the partial file.
@@ -192,10 +191,10 @@ class Checkpoints:
                 if isinstance(cause, OSError):
                     raise cause from None
                 raise OSError(str(error).partition("\n")[0]) from error
-            _flush_folder(self.folder)
         finally:
             with suppress(OSError):
                 partial.unlink()
+        _flush_folder(self.folder)
         try:
             self._clean_up(position, own)
         except OSError as error:
