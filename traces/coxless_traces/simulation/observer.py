@@ -38,6 +38,8 @@ class Observer:
         """The store was lost beyond the clause: S1 to S8 are no longer promised."""
         self.all_died = 0
         """The iteration in which all ranks were killed, until others hold the state; otherwise 0."""
+        self.ending = False
+        """The work is done, so the holders may leave."""
         self.committed_at = 0.0
         self.committed = 0
         self.rejoined = 0
@@ -98,7 +100,7 @@ class Observer:
         last = self._agreed.get(number - 1)
         if first is agreed and last is not None:
             self._check_commit(now, number, agreed, last)
-            if any(last.holders) and not any(agreed.holders) and not self.all_died:
+            if any(last.holders) and not any(agreed.holders) and not self.all_died and not self.ending:
                 self._broken(now, f"S9: nobody holds the state in iteration {number}")
         if first is agreed and any(agreed.holders) and self.all_died and number > self.all_died + 2:
             self.all_died = 0

@@ -84,6 +84,7 @@ def main(loop: Loop, world: World, place: Place) -> None:
         """Called after the callback of a trainer, which waits for the others. Faults may strike until here."""
         nonlocal leaving
         place.finished, leaving = finished and error is None, world.scheduler.now
+        world.observer.ending |= place.finished
 
     with _writes_to_the_end(world), _may_not_connect(world, place), crew:
         crew.before_leave(leaves)

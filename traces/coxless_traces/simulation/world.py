@@ -162,6 +162,7 @@ class World:
 
     def _written(self, key: str, value: bytes) -> None:
         self.observer.register(self.scheduler.now, key, value)
+        self.observer.ending |= key.endswith(keys.published(ENDED))
         for place in self.places if b"cause" in value else ():
             if key.endswith(keys.eviction(place.rank)) and (mark := parse_as(Eviction, value.decode())):
                 self._check_eviction(place, mark)
