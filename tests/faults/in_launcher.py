@@ -7,6 +7,7 @@ ENDS = "impl/runtime/test_crew_begins_and_ends.py::"
 LAUNCHING = "impl/launcher/test_launching.py::"
 OUTPUT = "impl/launcher/test_output.py::"
 SMALL_PARTS = "impl/runtime/test_small_parts.py::"
+WATCH = "impl/launcher/watch/"
 SUPERVISOR = "impl/launcher/test_supervisor.py::"
 SUPERVISOR_SIGNALS = "impl/launcher/test_supervisor_signals.py::"
 
@@ -18,11 +19,11 @@ FAULTS: tuple[Fault, ...] = (
         "min(having, key=lambda extra: len(extras[extra]))", "max(having, key=lambda extra: len(extras[extra]))",
         "if one module is missing, the message says to install everything",
         (f"{CLI}test_a_missing_extra_is_named",)),
-    Fault("cli:run",
+    Fault("cli.run_command:run",
         "['-m'] if module else []", "[]",
         "`coxless run -m package.train` looks for a script of that name",
         (f"{CLI}test_what_is_given_to_run_is_handed_on",)),
-    Fault("cli:run",
+    Fault("cli.run_command:run",
         "crew.run(handle_signals=True)", "crew.run()",
         "Ctrl-C ends `coxless run` with a traceback, and with the wrong exit code",
         (f"{CLI}test_what_is_given_to_run_is_handed_on",)),
@@ -152,6 +153,23 @@ FAULTS: tuple[Fault, ...] = (
         "OSError", "FileExistsError",
         "if a rank cannot be restarted, the whole run ends with a traceback",
         (f"{LAUNCHING}test_a_program_that_is_gone_when_its_rank_is_started_again_is_given_up",)),
+    # --- launcher.restarts and launcher.watch
+    Fault("launcher.restarts:Restarts.restarted",
+        "not self._excused", "True",
+        "a healthy rank loses its restarts to the faults of others",
+        (f"{WATCH}test_restarts.py::test_excused_failures_back_off_and_leave_the_restarts_for_the_ranks_own",)),
+    Fault("launcher.restarts:Restarts.failed",
+        "int(len(recent) < MOST_SERIES)", "1",
+        "a job that times out at the same place in each life is restarted for ever",
+        (f"{WATCH}test_restarts.py::test_a_failure_that_recurs_after_progress_counts_in_the_end",)),
+    Fault("launcher.watch.hangs:why_hung",
+        "seen.listed or beats", "beats",
+        "a rank is killed in its final save",
+        (f"{WATCH}test_hangs.py::test_these_processes_are_left_alone",)),
+    Fault("launcher.watch.claims:verdict",
+        "signs.beats > 1", "False",
+        "a second launcher replaces a healthy rank whose own launcher is frozen",
+        (f"{WATCH}test_claims.py::test_whether_a_rank_is_free",)),
     # --- torch_environment
     Fault("launcher.torch_environment:quiet_torch",
         "set_default(environment, name, value)", "environment[name] = value",

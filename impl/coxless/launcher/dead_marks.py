@@ -80,9 +80,9 @@ def expect_ranks(address: str, run_id: str, ranks: Iterable[int]) -> None:
         close_store(store)
 
 
-def connection_to(address: str, timeout: timedelta, outage: Outage | None = None) -> Connection:
+def connection_to(address: str, timeout: timedelta | None = None, outage: Outage | None = None) -> Connection:
     """A new connection to the store. Raises what `connect` raises."""
-    store = connect(address, timeout=timeout)
+    store = connect(address) if timeout is None else connect(address, timeout=timeout)
     try:
         return Connection(store, outage=outage)  # it makes a client of its own
     finally:

@@ -54,7 +54,7 @@ class Event:
         """Its name among all events of a crew (`coxless.events`)."""
         if self.kind.startswith("store"):
             return str(self.kind)
-        return f"run_{self.kind}" if self.rank is None else f"rank_{self.kind}"
+        return f"run_{self.kind}" if self.rank is None or self.kind is Kind.REGROUPING else f"rank_{self.kind}"
 
     def __str__(self) -> str:
         subject = "the run" if self.rank is None else f"rank {self.rank}"

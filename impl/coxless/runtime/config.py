@@ -6,6 +6,7 @@ So a bad value is one clear sentence before anything uses the store.
 import logging
 import os
 import re
+import threading
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from datetime import timedelta
@@ -233,8 +234,7 @@ class Settings:
         if not text:
             raise ValueError(f"{self._said(CHECKPOINT)} is empty: give the path of a folder")
         folder = Path(os.path.expanduser(text)).absolute()
-        there = next(path for path in (folder, *folder.parents) if os.path.exists(path))
-        if not there.is_dir():
+        if (there := _file_in_the_way(folder)) is not None:
             raise ValueError(
                 f"{self._said(CHECKPOINT)} is not a folder, since {str(there)!r} is a file: give the folder that "
                 "holds the checkpoints, or a new one"
@@ -287,3 +287,18 @@ class Settings:
 
 def _flag(variable: str) -> str:
     return "--" + variable.removeprefix("COXLESS_").lower().replace("_", "-")
+
+
+def _file_in_the_way(folder: Path) -> Path | None:
+    """The folder or a parent of it, if that is a file. A mount that hangs must not keep a rank from joining."""
+    found: list[Path] = []
+
+    def look() -> None:
+        there = next(path for path in (folder, *folder.parents) if os.path.exists(path))
+        if not there.is_dir():
+            found.append(there)
+
+    looking = threading.Thread(target=look, name="coxless-folder", daemon=True)
+    looking.start()
+    looking.join(1.0)
+    return found[0] if found else None

@@ -474,7 +474,7 @@ def test_a_given_store_that_is_not_there_is_one_error_and_no_rank_is_started(mon
         address = lost.address
     import coxless.launcher.dead_marks as module
 
-    monkeypatch.setattr(module, "connect", lambda address, timeout: connect(address, timeout=timedelta(seconds=0.2)))
+    monkeypatch.setattr(module, "connect", lambda address: connect(address, timeout=timedelta(milliseconds=200)))
     with pytest.raises(CoxlessError, match=f"no store at {address}"):
         Supervisor(script(""), ranks=2, store=address, on_event=watch.on_event).run()
     assert watch.events == []

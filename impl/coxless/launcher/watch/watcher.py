@@ -16,7 +16,6 @@ from coxless.protocol.operations import ConnectionBroken
 from coxless.stores.address import redacted
 from coxless.stores.connection import Connection
 from coxless.stores.outage import Outage
-from coxless.stores.torch_stores import CONNECT_TIMEOUT
 
 logger = logging.getLogger(__name__)
 
@@ -51,7 +50,7 @@ class Watcher:
         """
         try:
             # The ranks log an outage.
-            connection = connection_to(self._address, CONNECT_TIMEOUT, Outage(logging.DEBUG))
+            connection = connection_to(self._address, outage=Outage(logging.DEBUG))
             # The thread releases the claims, so it runs whatever happens here.
             self._thread = threading.Thread(target=self._run, args=(connection,), name="coxless-watcher", daemon=True)
             try:

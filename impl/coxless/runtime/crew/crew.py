@@ -389,6 +389,7 @@ class Crew:
     def _begin_epoch(self, iteration: Iteration, previous: Iteration | None, seconds: float) -> None:
         participants = iteration.participants
         self._pace.epoch_began = time.monotonic()
+        self._housekeeper.participants = participants
         self._failure_detector.forget_all_but(set(participants))
         # The first of those who were there before cleans up: it knows who has gone.
         first = next((member for member in participants if member not in iteration.joined), None)

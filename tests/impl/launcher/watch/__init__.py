@@ -1,0 +1,1 @@
+"""Tests of what the supervisor learns from the store."""
