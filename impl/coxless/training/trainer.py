@@ -117,7 +117,8 @@ class DataParallel:
             backend: "gloo", "nccl", or a function that makes a process group. Any group but Gloo's is treated as NCCL
                 needs it: it is aborted after a failure, and an update counts only if every participant has voted yes.
             timeout: How long a collective may take. Choose it longer than anything that one rank does while the others
-                wait, such as an evaluation. `coxless run --collective-timeout` wins over it.
+                wait, such as an evaluation: a rank that takes longer is evicted.
+                `coxless run --collective-timeout` wins over it.
             bucket_bytes: How many bytes of gradients are sent at once.
             reduce_dtype: The type in which gradients are sent and summed, if it is not their own. With torch.bfloat16,
                 float32 gradients take half the bytes. With torch.float32, bfloat16 gradients lose nothing in the sum.

@@ -95,6 +95,7 @@ class Attempt:
         self._means: list[Tensor | None] = []
         self._pending, self._agreed, self._connected = "", False, True
         self._parcel: dict[str, Any] = {"log": []}
+        self._waited_before = host.participants.waited
         self._begun: Averager | None = host.participants.averager
         self._begun.begin(self.step, digest, host.snapshot.buffers.kept)
         if parcel:
@@ -116,6 +117,11 @@ class Attempt:
         failed = [number for number, (_, result) in enumerate(self._log, start=1) if result is None]
         return failed[0] if failed else len(self._log) + (not self.unwound)
 
+    @property
+    def waited(self) -> float:
+        """For how long (s) the loop body has waited in collectives, since it began or was resumed."""
+        return max(0.0, self._host.participants.waited - self._waited_before)
+
     # -- suspension
 
     def parcel(self) -> dict[str, Any]:
@@ -126,6 +132,7 @@ class Attempt:
     def resume(self, parcel: dict[str, Any]) -> None:
         """Go on in a new process group, with the log of the rank that is furthest."""
         self._parcel, self._connected, self.step.iteration = parcel, True, self._host.crew.iteration
+        self._waited_before = self._host.participants.waited
         if missing := self._missing():
             self.failure = CollectiveError(f"rank {missing[0]} is gone")
 
@@ -177,7 +184,7 @@ class Attempt:
 
     def _fail(self, error: CollectiveError) -> None:
         self.failure, self._connected = error, False
-        self._host.participants.group.close()  # the others need not wait for anything
+        self._host.participants.close_group()  # the others need not wait for anything
 
     # -- the collectives
 

@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import logging
 import time
+import weakref
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any, NamedTuple
 
 import torch
 
-from coxless.errors import StateTransferError
+from coxless.errors import CollectiveError, StateTransferError
 from coxless.training.group.agreement import exchange_rows, halves, odd_ones
 from coxless.training.group.crew_interface import CrewLike, IterationLike
 from coxless.training.group.current_group import CurrentGroup
 from coxless.training.group.epoch_group import EpochGroup, MakeBackend, Watch
+from coxless.training.health.lookout import Lookout
 from coxless.training.machine.state import Plan, Replica, Status
 from coxless.training.state.handover import compare, hand_over, refuse_odd_ones
 from coxless.training.state.training_state import TrainingState
@@ -48,7 +50,14 @@ class Participants:
     ) -> None:
         """watch: says why a collective cannot complete, or None."""
         self._crew, self._state, self._transport, self._observer = crew, state, transport, observer
-        self._current = CurrentGroup(crew, backend=transport.backend, timeout=transport.timeout, watch=watch)
+        elsewhere: Watch | None = None
+        if transport.backend != "gloo" and hasattr(crew, "timing"):
+            lookout = Lookout(crew)
+            elsewhere = lookout.trouble
+            weakref.finalize(self, lookout.close).atexit = False
+        self._current = CurrentGroup(
+            crew, backend=transport.backend, timeout=transport.timeout, watch=watch, lookout=elsewhere
+        )
         self.rows: tuple[Status, ...] = ()
         """What they said at their rendezvous, by index."""
         self._digests: list[_Digests] = []
@@ -57,9 +66,20 @@ class Participants:
 
     @property
     def group(self) -> EpochGroup:
-        """Their process group."""
-        assert self._current.group is not None
+        """Their process group. Raises CollectiveError if there is none: it could not be made, or they have parted."""
+        if self._current.group is None:
+            raise CollectiveError("the process group is gone")
         return self._current.group
+
+    @property
+    def waited(self) -> float:
+        """For how long (s) this rank has waited in the collectives of the present group."""
+        return 0.0 if self._current.group is None else self._current.group.waited
+
+    def close_group(self) -> None:
+        """Give up their collectives, if there is a group."""
+        if self._current.group is not None:
+            self._current.group.close()
 
     @property
     def averager(self) -> Averager:

@@ -54,7 +54,7 @@ def reduce(rank: Context) -> Event:
     """End the attempt, and judge its gradients."""
     attempt, position = rank.attempt, rank.state.position
     assert attempt is not None
-    if slow := rank.budget.took(position, rank.crew.iteration, time.monotonic() - rank.since):
+    if slow := rank.budget.took(position, rank.crew.iteration, time.monotonic() - rank.since - attempt.waited):
         rank.crew.publish(*slow)
     rank.since = time.monotonic()
     rank.snapshot.note_writes()

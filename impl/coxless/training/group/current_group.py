@@ -17,7 +17,6 @@ from coxless.stores.outage import Outage
 from coxless.training.group.crew_interface import CrewLike, IterationLike
 from coxless.training.group.epoch_group import EpochGroup, MakeBackend, Watch, open_group, prefix_of_meeting
 from coxless.training.group.pending_work import Background
-from coxless.training.group.sentinel import Lookout
 
 RECONNECT_LIMIT = 5.0  # seconds
 
@@ -25,7 +24,15 @@ RECONNECT_LIMIT = 5.0  # seconds
 class CurrentGroup:
     """Makes and drops the process groups of a crew, one after the other."""
 
-    def __init__(self, crew: CrewLike, *, backend: str | MakeBackend, timeout: timedelta, watch: Watch) -> None:
+    def __init__(
+        self,
+        crew: CrewLike,
+        *,
+        backend: str | MakeBackend,
+        timeout: timedelta,
+        watch: Watch,
+        lookout: Watch | None = None,
+    ) -> None:
         """Nothing is made yet.
 
         Args:
@@ -33,6 +40,7 @@ class CurrentGroup:
             backend: See `open_group`.
             timeout: How long a collective may take.
             watch: Says why a collective cannot complete, or None.
+            lookout: The same for another thread: see `EpochGroup`.
         """
         self.group: EpochGroup | None = None
         """None before the first meeting, and after the participants have parted."""
@@ -46,11 +54,7 @@ class CurrentGroup:
         self._cleaner = Cleaner(crew.store)
         weakref.finalize(self, self._background.end, self._cleaner.close).atexit = False
         self._tried = False  # the backend
-        self._lookout: Watch | None = None
-        if backend != "gloo" and hasattr(crew, "timing"):
-            lookout = Lookout(crew)
-            self._lookout = lookout.trouble
-            weakref.finalize(self, lookout.close).atexit = False
+        self._lookout = lookout
 
     def covers(self, iteration: IterationLike) -> bool:
         """Whether the group of this iteration's epoch is there. Raises RuntimeError for one that has failed."""

@@ -9,20 +9,11 @@ from __future__ import annotations
 import logging
 import threading
 import time
-import weakref
 from collections.abc import Callable
 from typing import Any
 
 import torch
 
-from coxless.errors import CoxlessError
-from coxless.protocol import keys
-from coxless.protocol.operations import ConnectionBroken
-from coxless.runtime.failure_detector import FailureDetector
-from coxless.runtime.progress_check import _moved_on
-from coxless.runtime.run_identity import prefix_of
-from coxless.stores.connection import REPLY_LIMIT, Connection
-from coxless.stores.outage import Outage
 from coxless.training.group.nccl import make_current
 
 logger = logging.getLogger(__name__)
@@ -115,46 +106,3 @@ def _abort(backend: Any, device: torch.device | None) -> None:
             backend.abort()
     except Exception as error:  # noqa: BLE001  (the group is given up, whatever has become of it)
         logger.warning("the process group could not be aborted: %s", str(error).partition("\n")[0])
-
-
-class Lookout:
-    """As `Crew.trouble`, for the sentinel: over a connection of its own, and with no sign that the loop is alive."""
-
-    def __init__(self, crew: Any) -> None:
-        """The connection is made at first use."""
-        self._crew = weakref.proxy(crew)  # finalizers refer to this object
-        self._connection: Connection | None = None
-        self._detector = FailureDetector(timeout=crew.timing.heartbeat_timeout.total_seconds(), longest_gap=REPLY_LIMIT)
-        self._lock = threading.Lock()  # the sentinel of the group before may still be asking
-
-    def trouble(self) -> str | None:
-        """Why the present iteration cannot complete, or None; also when the store does not answer."""
-        with self._lock:
-            try:
-                return self._ask(self._connected(), self._crew.iteration)
-            except (CoxlessError, ConnectionBroken, ReferenceError):
-                self._detector.pause()
-                return None
-
-    def close(self) -> None:
-        """Close the connection, if there is one."""
-        if self._connection is not None:
-            self._connection.close()
-
-    def _connected(self) -> Connection:
-        if self._connection is None:
-            self._connection = Connection(self._crew.store, outage=Outage(logging.DEBUG))  # the crew's own say it
-            self._connection.prefix = prefix_of(self._crew.run_id)
-        elif self._connection.broken:
-            self._connection.reconnect(time.monotonic() + REPLY_LIMIT)
-        return self._connection
-
-    def _ask(self, connection: Connection, iteration: Any) -> str | None:
-        if reason := _moved_on(connection, iteration):
-            return reason
-        # Each rank watches the next. Whoever finds one gone votes no, and the others see that vote.
-        members = iteration.participants
-        member = members[(iteration.index + 1) % len(members)]
-        self._detector.forget_all_but({member})
-        gone = self._detector.observe(member, connection.read(keys.heartbeat(member)), time.monotonic())
-        return f"rank {member.rank} is gone" if gone else None

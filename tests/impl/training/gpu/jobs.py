@@ -31,9 +31,10 @@ class Centred(nn.Module):
         return x - self.centre
 
 
-def network(*, lazy=False):
+def network(*, lazy=False, norm=True):
+    """norm: without its buffers, no broadcast follows the gradients, and a dead rank holds nobody up after them."""
     torch.manual_seed(0)
-    layers = [nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Tanh(), *[Centred()] * lazy, nn.Linear(8, 1)]
+    layers = [nn.Linear(4, 8), *[nn.BatchNorm1d(8)] * norm, nn.Tanh(), *[Centred()] * lazy, nn.Linear(8, 1)]
     model = nn.Sequential(*layers).to(gpu())
     return model, torch.optim.Adam(model.parameters(), lr=0.01)
 
@@ -59,9 +60,9 @@ def die():
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-def train(*, backend=FakeNccl, aborts="", synchronizes=False, lazy=False, checkpoint=None, **options):
+def train(*, backend=FakeNccl, aborts="", synchronizes=False, lazy=False, norm=True, **options):
     """aborts: in which collective of position 4 the last rank aborts and dies, so that the others get stale numbers."""
-    model, optimizer = network(lazy=lazy)
+    model, optimizer = network(lazy=lazy, norm=norm)
     buckets = []
 
     def strike(place):
@@ -75,7 +76,7 @@ def train(*, backend=FakeNccl, aborts="", synchronizes=False, lazy=False, checkp
                 strike("gradients")
 
     with coxless.join_from_env(min_ranks=int(os.environ["WORLD_SIZE"])) as crew:
-        options = {"timeout": TIMEOUT, "bucket_bytes": 64, "checkpoint": checkpoint, "observer": observer} | options
+        options = {"timeout": TIMEOUT, "bucket_bytes": 64, "observer": observer} | options
         trainer = DataParallel(crew, model, optimizer, backend=backend, **options)
         kept = trainer.keep(seen=torch.zeros(1, device=gpu()), total=0.0)
         for step in trainer.steps(UPDATES):
@@ -86,14 +87,16 @@ def train(*, backend=FakeNccl, aborts="", synchronizes=False, lazy=False, checkp
             if aborts in ("sum", "never"):
                 step.average()
                 strike("sum")
-                kept.total += trainer.sum(step.position + 1)
+                total = trainer.sum(step.position + 1)
+                assert total == (step.position + 1) * step.size  # also in an attempt that will not count
+                kept.total += total
         assert trainer._driver.participants._overlap, "no gradient was on its way while the loop body ran"
         return weights_of(model), kept.seen.item(), kept.total
 
 
 def train_as_ddp():
     dist.init_process_group(FakeNccl, TIMEOUT)
-    net, optimizer = network()
+    net, optimizer = network(norm=False)
     sampler = dist.DistributedSampler(X[:24])
     loader = dist.TrainingLoader(X[:24], 4, sampler=sampler)
     model = dist.DistributedDataParallel(net, optimizer)

@@ -26,7 +26,7 @@ def ends_as_usual(crew):
 
 
 def test_stale_gradients_of_a_rank_that_aborts_and_dies_are_not_committed(ends_as_usual):
-    ends_as_usual(2, aborts="gradients")
+    ends_as_usual(2, like={"norm": False}, aborts="gradients")
 
 
 @pytest.mark.long
@@ -47,7 +47,7 @@ def test_a_loop_body_that_waits_for_the_whole_device_is_freed(ends_as_usual):
 
 @pytest.mark.long
 def test_stale_rows_are_no_sign_that_the_ranks_have_diverged(ends_as_usual):
-    ends_as_usual(2, aborts="gradients", compare_every=2)
+    ends_as_usual(2, like={"norm": False}, aborts="gradients", compare_every=2)
 
 
 @pytest.mark.long
