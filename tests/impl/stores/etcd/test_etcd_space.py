@@ -17,6 +17,7 @@ from torch.distributed import DistNetworkError
 import coxless
 from coxless.errors import StoreUnreachableError
 from coxless.stores.connect import lack_of_space_at
+from coxless.stores.etcd import space_watch
 from coxless.stores.etcd.space import FULL, LONGEST_PAUSE, SHORTEST_PAUSE, Space, next_pause, warning
 from coxless.stores.etcd.store import EtcdStore
 from coxless_traces.testkit.local_etcd import LocalEtcd
@@ -109,7 +110,7 @@ def test_one_process_of_a_run_warns_before_the_quota_is_reached(
         looks.append(threading.get_ident())
         return 0.05
 
-    monkeypatch.setattr("coxless.stores.etcd.space_watch.next_pause", soon)
+    monkeypatch.setattr(space_watch, "next_pause", soon)
     # With addresses that differ, they share no session: as two processes.
     with closing(EtcdStore(small.address("r"))) as one, closing(EtcdStore(small.address("r", "lease=61"))):
         assert lack_of_space_at(small.address("r"), timeout=PATIENT) is None
