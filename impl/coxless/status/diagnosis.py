@@ -47,7 +47,7 @@ def _explanation(report: Report) -> Cause | None:
 def _plain_report(seen: Observation, store: str) -> Report:
     look = seen.look
     if look.run is None:
-        foreign = f", and holds {look.keys} keys of other programs" if look.keys else ""
+        foreign = f", which holds {look.keys} keys of launchers or other programs" if look.keys else ""
         summary = f"no crew has used this store{foreign}: has the job begun, and is this the address of its store?"
         return Report(store, "empty", summary, seen.seconds, look.keys)
     if look.record is None:

@@ -11,10 +11,10 @@ import torch.distributed as dist
 
 import coxless
 from coxless.protocol import keys
-from coxless.protocol.notes import ProcessNote
+from coxless.protocol.notes import ProcessNote, encode_note, parse_note
 from coxless.protocol.operations import ConnectionBroken
 from coxless.protocol.values import Member
-from coxless.runtime.housekeeping import Housekeeper
+from coxless.runtime.housekeeping import Housekeeper, replaced_of
 from coxless.runtime.recording import Recorder
 from coxless.stores.connection import Connection
 from tests.impl.virtual import Clock, VirtualStore
@@ -325,3 +325,14 @@ def test_the_note_is_written_though_the_loop_enters_a_call_meanwhile(monkeypatch
     monkeypatch.setattr(Housekeeper, "alive_at", property(lambda _: next(signs, math.inf)), raising=False)
     housekeeper._write_note(100.0)
     assert json.loads(store.get(keys.process_note(0)))["quiet"] == 3
+
+
+def test_a_process_that_was_replaced_leaves_the_note_of_its_successor_and_puts_its_own_beside_it(
+    keeping: Keeping,
+) -> None:
+    own, newer = ProcessNote(str(ME), "h1"), ProcessNote(str(AGAIN), "h2")
+    keeping.keeper.describe(own, bool)
+    keeping.store.data[keys.process_note(0)] = encode_note(newer)
+    keeping.keeper.leave(patience=5)
+    assert parse_note(keeping.store.data[keys.process_note(0)]) == newer
+    assert parse_note(keeping.store.data[keys.published(replaced_of(0))]) == own

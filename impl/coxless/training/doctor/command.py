@@ -12,11 +12,12 @@ from typing import TYPE_CHECKING
 
 import click
 
-from coxless.cli.parameters import VariableOption
 from coxless.cli.placement_options import placed, placement_options
 from coxless.errors import AddressError, CoxlessError
 from coxless.launcher.signals import handling
 from coxless.protocol.text import printable
+from coxless.protocol.variables import path_variable
+from coxless.runtime.config import CHECKPOINT
 from coxless.training.doctor.findings import Finding, Level
 
 if TYPE_CHECKING:
@@ -64,11 +65,9 @@ def _as_seconds(context: click.Context, parameter: click.Parameter, seconds: flo
 @click.option(
     "--checkpoint",
     metavar="FOLDER",
-    cls=VariableOption,
-    envvar="COXLESS_CHECKPOINT",
-    show_envvar=True,
-    type=click.Path(readable=False),  # a look at the path may hang
-    help="The job's checkpoint folder. Nothing is left there, and no checkpoint is touched.",
+    # No click.Path: its look at the folder may hang.
+    help="The job's checkpoint folder. Nothing is left there, and no checkpoint is touched.  "
+    "[env var: COXLESS_CHECKPOINT]",
 )
 @click.option(
     "--join-timeout",
@@ -127,7 +126,7 @@ def doctor(
         run_id=run,
         backend=backend,
         device=device or ("cuda" if backend == "nccl" else "cpu"),
-        checkpoint=checkpoint,
+        checkpoint=checkpoint or path_variable(CHECKPOINT, os.environ),
         join_timeout=join_timeout,
         timeout=collective_timeout,
     )

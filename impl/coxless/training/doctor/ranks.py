@@ -34,10 +34,11 @@ class Ranks:
         self._board, self._address, self._orders = board, address, orders
         self._folder = tempfile.TemporaryDirectory(prefix="coxless-doctor-")
         self._processes: dict[int, subprocess.Popen[bytes]] = {}
+        self._unstarted: dict[int, Outcome] = {}
         self._restarted = False
 
     def start(self) -> None:
-        """Start them all. Raises OSError."""
+        """Start them all."""
         for rank in self._board.me.own_ranks:
             self._start(rank, restarts=0)
 
@@ -51,7 +52,7 @@ class Ranks:
         """
         began = looked = time.monotonic()
         while True:
-            found = {rank: self._outcome(rank, part) for rank in self._processes}
+            found = {rank: self._unstarted.get(rank) or self._outcome(rank, part) for rank in self._board.me.own_ranks}
             if all(each.done for each in found.values()) or any(each.error for each in found.values()):
                 return found
             now = time.monotonic()
@@ -94,17 +95,20 @@ class Ranks:
             run_id="doctor",
         )
         environment |= {"COXLESS_MEMBER_FILE": str(self._file(rank, "members")), "OMP_NUM_THREADS": "1"}
-        self._file(rank, "outcomes").touch()
         command = [sys.executable, "-m", drill.__name__, json.dumps(self._orders), str(self._file(rank, "outcomes"))]
-        with self._file(rank, "log").open("wb") as log:
-            self._processes[rank] = subprocess.Popen(
-                with_parent_death_signal(command),
-                env=environment,
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                start_new_session=True,
-            )
+        try:
+            self._file(rank, "outcomes").touch()
+            with self._file(rank, "log").open("wb") as log:
+                self._processes[rank] = subprocess.Popen(
+                    with_parent_death_signal(command),
+                    env=environment,
+                    stdin=subprocess.DEVNULL,
+                    stdout=log,
+                    stderr=log,
+                    start_new_session=True,
+                )
+        except OSError as error:
+            self._unstarted[rank] = Outcome(f"its process cannot be started on {me}: {error}")
 
     def _outcome(self, rank: int, part: str) -> Outcome:
         code = self._processes[rank].poll()  # first: it may report and end between the two
