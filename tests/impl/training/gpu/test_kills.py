@@ -1,12 +1,15 @@
 """Real processes are killed while they train on a backend that fails as NCCL does."""
 
+import re
 from functools import partial
 
 import pytest
 import torch
 
+from coxless_traces.recordings.files import read_folder
 from coxless_traces.testkit import kill_at
 from tests.impl.training.gpu.jobs import UPDATES, train, train_as_ddp
+from tests.traces.training.recorded.jobs import check
 
 pytestmark = pytest.mark.processes
 _usual = {}
@@ -14,7 +17,7 @@ _usual = {}
 
 @pytest.fixture
 def ends_as_usual(crew):
-    def check(ranks, faults=(), *, like=None, **options):
+    def compare(ranks, faults=(), *, like=None, **options):
         key = ranks, *(like or {}).items()
         if key not in _usual:
             _usual[key] = crew(ranks, partial(train, **like or {})).results[0]
@@ -22,7 +25,7 @@ def ends_as_usual(crew):
         for result in crew(ranks, partial(train, **(like or {}) | options), *faults).results:
             torch.testing.assert_close(result, _usual[key], rtol=0, atol=0)
 
-    return check
+    return compare
 
 
 def test_stale_gradients_of_a_rank_that_aborts_and_dies_are_not_committed(ends_as_usual):
@@ -72,3 +75,14 @@ def test_a_ported_script_never_steps_with_stale_gradients(crew, monkeypatch):
     monkeypatch.setenv("ABORTS", "1")
     for weights in crew(2, train_as_ddp).results:
         torch.testing.assert_close(weights, usual, rtol=0, atol=0)
+
+
+@pytest.mark.long
+def test_a_recording_in_which_the_crew_commits_and_the_update_does_not_count_is_accepted(crew, monkeypatch, tmp_path):
+    monkeypatch.setenv("COXLESS_TRACE", str(tmp_path))
+    crew(2, partial(train, norm=False, aborts="gradients"))
+    files = read_folder(tmp_path)[0]
+    events = [each for file in files for _, line in file.lines if line["t"] == "events" for each in line["events"]]
+    assert "Reduced 0 1 VOTE" in events
+    assert any(re.fullmatch(r"Decided \d+ 0-1 0 0 1 0 0 SETTLED", each) for each in events)
+    assert check(files) == (UPDATES, 0, (), ())

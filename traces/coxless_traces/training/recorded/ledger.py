@@ -32,6 +32,7 @@ class Ledger:
         self._reduced: Entry | None = None
         """The end of the last attempt that came so far."""
         self._first = -1
+        self._group: set[int] = set()
         self._worked = False
         """The work of a call is done in the present iteration."""
         self._iteration: Iteration | None = None
@@ -99,6 +100,7 @@ class Ledger:
             self._position = entry.position
 
     def _met(self, event: events.Met) -> None:
+        self._group = {row.rank for row in event.rows}
         self._first = min((row.since, row.rank) for row in event.rows)[1]
         if self._iteration is not None:
             self._iteration.met.add(self._start.rank)
@@ -112,7 +114,8 @@ class Ledger:
         if voted:
             assert self._reduced is not None and isinstance(self._reduced.event, events.Reduced)
             witnessed = not self._reduced.event.early or self._first in event.stayed
-            counts = event.committed and not event.rejoined and witnessed
+            all_voted = not self._reduced.event.unanimous or self._group <= event.stayed
+            counts = event.committed and not event.rejoined and witnessed and all_voted
             self._attempt = _Attempt.COMMITTED if counts else _Attempt.ABORTED
         before, self._iteration = self._iteration, None
         if decision is not None:
