@@ -77,7 +77,7 @@ class _Crew:
         return ranks_named(ranks) + (f" on {listed(hosts)}" if hosts else "")
 
     def interfaces(self) -> Iterator[Cause]:
-        """Ranks whose interface does not exist, or is the loopback. Those of one host are one cause."""
+        """Ranks whose interface does not exist, or is the loopback. Those with the same fault are one cause."""
         present, health = self.present_reports(), self._look.health
         found: dict[tuple[str, str], list[int]] = {}
         for rank, report in health.items():
@@ -85,18 +85,28 @@ class _Crew:
             accusers = [other for other, each in health.items() if rank in unreached(each) and each.host != report.host]
             since = max([report.iteration, *(health[other].iteration for other in accusers)])
             ended = rank in self._members and rank not in self.living and since >= self._k - 1
-            if not (rank in present or ended or self._is_out_since(rank, since) or set(accusers) & set(present)):
+            refused = is_loopback(report.address) and self._ended_among_other_hosts(rank, report)
+            current = rank in present or ended or self._is_out_since(rank, since) or set(accusers) & set(present)
+            if not (current or refused):
                 continue
             if report.own_errors and not report.address and _INTERFACE in report.reason and not report.unreachable:
                 found.setdefault((report.reason, ""), []).append(rank)
-            elif is_loopback(report.address) and (accusers or self._misses_other_hosts(report)):
-                why = f"it listens at the loopback address {report.address}, which no other host reaches"
-                advice = f"Set {_INTERFACE} on {report.host} to the interface that leads to the others; {_DOCTOR}."
+            elif is_loopback(report.address) and (refused or accusers or self._misses_other_hosts(report)):
+                why = f"no other host reaches the loopback address {report.address}"
+                advice = f"Set {_INTERFACE} there to the interface that leads to the others; {_DOCTOR}."
                 found.setdefault((why, advice), []).append(rank)
         for (why, advice), ranks in found.items():
             stalls = any(rank in self._members for rank in ranks)
             text = f"{self._on_hosts(ranks)} cannot connect: {why}"
             yield Cause("interface", tuple(ranks), text, advice or f"{_DOCTOR}.", stalls)
+
+    def _ended_among_other_hosts(self, rank: int, report: HealthReport) -> bool:
+        """Whether this process has ended before its first step, as one does that finds its address of no use."""
+        note, process = self._look.notes.get(rank), self._newest.get(rank)
+        if note is None or note.member != report.member or note.step or process is None:
+            return False
+        others = any(each.host != report.host for each in self._look.health.values())
+        return others and process.heartbeat in ("dead", "left", "none")
 
     def _misses_other_hosts(self, report: HealthReport) -> bool:
         return any(self._host(rank) not in ("", report.host) for rank in unreached(report))

@@ -126,7 +126,15 @@ def test_a_loopback_address_is_the_cause_and_not_the_links_that_it_cuts() -> Non
     reports = health("2", "2", "", address="127.0.1.1")
     for said in (waiting(health=reports), without_rank_2(health=reports, beats={2: "dead"})):
         assert causes(said) == [("interface", (2,))]
-        assert said.causes[0].advice.startswith("Set GLOO_SOCKET_IFNAME on h2")
+        assert said.causes[0].advice.startswith("Set GLOO_SOCKET_IFNAME there")
+
+
+def test_ranks_that_have_ended_at_their_loopback_before_any_probe_are_named() -> None:
+    reports = {rank: each._replace(address="127.0.0.1") for rank, each in health("", "", "", iteration=0).items()}
+    ended = report((0.0, look(1, health=reports, notes=notes(), beats=dict.fromkeys(range(3), "left"))))
+    assert causes(ended) == [("interface", (0, 1, 2))]
+    trained = without_rank_2(health=reports, notes=notes(step=0.1), beats={2: "dead"})
+    assert trained.causes == (), "its backend does not use that address"
 
 
 def test_errors_are_blamed_on_a_rank_unless_all_have_them() -> None:
