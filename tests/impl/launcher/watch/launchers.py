@@ -34,7 +34,7 @@ class Launcher(Supervisor):
         self.events: list[Event] = []
         self.lines: list[str] = []
         self.over = False
-        usual = {"restart": backoff(3, first=timedelta(0)), "grace": timedelta(seconds=1)}
+        usual: dict[str, Any] = {"restart": backoff(3, first=timedelta(0)), "grace": timedelta(seconds=1)}
         super().__init__(
             [sys.executable, "-c", PRELUDE + code],
             on_event=self.events.append,
