@@ -306,10 +306,16 @@ class Connection:
     def list_keys(self) -> list[str]:
         """Return every key of the run, or none if the store cannot list its keys."""
         try:
-            listed: list[str] = self._call(self._kind.list_keys, self.store)
-        except (AttributeError, NotImplementedError, UnicodeDecodeError):
+            listed: list[str] = self._call(self._all_keys)
+        except (NotImplementedError, UnicodeDecodeError):
             return []  # an older torch, a FileStore of one, or a foreign key that is not text
         return [key[len(self.prefix) :] for key in listed if key.startswith(self.prefix)]
+
+    def _all_keys(self) -> list[str]:
+        try:
+            return self._kind.list_keys(self.store)
+        except AttributeError as error:  # `_call` would take it for an interrupt, and give the connection up
+            raise NotImplementedError from error
 
     def shut_down(self, silent: float = 0.0) -> None:
         """Free the call that is blocked on this connection. The watchdog calls it in its own thread.

@@ -6,6 +6,7 @@ import socket
 import subprocess
 import sys
 import threading
+from contextlib import closing
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -16,6 +17,8 @@ from torch.distributed import FileStore, HashStore, PrefixStore, Store, TCPStore
 import coxless
 from coxless.errors import AddressError, StoreUnreachableError, UnfitStoreError
 from coxless.stores.connect import connect, embedded_store, parse_address, refuse_unfit, store_from_env
+from coxless.stores.connection import Connection
+from coxless.stores.kinds import StoreKind
 from coxless.stores.server import StoreServer, start_server
 from coxless_traces.testkit.proxy import Point, Proxy
 from tests.forked import Forked
@@ -313,3 +316,11 @@ def test_a_cut_at_any_request_of_connecting_is_survived() -> None:
             proxy.begin(Point(0, sent.connection, sent.number, "request lost, reset"))
             assert connect(proxy.addresses[0], timeout=timedelta(seconds=60)).add("n", 0) == 0
             assert proxy.done() is not None
+
+
+def test_a_store_that_cannot_list_its_keys_keeps_its_connection(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression: with torch 2.6 the call after the listing failed."""
+    monkeypatch.setattr(StoreKind, "list_keys", lambda _, store: store.has_no_such_method())
+    with closing(Connection(HashStore())) as connection:
+        assert connection.list_keys() == []
+        assert connection.add("n", 1) == 1
