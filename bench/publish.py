@@ -30,7 +30,7 @@ SECTIONS = (
     Section(
         "One advance",
         "`make bench` measures it. [benchmarks.md](benchmarks.md) explains the rows.\n\n"
-        "![latency over the number of ranks](advance.svg)",
+        "![latency over the number of ranks](../pictures/advance.svg)",
         ("advance",),
     ),
     Section(
@@ -142,7 +142,7 @@ def main(out: Path) -> None:
         shutil.copyfile(out / f"{name}.md", RESULTS / f"{name}.md")
     for name in PICTURES:
         if (out / name).exists():
-            shutil.copyfile(out / name, PAGE.parent / name)
+            shutil.copyfile(out / name, PAGE.parents[1] / "pictures" / name)
     PAGE.write_text(page(), encoding="utf-8")
     click.echo(f"{PAGE}: new results of {', '.join(new) or 'no benchmark'}")
 

@@ -38,7 +38,7 @@ SCHEDULER = {"SLURM_NODEID": "1", "SLURM_NNODES": "2", "JOB_COMPLETION_INDEX": "
 MEET = "coxless.launcher.rendezvous._Node.arrive"
 WORK = {
     "run": ["coxless.launcher.supervisor.Supervisor.run", MEET, "coxless.metrics.serving.served_run"],
-    "doctor": ["coxless.training.doctor.examination.Examination", MEET],
+    "doctor": ["coxless.cli.doctor.examination.Examination", MEET],
     "serve": ["coxless.stores.server.serve"],
     "status": ["coxless.status.command.status"],
     "check": ["coxless_model.cli.commands.explore", "coxless_model.cli.commands.simulate"],

@@ -59,7 +59,7 @@ def first_dies(message: int) -> Task:
 CHECKS = {
     "sees a sum": Bug(sum_of, "participants.group.all_reduce", "id", job),
     "sees an evaluation": Bug(Evaluation.total, "group.all_reduce(flat)", "pass", job),
-    "sees kept values": Bug(Values.load_state_dict, "vars(self).clear()", "return", job),
+    "sees kept values": Bug(Values.__setattr__, "pack(value)", "(value := min(value, 1))", job),
     "sees a draw": Bug(step_effects.begin, "rank.seed()", "pass", job),
     "falls back": Bug(Saver.keep_up, "writing is None", "True", job),
     "without the final save": Bug(DataParallel.once, "driver.machine.first", "False", job),

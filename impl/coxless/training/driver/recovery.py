@@ -98,6 +98,8 @@ def catch_up(rank: Context) -> Event:
         return state | {"owner": now.owner, "roster": sorted(now.roster), "closing": now.kind is Kind.CLOSE}
 
     came = rank.participants.broadcast(parcel, source.rank)
+    if hasattr(rank.crew, "expect_no_update"):
+        rank.crew.expect_no_update()
     if now.call >= source.call:
         return machine.Done()
     if now.holds and source.stopped:

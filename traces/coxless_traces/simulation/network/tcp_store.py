@@ -22,7 +22,7 @@ class Server(Listener):
     """The server: its data, and who waits for what."""
 
     def __init__(self, written: Callable[[str, bytes], object] = lambda key, value: None) -> None:
-        """written: called with each value that a compare_set has written."""
+        """written: called with each value that a set or a compare_set has written."""
         super().__init__()
         self.data: dict[str, bytes] = {}
         self._written = written
@@ -48,6 +48,7 @@ class Server(Listener):
 
     def _set(self, _: Link, key: str, value: bytes) -> None:
         self.data[key] = value
+        self._written(key, value)
         self._wake(key)
 
     def _append(self, _: Link, key: str, value: bytes) -> None:

@@ -19,12 +19,12 @@ import torch
 from torch import Tensor, nn
 from torch.distributed import PrefixStore, Store
 
+from coxless.cli.doctor.findings import Outcome
 from coxless.protocol.variables import variable
 from coxless.runtime.config import world_from
 from coxless.runtime.crew import join
 from coxless.runtime.run_identity import wanted_run
 from coxless.stores.connect import store_from_env
-from coxless.training.doctor.findings import Outcome
 from coxless.training.group.crew_interface import IterationLike
 from coxless.training.group.epoch_group import BACKENDS, MakeBackend, open_group
 from coxless.training.group.pending_work import Background

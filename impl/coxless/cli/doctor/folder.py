@@ -8,8 +8,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
 
+from coxless.cli.doctor.findings import Finding, Host, Level
 from coxless.stores.blocking_calls import Attempt
-from coxless.training.doctor.findings import Finding, Host, Level
 from coxless.training.restart.folder_check import check_folder
 
 T = TypeVar("T")

@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING
 
 import click
 
+from coxless.cli.doctor.findings import Finding, Level
 from coxless.cli.placement_options import placed, placement_options
 from coxless.errors import AddressError, CoxlessError
 from coxless.launcher.signals import handling
 from coxless.protocol.text import printable
 from coxless.protocol.variables import path_variable
 from coxless.runtime.config import CHECKPOINT
-from coxless.training.doctor.findings import Finding, Level
 
 if TYPE_CHECKING:
     from coxless.launcher.placement import Placement
@@ -101,9 +101,9 @@ def doctor(
     It checks the store, the interfaces, the links between the hosts and the checkpoint folder. Then it starts ranks of
     its own on the backend, kills one, lets it rejoin, and compares the weights. A job may use the store meanwhile.
     """
+    from coxless.cli.doctor.examination import Examination, Job
     from coxless.runtime.run_identity import digest_of, wanted_run
     from coxless.stores.address import parse
-    from coxless.training.doctor.examination import Examination, Job
 
     if placement.alone and not placement.ranks_given:
         placement = replace(placement, ranks=2, world_size=None)

@@ -6,6 +6,7 @@ from statistics import median
 
 from torch.distributed import DistError, Store
 
+from coxless.cli.doctor.findings import Finding, Level
 from coxless.errors import StoreUnreachableError
 from coxless.stores.address import parse
 from coxless.stores.blocking_calls import Attempt
@@ -13,7 +14,6 @@ from coxless.stores.connect import connect, lack_of_space_at, refuse_unfit
 from coxless.stores.connection import Connection
 from coxless.stores.etcd.address import EtcdAddress
 from coxless.stores.torch_stores import CONNECT_TIMEOUT, close_store
-from coxless.training.doctor.findings import Finding, Level
 
 SLOW = 0.05
 """A write that takes so long (s) is worth a warning: an iteration waits for two."""

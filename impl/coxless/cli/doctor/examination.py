@@ -12,17 +12,17 @@ from typing import Any, NamedTuple
 import torch
 from torch.distributed import PrefixStore
 
+from coxless.cli.doctor import drill, findings
+from coxless.cli.doctor.board import SILENCE, Board
+from coxless.cli.doctor.findings import Finding, Host, Interface, Level, Outcome, failed, listed, merged
+from coxless.cli.doctor.folder import HANG, Folder
+from coxless.cli.doctor.ranks import Ranks
+from coxless.cli.doctor.store import judge_latency, latency_of, open_store, room_at
 from coxless.errors import AddressError, CoxlessError, StoreUnreachableError
 from coxless.protocol.variables import set_default, variable
 from coxless.stores.address import is_local, parse
 from coxless.stores.server import StoreServer
 from coxless.stores.torch_stores import CONNECT_TIMEOUT, close_store
-from coxless.training.doctor import drill, findings
-from coxless.training.doctor.board import SILENCE, Board
-from coxless.training.doctor.findings import Finding, Host, Interface, Level, Outcome, failed, listed, merged
-from coxless.training.doctor.folder import HANG, Folder
-from coxless.training.doctor.ranks import Ranks
-from coxless.training.doctor.store import judge_latency, latency_of, open_store, room_at
 from coxless.training.health.links import INTERFACE, Address, Listener, own_host, unreachable
 
 PROBE_LIMIT = 5.0

@@ -14,13 +14,13 @@ from typing import Any, TypeVar
 
 from torch.distributed import Store
 
+from coxless.cli.doctor.findings import Host, all_here
 from coxless.errors import CoxlessError, StoreUnreachableError
 from coxless.protocol.operations import ConnectionBroken
 from coxless.runtime.run_identity import digest_of
 from coxless.stores.connection import Connection
 from coxless.stores.outage import Outage
 from coxless.stores.torch_stores import address
-from coxless.training.doctor.findings import Host, all_here
 
 T = TypeVar("T")
 

@@ -14,13 +14,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+from coxless.cli.doctor import drill
+from coxless.cli.doctor.board import Board
+from coxless.cli.doctor.drill import Orders
+from coxless.cli.doctor.findings import Outcome
 from coxless.launcher.dead_marks import mark_dead
 from coxless.launcher.rank_process import rank_environment, with_parent_death_signal
 from coxless.stores.connection import Connection
-from coxless.training.doctor import drill
-from coxless.training.doctor.board import Board
-from coxless.training.doctor.drill import Orders
-from coxless.training.doctor.findings import Outcome
 
 _TICK = 0.05
 _LOOK_EVERY = 1.0
