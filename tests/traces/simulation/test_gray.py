@@ -2,7 +2,7 @@
 
 import pytest
 
-from coxless.runtime.peers.evictions import is_hung
+from coxless.runtime.peers.evictions import Evictions
 from coxless.training.health.monitor import Monitor
 from coxless_traces.simulation.faults import GRAY, Fault, kinds_in, plan
 from coxless_traces.simulation.run import Outcome
@@ -54,7 +54,12 @@ CHECKS = {
     "L4: the crew has not gone on": Bug(
         Monitor._step_aside, "self._abstain(mark)", "False", lambda _: struck("refuse peers", 200.0)
     ),
-    "has not hung for the timeout": Bug(is_hung, "limit", "10", lambda _: struck("hang", 200.0)),
+    "has not hung for the timeout": Bug(
+        Evictions._look_at_the_loop,
+        "may_write and is_hung(note, self._waited, self.policy.hung_after)",
+        "is_hung(note, self._waited, 10)",
+        lambda _: struck("hang", 200.0),
+    ),
 }
 """What a check says -> a mistake that it has to notice."""
 

@@ -37,7 +37,7 @@ class WatchedCrew:
         self._world, self._place, self._crew = world, place, crew
 
     @property  # type: ignore[misc]
-    def __class__(self) -> type:  # type: ignore[override]
+    def __class__(self) -> type:
         """A trainer watches the health only of a `Crew`."""
         return Crew if isinstance(self._crew, Crew) else WatchedCrew
 
