@@ -12,6 +12,7 @@ from coxless.launcher.watch.hangs import Evidence, updated, why_hung
 from coxless.protocol.notes import CUT_OFF, FAILING, HUNG, Eviction, ProcessNote
 from coxless.protocol.values import LEFT
 from coxless_traces.recordings.supervisors import OF_A_RANK, OF_THE_RUN
+from coxless_traces.report.run import read_run
 from tests.conftest import NewRun
 from tests.impl.launcher.watch.launchers import Launchers
 
@@ -138,10 +139,12 @@ def test_a_rank_that_holds_the_gil_is_ended_after_the_timeout(launchers: Launche
 @pytest.mark.long
 def test_a_run_does_not_wait_for_a_hung_rank_when_the_crew_has_ended(launchers: Launchers, tmp_path: Path) -> None:
     Path("go").touch()
-    variables = {"TIMEOUT": "3600", "UNTIL": "5"}
+    variables = {"TIMEOUT": "3600", "UNTIL": "5", "COXLESS_TRACE": str(tmp_path / "trace")}
     launcher = launchers.start(HOLDS_THE_GIL, ranks=2, store=f"file://{tmp_path}/store", environment=variables)
     assert launchers.finish() == [0]
     assert ["the crew has ended" in event.detail for event in launcher.of(Kind.HUNG)] == [True]
+    deaths = [mark.text for mark in read_run(tmp_path / "trace").marks if mark.kind == "death"]
+    assert deaths == ["Rank 1 ended by SIGKILL, from its supervisor: it hung."]
 
 
 SLOW_ENDS = """
