@@ -9,7 +9,7 @@ There is no coordinator, and the job survives crashes.
 
 Everything that a user needs is here; `coxless.training` adds what data-parallel training needs. The folders build on
 each other: `protocol` decides, `stores` connects, `runtime` runs both under a training loop, and `launcher` and
-`training` use `runtime`. Start reading with `runtime/crew/crew.py`. docs/explanation/protocol.md describes the protocol.
+`training` use `runtime`. Start reading with `runtime/crew/`. docs/explanation/protocol.md describes the protocol.
 """
 
 from importlib import import_module

@@ -60,7 +60,8 @@ def assigned_in(constructor):
 
 def of_command(name, command):
     """Yield an entry for the command, and for each of its options and their choices."""
-    yield f"coxless {name}", [f"*{each.opts[0]}={REQUIRED}" for each in command.params if each.required]
+    # The optional ones too: an option that is no longer required is still there.
+    yield f"coxless {name}", [f"*{each.opts[0]}={REQUIRED if each.required else 'optional'}" for each in command.params]
     for each in command.params:
         default = [f"default={each.default!r}"] if isinstance(each.default, int | float | str) else []
         for option in (*each.opts, *each.secondary_opts) if each.param_type_name == "option" else ():

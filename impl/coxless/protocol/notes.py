@@ -53,6 +53,8 @@ class ProcessNote(NamedTuple):
     """The line at which the training loop was then, if it does not wait for the others: "train.py:42 in load"."""
     timeout: float = 600.0
     """How long (s) one advance may take."""
+    stalled: bool = False
+    """Its heartbeats have ended because of the `stall_timeout`."""
 
 
 HUNG, CUT_OFF, FAILING = "hung", "cut_off", "failing"

@@ -305,7 +305,9 @@ class Housekeeper:
         called = alive_at if math.isfinite(alive_at) else 0.0
         self._step = self.pace.step() or self._step
         taken, waited = (float(f"{seconds:.2g}") for seconds in self._step)  # so that a steady note stays the same
-        note = self._note._replace(first=self.first, failed=self.failed, step=taken, waited=waited)
+        note = self._note._replace(
+            first=self.first, failed=self.failed, step=taken, waited=waited, stalled=self.stalled
+        )
         quiet = int(now - max(self._loop_since, called))
         if quiet > 0:  # else the note would change, and be written, with each heartbeat of a quick loop
             waits = self._loop[1]
@@ -329,7 +331,10 @@ class Housekeeper:
         now = time.monotonic()
         if now < self._beat_due or self._member is None:
             return
+        was_stalled = self.stalled
         if self._is_stalled(now):
+            if not was_stalled:
+                self._write_note(now)  # for the supervisor
             return
         self._beat_due = now + self._interval
         self._beats += 1

@@ -14,6 +14,8 @@ from coxless.stores.connection import Connection
 
 AFTER_THE_END = 5.0
 """Seconds that a silent process gets to wake when its crew has ended."""
+STALLED = 20.0
+"""Seconds that a loop gets to wake after its `stall_timeout`; three heartbeat timeouts if that is longer."""
 
 
 class Evidence(NamedTuple):
@@ -54,6 +56,8 @@ def why_hung(seen: Evidence) -> str | None:
         return None
     if seen.silent >= note.timeout:
         return f"the crew has gone on without it, and it has sent no heartbeat for {seen.silent:.0f} s{where}"
+    if note.stalled and seen.silent >= max(STALLED, 3 * note.heartbeat_timeout):
+        return f"the crew has gone on without it, and its loop has not woken since its stall_timeout{where}"
     if seen.ended_for >= AFTER_THE_END:
         return f"the crew has ended without it, and it sends no heartbeat{where}"
     return None

@@ -34,6 +34,7 @@ def seen(**facts: Any) -> Evidence:
         (seen(silent=600), "has sent no heartbeat for 600 s"),
         (seen(silent=600, stopped=True), "has sent no heartbeat for 600 s"),
         (seen(silent=600, eviction=EVICTED._replace(cause=CUT_OFF)), "has sent no heartbeat for 600 s"),
+        (seen(silent=90, note=NOTE._replace(stalled=True)), "has not woken since its stall_timeout"),
         (seen(silent=11, ended_for=5), "the crew has ended without it"),
     ],
 )
@@ -49,6 +50,8 @@ SPARED = {
     "in quarantine, cut off": seen(eviction=EVICTED._replace(cause=CUT_OFF), note=NOTE._replace(quiet=10**6)),
     "in quarantine, failing": seen(eviction=EVICTED._replace(cause=FAILING), ended_for=1e6),
     "silent within the timeout": seen(silent=599),
+    "it has only just stalled": seen(silent=89, note=NOTE._replace(stalled=True)),
+    "the last holder has stalled": seen(silent=1e6, listed=True, note=NOTE._replace(stalled=True)),
     "the crew has only just ended": seen(silent=11, ended_for=4),
     "in a debugger": seen(silent=599, ended_for=500, stopped=True, eviction=EVICTED),
     "it has left": seen(silent=1e6, beat=LEFT),
