@@ -19,6 +19,8 @@ BUDGET_OF = {
     "second_process": {"second_processes": 1},
     "leave": {"leaves": 1},
     "dead_mark": {"crashes": 1, "dead_marks": 1},
+    "hang": {"hangs": 1},
+    "link_fault": {"link_faults": 1},
 }
 """For each kind of fault, the budgets under which it can happen."""
 KINDS = tuple(BUDGET_OF)
@@ -38,6 +40,8 @@ def happened(kind: str, action: Action) -> bool:
             return action.name == "lose_store"
         case "dead_mark":
             return action.name == "mark_dead"
+        case "link_fault":
+            return action.name == "cut_link"
         case _:
             return action.name == kind
 
