@@ -248,7 +248,8 @@ class World:
     @property
     def job_has_ended(self) -> bool:
         """Whether the store has the note that the scripts of a training have come to their end."""
-        return any(key.endswith(keys.published(ENDED)) for key in self.server.held())
+        held = (key.removesuffix("|") for key in self.server.held())  # as etcd's keys end
+        return any(key.endswith(keys.published(ENDED)) for key in held)
 
     def ended(self, process: Process) -> None:
         """A rank that dies never makes its deletions, and after the end of the job no epoch sweeps for it."""
