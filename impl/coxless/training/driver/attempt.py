@@ -46,6 +46,7 @@ class Host(Protocol):
     participants: Participants
     snapshot: StepSnapshot
     sums: bool
+    since_sum: float
 
     @property
     def average_needs(self) -> Need | None:
@@ -236,7 +237,7 @@ class Attempt:
 
     def sum(self, tensor: Tensor) -> Tensor:
         """The sum of a tensor over the roster. Raises IncompleteSumError."""
-        self._host.sums = True
+        self._host.sums, self._host.since_sum = True, 0
         total = self.all_reduce(tensor, Need.ROSTER)
         if total is None and (self._host.crew.iteration.rejoined or self._host.plan.verdict is Verdict.CATCH_UP):
             raise IncompleteSumError(

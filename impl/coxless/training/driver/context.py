@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
@@ -103,6 +104,8 @@ class Context(ABC):
         """The latest one."""
         self.sums = False
         """The loop bodies sum numbers of their own, which depend on the average before them."""
+        self.since_sum = math.inf
+        """How many attempts have begun since the last such sum."""
         self.machine = machine.State(rank=-1)
         self.recorded_steps = recorded_steps
         self.recorded_events: RecordedEvents | None = None
@@ -197,8 +200,8 @@ class Context(ABC):
 
     def await_ranks(self, ranks: frozenset[int]) -> frozenset[int]:
         """Wait for ranks that are being restarted. Returns those that have not come."""
-        # A quarantine has no known end. Only a sum cannot do without the rank.
-        needed = self.machine.kind is Kind.SUM or (self.sums and self.machine.need is Need.ROSTER)
+        # A quarantine has no known end. Only a sum needs the rank, and a loop body is likely to do as the last did.
+        needed = self.machine.kind is Kind.SUM or (self.since_sum <= 1 and self.machine.need is Need.ROSTER)
         quarantined = frozenset() if needed or self.health is None else self.health.in_quarantine(ranks)
         ranks -= quarantined
         if not ranks:
