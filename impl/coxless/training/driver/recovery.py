@@ -35,7 +35,11 @@ def restore(rank: Context) -> Event:
     if (behind := _take_checkpoint(rank, ending)) is not None:
         return behind
     if ending is not None:
-        return machine.Restored(ending.floor)
+        # A rank that comes out of quarantine has a state of the end, and must not do what the others have done since.
+        outlived = (
+            rank.health is not None and rank.health.was_in_quarantine and not ending.is_owed_by(rank.machine.rank)
+        )
+        return machine.Restored(ending.floor + outlived)
     finished = rank.progress.loop_ending(rank.machine.total) is not None
     floor = int(finished or rank.progress.furthest() > rank.policy.start_over_until)
     restarting, rank.unmet = rank.unmet, frozenset()

@@ -69,6 +69,8 @@ class Monitor:
         self._failure: CollectiveError | None = None  # of the present iteration
         self._told = False  # the crew has said why it fails
         self._own_errors, self._failing_since = 0, 0.0
+        self.was_in_quarantine = False
+        """Since its last rendezvous."""
 
     @property
     def _iteration(self) -> Iteration:
@@ -101,7 +103,7 @@ class Monitor:
 
     def connected(self) -> None:
         """The rendezvous has worked."""
-        self._connected = True
+        self._connected, self.was_in_quarantine = True, False
         if len(self._iteration.participants) > 1:
             self._ever_connected = True
             with suppress(StoreUnreachableError):
@@ -221,7 +223,7 @@ class Monitor:
     def _step_aside(self, cause: str, reason: str, position: int) -> None:
         mark = self._mark(cause, reason, position)
         if self._abstain(mark):
-            self._own_errors = 0
+            self._own_errors, self.was_in_quarantine = 0, True
             self._quarantine.serve(mark, ever_connected=self._ever_connected)
 
     def _mark(self, cause: str, reason: str, position: int) -> Eviction:

@@ -10,10 +10,11 @@ import pytest
 import torch
 
 import coxless
-from coxless.errors import AttemptsFailedError, IterationTimeoutError, PeerUnreachableError
+from coxless.errors import AttemptsFailedError, IterationTimeoutError, PeerUnreachableError, TrainingFinishedError
 from coxless.stores.listening import bind, listen
 from coxless.training import DataParallel
 from coxless.training.group.epoch_group import make_gloo
+from coxless.training.health import quarantine
 from tests.impl.crews import QUICK
 from tests.impl.training.ranks import Killed, together
 
@@ -202,6 +203,22 @@ def test_a_holder_whose_backend_breaks_stays_out_for_growing_times_and_returns_b
     served = [(each.details["rank"], each.details["seconds"]) for each in events(caplog, "quarantined")]
     assert served == [(0, pytest.approx(seconds)) for seconds in (0.04, 0.08, 0.16)]
     assert {(each.details["suspect"], each.details["cause"]) for each in events(caplog, "evicted")} == {(0, "failing")}
+
+
+def test_a_rank_that_leaves_its_quarantine_after_the_job_has_ended_does_not_save_again(monkeypatch):
+    monkeypatch.setattr(quarantine, "delay", lambda *_: 1000.0)
+    trained, savers = threading.Event(), []
+
+    def script(crew):
+        trainer = trainer_of(crew, backend=broken_while(lambda: crew.rank == 1 and trained.is_set()), max_attempts=2)
+        for _ in trainer.steps(TOTAL):
+            learn(trainer)
+        trained.set()
+        trainer.once(lambda: savers.append(crew.rank))
+        return updates(trainer)
+
+    finished, late = run(script, ranks=2)
+    assert (finished, type(late), savers) == (TOTAL, TrainingFinishedError, [0])
 
 
 def failing_where(fails, folder=None):
