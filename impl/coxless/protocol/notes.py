@@ -53,6 +53,8 @@ class ProcessNote(NamedTuple):
     """The line at which the training loop was then, if it does not wait for the others: "train.py:42 in load"."""
     timeout: float = 600.0
     """How long (s) one advance may take."""
+    loop_timeout: float = 0.0
+    """After how long (s) the others take its loop for hung; 0: never."""
     stalled: bool = False
     """Its heartbeats have ended because of the `stall_timeout`."""
 

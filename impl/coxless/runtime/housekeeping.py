@@ -100,6 +100,8 @@ class Housekeeper:
         """As in `ProcessNote`. The training thread writes them."""
         self.participants: Sequence[Member] = ()
         """Those of the present epoch. The training thread writes them."""
+        self.loop_timeout = 0.0
+        """As in `ProcessNote`."""
         self.pace = Pace()
         self._step = Step(0.0, 0.0)
         self._judged = self._step
@@ -308,6 +310,7 @@ class Housekeeper:
         note = self._note._replace(
             first=self.first, failed=self.failed, step=taken, waited=waited, stalled=self.stalled
         )
+        note = note._replace(loop_timeout=self.loop_timeout)
         quiet = int(now - max(self._loop_since, called))
         if quiet > 0:  # else the note would change, and be written, with each heartbeat of a quick loop
             waits = self._loop[1]

@@ -131,10 +131,12 @@ class _Crew:
                 how = "is evicted" if mark.cause == HUNG else "is in quarantine"
             if mark.cause == HUNG:
                 advice = "`coxless run` logs its stack and restarts it. Without a supervisor, end its process."
+            elif not same or not alive:
+                advice = f"See its log; {_DOCTOR}."
             elif mark.cause == CUT_OFF:
-                advice = f"While its process lives, it returns by itself when it reaches the others; {_DOCTOR}."
+                advice = f"It returns by itself when it reaches the others; {_DOCTOR}."
             else:
-                advice = "See its log. While its process lives, it tries again after a growing delay."
+                advice = "See its log. It tries again after a growing delay."
             kind = "hung" if mark.cause == HUNG else "cut_off" if mark.cause == CUT_OFF else "failing"
             yield Cause(kind, (rank,), f"rank {rank} {how}: {mark.reason}", advice, due)
 

@@ -168,6 +168,12 @@ def _in_the_loop(seen: Observation, members: list[Process], k: int) -> Waiting:
             "the others wait for it in a collective, or compute"
         )
         return Waiting(tuple(p.rank for p in blamed), seconds, reason, _advice(seen, blamed))
+    notes = [seen.look.notes.get(process.rank) for process in members]
+    if notes and all(note is not None and note.waits for note in notes):
+        away = sorted({process.rank for process in processes_of(seen)} - {process.rank for process in members})
+        if away:
+            reason = f"the ranks of iteration {k} wait for {ranks_named(away)} to come back"
+            return Waiting(tuple(away), seconds, reason, ("They go on after the rejoin timeout at the latest.",))
     longest = max((process.loop_quiet or 0 for process in members), default=0)
     reason = f"all ranks are in the loop body of iteration {k}"
     if longest >= QUIET:

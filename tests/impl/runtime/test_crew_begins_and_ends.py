@@ -178,7 +178,7 @@ def test_a_crew_that_cannot_be_joined_keeps_no_lease_in_etcd(
 
 
 def test_a_store_that_is_back_at_the_deadline_may_have_lost_what_was_said(monkeypatch: pytest.MonkeyPatch) -> None:
-    clock = Clock().installed(monkeypatch, "runtime.driver", "runtime.peers.peers")
+    clock = Clock().installed(monkeypatch, "runtime.driver", "runtime.peers")
     store = VirtualStore(clock)
     driver: Driver = driver_on(store, patience=timedelta(seconds=0.25))
     driver.run(enter(driver.state), deadline=clock.now + 9)

@@ -215,3 +215,10 @@ def test_a_note_of_another_version_is_read_as_far_as_it_is_known() -> None:
     )
     for text in ("", "[]", "{", "{}", '{"member":"x"}', '{"member":"1.1-ab","pid":"7"}', "[" * 60_000):
         assert parse_note(text) is None
+
+
+def test_ranks_that_wait_for_a_return_are_not_taken_for_slow() -> None:
+    notes = {rank: note(rank, waits=True, quiet=20) for rank in range(3)} | {3: note(3, first=0)}
+    waiting = stuck(beats={2: 2}, notes=notes).waiting
+    assert waiting is not None
+    assert (waiting.ranks, waiting.reason) == ((3,), "the ranks of iteration 17 wait for rank 3 to come back")

@@ -54,7 +54,7 @@ def why_hung(seen: Evidence) -> str | None:
             return f"the crew has evicted it, and its loop has not called the crew for {note.quiet} s{where}"
     if seen.listed or beats:
         return None
-    if seen.silent >= note.timeout:
+    if seen.silent >= min(note.timeout, note.loop_timeout or note.timeout):
         return f"the crew has gone on without it, and it has sent no heartbeat for {seen.silent:.0f} s{where}"
     if note.stalled and seen.silent >= max(STALLED, 3 * note.heartbeat_timeout):
         return f"the crew has gone on without it, and its loop has not woken since its stall_timeout{where}"

@@ -591,6 +591,11 @@ def in_call(crew: Crew) -> Iterator[None]:
         crew._housekeeper.alive()
 
 
+def limit_loop(crew: Crew, seconds: float) -> None:
+    """Tell the supervisor after how long the others take this rank's loop for hung."""
+    crew._housekeeper.loop_timeout = seconds
+
+
 def driver_of(crew: Crew) -> Driver:
     """The crew's way to the store and to its failure detector, for `coxless.training.health`."""
     return crew._driver

@@ -110,7 +110,7 @@ class Peers:
         happened(
             "suspected",
             logger,
-            logging.INFO,
+            logging.WARNING,
             "rank %d was silent for %.0f s: taken for dead",
             member.rank,
             seconds,

@@ -75,7 +75,7 @@ class Evictions:
                 "evicted",
                 logger,
                 logging.WARNING,
-                "rank %d is evicted, and the others go on without it: %s",
+                "rank %d is evicted: %s",
                 *(member.rank, printable(mark.reason)),
                 rank=self._state.rank,
                 suspect=member.rank,

@@ -60,7 +60,7 @@ class RetryBudget:
         told = (
             f"the loop body of rank {rank} took {seconds:.1f} s at position {position}, and the others wait {limit:g} s"
         )
-        logger.warning("%s: give DataParallel a longer timeout, or do what takes so long on all ranks", told)
+        logger.warning("%s: unless all ranks take so long, give DataParallel a longer timeout", told)
         return SLOW, told
 
     def failed_here(self, position: int, iteration: IterationLike, reason: str) -> None:

@@ -71,7 +71,7 @@ def own_host() -> str | None:
         if name.partition(":")[0] not in known:  # "eth0:1" is a second address of eth0
             raise PeerUnreachableError(
                 f"{INTERFACE} is {names!r}, and host {socket.gethostname()} has no interface {name!r}: set it to the "
-                f"one of {', '.join(known)} over which this host reaches the others"
+                f"interface over which this host reaches the others. It has {', '.join(known)}"
             )
     return _address_of_interface(wanted[0]) if wanted else None
 

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from coxless.errors import AttemptsFailedError, CollectiveError, IterationTimeoutError, StoreUnreachableError
 from coxless.protocol.notes import CUT_OFF, FAILING, HUNG, Eviction, HealthReport
 from coxless.protocol.text import printable
-from coxless.runtime.crew import Crew, driver_of, in_call
+from coxless.runtime.crew import Crew, driver_of, in_call, limit_loop
 from coxless.runtime.iteration import Iteration
 from coxless.runtime.peers.culprits import unreached
 from coxless.runtime.peers.evictions import WARN_AFTER, EvictionPolicy
@@ -60,6 +60,7 @@ class Monitor:
         self._quarantine = Quarantine(self._evidence, self._watch, crew.timing)
         self._evictions = driver_of(crew).peers.evictions
         self._evictions.policy = EvictionPolicy(2 * self._tick, min(WARN_AFTER, timeout / 2))
+        limit_loop(crew, timeout)
         self._connected = self._ever_connected = False
         self._met_at: dict[int, int] = {}  # the last iteration in which each rank came to a rendezvous
         self._stake = 0
@@ -260,12 +261,13 @@ class Monitor:
         """Vote, and evict the members whose loops keep this rank waiting for longer than `timeout`.
 
         Args:
-            vote: Advances the crew. It is called again after a timeout.
+            vote: Advances the crew. After a timeout it is called again, if a member can be evicted.
             in_loop: The others are in a training loop. Between two calls they also have the time of an advance.
         """
         evictions, patient = self._evictions, self._evictions.policy
         # After an error in its own loop body this rank is early, and the others are not late.
         hung_after = self._timeout if in_loop and not self._own_errors else math.inf
+        overdue = max(self._timeout, self._crew.timing.timeout.total_seconds() / 2)
         try:
             while True:
                 evictions.policy = patient._replace(hung_after=hung_after)
@@ -273,7 +275,7 @@ class Monitor:
                     iteration = vote()
                     break
                 except IterationTimeoutError:
-                    if max(evictions.quiet.values(), default=0) < self._crew.timing.timeout.total_seconds() / 2:
+                    if max(evictions.quiet.values(), default=0) < overdue:
                         raise
                     hung_after, evictions.quiet = self._timeout, {}
         finally:

@@ -115,7 +115,7 @@ def test_a_newcomer_with_a_wrong_interface_or_behind_a_firewall_fails_alone(clus
     job.trains_with(2, rank=0)
     job.start(2, flags="--restarts 0", GLOO_SOCKET_IFNAME="eth7")
     assert job.launchers[2].wait() == 1
-    assert "host h2 has no interface 'eth7': set it to the one of lo, eth0" in job.launchers[2].output
+    assert re.search("host h2 has no interface 'eth7': .* It has lo, eth0", job.launchers[2].output)
     cluster.cut(h2, h0, h1)
     job.start(2, flags="--restarts 0")
     assert job.launchers[2].wait() == 1

@@ -34,6 +34,7 @@ def seen(**facts: Any) -> Evidence:
         (seen(silent=600), "has sent no heartbeat for 600 s"),
         (seen(silent=600, stopped=True), "has sent no heartbeat for 600 s"),
         (seen(silent=600, eviction=EVICTED._replace(cause=CUT_OFF)), "has sent no heartbeat for 600 s"),
+        (seen(silent=300, note=NOTE._replace(loop_timeout=300)), "has sent no heartbeat for 300 s"),
         (seen(silent=90, note=NOTE._replace(stalled=True)), "has not woken since its stall_timeout"),
         (seen(silent=11, ended_for=5), "the crew has ended without it"),
     ],

@@ -40,7 +40,7 @@ def test_the_address_is_that_of_gloos_interface(monkeypatch):
 @pytest.mark.parametrize("value", ["nosuch0", "lo,nosuch0"])
 def test_an_interface_that_the_host_lacks_is_named_with_those_that_it_has(monkeypatch, value):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", value)
-    with pytest.raises(PeerUnreachableError, match=r"no interface 'nosuch0': set it to the one of .*\blo\b"):
+    with pytest.raises(PeerUnreachableError, match=r"no interface 'nosuch0': set it to .* It has .*\blo\b"):
         links.own_host()
 
 

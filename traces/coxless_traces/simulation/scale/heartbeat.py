@@ -28,6 +28,9 @@ class _Notes:
         self.sent.put(("compare_set", "coxless_run", expected.encode(), run.encode()))
         return run
 
+    def read(self, key: str) -> None:
+        """Only a rank that leaves reads, and its commands are not counted."""
+
     def ping(self) -> None:
         self.sent.put(("check", ["ping"]))
 

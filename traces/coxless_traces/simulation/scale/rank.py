@@ -168,7 +168,7 @@ class Rank:
             case IsMonitor():
                 return self._peers.monitors()
             case ReadHeartbeat(_, member):
-                suspected = self._peers.monitors() and self._peers.suspects(member)
+                suspected = self._peers.monitors() and self._peers.goes_on_without(member)
                 yield from self._spend_looks()
                 return suspected
             case JoinTimedOut():
