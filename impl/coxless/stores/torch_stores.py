@@ -54,6 +54,11 @@ def close_store(store: Store) -> None:
     kind_of(store).close(base_of(store))
 
 
+def interrupt_waits(store: Store) -> None:
+    """End the waits of a store that another thread is blocked in, if the store can do that."""
+    getattr(base_of(store), "interrupt_waits", lambda: None)()
+
+
 def address(store: Store) -> str:
     """Return where the store is, for messages: host:port, the members and the run in etcd, or the name of its class."""
     return kind_of(store).address_of(base_of(store))

@@ -14,7 +14,7 @@ from coxless.protocol import RankState, keys
 from coxless.protocol.values import DEAD, LEFT, Member, parse_heartbeat
 from coxless.runtime.abandoned_ranks import nobody_will_come
 from coxless.runtime.failure_detector import ALL_MONITOR, FailureDetector, is_monitor
-from coxless.runtime.peers.evictions import Evictions
+from coxless.runtime.peers.evictions import WARN_AFTER, Evictions
 from coxless.stores.connection import Connection
 
 logger = logging.getLogger(__name__)
@@ -44,6 +44,7 @@ class Peers:
         self.evictions = Evictions(connection, state)
         self._founding: tuple[str, float] = ("", 0.0)
         """The genesis that this rank founds on, and when it first saw it (time.monotonic())."""
+        self._warned_at = ""  # a genesis
         self._left: set[Member] = set()
         self._silent: set[Member] = set()
         """Whom this rank suspects because of silence, as the log has told."""
@@ -63,7 +64,20 @@ class Peers:
         if generation != self._state.record.generation:
             self._founding = (self._state.record.generation, now)
             return False
+        if now - since >= WARN_AFTER and self._warned_at != generation:
+            self._warned_at = generation
+            self._tell_of_founding(now - since)
         return nobody_will_come(self._connection, self._state) or now - since >= self.join_timeout
+
+    def _tell_of_founding(self, seconds: float) -> None:
+        present = {member.rank for member in self._state.seen} | {self._state.rank}
+        absent = [rank for rank in range(self._state.world_size) if rank not in present]
+        if absent and self._state.rank == min(present):
+            logger.warning(
+                "founding has waited %.0f s for ranks %s: they were not started, or have not come to their first "
+                "iteration. It goes on without them after %g s",
+                *(seconds, absent[:20], self.join_timeout),
+            )
 
     def monitors(self) -> bool:
         """Whether this rank reads the heartbeats of missing members.

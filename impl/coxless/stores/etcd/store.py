@@ -26,7 +26,7 @@ from coxless.stores.etcd.cells import OPS, Cell, came_at_least, nested, put
 from coxless.stores.etcd.cluster import GRACE, Deadline, Refused
 from coxless.stores.etcd.session import Outcome, Session, join, leave
 from coxless.stores.etcd.space import FULL, Space
-from coxless.stores.etcd.waiting import SLICE, wait_until_there
+from coxless.stores.etcd.waiting import SLICE, Interrupt, wait_until_there
 from coxless_deprecated.signatures import Constant
 
 DEFAULT_TIMEOUT = timedelta(seconds=300)  # as in TCPStore
@@ -76,6 +76,7 @@ class EtcdStore(Store):  # type: ignore[misc]  # torch's types are not followed
         self._session = session
         self._pid = os.getpid()
         self._closed = False
+        self._interrupt = Interrupt()
         self.set_timeout(timeout)
         _alive[id(self)] = self
 
@@ -94,6 +95,10 @@ class EtcdStore(Store):  # type: ignore[misc]  # torch's types are not followed
             if self._pid == os.getpid():
                 leave(self._session)
 
+    def interrupt_waits(self) -> None:
+        """Make every `get` and `wait` of this store that has to wait raise DistStoreError, from now on."""
+        self._interrupt.fire()
+
     def __repr__(self) -> str:
         return f"EtcdStore({str(self.etcd)!r})"
 
@@ -111,7 +116,9 @@ class EtcdStore(Store):  # type: ignore[misc]  # torch's types are not followed
             value, revision = self._look(cell, deadline)
             if value is not None:
                 return value
-            if not wait_until_there(self._session, cell.base, cell.end, deadline, missing_at=revision):
+            if not wait_until_there(
+                self._session, cell.base, cell.end, deadline, missing_at=revision, interrupt=self._interrupt
+            ):
                 raise _timed_out("get", deadline, [key])
 
     def add(self, key: str, amount: int) -> int:
@@ -326,7 +333,7 @@ class EtcdStore(Store):  # type: ignore[misc]  # torch's types are not followed
         missing = list(keys) if len(keys) == 1 else self._missing(keys, deadline)
         while missing:
             cell = self._cell(missing[0])
-            if not wait_until_there(self._session, cell.base, cell.end, deadline):
+            if not wait_until_there(self._session, cell.base, cell.end, deadline, interrupt=self._interrupt):
                 raise _timed_out(what, deadline, missing)
             # A key that was seen counts, even if it is deleted before the last one comes.
             missing = self._missing(missing[1:], deadline)

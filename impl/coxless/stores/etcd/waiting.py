@@ -5,10 +5,11 @@ that it handles only every 100 ms. So the watch is opened for what comes from no
 which revision on that is. If anything in etcd has changed since the first look, there is another look.
 """
 
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from aetcd import rpc
-from torch.distributed import DistNetworkError
+from torch.distributed import DistNetworkError, DistStoreError
 
 from coxless.stores.etcd.cluster import Deadline, Unanswered
 from coxless.stores.etcd.session import Session
@@ -19,7 +20,41 @@ SLICE = 3.0
 silent."""
 
 
-def wait_until_there(session: Session, first: bytes, end: bytes, deadline: Deadline, *, missing_at: int = 0) -> bool:
+class Interrupt:
+    """Lets another thread end the waits of a store, the present ones and all later ones."""
+
+    def __init__(self) -> None:
+        self._fired = False
+        self._watches: list[Watch] = []
+
+    def fire(self) -> None:
+        """End them."""
+        self._fired = True
+        for watch in list(self._watches):
+            watch.close()
+
+    @contextmanager
+    def ending(self, watch: Watch) -> Iterator[Watch]:
+        """Close the watch after the block, or when this is fired. Raises DistStoreError if it has been."""
+        self._watches.append(watch)
+        try:
+            if self._fired:
+                raise DistStoreError("the wait was interrupted")
+            yield watch
+        finally:
+            self._watches.remove(watch)
+            watch.close()
+
+
+def wait_until_there(
+    session: Session,
+    first: bytes,
+    end: bytes,
+    deadline: Deadline,
+    *,
+    missing_at: int = 0,
+    interrupt: Interrupt | None = None,
+) -> bool:
     """Wait until there is a key in the range, and return whether there was one before the deadline.
 
     Args:
@@ -28,6 +63,7 @@ def wait_until_there(session: Session, first: bytes, end: bytes, deadline: Deadl
         end: The key after the last one, or empty for `first` alone.
         deadline: Until when to wait.
         missing_at: A revision at which there was no such key; 0: none is known.
+        interrupt: Ends the wait with DistStoreError.
 
     Raises:
         DistNetworkError: At the deadline, if etcd has not answered for long.
@@ -50,7 +86,7 @@ def wait_until_there(session: Session, first: bytes, end: bytes, deadline: Deadl
                     return True
                 if deadline.left_to_wait() <= 0:
                     return False
-                with closing(
+                with (interrupt or Interrupt()).ending(
                     Watch(
                         session.cluster,
                         session.lease,

@@ -30,7 +30,7 @@ from torch.distributed.distributed_c10d import Store
 
 from coxless.errors import CollectiveError, CoxlessError
 from coxless.stores.blocking_calls import leak_in_forks, start_in_torch
-from coxless.stores.torch_stores import close_store, fresh_clone, is_transient
+from coxless.stores.torch_stores import close_store, fresh_clone, interrupt_waits, is_transient
 from coxless.training.group.direct_sum import DirectSum, suits
 from coxless.training.group.nccl import current_accelerator, make_current, make_nccl, prepare_environment
 from coxless.training.group.pending_work import Background, poll, wait_in_gloo
@@ -368,6 +368,7 @@ def open_group(
     met, left = threading.Event(), threading.Event()
     made: list[EpochGroup] = []
     failures: list[BaseException] = []
+    waited_in: list[Store] = []
 
     def meet() -> None:
         try:
@@ -375,6 +376,9 @@ def open_group(
             with ExitStack() as opened:
                 own = fresh_clone(store)
                 opened.callback(close_store, own)
+                waited_in.append(own)
+                if left.is_set():
+                    interrupt_waits(own)
                 own.set_timeout(timeout)  # else a `get` of a deleted address waits for five minutes
                 new = leak_in_forks(make(NamedPrefix(prefix_of_meeting(epoch), own), index, size, timeout))
                 # The backend may use its store as long as it lives. An EtcdStore does not close itself.
@@ -387,6 +391,7 @@ def open_group(
                 group._connect(guess=device is None)
         except BaseException as error:  # noqa: BLE001  (raised below, in the caller's thread)
             failures.append(error)
+        waited_in.clear()
         met.set()
 
     # When it is left behind, `made` dies with this thread: an unused group without work is destroyed without waiting.
@@ -395,6 +400,9 @@ def open_group(
         _await_meeting(met, failures, watch, timeout.total_seconds())
     except BaseException as error:
         left.set()
+        # A store in Python wakes now and then. Called from torch while the interpreter ends, that aborts the process.
+        for own in list(waited_in):
+            interrupt_waits(own)
         while made:
             made.pop().abort("this rank has left the meeting")
         if size > 1 or not isinstance(error, CollectiveError | ValueError):

@@ -10,10 +10,13 @@ import pytest
 from torch.distributed import PrefixStore
 
 import coxless
+from coxless.errors import CollectiveError
 from coxless.launcher.dead_marks import mark_dead
 from coxless.protocol import keys
 from coxless.protocol.values import parse_record
 from coxless.stores.etcd.store import EtcdStore
+from coxless.training.group.epoch_group import open_group
+from coxless.training.group.pending_work import Background
 from coxless_traces.testkit.local_etcd import LocalEtcd
 from coxless_traces.validate.verdict import validate
 from tests.conftest import NewRun
@@ -220,3 +223,18 @@ def test_the_store_does_not_grow_with_the_iterations(new_run: NewRun) -> None:
     in_threads(2, run)
     assert watching[150] <= watching[50] + 3 * 96  # what waits to be deleted together
     assert store.num_keys() < 30
+
+
+def test_a_rendezvous_that_is_given_up_leaves_no_thread_to_abort_the_exit(etcd3: LocalEtcd) -> None:
+    store = EtcdStore(etcd3.address("alone"))
+
+    def gone_once_it_waits() -> str | None:
+        return "gone" if any(key.startswith("process_group:lonely") for key in store.list_keys()) else None
+
+    with pytest.raises(CollectiveError, match="gone"):
+        open_group(store, "lonely", 0, 2, watch=gone_once_it_waits, background=Background())
+    store.close()
+    for thread in threading.enumerate():
+        if thread.name == "coxless-group-lonely":
+            thread.join(60)  # its own timeout is five minutes
+            assert not thread.is_alive()

@@ -158,7 +158,7 @@ def test_a_wait_for_several_keys_waits_for_each_that_is_missing(monkeypatch: pyt
     store = store_of(Session(), monkeypatch)
     waited: list[bytes] = []
 
-    def comes(session: object, first: bytes, end: bytes, deadline: object) -> bool:
+    def comes(session: object, first: bytes, end: bytes, deadline: object, interrupt: object) -> bool:
         waited.append(first)
         return True
 

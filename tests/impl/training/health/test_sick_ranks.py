@@ -11,6 +11,7 @@ import torch
 
 import coxless
 from coxless.errors import AttemptsFailedError, IterationTimeoutError, PeerUnreachableError, TrainingFinishedError
+from coxless.runtime import peers
 from coxless.stores.listening import bind, listen
 from coxless.training import DataParallel
 from coxless.training.group.epoch_group import make_gloo
@@ -265,3 +266,10 @@ def test_when_the_first_participant_is_gone_and_too_few_are_left_another_holder_
     assert [type(each) for each in results] == [Killed, IterationTimeoutError, IterationTimeoutError]
     assert [each.details["position"] for each in events(caplog, "checkpoint_saved")] == [5]
     assert saved(tmp_path) == 5
+
+
+def test_a_rank_that_never_comes_to_its_first_step_is_named(caplog, monkeypatch):
+    monkeypatch.setattr(peers, "WARN_AFTER", 0.0)
+    with coxless.join(torch.distributed.HashStore(), rank=0, world_size=3, join_timeout=2 * SECOND) as crew:
+        crew.advance()
+    assert [message.partition(" s for ")[2][:12] for message in caplog.messages] == ["ranks [1, 2]"]
