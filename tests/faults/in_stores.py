@@ -412,5 +412,5 @@ FAULTS: tuple[Fault, ...] = (
     Fault("stores.blocking_calls:_after_fork",
         "ctypes.pythonapi.Py_IncRef(ctypes.py_object(thing))", "pass",
         "a forked child that exits hangs in the destructor of a process group",
-        (f"{CHILDREN}test_ranks_that_fork_in_a_step_repeat_no_step_and_their_children_end[tcp]",)),
+        (f"{CHILDREN}test_a_child_that_drops_its_parents_group_does_not_wait_for_its_threads",)),
 )

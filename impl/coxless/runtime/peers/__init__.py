@@ -124,7 +124,7 @@ class Peers:
         happened(
             "suspected",
             logger,
-            logging.WARNING,
+            logging.INFO,
             "rank %d was silent for %.0f s: taken for dead",
             member.rank,
             seconds,

@@ -25,6 +25,7 @@ from coxless.training.driver.retry_budget import first_line
 from coxless.training.group.agreement import exchange_rows
 from coxless.training.group.bucket import with_strides_of
 from coxless.training.group.crew_interface import CrewLike
+from coxless.training.health.quarantine import SumCadence
 from coxless.training.machine.state import Need, Plan, Verdict
 from coxless.training.state.buffers import put_buffers
 from coxless.training.state.rollback import StepSnapshot
@@ -46,7 +47,7 @@ class Host(Protocol):
     participants: Participants
     snapshot: StepSnapshot
     sums: bool
-    since_sum: float
+    cadence: SumCadence
 
     @property
     def average_needs(self) -> Need | None:
@@ -237,7 +238,7 @@ class Attempt:
 
     def sum(self, tensor: Tensor) -> Tensor:
         """The sum of a tensor over the roster. Raises IncompleteSumError."""
-        self._host.sums, self._host.since_sum = True, 0
+        self._host.sums, self._host.cadence = True, self._host.cadence.after(self.step.position)
         total = self.all_reduce(tensor, Need.ROSTER)
         if total is None and (self._host.crew.iteration.rejoined or self._host.plan.verdict is Verdict.CATCH_UP):
             raise IncompleteSumError(

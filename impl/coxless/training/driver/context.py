@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import math
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
@@ -33,6 +32,7 @@ from coxless.training.driver.retry_budget import RetryBudget
 from coxless.training.driver.storage import Storage
 from coxless.training.group.crew_interface import CrewLike, IterationLike
 from coxless.training.health.monitor import Monitor
+from coxless.training.health.quarantine import SumCadence
 from coxless.training.machine import state as machine
 from coxless.training.machine.state import Event, Kind, Need, Plan, Replica, Waiting
 from coxless.training.machine.steps import may_save, transition
@@ -104,8 +104,7 @@ class Context(ABC):
         """The latest one."""
         self.sums = False
         """The loop bodies sum numbers of their own, which depend on the average before them."""
-        self.since_sum = math.inf
-        """How many attempts have begun since the last such sum."""
+        self.cadence = SumCadence()
         self.machine = machine.State(rank=-1)
         self.recorded_steps = recorded_steps
         self.recorded_events: RecordedEvents | None = None
@@ -200,8 +199,9 @@ class Context(ABC):
 
     def await_ranks(self, ranks: frozenset[int]) -> frozenset[int]:
         """Wait for ranks that are being restarted. Returns those that have not come."""
-        # A quarantine has no known end. Only a sum needs the rank, and a loop body is likely to do as the last did.
-        needed = self.machine.kind is Kind.SUM or (self.since_sum <= 1 and self.machine.need is Need.ROSTER)
+        # A quarantine has no known end. Only a sum cannot do without the rank.
+        now = self.machine
+        needed = now.kind is Kind.SUM or (now.need is Need.ROSTER and self.cadence.expects(now.position))
         quarantined = frozenset() if needed or self.health is None else self.health.in_quarantine(ranks)
         ranks -= quarantined
         if not ranks:

@@ -44,7 +44,6 @@ def begin(rank: Context) -> Event:
     if saver is not None and saver.due(state.position, first=may_save(rank.machine)):
         saver.copy(state.position, rank.checkpoint, state.structure().fixed)
     rank.seed()
-    rank.since_sum += 1
     parcel, rank.parcel = rank.parcel, None
     rank.attempt = Attempt(rank, digest, rank.policy.on_error, parcel)
     rank.since = time.monotonic()

@@ -1,8 +1,10 @@
 """The time that a culprit stays out of the crew."""
 
 import logging
+import math
 import time
 from contextlib import suppress
+from typing import NamedTuple
 
 from coxless.errors import PeerUnreachableError, StoreUnreachableError
 from coxless.events import happened
@@ -24,6 +26,22 @@ def delay(earlier: int, timing: Timing) -> float:
     """The shortest quarantine (s) after so many earlier ones: 1 s, doubling up to 5 minutes, with default timing."""
     first, longest = timing.heartbeat_interval.total_seconds() / 5, 10 * timing.heartbeat_timeout.total_seconds()
     return min(longest, first * 2.0 ** min(earlier, 30))
+
+
+class SumCadence(NamedTuple):
+    """At which positions the loop body makes a sum: there the others have to wait for a rank in quarantine."""
+
+    last: int | None = None
+    period: int = 0
+    """The greatest common divisor of the gaps between them; 0: there was only one."""
+
+    def after(self, position: int) -> "SumCadence":
+        """With a sum at this position."""
+        return SumCadence(position, 0 if self.last is None else math.gcd(self.period, position - self.last))
+
+    def expects(self, position: int) -> bool:
+        """Whether a sum at this position would fit those so far."""
+        return self.last is not None and (position - self.last) % (self.period or 1) == 0
 
 
 class Quarantine:

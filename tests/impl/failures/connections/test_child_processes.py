@@ -115,6 +115,30 @@ def test_ranks_that_fork_in_a_step_repeat_no_step_and_their_children_end(tmp_pat
         assert told.count(f"] {line}\n") == 2, told
 
 
+CHILD_WITH_A_GROUP = """
+import os, signal
+from concurrent.futures import ThreadPoolExecutor
+import coxless, torch
+from coxless.training import Background, open_group
+
+store = torch.distributed.HashStore()
+with ThreadPoolExecutor(2) as pool:
+    groups = list(pool.map(lambda i: open_group(store, "e", i, 2, watch=lambda: None, background=Background()), (0, 1)))
+if not os.fork():
+    signal.alarm(20)
+    for group in groups:
+        group.close()
+    os._exit(0)
+print(os.wait()[1])
+"""
+
+
+@pytest.mark.processes
+@pytest.mark.usefixtures("quick_processes")
+def test_a_child_that_drops_its_parents_group_does_not_wait_for_its_threads(tmp_path):
+    assert run(tmp_path, CHILD_WITH_A_GROUP) == "0\n"
+
+
 @pytest.mark.slow
 def test_the_destructor_of_a_group_releases_the_gil():
     """It joins Gloo's threads, and one of them may need the GIL to free a tensor.

@@ -183,3 +183,15 @@ def test_a_loop_is_hung_only_if_it_is_quiet_and_has_kept_this_rank_waiting():
 )
 def test_what_the_failure_of_a_peer_looks_like_is_no_error_of_a_ranks_own(message, own):
     assert is_own_error(message) is own
+
+
+@pytest.mark.parametrize(
+    ("seen", "expected"),
+    [([], []), ([9], range(30, 40)), ([9, 19, 19, 29], [39]), ([0, 10, 14, 20], range(30, 40, 2))],
+    ids=["no sum", "one says nothing of the next", "one in each epoch", "two cadences"],
+)
+def test_a_sum_is_expected_wherever_it_fits_the_earlier_ones(seen, expected):
+    cadence = quarantine.SumCadence()
+    for position in seen:
+        cadence = cadence.after(position)
+    assert [position for position in range(30, 40) if cadence.expects(position)] == list(expected)
