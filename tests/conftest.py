@@ -10,6 +10,7 @@ import os
 import signal
 import subprocess
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from datetime import timedelta
 from itertools import count
 from types import SimpleNamespace
@@ -43,6 +44,14 @@ os.environ["COXLESS_RUN_ID"] = RUN
 for number, usual in ((signal.SIGINT, signal.default_int_handler), (signal.SIGHUP, signal.SIG_DFL)):
     if signal.getsignal(number) is signal.SIG_IGN:
         signal.signal(number, usual)
+
+# gRPC would start its threads anew in each fork of this process, with the channels of earlier tests, and they crash
+# such a child now and then. It reads the variable once. Processes that the tests start keep gRPC's default.
+with pytest.MonkeyPatch.context() as patch, suppress(ImportError):
+    patch.setenv("GRPC_ENABLE_FORK_SUPPORT", "0")
+    import grpc
+
+    grpc.insecure_channel("127.0.0.1:1").close()  # it connects nowhere
 
 for name, profile in PROFILES.items():
     settings.register_profile(name, profile)
