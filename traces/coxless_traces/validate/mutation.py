@@ -44,7 +44,7 @@ class Changed(NamedTuple):
     after: tuple[Line, ...]
     """... and as they are now."""
     last: bool
-    """Whether the file has no later line of the training thread."""
+    """Whether the file has no later step of the training thread. That it has left is none."""
     another_beats: bool = False
     """Whether another heartbeat that was read in the same pass showed a live member."""
 
@@ -183,7 +183,7 @@ def mutate(source: Path, target: Path, mutation: Mutation, seed: int) -> Changed
     chosen, at = chance.choice(places)
     lines = files[chosen]
     before = tuple(map(dict, lines[at : at + 2]))
-    last = all(line["t"] in ("delete", "forgot") for line in lines[at + 1 :])
+    last = all(line["t"] in ("delete", "forgot", "left") for line in lines[at + 1 :])
     mutation.change(lines, at, chance)
     for name, each in files.items():
         (target / name).write_text("".join(json.dumps({**line, "n": n}) + "\n" for n, line in enumerate(each)))

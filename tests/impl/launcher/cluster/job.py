@@ -51,7 +51,8 @@ def train_on(cluster: Cluster, hosts: list[Host], count: int = 5) -> None:
     )
 
 
-def never_went_back(host: Host) -> bool:
-    """Whether no update was lost or skipped. A step that failed is begun again."""
+def never_went_back(host: Host, *others: Host) -> bool:
+    """Whether no update was lost or skipped. A failed step is begun again, and the others may train before it joins."""
     positions = [step.position for step in steps(host)]
-    return all(later - earlier in (0, 1) for earlier, later in pairwise(positions))
+    elsewhere = {step.position for other in others for step in steps(other)}
+    return all(old <= new and {*range(old + 1, new)} <= elsewhere for old, new in pairwise(positions))

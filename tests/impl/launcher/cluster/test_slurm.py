@@ -36,7 +36,7 @@ def test_a_job_survives_a_requeue_and_a_lost_node_and_saves_when_it_is_cancelled
     slurm.run(f"scontrol requeue {number}")
     cluster.until(lambda: job.steps(h0)[-1].pid != first, "the job runs again")
     job.train_on(cluster, cluster.hosts)
-    assert job.never_went_back(h0)
+    assert job.never_went_back(h0, h1, h2)
 
     # SLURM would set the node down by itself, after its SlurmdTimeout.
     survivors = [job.steps(host)[-1].pid for host in (h0, h1)]
@@ -46,7 +46,7 @@ def test_a_job_survives_a_requeue_and_a_lost_node_and_saves_when_it_is_cancelled
     cluster.until(lambda: slurm.run(f"squeue --noheader --jobs {number} --format %D").strip() == "2", "h2 is taken out")
     job.train_on(cluster, [h0, h1], count=40)
     assert [job.steps(host)[-1].pid for host in (h0, h1)] == survivors
-    assert job.never_went_back(h0)
+    assert job.never_went_back(h0, h1, h2)
 
     slurm.run(f"scancel {number}")
     cluster.until(lambda: all(host.attempt("pgrep -f 'train[.]py'")[0] == 1 for host in (h0, h1)), "the ranks end")
