@@ -116,7 +116,8 @@ def test_one_process_of_a_run_warns_before_the_quota_is_reached(
         assert lack_of_space_at(small.address("r"), timeout=PATIENT) is None
         while (space := one.space(PATIENT)) is None or space.share < 0.82:
             litter(small, MIB // 16)
-            time.sleep(0.02)  # etcd's size follows its writes a little later
+            # etcd's size follows its writes at its next commit, within 0.1 s. Near the end none may be unseen.
+            time.sleep(0.02 if space is not None and space.share < 0.4 else 0.3)
         looks.clear()
         until(lambda: sum(looks.count(thread) > 2 for thread in set(looks)) >= 2)
         (told,) = events(caplog, "store_nearly_full")
