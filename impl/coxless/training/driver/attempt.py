@@ -25,6 +25,7 @@ from coxless.training.driver.retry_budget import first_line
 from coxless.training.group.agreement import exchange_rows
 from coxless.training.group.bucket import with_strides_of
 from coxless.training.group.crew_interface import CrewLike
+from coxless.training.health.monitor import BODY_ERROR
 from coxless.training.health.quarantine import SumCadence
 from coxless.training.machine.state import Need, Plan, Verdict
 from coxless.training.state.buffers import put_buffers
@@ -46,7 +47,6 @@ class Host(Protocol):
     state: TrainingState
     participants: Participants
     snapshot: StepSnapshot
-    sums: bool
     cadence: SumCadence
 
     @property
@@ -238,7 +238,7 @@ class Attempt:
 
     def sum(self, tensor: Tensor) -> Tensor:
         """The sum of a tensor over the roster. Raises IncompleteSumError."""
-        self._host.sums, self._host.cadence = True, self._host.cadence.after(self.step.position)
+        self._host.cadence = self._host.cadence.after(self.step.position)
         total = self.all_reduce(tensor, Need.ROSTER)
         if total is None and (self._host.crew.iteration.rejoined or self._host.plan.verdict is Verdict.CATCH_UP):
             raise IncompleteSumError(
@@ -306,7 +306,7 @@ class Attempt:
             "an error in the loop body, and the attempt fails: %s", "".join(traceback.format_exception(error))
         )
         self._host.state.optimizer.zero_grad()
-        self._fail(CollectiveError(f"the loop body raised an error on {told}"))
+        self._fail(CollectiveError(BODY_ERROR + told))
         return True
 
     def finish(self) -> Update:

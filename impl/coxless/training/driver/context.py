@@ -102,9 +102,8 @@ class Context(ABC):
         self.journal = Journal()
         self.attempt: Attempt | None = None
         """The latest one."""
-        self.sums = False
-        """The loop bodies sum numbers of their own, which depend on the average before them."""
         self.cadence = SumCadence()
+        """Where the loop bodies sum numbers of their own, which depend on the average before them."""
         self.machine = machine.State(rank=-1)
         self.recorded_steps = recorded_steps
         self.recorded_events: RecordedEvents | None = None
@@ -170,8 +169,8 @@ class Context(ABC):
     @property
     def average_needs(self) -> Need | None:
         """Whom an average inside the loop body waits for."""
-        waiting = self.machine.waiting
-        return Need.ROSTER if waiting is Waiting.ALWAYS or (self.sums and waiting is not Waiting.NEVER) else None
+        waiting, sums = self.machine.waiting, self.cadence.last is not None
+        return Need.ROSTER if waiting is Waiting.ALWAYS or (sums and waiting is not Waiting.NEVER) else None
 
     def averaged(self, seconds: float) -> None:
         """Note that the gradients are averaged."""
