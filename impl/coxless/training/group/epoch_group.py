@@ -164,6 +164,23 @@ class EpochGroup:
         options.rootRank, options.rootTensor = source, 0
         self._start_in_place(lambda backend, sent: backend.broadcast([sent], options), tensor)
 
+    def all_gather(self, output: torch.Tensor, input: torch.Tensor) -> None:  # noqa: A002  (torch's name)
+        """Fills the flat tensor `output` with the flat `input` of every participant, in their order."""
+        if input.dim() != 1 or output.shape != (self.size * len(input),) or output.dtype != input.dtype:
+            raise ValueError(
+                f"all_gather needs flat tensors of one dtype, the output {self.size} times as long as the input: got "
+                f"{output.dtype} {tuple(output.shape)} and {input.dtype} {tuple(input.shape)}"
+            )
+        if self.size == 1 and not self._closed:
+            output.copy_(input)
+        self._start_in_place(
+            lambda backend, came: backend.allgather(
+                [list(came.view(self.size, -1).unbind())], [input.to(came.device).contiguous()]
+            ),
+            output,
+        )
+        self.finish()
+
     def finish(self) -> None:
         """Waits until all that was started has completed, with its true result."""
         self.finish_unconfirmed()
