@@ -1,0 +1,224 @@
+"""The buffers of a rank's modules at a savepoint.
+
+Buffers differ between ranks: each BatchNorm has seen other samples. So they are private state, and go to all ranks at
+each vote. Large ones are mostly constants, such as masks and tables. Those travel with the shared state, and become
+private when they first change.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from coxless.errors import StateMismatchError
+from coxless.training.group.agreement import bytes_of
+from coxless.training.state.buffers import put_buffer
+from coxless.training.state.copies import Copies
+from coxless.training.state.transfer import digest_of
+
+LARGE = 64 << 10
+"""Bytes: a larger buffer is private only once it has changed."""
+_FIRST_PROBES, _PROBE_EVERY = 4, 256
+
+
+def is_probe(count: int) -> bool:
+    """Whether the savepoint with this number, from 0 in each entry, looks for writes that torch does not count."""
+    return count < _FIRST_PROBES or count % _PROBE_EVERY == 0
+
+
+def local(tensor: Tensor) -> Tensor:
+    """This rank's shard of a DTensor, which shares its memory. Any other tensor as it is."""
+    return getattr(tensor, "_local_tensor", tensor)
+
+
+def version_of(tensor: Tensor) -> int:
+    """How many writes torch has counted. It counts none through `.data`, and none for an inference tensor."""
+    return 0 if tensor.is_inference() else tensor._version
+
+
+class BufferSnapshot(NamedTuple):
+    """The buffers at one moment. Nothing that runs later changes it."""
+
+    private: dict[str, Any]
+    """For the private tree."""
+    shared: dict[str, Any]
+    """For the shared tree, under another key than "model": it also has this rank's buffers, for a slot without any."""
+
+
+@dataclass
+class _Constant:
+    copy: Tensor
+    digest: str
+    mark: tuple[int, int]
+    """Address and version of the buffer when it was last compared with the copy."""
+
+
+class Buffers:
+    """Takes and restores snapshots of all buffers of some modules, those that `state_dict` leaves out included."""
+
+    def __init__(self, modules: nn.Module | Mapping[str, nn.Module]) -> None:
+        """Watch one module, or several by the prefix that their buffers' names get."""
+        self._roots = {"": modules} if isinstance(modules, nn.Module) else dict(modules)
+        self._modules: list[tuple[str, nn.Module]] = []
+        self._constants: dict[str, _Constant] = {}
+        self._changing: set[str] = set()
+        self._looks: list[tuple[str, torch.dtype, torch.Size]] | None = None
+        self._count = 0
+
+    def names(self) -> set[str]:
+        """Every name of every buffer: what to leave out of a model's `state_dict` before ranks compare it."""
+        return {
+            f"{prefix}.{own}" if prefix else own
+            for root_name, root in self._roots.items()
+            for prefix, module in root.named_modules(prefix=root_name, remove_duplicate=False)
+            for own in module._buffers
+        }
+
+    def snapshot(self) -> BufferSnapshot:
+        """Copy the buffers that are small or have ever changed."""
+        probe = is_probe(self._count)
+        self._count += 1
+        if probe:
+            self._find_modules()
+        held, unset = self._held()
+        if not held and not unset:
+            return BufferSnapshot({}, {})
+        with torch.inference_mode(False), torch.no_grad():
+            constants = {name: self._constants[name] for name in held if self._is_constant(name, held[name], probe)}
+            changing = {name: buffer for name, buffer in held.items() if name not in constants}
+            private = self._flat(changing) | {"unset": unset}
+        private["constants"] = {name: constant.digest for name, constant in constants.items()}
+        shared = {"constants": {name: constant.copy for name, constant in constants.items()}, "fallback": private}
+        return BufferSnapshot(private, shared)
+
+    def restore(self, shared: Mapping[str, Any], private: Mapping[str, Any] | None) -> None:
+        """Put a snapshot back. Without a private part, the buffers become those of the rank that gave the shared one.
+
+        Raises:
+            StateMismatchError: A buffer's module is missing, or a large constant of this slot is nowhere to be had.
+        """
+        private = private or shared.get("fallback")
+        if not private:
+            return
+        self._find_modules()
+        held, _ = self._held()
+        values = _unflattened(private)
+        self._changing |= {name for name, value in values.items() if value.nbytes > LARGE}
+        for name, digest in private["constants"].items():
+            if name in held and digest_of(held[name]) == digest:
+                continue
+            if name not in shared["constants"] or digest_of(shared["constants"][name]) != digest:
+                raise StateMismatchError(
+                    f"the buffer {name!r} differs between ranks, and the script has now made it with other numbers "
+                    "than before: make it from a fixed seed"
+                )
+            values[name] = shared["constants"][name]
+        for name, value in values.items():
+            self._put(name, value)
+        for name in private["unset"]:
+            module, own = self._owner(name)
+            module._buffers[own] = None
+
+    def changed_unseen(self) -> list[str]:
+        """The large buffers that were taken for constants and have changed, by a write that torch does not count.
+
+        Nobody knows when that was, so the last snapshot may be wrong about them. This reads all of them.
+        """
+        if is_probe(self._count - 1):
+            return []
+        held, _ = self._held()
+        return [
+            name
+            for name, constant in self._constants.items()
+            if name in held and constant.mark == _mark(held[name]) and not _same(constant.copy, held[name])
+        ]
+
+    def _find_modules(self) -> None:
+        seen: set[nn.Module] = set()
+        self._modules = [each for name, root in self._roots.items() for each in root.named_modules(seen, name)]
+
+    def _held(self) -> tuple[dict[str, Tensor], list[str]]:
+        """Each dense buffer once, and the names of those that are None."""
+        held, unset, seen = {}, [], set()
+        for prefix, module in self._modules:
+            for own, buffer in module._buffers.items():
+                name = f"{prefix}.{own}" if prefix else own
+                if buffer is None:
+                    unset.append(name)
+                elif id(buffer) not in seen and _has_numbers(buffer):
+                    seen.add(id(buffer))
+                    held[name] = local(buffer)
+        return held, unset
+
+    def _is_constant(self, name: str, buffer: Tensor, probe: bool) -> bool:
+        if buffer.nbytes <= LARGE or name in self._changing:
+            return False
+        known, mark = self._constants.get(name), _mark(buffer)
+        if known is None:
+            self._constants[name] = _Constant(buffer.detach().clone(), digest_of(buffer), mark)
+        elif probe or known.mark != mark:  # DDP's broadcast writes the same numbers at each step
+            if not _same(known.copy, buffer):
+                del self._constants[name]
+                self._changing.add(name)
+                return False
+            known.mark = mark
+        return True
+
+    def _flat(self, buffers: dict[str, Tensor]) -> dict[str, Any]:
+        """All in one tensor: a ResNet has 160, and each would cost more to describe than to copy."""
+        tensors = list(buffers.values())
+        looks = [(name, buffer.dtype, buffer.shape) for name, buffer in buffers.items()]
+        if looks != self._looks:
+            self._looks = looks
+            self._layout = json.dumps([[name, str(dtype).removeprefix("torch."), size] for name, dtype, size in looks])
+            self._room = Copies(tensors, tensors[0].device if tensors else torch.device("cpu"))
+        self._room.fill(tensors)
+        return {"layout": self._layout, "bytes": self._room.memory.clone()}
+
+    def _owner(self, name: str) -> tuple[nn.Module, str]:
+        prefix, _, own = name.rpartition(".")
+        for path, module in self._modules:
+            if path == prefix:
+                return module, own
+        raise StateMismatchError(f"the state has the buffer {name!r}, but the script has made no module {prefix!r}")
+
+    def _put(self, name: str, value: Tensor) -> None:
+        module, own = self._owner(name)
+        buffer = module._buffers.setdefault(own, None)  # a forward pass may have registered it
+        if buffer is not None and local(buffer) is not buffer:
+            local(buffer).detach().copy_(value)
+            return
+        if buffer is None or not _has_numbers(buffer):
+            module._buffers[own] = None
+            value = value.to(self._device())
+        put_buffer(nn.ModuleList(self._roots.values()), module, own, value)
+
+    def _device(self) -> torch.device:
+        devices = (parameter.device for root in self._roots.values() for parameter in root.parameters())
+        return next(devices, torch.device("cpu"))
+
+
+def _unflattened(private: Mapping[str, Any]) -> dict[str, Tensor]:
+    layout = json.loads(private["layout"])
+    like = [torch.empty(size, dtype=getattr(torch, dtype), device="meta") for _, dtype, size in layout]
+    room = Copies(like, torch.device("cpu"))
+    room.memory.copy_(private["bytes"])
+    return {name: value for (name, _, _), value in zip(layout, room.each, strict=True)}
+
+
+def _has_numbers(buffer: Tensor) -> bool:
+    return buffer.layout is torch.strided and not buffer.is_meta and not nn.parameter.is_lazy(buffer)
+
+
+def _mark(buffer: Tensor) -> tuple[int, int]:
+    return buffer.data_ptr(), version_of(buffer)
+
+
+def _same(one: Tensor, other: Tensor) -> bool:
+    alike = one.dtype == other.dtype and one.shape == other.shape
+    return alike and bool(torch.equal(bytes_of(one), bytes_of(other).to(one.device)))
