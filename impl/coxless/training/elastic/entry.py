@@ -1,0 +1,163 @@
+"""One call of an elastic function, as `track` and the integrations see it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any, NamedTuple, Protocol
+
+from coxless.training.elastic.unwinding import Reenter, TornSavepointError
+
+__all__ = ["Entry", "Reenter", "Resumed", "Savepoint", "TornSavepointError", "at_each_entry", "current"]
+
+
+class Savepoint(Protocol):
+    """A place from which the function can resume."""
+
+    def state_dict(self) -> dict[str, Any]:
+        """Returns the state that all replicas share, as it was at the savepoint. It may alias live tensors.
+
+        The tensors under "model" are compared between the ranks. A checkpoint is checked for NaN there, and under
+        "optimizer".
+
+        Raises:
+            TornSavepointError: That state is gone.
+        """
+
+
+class Resumed(NamedTuple):
+    """The last committed savepoint. Its tensors alias nothing of the script, and may lie on the CPU."""
+
+    shared: dict[str, Any]
+    private: Any
+    """What this rank of the default group has given to `vote`; None if there was no such rank yet."""
+    size: int
+    """The number of ranks that voted."""
+
+
+class Host(Protocol):
+    """What an entry needs of the driver."""
+
+    @property
+    def position(self) -> int:
+        """See `Entry.position`."""
+
+    def vote(self, private: Any) -> None:
+        """See `Entry.vote`."""
+
+    def keep(self, savepoint: Savepoint) -> None:
+        """See `Entry.keep`."""
+
+    def restored(self, savepoint: Savepoint) -> None:
+        """See `Entry.restored`."""
+
+    def warn_once(self, message: str, *arguments: object) -> None:
+        """See `Entry.warn_once`."""
+
+
+class Entry:
+    """One call of the function. Rank and size do not change within it."""
+
+    def __init__(
+        self, host: Host, rank: int, size: int, full_size: int, replica_size: int, resumed: Resumed | None
+    ) -> None:
+        self._host = host
+        self.rank, self.size = rank, size
+        self.full_size = full_size
+        """The size when no rank is missing."""
+        self.replica_size = replica_size
+        """How many ranks hold one copy of the model together."""
+        self.resumed = resumed
+        """Where to resume, until `restored` is called. None: at the start."""
+        self._owner: str | None = None
+
+    @property
+    def position(self) -> int:
+        """The number of savepoints that are committed."""
+        return self._host.position
+
+    def claim(self, owner: str) -> None:
+        """Note who keeps the state of this function. Raises RuntimeError if somebody does already."""
+        if self._owner is not None:
+            raise RuntimeError(
+                f"{owner} comes after {self._owner} in one elastic function, which can resume only one of them: name "
+                "all state in one call, or give each training an elastic function of its own"
+            )
+        self._owner = owner
+
+    def restored(self, savepoint: Savepoint) -> None:
+        """Say that the script's objects hold what was resumed. That copy is freed."""
+        self.resumed = None
+        self._live().restored(savepoint)
+
+    def vote(self, private: Any) -> None:
+        """Commit what the function has done since the last savepoint. All ranks call it at the same place.
+
+        Args:
+            private: The state of this rank alone, which all others get. If it is a dictionary, the value of its key
+                "rare" is sent only when it is another object than at the last vote.
+
+        Raises:
+            Reenter: It is not committed.
+            TypeError: `private` cannot be sent.
+        """
+        self._live().vote(private)
+
+    def keep(self, savepoint: Savepoint) -> None:
+        """Complete the savepoint after `vote`. In between this rank holds no state, so make no collective there.
+
+        Raises:
+            Reenter: The participants have changed.
+        """
+        self.resumed = None
+        self._live().keep(savepoint)
+
+    def warn_once(self, message: str, *arguments: object) -> None:
+        """Log a warning, the first time in this process."""
+        self._host.warn_once(message, *arguments)
+
+    def _live(self) -> Host:
+        if self not in _current:
+            raise RuntimeError(
+                "this object belongs to an earlier call of the elastic function: make it inside of the function"
+            )
+        return self._host
+
+
+_current: list[Entry] = []
+_callbacks: dict[Callable[[], object], None] = {}
+
+
+def current() -> Entry:
+    """Returns the entry that runs now. Raises RuntimeError outside of an elastic function."""
+    if not _current:
+        raise RuntimeError("this works only inside of a function that is decorated with @coxless.elastic")
+    return _current[0]
+
+
+def is_inside() -> bool:
+    """Whether an elastic function runs now."""
+    return bool(_current)
+
+
+def at_each_entry(callback: Callable[[], object]) -> None:
+    """Have a library's caches of rank, size or groups cleared: after each entry, and before the next one."""
+    _callbacks[callback] = None
+
+
+@contextmanager
+def entered(entry: Entry) -> Iterator[None]:
+    """Make an entry the current one."""
+    _clear_caches()
+    _current.append(entry)
+    try:
+        yield
+    finally:
+        _current.clear()
+        entry.resumed = None
+        _clear_caches()
+
+
+def _clear_caches() -> None:
+    for callback in list(_callbacks):
+        callback()
