@@ -17,7 +17,7 @@ from coxless.runtime.driver import Observer
 
 Strike = Callable[[], object]
 EventObserver = Callable[[str, Any, object], None]
-"""An observer of `DataParallel`: it gets the name of an event, the iteration, and details."""
+"""An observer of `DataParallel` or `elastic`: it gets the name of an event, the iteration, and details."""
 
 logger = logging.getLogger(__name__)
 
@@ -27,11 +27,18 @@ STEPS = (
     *("read_heartbeat", "write_members", "propose_new_epoch", "wake", "restore_members", "restore_register", "won"),
 )
 """Where a fault can strike: the steps of docs/explanation/protocol.md that have a reply for this process, and `won`."""
-EVENTS = ("opened", "received", "shared", "bucket", "averaged", "failed", "decided", "applied")
-"""The events of `DataParallel`. A fault can strike there, too."""
+EVENTS = ("opened", "received", "shared", "bucket", "averaged", "failed", "decided", "applied", "entered")
+"""The events of `DataParallel` and `elastic`. A fault can strike there, too."""
+COLLECTIVE = "collective"
+"""The event before each collective of an elastic function. Its details are the collective's name and the position."""
+VOTE = "vote"
+"""The name of the collective by which the ranks of an elastic function vote."""
+_NTH_COLLECTIVE = re.compile(rf"{COLLECTIVE}(?:\.(\w+))?#([1-9][0-9]{{0,17}})")
 
 planned: list[tuple[str, Strike]] = []
 """The points of a test, and what happens there: beside COXLESS_FAULT, which has room for one."""
+watching: list[EventObserver] = []
+"""The observers of a test that does not know its points before."""
 
 
 def observers_of_crew(environment: Mapping[str, str] = os.environ) -> list[Observer]:
@@ -48,8 +55,13 @@ def observers_of_crew(environment: Mapping[str, str] = os.environ) -> list[Obser
 
 
 def observers_of_training(environment: Mapping[str, str] = os.environ) -> list[EventObserver]:
-    """Those that let the planned faults strike at an event of `DataParallel`. Raises as `observers_of_crew`."""
-    return [_at_event(point, strike) for point, strike in _all(environment) if _named(point) in EVENTS]
+    """Those that let the planned faults strike at an event or a collective. Raises as `observers_of_crew`."""
+    plans = _all(environment)
+    return [
+        *watching,
+        *(_at_event(point, strike) for point, strike in plans if _named(point) in EVENTS),
+        *(_at_collective(point, strike) for point, strike in plans if is_collective(point)),
+    ]
 
 
 def _all(environment: Mapping[str, str]) -> list[tuple[str, Strike]]:
@@ -83,11 +95,17 @@ def _plan_from(text: str) -> tuple[str, Strike]:
 def check(point: str) -> None:
     """Raise ValueError if there is no such point."""
     _, _, number = point.partition("@")
-    if _named(point) not in STEPS + EVENTS or not re.fullmatch("[0-9]{1,18}", number):
+    if not is_collective(point) and (_named(point) not in STEPS + EVENTS or not re.fullmatch("[0-9]{1,18}", number)):
         raise ValueError(
             f"{point!r} is no point of an iteration: expected STEP@ITERATION, such as arrive@40 or won@80, with a step "
-            f"of {', '.join(STEPS)}, or an event of DataParallel: {', '.join(EVENTS)}"
+            f"of {', '.join(STEPS)}, or an event of DataParallel: {', '.join(EVENTS)}; or a collective of an elastic "
+            "function, counted from 1, such as collective#17 or collective.vote#5"
         )
+
+
+def is_collective(point: str) -> bool:
+    """Whether it is `collective#n`, before the n-th collective of this process, or `collective.NAME#n`."""
+    return _NTH_COLLECTIVE.fullmatch(point) is not None
 
 
 def _named(point: str) -> str:
@@ -108,6 +126,8 @@ def at(point: str, strike: Strike) -> Observer:
         ValueError: There is no such point.
     """
     check(point)
+    if is_collective(point):
+        raise ValueError(f"{point!r} is a collective, and no step of the protocol")
     step, iteration = _named(point), int(point.partition("@")[2])
     struck = False
 
@@ -133,5 +153,19 @@ def _at_event(point: str, strike: Strike) -> EventObserver:
         if not struck and (name, at.number) == (event, iteration):
             struck = True
             strike()
+
+    return observe
+
+
+def _at_collective(point: str, strike: Strike) -> EventObserver:
+    site, _, number = point.partition("#")
+    wanted, left = site.partition(".")[2], int(number)
+
+    def observe(name: str, at: Any, details: Any) -> None:
+        nonlocal left
+        if name == COLLECTIVE and wanted in ("", details[0]):
+            left -= 1
+            if left == 0:
+                strike()
 
     return observe

@@ -4,6 +4,7 @@
     faults.py         what can happen to a crew, and when: `kill_at("arrive@40")`
     crew.py           runs a crew of real processes to its end
     rank.py           what each of these processes does
+    collectives.py    fails each collective of an elastic function in turn
     differential/     a fault at every point in turn, compared with the undisturbed run
     gpu/              a second device, and a backend that fails as NCCL does
     store_process.py  the store of a crew
@@ -19,24 +20,34 @@ from coxless_traces.testkit.faults import (
     Compared,
     CrewFailed,
     Ended,
+    Failed,
     Fault,
     RunCrew,
     RunDifferential,
+    RunTorchrun,
     cut_at,
+    fail_at,
+    fail_every_collective,
     freeze_at,
     kill_at,
     lose_store_at,
+    reached,
 )
 
 __all__ = [
     "Compared",
     "CrewFailed",
     "Ended",
+    "Failed",
     "Fault",
     "RunCrew",
     "RunDifferential",
+    "RunTorchrun",
     "cut_at",
+    "fail_at",
+    "fail_every_collective",
     "freeze_at",
     "kill_at",
     "lose_store_at",
+    "reached",
 ]

@@ -6,6 +6,7 @@ the test has to fail.
 
 import os
 import pickle
+import re
 import signal
 import sys
 import tempfile
@@ -25,7 +26,8 @@ from coxless.status.diagnosis import STILL, report_on
 from coxless.status.look import look_at
 from coxless.status.observation import observe
 from coxless.status.source import Source
-from coxless_traces.testkit.faults import CrewFailed, Ended, Fault
+from coxless_traces.testkit import collectives
+from coxless_traces.testkit.faults import CrewFailed, Ended, EveryCollective, Fault
 from coxless_traces.testkit.fork_server import ForkServer
 from coxless_traces.testkit.rank import Function, Job, main
 from coxless_traces.testkit.store_process import StoreProcess
@@ -52,14 +54,18 @@ class Launch(NamedTuple):
     cwd: Path | None = None
     say: Callable[[str], object] = print
     """Gets each line that a rank prints."""
+    plain: bool = False
+    """Whether the ranks get torchrun's variables only, and none of coxless."""
 
 
 def run_crew(
     processes: ForkServer,
     ranks: int,
     what: What,
-    *faults: Fault,
+    *faults: Fault | EveryCollective,
     restart: bool = True,
+    preload: Sequence[str] = (),
+    cwd: Path | None = None,
     timeout: timedelta = timedelta(minutes=2),
 ) -> Ended:
     """Run a crew to its end. The fixture `crew` is this function, without the first argument.
@@ -71,6 +77,8 @@ def run_crew(
             top level of its file, and what it returns must be possible to pickle.
         faults: What happens to them. Each fault strikes once.
         restart: Whether a rank that was killed is started again.
+        preload: Modules that are imported once for all crews with this list, such as `["transformers.trainer"]`.
+        cwd: The working directory of the ranks. None: that of the test.
         timeout: After this time the test fails, and says who waits for whom.
 
     Raises:
@@ -79,10 +87,44 @@ def run_crew(
         ValueError: There is no such point, rank or script.
     """
     __tracebackhide__ = True  # the report of the test begins at the line that called this
-    check_crew(ranks, faults)
-    job = Job(loadable(what), tuple(sys.path), faults)
-    with launched(processes, ranks, job, Launch(RESTARTS if restart else 0)) as crew:
-        if wrong := crew.run(timeout.total_seconds()):
+    at_points = tuple(fault for fault in faults if not isinstance(fault, EveryCollective))
+    in_turn = [fault for fault in faults if isinstance(fault, EveryCollective)]
+    check_crew(ranks, at_points)
+    collectives.check(in_turn, ranks)
+    job = Job(loadable(what), _path(), at_points, partial(collectives.prepare, *in_turn) if in_turn else None)
+    ended = _to_the_end(processes.preloading(preload), ranks, job, Launch(RESTARTS if restart else 0, cwd=cwd), timeout)
+    if in_turn and not ended.failed:
+        raise CrewFailed("the crew has ended, and no elastic function came to a collective of fail_every_collective")
+    return ended
+
+
+def run_plain(
+    processes: ForkServer,
+    ranks: int,
+    what: What,
+    *,
+    preload: Sequence[str] = (),
+    cwd: Path | None = None,
+    timeout: timedelta = timedelta(minutes=2),
+) -> Ended:
+    """Run ranks with the variables and the store that torchrun would give them, and without any of coxless.
+
+    The fixture `torchrun` is this function, without the first argument. The rest is as for `run_crew`.
+    """
+    __tracebackhide__ = True
+    check_crew(ranks, ())
+    job = Job(loadable(what), _path())
+    return _to_the_end(processes.preloading(preload), ranks, job, Launch(0, cwd=cwd, plain=True), timeout)
+
+
+def _path() -> tuple[str, ...]:
+    return tuple(map(os.path.abspath, sys.path))
+
+
+def _to_the_end(processes: ForkServer, ranks: int, job: Job, launch: Launch, timeout: timedelta) -> Ended:
+    __tracebackhide__ = True
+    with launched(processes, ranks, job, launch) as crew:
+        if wrong := crew.run(timeout.total_seconds()) or (crew.failure() if launch.plain else ""):
             raise CrewFailed(wrong)
         return crew.ended()
 
@@ -106,9 +148,12 @@ def check_crew(ranks: int, faults: Sequence[Fault]) -> None:
         raise ValueError(f"a crew of {ranks} ranks: at least one is needed")
     for fault in faults:
         try:
-            fault_injection.check(fault.point)
+            if not re.fullmatch(r"place\.\w+@(0|[1-9][0-9]*)", fault.point):
+                fault_injection.check(fault.point)
         except ValueError as error:
             raise ValueError(f"{fault}: {error}") from None
+        if fault.kind == "fail_at" and not fault_injection.is_collective(fault.point):
+            raise ValueError(f"{fault}: only a collective can fail, such as collective#17")
         if fault.rank is not None and not 0 <= fault.rank < ranks:
             raise ValueError(f"{fault}: the ranks are 0 to {ranks - 1}")
 
@@ -117,7 +162,7 @@ def _script(what: str | Path | Sequence[str | Path]) -> tuple[str, ...]:
     script, *arguments = [what] if isinstance(what, str | Path) else what
     if not Path(script).is_file():
         raise ValueError(f"there is no script {Path(script).absolute()}")
-    return (str(script), *map(str, arguments))
+    return (os.path.abspath(script), *map(str, arguments))
 
 
 def _function(what: Callable[[], Any]) -> Function:
@@ -249,6 +294,7 @@ class Ranks:
         return Ended(
             results=tuple(pickle.loads(file.read_bytes()) if file.exists() else None for file in files),
             output=tuple("\n".join(rank.stdout.lines) for rank in self._ranks),
+            failed=collectives.failed(self.folder),
         )
 
     def _start(self, rank: _Rank) -> None:
@@ -270,6 +316,8 @@ class Ranks:
             "COXLESS_MEMBER_FILE": str(rank.members),
             "COXLESS_RESCUE": str(self.folder / "rescue"),
         }
+        if self._launch.plain:
+            environment = {name: value for name, value in environment.items() if not name.startswith("COXLESS_")}
         rank.members.write_text("")
         rank.pid = self._processes.start(
             main, str(self.folder), environment=environment, output=rank.files, cwd=self._launch.cwd

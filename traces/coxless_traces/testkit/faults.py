@@ -3,17 +3,17 @@
 A fault strikes at a point: a name, `@`, and an iteration. docs/how-to/test-under-faults.md has the points.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 
 @dataclass(frozen=True)
 class Fault:
     """What happens at a point. Make it with one of the functions below."""
 
-    kind: Literal["kill_at", "freeze_at", "cut_at", "lose_store_at"]
+    kind: Literal["kill_at", "freeze_at", "cut_at", "lose_store_at", "fail_at"]
     point: str
     rank: int | None
     """Whom it strikes; None: the first rank that comes to the point."""
@@ -46,22 +46,72 @@ def lose_store_at(point: str, rank: int | None = None) -> Fault:
     return Fault("lose_store_at", point, rank)
 
 
+def fail_at(point: str, rank: int | None = None) -> Fault:
+    """A collective of an elastic function fails on this rank, as in `fail_at("collective#17")`. No process ends."""
+    return Fault("fail_at", point, rank)
+
+
+@dataclass(frozen=True)
+class EveryCollective:
+    """A failure of each collective in turn. Make it with `fail_every_collective`."""
+
+    positions: Collection[int] | None
+    rank: int | None
+
+
+def fail_every_collective(*, positions: Collection[int] | None = None, rank: int | None = None) -> EveryCollective:
+    """Each collective of an elastic function fails once, in one job. The function needs a large `max_attempts`.
+
+    The collectives of the set-up, which come again after each failure, are tried at the first two positions only.
+
+    Args:
+        positions: Only after so many savepoints, such as `range(0, 60, 7)`. None: at all.
+        rank: The one on which they fail. None: the ranks take turns.
+    """
+    return EveryCollective(positions, rank)
+
+
+places: dict[str, list[Callable[[], object]]] = {}
+"""In the process of a rank: what happens at the points that `reached` names."""
+
+
+def reached(name: str, number: int = 0) -> None:
+    """Make this place of a script a point: `reached("saving", 2)` is `place.saving@2`."""
+    for strike in places.get(f"place.{name}@{number}", ()):
+        strike()
+
+
+class Failed(NamedTuple):
+    """A collective that `fail_every_collective` has failed."""
+
+    position: int
+    """How many savepoints were committed before."""
+    name: str
+    """Such as "allreduce", or "vote" for the exchange at a savepoint."""
+    rank: int
+
+
 class CrewFailed(Exception):
     """A crew did not end as it should."""
 
 
 @dataclass(frozen=True)
 class Ended:
-    """How a crew has ended. Both are by rank."""
+    """How a crew has ended. `results` and `output` are by rank."""
 
     results: tuple[Any, ...]
     """What the function has returned. None for a script, and for a rank that was killed for good."""
     output: tuple[str, ...]
     """What the rank has printed to stdout, in all its processes."""
+    failed: tuple[Failed, ...] = ()
+    """The collectives that `fail_every_collective` has failed, in their order."""
 
 
 RunCrew = Callable[..., Ended]
 """The type of the fixture `crew`. Its arguments are those of `coxless_traces.testkit.crew.run_crew`."""
+
+RunTorchrun = Callable[..., Ended]
+"""The type of the fixture `torchrun`. Its arguments are those of `coxless_traces.testkit.crew.run_plain`."""
 
 
 @dataclass(frozen=True)

@@ -12,14 +12,14 @@ import pickle
 import signal
 import subprocess
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
 from pathlib import Path
 from typing import Any, NamedTuple, cast
 
 _PR_SET_PDEATHSIG = 1
 """Asks the kernel to send a signal to this process when its parent has died."""
-_BEGIN = "import sys; sys.path[:] = {!r}; from coxless_traces.testkit.fork_server import main; main()"
+_BEGIN = "import sys; sys.path[:] = {!r}; from coxless_traces.testkit.fork_server import main; main({!r})"
 
 
 class _Wanted(NamedTuple):
@@ -36,9 +36,20 @@ class _Wanted(NamedTuple):
 class ForkServer:
     """The side of the tests. The server starts with the first process, and ends with `close` or with this process."""
 
-    def __init__(self) -> None:
+    def __init__(self, preload: Sequence[str] = ()) -> None:
+        """`preload`: the modules that the server imports beside torch and coxless."""
+        self._preload = tuple(preload)
+        self._others: dict[frozenset[str], ForkServer] = {}
         self._server: subprocess.Popen[bytes] | None = None
         self._running: set[int] = set()
+
+    def preloading(self, modules: str | Sequence[str]) -> "ForkServer":
+        """The server that has imported these modules as well. It is another one, since an import changes a process.
+
+        It ends with this one.
+        """
+        modules = [modules] if isinstance(modules, str) else modules
+        return self._others.setdefault(frozenset(modules), ForkServer(modules)) if modules else self
 
     def start(
         self,
@@ -90,6 +101,8 @@ class ForkServer:
 
     def close(self) -> None:
         """Kill every process, and the server."""
+        for other in self._others.values():
+            other.close()
         for pid in self._running:
             self.signal(pid, signal.SIGKILL)
         self._running = set()
@@ -102,7 +115,7 @@ class ForkServer:
         if self._server is None:
             # Ctrl-C in the terminal reaches the tests only. These end the others.
             self._server = subprocess.Popen(
-                [sys.executable, "-c", _BEGIN.format(sys.path)],
+                [sys.executable, "-c", _BEGIN.format(sys.path, self._preload)],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 start_new_session=True,
@@ -123,13 +136,16 @@ class ForkServer:
 # --- The server
 
 
-def main() -> None:
+def main(preload: Sequence[str] = ()) -> None:
     """Run the server. In each new process, this returns when the function has returned."""
     import coxless
     import coxless.runtime.crew
     import coxless.training  # noqa: F401
 
     import_module("torch._dynamo")  # the first optimizer of a process imports it, which takes a second
+    with contextlib.redirect_stdout(sys.stderr):  # stdout is for the answers
+        for module in preload:
+            import_module(module)
     gc.freeze()  # or each fork would copy these objects' pages to look for garbage, at the latest as it ends
     server = os.getpid()
     wanted = _serve()

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 if TYPE_CHECKING:
-    from coxless_traces.testkit import RunCrew, RunDifferential
+    from coxless_traces.testkit import RunCrew, RunDifferential, RunTorchrun
     from coxless_traces.testkit.fork_server import ForkServer
     from coxless_traces.testkit.store_process import StoreProcess
 
@@ -31,6 +31,14 @@ def crew(coxless_processes: "ForkServer") -> "RunCrew":
     from coxless_traces.testkit.crew import run_crew
 
     return partial(run_crew, coxless_processes)
+
+
+@pytest.fixture
+def torchrun(coxless_processes: "ForkServer") -> "RunTorchrun":
+    """A function that runs ranks as torchrun does, without coxless: the reference for `crew`."""
+    from coxless_traces.testkit.crew import run_plain
+
+    return partial(run_plain, coxless_processes)
 
 
 @pytest.fixture

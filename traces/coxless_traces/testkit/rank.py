@@ -21,9 +21,10 @@ from pathlib import Path
 from types import ModuleType, TracebackType
 from typing import Any, NamedTuple, NoReturn
 
+from coxless.errors import CollectiveError
 from coxless.runtime import fault_injection
 from coxless.stores.address import TcpAddress, parse
-from coxless_traces.testkit.faults import Fault
+from coxless_traces.testkit.faults import Fault, places
 
 
 class Function(NamedTuple):
@@ -74,11 +75,13 @@ def main(folder: str) -> None:
     rank = int(os.environ["RANK"])
     job: Job = pickle.loads(Path(folder, "job").read_bytes())
     sys.path[:] = job.path
-    fault_injection.planned += [
-        (fault.point, partial(_strike, fault, rank, Path(folder, f"fault{number}")))
-        for number, fault in enumerate(job.faults)
-        if fault.rank in (None, rank)
-    ]
+    for number, fault in enumerate(job.faults):
+        if fault.rank in (None, rank):
+            strike = partial(_strike, fault, rank, Path(folder, f"fault{number}"))
+            if fault.point.startswith("place."):
+                places.setdefault(fault.point, []).append(strike)
+            else:
+                fault_injection.planned.append((fault.point, strike))
     if job.prepare is not None:
         job.prepare(Path(folder))
     process = os.getpid()
@@ -160,6 +163,8 @@ def _strike(fault: Fault, rank: int, struck: Path) -> None:
         return
     if fault.kind == "kill_at":
         os.kill(os.getpid(), signal.SIGKILL)
+    elif fault.kind == "fail_at":
+        raise CollectiveError(f"the test fails this collective: {fault}")
     elif fault.kind == "cut_at":
         cut_connections(os.environ["COXLESS_STORE"])
     else:

@@ -12,11 +12,12 @@ from typing import Any, NamedTuple
 
 import torch
 
+from coxless.errors import CollectiveError
 from coxless.runtime import fault_injection
 from coxless.runtime.crew import Crew
 from coxless_traces.testkit.differential.points import Point, parse
 
-KINDS = ("kill", "error", "sigterm", "kill_all")
+KINDS = ("kill", "error", "sigterm", "kill_all", "fail")
 
 
 class InjectedError(RuntimeError):
@@ -31,6 +32,11 @@ class Trial(NamedTuple):
 
     def __str__(self) -> str:
         return f"{self.kind} at {self.point}"
+
+    @property
+    def is_possible(self) -> bool:
+        """An exception needs a line, and a failure a collective."""
+        return {"error": self.point.line is not None, "fail": self.point.is_collective}.get(self.kind, True)
 
 
 def passed(folder: Path, rank: int) -> list[Point]:
@@ -64,7 +70,7 @@ def prepare(file: str, trial: Trial | None, folder: Path) -> None:
         _watch_library(note)
         _watch_lines(file, note)
     elif trial.point.rank == rank and trial.point.line is None:
-        fault_injection.planned.append((f"{trial.point.site}@{trial.point.number}", partial(_strike, trial, folder)))
+        fault_injection.planned.append((trial.point.in_rank, partial(_strike, trial, folder)))
     elif trial.point.rank == rank:
         _watch_lines(file, lambda *at: _strike(trial, folder) if Point(rank, *at) == trial.point else None)
 
@@ -82,6 +88,8 @@ def _strike(trial: Trial, folder: Path) -> None:
     (folder / "struck").touch()
     if trial.kind == "error":
         raise InjectedError(f"the test raises this at {trial.point}")
+    if trial.kind == "fail":
+        raise CollectiveError(f"the test fails {trial.point}")
     # For "kill_all" it stands still until the test has killed them all.
     os.kill(os.getpid(), {"kill": signal.SIGKILL, "sigterm": signal.SIGTERM, "kill_all": signal.SIGSTOP}[trial.kind])
 
@@ -107,18 +115,22 @@ def _watch_lines(file: str, at: Callable[[str, int], None]) -> None:
 
 
 def _watch_library(at: Callable[[str, int], None]) -> None:
-    """Call `at` at each step of the protocol and each event of `DataParallel`, with its iteration."""
+    """Call `at` at each step of the protocol and each event, with its iteration, and at each collective."""
+    collectives: Counter[str] = Counter()
 
     def step(state: Any, operation: Any, reply: object) -> None:
         if operation.step in fault_injection.STEPS:
             at(operation.step, max(0, state.record.iteration))
 
-    def event(name: str, iteration: Any, details: object) -> None:
+    def event(name: str, iteration: Any, details: Any) -> None:
         if name in fault_injection.EVENTS:
             at(name, iteration.number)
+        elif name == fault_injection.COLLECTIVE:
+            collectives[details[0]] += 1
+            at(f"{name}.{details[0]}", collectives[details[0]])
 
     _add_observer("observers_of_crew", step)
-    _add_observer("observers_of_training", event)
+    fault_injection.watching.append(event)
 
 
 def _add_observer(function: str, observer: Callable[..., None]) -> None:

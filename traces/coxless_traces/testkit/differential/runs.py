@@ -43,6 +43,7 @@ def run_differential(
     rtol: float = 0.0,
     atol: float = 0.0,
     allow_failure: bool = False,
+    preload: Sequence[str] = (),
     timeout: timedelta = TIMEOUT,
 ) -> Compared:
     """Test that a job with a fault leaves what it leaves without: the same files and the same results on each rank.
@@ -57,7 +58,7 @@ def run_differential(
             middle, and the last. A number: so many of these, spread over the lines. "all": every time. Or a list of
             names, as a failure prints them.
         kinds: The faults, of which each is tried at each point: "kill", "sigterm", "error" (an exception; at lines
-            only), and "kill_all" (the job needs a checkpoint).
+            only), "fail" (at the collectives of an elastic function only), and "kill_all" (the job needs a checkpoint).
         shard: `(i, n)` makes only the i-th of n parts of the runs, from 0.
         seed: Of the choice of points.
         ignore: Glob patterns of files and folders that are not compared.
@@ -66,6 +67,7 @@ def run_differential(
         rtol: The relative tolerance for floating-point numbers in results and in files of `torch.save`.
         atol: The absolute one. If both are 0, they are compared bit for bit.
         allow_failure: Whether a run with a fault may end with an exit code other than 0.
+        preload: Modules that are imported once, as for `run_crew`.
         timeout: For each run.
 
     Raises:
@@ -82,14 +84,17 @@ def run_differential(
     job, file = _job(what)
     given = named(points, ranks, file.name)
     with tempfile.TemporaryDirectory(prefix="coxless-differential-") as folder:
-        runner = _Runner(processes, ranks, job, file, Path(folder), min_ranks or ranks, timeout, comparison)
+        runner = _Runner(
+            processes.preloading(preload), ranks, job, file, Path(folder), min_ranks or ranks, timeout, comparison
+        )
         usual = runner.undisturbed()
-        passed = [point for point in usual.passed if point.line or kinds != ["error"]]
+        passed = [point for point in usual.passed if any(Trial(point, kind).is_possible for kind in kinds)]
         trials = _trials(given or chosen(passed, points, seed), kinds, file)[shard[0] :: shard[1]]
         findings, compared = _try(runner, trials, usual, allow_failure=allow_failure)
     if findings:
         options: dict[str, object] = {"ignore": ignore, "logs": logs, "min_ranks": min_ranks, "rtol": rtol}
-        options |= {"atol": atol, "allow_failure": allow_failure, "timeout": timeout != TIMEOUT and timeout}
+        options |= {"atol": atol, "allow_failure": allow_failure, "preload": preload}
+        options |= {"timeout": timeout != TIMEOUT and timeout}
         others = "".join(f", {name}={value!r}" for name, value in options.items() if value)
         raise CrewFailed(report(findings, len(trials), file, f"{ranks}, {_as_argument(what, job)}", others))
     if compared.missed:
@@ -145,9 +150,10 @@ def _trials(points: Sequence[Point], kinds: Sequence[str], file: Path) -> list[T
     if not points:
         raise ValueError(f"{file.name} has no points: they begin where it joins a crew")
     # By kind first: otherwise each of n shards would get only one of n kinds.
-    trials = [Trial(point, kind) for kind in kinds for point in points if point.line or kind != "error"]
+    trials = [trial for kind in kinds for point in points if (trial := Trial(point, kind)).is_possible]
     if not trials:
-        raise ValueError(f"the fault 'error' strikes only at lines, and {points[0]} is none")
+        where = "lines" if kinds[0] == "error" else "collectives"
+        raise ValueError(f"the fault {kinds[0]!r} strikes only at {where}, and {points[0]} is none")
     return trials
 
 
