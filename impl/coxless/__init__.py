@@ -7,8 +7,8 @@ There is no coordinator, and the job survives crashes.
             ...
             crew.vote(ok)
 
-Everything that a user needs is here; `coxless.training` adds what data-parallel training needs. The folders build on
-each other: `protocol` decides, `stores` connects, `runtime` runs both under a training loop, and `launcher` and
+`elastic` and `track` are for a script that exists, `coxless.training.DataParallel` is for a new loop. The folders build
+on each other: `protocol` decides, `stores` connects, `runtime` runs both under a training loop, and `launcher` and
 `training` use `runtime`. Start reading with `runtime/crew/`. docs/explanation/protocol.md describes the protocol.
 """
 
@@ -35,6 +35,8 @@ if TYPE_CHECKING:
     from coxless.runtime.crew import Crew, join, join_from_env
     from coxless.runtime.iteration import Iteration
     from coxless.stores.connect import connect
+    from coxless.training.elastic.decorator import elastic
+    from coxless.training.elastic.tracked import track
 
 __all__ = [
     "CorruptStoreError",
@@ -49,8 +51,10 @@ __all__ = [
     "SupersededError",
     "UnfitStoreError",
     "connect",
+    "elastic",
     "join",
     "join_from_env",
+    "track",
 ]
 
 # Imported at first use, so that the command line can print its help without importing torch.
@@ -61,6 +65,8 @@ _HOME = {
     "Iteration": "runtime.iteration",
     "Member": "protocol.values",
     "connect": "stores.connect",
+    "elastic": "training.elastic.decorator",
+    "track": "training.elastic.tracked",
 }
 
 

@@ -158,3 +158,13 @@ class Step:
 
 Observer = Callable[[str, IterationLike, Mapping[str, object]], None]
 """Called with the name of an event, the iteration, and details."""
+
+
+def all_observers(*observers: Observer) -> Observer:
+    """One observer that tells each of these in turn."""
+
+    def observer(name: str, iteration: IterationLike, details: Mapping[str, object]) -> None:
+        for each in observers:
+            each(name, iteration, details)
+
+    return observer

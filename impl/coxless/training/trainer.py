@@ -40,7 +40,7 @@ from coxless.training.restart.saver import Saver
 from coxless.training.state.several import Optimizers, Scaler, Schedulers, optimizers_of, schedulers_of
 from coxless.training.state.training_state import Stateful, TrainingState
 from coxless.training.state.values import Values
-from coxless.training.step import Observer, Step
+from coxless.training.step import Observer, Step, all_observers
 
 __all__ = ["CrewLike", "DataParallel", "IterationLike", "Observer", "Step", "TrainingFinishedError"]
 
@@ -183,7 +183,9 @@ class DataParallel:
             Policy(max_attempts, compare_every, until, on_error, check_finite, seed_generators),
             Storage(self._state, saver, crew),
             OwnSteps(optimizers, schedulers, scaler),
-            _all(RecoveryTimes(), recorded, *([] if observer is None else [observer]), *observers_of_training()),
+            all_observers(
+                RecoveryTimes(), recorded, *([] if observer is None else [observer]), *observers_of_training()
+            ),
             recorded,
         )
 
@@ -378,14 +380,6 @@ class DataParallel:
         From a checkpoint: before `steps`; the crew starts from the furthest one that a rank brings.
         """
         self._driver.load(state, holds=self._driver.machine.holds)
-
-
-def _all(*observers: Observer) -> Observer:
-    def observer(name: str, iteration: IterationLike, details: Mapping[str, object]) -> None:
-        for each in observers:
-            each(name, iteration, details)
-
-    return observer
 
 
 if not TYPE_CHECKING:  # a type checker would accept every name

@@ -43,6 +43,7 @@ from coxless.training.state.rollback import StepSnapshot
 from coxless.training.state.training_state import TrainingState
 from coxless.training.state.values import Values
 from coxless.training.step import Observer
+from coxless.training.update import Update
 
 logger = logging.getLogger(__name__)
 
@@ -96,8 +97,9 @@ class Context(ABC):
         if isinstance(crew, Crew):
             gloo, seconds = transport.backend == "gloo", transport.timeout.total_seconds()
             self.health = Monitor(crew, gloo=gloo, timeout=seconds, max_attempts=policy.max_attempts)
-        watch = self.termination.or_trouble((self.health or crew).trouble)
-        self.participants = Participants(crew, state, transport, observer, watch)
+        self.watch = self.termination.or_trouble((self.health or crew).trouble)
+        """Says why a collective cannot complete, or None."""
+        self.participants = Participants(crew, state, transport, observer, self.watch)
         self.snapshot = StepSnapshot(state)
         self.journal = Journal()
         self.attempt: Attempt | None = None
@@ -165,6 +167,11 @@ class Context(ABC):
         """The outcome of the last rendezvous."""
         assert self.machine.plan is not None
         return self.machine.plan
+
+    @property
+    def update(self) -> Update | None:
+        """What the latest attempt has come to."""
+        return None if self.attempt is None else self.attempt.update
 
     @property
     def average_needs(self) -> Need | None:

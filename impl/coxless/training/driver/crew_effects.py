@@ -64,8 +64,8 @@ def _advance(rank: Context) -> IterationLike:
     now, saver = rank.machine, rank.storage.saver
     with rank.termination:
         if now.ballot is Ballot.UPDATE and saver is not None:
-            assert rank.attempt is not None and rank.attempt.update is not None
-            saver.keep_up(rank.state.position + rank.attempt.update.positions)
+            assert rank.update is not None
+            saver.keep_up(rank.state.position + rank.update.positions)
         if now.stopped and now.gap and hasattr(rank.crew, "expect_no_update"):
             rank.crew.expect_no_update()
         yes = now.ballot in (Ballot.UPDATE, Ballot.WORK)

@@ -6,6 +6,7 @@ import logging
 import os
 import time
 from collections.abc import Callable, Generator
+from functools import cached_property
 from typing import Any
 
 from coxless.errors import (
@@ -60,6 +61,11 @@ class Driver(Context):
 
     _loop: object = None  # the one that the script is in
 
+    @cached_property
+    def effects(self) -> dict[Phase, Callable[[Context], Event]]:
+        """What the driver does in each phase. In any other, the front end gets control."""
+        return dict(_EFFECTS)
+
     def turns(self, total: int, token: object) -> Generator[Step | None, None, None]:
         """Yields each attempt of a loop, and None after each decision on one. token: for `leave`."""
         self._begin_call()
@@ -107,10 +113,10 @@ class Driver(Context):
         self._loop = None
         self.own_steps.release()
         if self.machine.phase in (Phase.COMPUTE, Phase.SETTLED):
-            assert self.attempt is not None
             if by_error and not self.broke:
                 self._note_half_an_update()
-            self._run(machine.Left(by_error and not self.broke, self.attempt.collectives))
+            reach = 0 if self.attempt is None else self.attempt.collectives
+            self._run(machine.Left(by_error and not self.broke, reach))
         elif self.machine.phase in _EFFECTS:
             self._run(machine.Raised())
         self.broke = False
@@ -162,6 +168,14 @@ class Driver(Context):
                 self.health.close()
             self.participants.part(self.crew.iteration, flush=FLUSH if error is None else INTERRUPTED_FLUSH)
 
+    def waiting(self) -> Waiting:
+        """Where this rank waits for one that is being restarted."""
+        if not (self.rejoin_timeout and hasattr(self.crew, "await_return")):
+            return Waiting.NEVER
+        if variable(REJOIN_TIMEOUT, os.environ) is None:  # nobody has promised a restart
+            return Waiting.IN_COLLECTIVES
+        return Waiting.ALWAYS if self.policy.keeps_ranks else Waiting.BETWEEN_CALLS
+
     def _begin_call(self) -> None:
         self.settle(by_error=True)  # a loop that is still open has given up its attempt
         if self._advanced_outside():
@@ -170,11 +184,7 @@ class Driver(Context):
             return
         crew: Any = self.crew
         rank = crew.rank if crew.iteration is None else crew.iteration.participants[crew.iteration.index].rank
-        waiting = Waiting.ALWAYS if self.policy.keeps_ranks else Waiting.BETWEEN_CALLS
-        if not (self.rejoin_timeout and hasattr(crew, "await_return")):
-            waiting = Waiting.NEVER
-        elif variable(REJOIN_TIMEOUT, os.environ) is None:  # nobody has promised a restart
-            waiting = Waiting.IN_COLLECTIVES
+        waiting = self.waiting()
         self.machine = self.machine._replace(rank=rank, waiting=waiting)
         if hasattr(crew, "member"):  # a rank of a crew of hosts is none, and has no rank file with these decisions
             self.recorded_events = RecordedEvents(self, self.recorded_steps)
@@ -203,7 +213,7 @@ class Driver(Context):
         self.feed(event)
         if isinstance(event, machine.Called) and event.kind is Kind.LOOP:
             self.termination.watch()
-        while effect := _EFFECTS.get(self.machine.phase):
+        while effect := self.effects.get(self.machine.phase):
             try:
                 try:
                     self.feed(effect(self))

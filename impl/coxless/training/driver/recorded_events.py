@@ -11,7 +11,6 @@ from functools import partial
 from typing import Protocol
 
 from coxless.runtime.recording import Recorder
-from coxless.training.driver.attempt import Attempt
 from coxless.training.group.crew_interface import CrewLike
 from coxless.training.machine import text
 from coxless.training.machine.state import Decided, Event, Loaded, Phase, Reduced, State
@@ -19,6 +18,7 @@ from coxless.training.recorded_steps import RecordedSteps
 from coxless.training.state.rollback import StepSnapshot
 from coxless.training.state.several import optimizers_of
 from coxless.training.state.training_state import TrainingState
+from coxless.training.update import Update
 
 _BEFORE_AN_UPDATE = {Phase.SETTLED, Phase.BEGIN, Phase.COMPUTE, Phase.REDUCE, Phase.VOTE, Phase.APPLY}
 """The line goes on in these phases. Any other writes it, so no rank gets a state whose update is not in the file."""
@@ -30,8 +30,11 @@ class Observed(Protocol):
     crew: CrewLike
     state: TrainingState
     snapshot: StepSnapshot
-    attempt: Attempt | None
     machine: State
+
+    @property
+    def update(self) -> Update | None:
+        """What the latest attempt has come to."""
 
 
 class _StepCounts:
@@ -123,5 +126,5 @@ class RecordedEvents:
         if isinstance(event, Decided) and rank.crew.iteration.epoch != self._epoch:
             self._epoch = rank.crew.iteration.epoch
             entries.append(f"epoch {self._epoch}")
-        if isinstance(event, Reduced) and rank.attempt is not None and (update := rank.attempt.update) is not None:
+        if isinstance(event, Reduced) and (update := rank.update) is not None:
             entries.append(f"{'update' if update.total > 0 else 'void'} {int(update.positions)}")

@@ -26,7 +26,7 @@ class Values:
         if type(value).__module__ == "numpy" and hasattr(value, "item") and value.ndim == 0:
             value = value.item()
         try:
-            _check_types(value)
+            check_types(value)
             pack(value)
         except TypeError as error:
             raise TypeError(f"the value {name!r} cannot be kept: {error}") from None
@@ -60,10 +60,10 @@ def _copied(value: Any) -> Any:
     return unpack(shape, [tensor.clone() for tensor in tensors])
 
 
-def _check_types(value: Any) -> None:
+def check_types(value: Any) -> None:
     """Refuse a container that would arrive as a plain one, such as a defaultdict or a named tuple."""
     if isinstance(value, Mapping | list | tuple):
         if type(value) not in (dict, OrderedDict, Counter, list, tuple):
             raise TypeError(f"a {type(value).__name__} would arrive as a plain dict, list or tuple: use one of those")
         for each in value.values() if isinstance(value, Mapping) else value:
-            _check_types(each)
+            check_types(each)

@@ -1,0 +1,131 @@
+"""`coxless.elastic`."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import os
+from collections.abc import Callable
+from dataclasses import fields
+from datetime import timedelta
+from typing import Any, ParamSpec, TypeVar, overload
+
+from coxless.errors import CoxlessError
+from coxless.training.elastic import entry, joining
+from coxless.training.elastic.driver.driver import ElasticDriver
+from coxless.training.elastic.options import Options
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+
+@overload
+def elastic(function: Callable[P, R], /) -> Callable[P, R]: ...
+@overload
+def elastic(
+    *,
+    wait: timedelta | None = ...,
+    timeout: timedelta = ...,
+    max_attempts: int = ...,
+    checkpoint: str | os.PathLike[str] | None = ...,
+    every: int = ...,
+    keep: int = ...,
+    compare_every: int = ...,
+) -> Callable[[Callable[P, R]], Callable[P, R]]: ...
+def elastic(
+    function: Callable[..., Any] | None = None,
+    /,
+    *,
+    wait: timedelta | None = None,
+    timeout: timedelta = Options.timeout,
+    max_attempts: int = Options.max_attempts,
+    checkpoint: str | os.PathLike[str] | None = None,
+    every: int = Options.every,
+    keep: int = Options.keep,
+    compare_every: int = Options.compare_every,
+) -> Any:
+    """Makes a training function survive the loss of ranks.
+
+    Inside of it, `torch.distributed` is torch's own. When a rank dies, hangs or returns, all ranks leave the function
+    and call it again with the same arguments. It resumes in memory at its last savepoint: name the state with
+    `coxless.track`, or use a Trainer of `coxless.integrations`. The call returns once the function has returned on all
+    ranks. Without a launcher it runs in one process.
+
+    Args:
+        function: It makes its own process group, and does all that has to be done, the final save included.
+        wait: How long the others wait for a rank that is being restarted, before they go on without it. With zero they
+            go on at once. None: `coxless run --rejoin-timeout`, 60 s by default.
+        timeout: How long a rank may keep the others waiting. `coxless run --collective-timeout` wins over it.
+        max_attempts: After so many failures at one savepoint with the same ranks, the job ends. The rank whose script
+            has raised an error gets that error, and the others get AttemptsFailedError.
+        checkpoint: A folder, for the case that all ranks die at once. `coxless run --checkpoint` wins over it.
+        every: After the death of all ranks, at most so many savepoints are lost.
+        keep: The number of checkpoints that stay.
+        compare_every: After so many savepoints the ranks compare their weights, and raise DivergedError if they differ.
+
+    Raises:
+        TypeError: An argument has a wrong type, or the function is a generator or a coroutine.
+        ValueError: A number is out of range.
+    """
+    options = Options(wait, timeout, max_attempts, checkpoint, every, keep, compare_every)
+
+    def decorate(function: Callable[P, R]) -> Callable[P, R]:
+        lazy = (inspect.isgeneratorfunction, inspect.iscoroutinefunction, inspect.isasyncgenfunction)
+        if not callable(function) or any(test(function) for test in lazy):
+            raise TypeError(
+                f"coxless.elastic is given {function!r}: put it on a function that trains when it is called, and give "
+                "its options by name"
+            )
+        name = f"{getattr(function, '__name__', 'the elastic function')}()"
+
+        @functools.wraps(function)
+        def call(*arguments: P.args, **named: P.kwargs) -> R:
+            exits: list[SystemExit] = []
+
+            def enter() -> R | None:
+                exits.clear()
+                try:
+                    return function(*arguments, **named)
+                except SystemExit as ending:
+                    if ending.code not in (0, None):
+                        raise
+                    exits.append(SystemExit(ending.code))  # the function has ended well, and has to do so on all ranks
+                    return None
+
+            result: R = _call(enter, name, options)
+            if exits:
+                raise exits[0]
+            return result
+
+        return call
+
+    return decorate if function is None else decorate(function)
+
+
+_joined: list[ElasticDriver] = []
+"""A launched process is one member of the crew, through all its calls."""
+
+
+def _call(function: Callable[[], Any], name: str, options: Options) -> Any:
+    if entry.is_inside():
+        raise RuntimeError(f"{name} is called inside of another elastic function: decorate only the outer one")
+    if not joining.is_launched():
+        with joining.alone(options) as driver:
+            return driver.call(function, name)
+    if not _joined:
+        _joined.append(joining.make_driver(options))
+    driver = _joined[0]
+    if driver.machine.interrupted or driver.machine.kind is not None:
+        raise CoxlessError(f"{name} is called after an error has ended an elastic function: start this rank again")
+    for field in fields(options):
+        if (own := getattr(options, field.name)) != (first := getattr(driver.options, field.name)):
+            raise ValueError(
+                f"{name} has {field.name}={own!r}, and an earlier elastic function had {first!r}: give all of them "
+                "the same options"
+            )
+    try:
+        return driver.call(function, name)
+    except BaseException as error:
+        crew: Any = driver.crew
+        crew.__exit__(type(error), error, error.__traceback__)  # the script may catch it, and the others must not wait
+        raise

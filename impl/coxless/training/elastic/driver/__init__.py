@@ -1,0 +1,7 @@
+"""Runs the training machine around an elastic function.
+
+driver.py     calls the function, and reports its savepoints and its end to the machine
+committed.py  the last committed savepoint, in the place of the machine's replica
+exchange.py   the all-gather of the ranks' private state
+results.py    what a rank that comes back learns of a call that has ended
+"""

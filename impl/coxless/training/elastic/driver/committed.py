@@ -1,0 +1,132 @@
+"""The last committed savepoint of an elastic function. To the training machine it is the replica."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.utils._pytree import tree_leaves
+
+from coxless.training.elastic.driver.exchange import Parts, decoded, encoded
+from coxless.training.elastic.entry import Resumed, Savepoint
+from coxless.training.group.agreement import weights_digest
+from coxless.training.state.several import Optimizers
+from coxless.training.state.structure import Structure
+from coxless.training.state.training_state import TrainingState
+from coxless.training.state.transfer import pack, unpack
+
+PRIVATE, RARE, BUCKETS = "private", "rare", "buckets"
+"""The parts of what a rank sends with its vote."""
+_STRUCTURE = Structure({"the training": "coxless.elastic"}, {}, {})
+"""A rank that joins has built nothing yet. Whether the state fits shows when the function loads it."""
+_AT_THE_TOP = ("model", "optimizer")
+"""A checkpoint has these parts where one of `DataParallel` has them."""
+
+
+class Detached(NamedTuple):
+    """A savepoint that refers to no object of the script."""
+
+    shared: dict[str, Any]
+
+    def state_dict(self) -> dict[str, Any]:
+        """See `Savepoint`."""
+        return self.shared
+
+
+class CommittedState(TrainingState):
+    """What all replicas share, and the private state of each rank of the default group."""
+
+    def __init__(self) -> None:
+        super().__init__(nn.Module(), Optimizers([]), None)
+        self.savepoint: Savepoint | None = None
+        """None until the present call has committed one."""
+        self.slots: list[Parts] = []
+        """By rank of the default group. Those beyond `size` rest until the missing ranks are back."""
+        self.size = 0
+
+    def commit(self, savepoint: Savepoint | None, sent: list[Parts]) -> None:
+        """Move on to the next savepoint. sent: with each rank's vote, less the parts that have not changed."""
+        self.slots += [{} for _ in sent[len(self.slots) :]]
+        self.slots[: len(sent)] = [before | parts for before, parts in zip(self.slots, sent, strict=False)]
+        self.savepoint, self.size = savepoint, len(sent)
+        self.position += 1
+
+    def detach(self) -> None:
+        """Copy the savepoint: the function's set-up may write into a model that outlives an entry.
+
+        Raises:
+            TornSavepointError: The script has overwritten it.
+        """
+        savepoint, self.savepoint = self.savepoint, None
+        if savepoint is not None and not isinstance(savepoint, Detached):
+            shape, tensors = pack(savepoint.state_dict())
+            savepoint = Detached(unpack(shape, _cloned(tensors)))
+        self.savepoint = savepoint
+
+    def forget(self) -> None:
+        """A call has ended, and the next one begins with nothing."""
+        self.savepoint, self.slots, self.size = None, [], 0
+
+    def resumed(self, slot: int) -> Resumed | None:
+        """Where the rank with this number in the default group resumes."""
+        if self.savepoint is None:
+            return None
+        parts = self.slots[slot] if slot < len(self.slots) else {}
+        private = decoded(parts[PRIVATE]) if PRIVATE in parts else None
+        if isinstance(private, dict) and RARE in private:
+            private[RARE] = decoded(parts[RARE])
+        # Its containers are the script's to take apart.
+        return Resumed(unpack(*pack(self.savepoint.state_dict())), private, self.size)
+
+    def buckets(self) -> Any:
+        """What `ddp_buckets.Buckets` has kept on rank 0."""
+        return decoded(self.slots[0][BUCKETS]) if self.slots and BUCKETS in self.slots[0] else None
+
+    def state_dict(self) -> dict[str, Any]:
+        """What a checkpoint holds, and a rank that joins receives."""
+        if self.savepoint is None:
+            return {"position": self.position, "model": {}}
+        shared = self.savepoint.state_dict()
+        return {
+            "position": self.position,
+            "model": {},
+            **{name: shared[name] for name in _AT_THE_TOP if name in shared},
+            "shared": {name: None if name in _AT_THE_TOP else each for name, each in shared.items()},
+            "size": self.size,
+            "ranks": [{name: decoded(part) for name, part in parts.items()} for parts in self.slots],
+        }
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Take over what `state_dict` has returned, without a copy."""
+        self.forget()
+        self.position = int(state["position"])
+        if "shared" in state:
+            shared = {name: state[name] if name in _AT_THE_TOP else each for name, each in state["shared"].items()}
+            self.savepoint, self.size = Detached(shared), state["size"]
+            self.slots = [{name: encoded(part) for name, part in parts.items()} for parts in state["ranks"]]
+
+    def weights_digest(self) -> int:
+        """64 bits of the parameters."""
+        model = {} if self.savepoint is None else self.savepoint.state_dict().get("model", {})
+        return weights_digest([each for each in tree_leaves(model) if isinstance(each, Tensor)])
+
+    def structure(self) -> Structure:
+        """The same for all elastic functions."""
+        return _STRUCTURE
+
+    def fingerprints(self) -> tuple[int, int]:
+        """The same for all elastic functions."""
+        return _STRUCTURE.digests()
+
+
+def _cloned(tensors: list[Tensor]) -> list[Tensor]:
+    """Tied weights stay one tensor."""
+    clones: dict[object, Tensor] = {}
+    keys = [(each.device, each.data_ptr(), each.dtype, each.shape, each.stride()) for each in tensors]
+    with torch.inference_mode(False):
+        for key, each in zip(keys, tensors, strict=True):
+            if key not in clones:
+                clones[key] = each.clone()
+    return [clones[key] for key in keys]
