@@ -29,6 +29,11 @@ MOVED_MODULES: Mapping[str, tuple[str, ...]] = {
     "coxless.output": ("coxless.launcher.output",),
     "coxless.records": ("coxless.protocol.values",),
     "coxless.server": ("coxless.stores.server",),
+    "coxless.status": ("coxless.launcher.status",),
+    **{
+        f"coxless.status.{name}": (f"coxless.launcher.status.{name}",)
+        for name in ("command", "diagnosis", "look", "observation", "report", "screen", "source")
+    },
     "coxless.store": ("coxless.stores.connect",),
     "coxless.stores.local_etcd": ("coxless_traces.testkit.local_etcd",),
     "coxless.supervisor": (_SUPERVISOR,),
@@ -99,7 +104,10 @@ class _MovedModuleImporter:
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         """Return the spec of a moved module, or None for any other."""
-        return ModuleSpec(name, self) if name in MOVED_MODULES else None  # type: ignore[arg-type]
+        if name not in MOVED_MODULES:
+            return None
+        is_package = any(each.startswith(f"{name}.") for each in MOVED_MODULES)
+        return ModuleSpec(name, self, is_package=is_package)  # type: ignore[arg-type]
 
     def create_module(self, spec: ModuleSpec) -> None:
         """Ask for an ordinary, empty module."""

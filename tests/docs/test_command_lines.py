@@ -40,7 +40,7 @@ WORK = {
     "run": ["coxless.launcher.supervisor.Supervisor.run", MEET, "coxless.metrics.serving.served_run"],
     "doctor": ["coxless.cli.doctor.examination.Examination", MEET],
     "serve": ["coxless.stores.server.serve"],
-    "status": ["coxless.status.command.status"],
+    "status": ["coxless.launcher.status.command.status"],
     "check": ["coxless_model.cli.commands.explore", "coxless_model.cli.commands.simulate"],
     "mutants": ["coxless_model.cli.commands.check_mutant"],
     "trace": ["coxless_model.runs.corpus.entries", "coxless_model.cli.commands.named_traces"],

@@ -57,8 +57,8 @@ def status(address: str, watch: bool, as_json: bool) -> None:
     store cannot be reached, or if no crew has used it.
     """
     from coxless import errors
+    from coxless.launcher.status import command
     from coxless.protocol.text import printable
-    from coxless.status import command
 
     try:
         sys.exit(command.status(address, watch=watch, as_json=as_json))

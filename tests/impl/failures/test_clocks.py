@@ -26,8 +26,8 @@ ALLOWED = {
     ("training/restart/checkpoints.py", "write"): "whether a file is another one than at the last look",
     ("training/restart/checkpoints.py", "_non_finite_at"): "the same",
     ("launcher/supervisor.py", "_clean_up"): "which rescued state is the newest, for a hint",
-    ("status/report.py", "_process"): "`coxless status` passes the label on",
-    ("status/screen.py", "_heartbeat"): "`coxless status` shows how old the label is",
+    ("launcher/status/report.py", "_process"): "`coxless status` passes the label on",
+    ("launcher/status/screen.py", "_heartbeat"): "`coxless status` shows how old the label is",
 }
 OF_DAY = {
     *(

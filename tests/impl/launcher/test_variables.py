@@ -11,12 +11,12 @@ from click.testing import CliRunner
 
 import coxless
 from coxless.cli import main
+from coxless.launcher.status.source import Reading, Source
 from coxless.launcher.supervisor import Supervisor
 from coxless.protocol.variables import path_variable, set_default, size_variable, variable
 from coxless.runtime.config import Settings, World, world_from
 from coxless.runtime.recording import recorder_from_env
 from coxless.runtime.run_identity import Wanted, wanted_run
-from coxless.status.source import Reading, Source
 from coxless.stores.connect import store_from_env
 
 LIBRARY = Path(coxless.__file__).parent

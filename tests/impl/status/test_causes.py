@@ -6,10 +6,10 @@ from typing import Any
 import pytest
 from rich.console import Console
 
+from coxless.launcher.status.report import Report
+from coxless.launcher.status.screen import screen_of
 from coxless.protocol.notes import CUT_OFF, HUNG, Eviction, HealthReport, ProcessNote
 from coxless.protocol.values import Record, encode_members, epoch_of
-from coxless.status.report import Report
-from coxless.status.screen import screen_of
 from coxless.stores.etcd.space import FULL
 from tests.impl.status.test_diagnosis import MEMBERS, look, note, report, stuck
 

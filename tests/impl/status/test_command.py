@@ -12,9 +12,9 @@ from click.testing import CliRunner, Result
 
 import coxless
 from coxless.cli import main
+from coxless.launcher.status import command, source
 from coxless.protocol import keys
 from coxless.protocol.notes import parse_note
-from coxless.status import command, source
 from tests.impl.crews import crew_of, in_threads, inside
 
 

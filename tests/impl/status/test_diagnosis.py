@@ -5,13 +5,13 @@ from typing import Any
 import pytest
 from rich.console import Console
 
+from coxless.launcher.status.diagnosis import report_on
+from coxless.launcher.status.look import Look
+from coxless.launcher.status.observation import Observation, observe
+from coxless.launcher.status.report import Report, Slowest
+from coxless.launcher.status.screen import screen_of
 from coxless.protocol.notes import ProcessNote, encode_note, parse_note
 from coxless.protocol.values import Beat, Flag, Listed, Member, Record, Signature, encode_members, epoch_of
-from coxless.status.diagnosis import report_on
-from coxless.status.look import Look
-from coxless.status.observation import Observation, observe
-from coxless.status.report import Report, Slowest
-from coxless.status.screen import screen_of
 
 MEMBERS = tuple(Listed(Member(rank, 1, "ab"), holds=True) for rank in range(3))
 EPOCH = epoch_of(1, encode_members(MEMBERS))

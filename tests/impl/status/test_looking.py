@@ -12,12 +12,12 @@ from torch.distributed import PrefixStore
 
 import coxless
 from coxless.errors import CorruptStoreError, StoreUnreachableError
+from coxless.launcher.status import source as source_module
+from coxless.launcher.status.diagnosis import report_on
+from coxless.launcher.status.look import Look, look_at
+from coxless.launcher.status.observation import observe
+from coxless.launcher.status.source import Source
 from coxless.protocol import keys
-from coxless.status import source as source_module
-from coxless.status.diagnosis import report_on
-from coxless.status.look import Look, look_at
-from coxless.status.observation import observe
-from coxless.status.source import Source
 from coxless.stores.etcd.kind import EtcdStoreKind
 from coxless.stores.server import StoreServer, start_server
 from coxless_traces.testkit.proxy import Proxy

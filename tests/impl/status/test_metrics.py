@@ -21,15 +21,15 @@ from torch.distributed import HashStore
 import coxless
 from coxless.errors import AddressError, CoxlessError
 from coxless.events import EVENTS, happened
+from coxless.launcher.status.diagnosis import report_on
+from coxless.launcher.status.look import look_at
+from coxless.launcher.status.observation import observe
+from coxless.launcher.status.source import Source
 from coxless.metrics import serving, sharing
 from coxless.metrics.catalogue import METRICS, PHASES, RECOVERY, UPDATES, Key, additions
 from coxless.metrics.counts import COUNTS, Counts
 from coxless.metrics.pace import Pace, Step
 from coxless.metrics.sharing import FOLDER, Collected
-from coxless.status.diagnosis import report_on
-from coxless.status.look import look_at
-from coxless.status.observation import observe
-from coxless.status.source import Source
 from tests.impl.crews import crew_of, in_threads
 
 parser = pytest.importorskip("prometheus_client.parser", reason="prometheus-client is not installed")

@@ -15,10 +15,10 @@ from rich.console import Console
 import coxless
 from coxless.errors import AttemptsFailedError
 from coxless.launcher.events import Event, Kind
+from coxless.launcher.status import command
+from coxless.launcher.status.screen import screen_of
 from coxless.protocol.notes import RAISED
 from coxless.protocol.text import decode_text, encode_text, printable
-from coxless.status import command
-from coxless.status.screen import screen_of
 from coxless.training import DataParallel
 from tests.impl.status.test_command import status
 from tests.impl.status.test_diagnosis import note, stuck

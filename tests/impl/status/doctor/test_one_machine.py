@@ -13,8 +13,8 @@ from coxless.cli import main
 from coxless.cli.doctor import board, examination, folder
 from coxless.cli.doctor.examination import Examination, Job
 from coxless.cli.doctor.findings import Finding
-from coxless.status.look import look_at
-from coxless.status.source import Source
+from coxless.launcher.status.look import look_at
+from coxless.launcher.status.source import Source
 from coxless.stores.etcd.space import FULL
 from coxless_traces.testkit.gpu.device import NAME
 from coxless_traces.testkit.local_etcd import LocalEtcd

@@ -10,5 +10,5 @@
     screen.py        the report as text
     command.py       `coxless status` itself
 
-Start with `report.py`. May import everything in the library but `coxless.launcher` and `coxless.training`.
+Start with `report.py`. It imports nothing else of the launcher.
 """

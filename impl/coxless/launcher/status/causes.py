@@ -6,12 +6,12 @@ The ranks never take a report back. So each one counts only while the rank has n
 from collections import Counter
 from collections.abc import Iterator, Mapping
 
+from coxless.launcher.status.look import Look
+from coxless.launcher.status.report import Cause, Process
+from coxless.launcher.status.words import listed, ranks_named
 from coxless.protocol.notes import CUT_OFF, HUNG, HealthReport
 from coxless.protocol.values import parse_member
 from coxless.runtime.peers.culprits import cut_links, unreached
-from coxless.status.look import Look
-from coxless.status.report import Cause, Process
-from coxless.status.words import listed, ranks_named
 from coxless.stores.address import is_loopback
 
 _INTERFACE = "GLOO_SOCKET_IFNAME"

@@ -7,6 +7,7 @@ from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from coxless.errors import CoxlessError
+from coxless.launcher.status.source import Reading
 from coxless.protocol import keys
 from coxless.protocol.notes import (
     FINISHED,
@@ -33,7 +34,6 @@ from coxless.protocol.values import (
 )
 from coxless.runtime.housekeeping import replaced_of
 from coxless.runtime.run_identity import parse_run, prefix_of
-from coxless.status.source import Reading
 
 Read = Callable[[Iterable[str]], dict[str, str]]
 """Returns the values of those keys of the run that are there."""

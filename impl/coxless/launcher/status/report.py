@@ -3,9 +3,9 @@
 from dataclasses import dataclass
 from typing import Literal
 
+from coxless.launcher.status.observation import Observation
 from coxless.protocol.values import DEAD, LEFT, Member, epoch_start, parse_heartbeat, parse_member
 from coxless.runtime.peers.stragglers import stragglers
-from coxless.status.observation import Observation
 
 Heartbeat = Literal["beating", "silent", "dead", "left", "none"]
 LATE = 1.0

@@ -2,12 +2,12 @@
 
 from dataclasses import replace
 
+from coxless.launcher.status.causes import causes_of
+from coxless.launcher.status.observation import Observation
+from coxless.launcher.status.report import Cause, Process, Report, State, Waiting, processes_of, slowest_of
+from coxless.launcher.status.words import listed, ranks_named
 from coxless.protocol.notes import FINISHED, RAISED, REACHED
 from coxless.protocol.text import decode_text
-from coxless.status.causes import causes_of
-from coxless.status.observation import Observation
-from coxless.status.report import Cause, Process, Report, State, Waiting, processes_of, slowest_of
-from coxless.status.words import listed, ranks_named
 
 STILL = 2.0
 """A crew is called waiting when it has not moved on for so many seconds while somebody looked."""

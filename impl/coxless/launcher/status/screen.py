@@ -8,8 +8,8 @@ from rich.padding import Padding
 from rich.table import Table
 from rich.text import Text
 
+from coxless.launcher.status.report import Process, Report
 from coxless.protocol.text import printable
-from coxless.status.report import Process, Report
 
 _STYLES = {
     "running": "green",

@@ -12,13 +12,13 @@ from rich.console import Console
 from rich.live import Live
 
 from coxless.errors import StoreUnreachableError
+from coxless.launcher.status.diagnosis import STILL, report_on
+from coxless.launcher.status.look import look_at
+from coxless.launcher.status.observation import Observation, observe
+from coxless.launcher.status.report import Report
+from coxless.launcher.status.screen import plain, screen_of
+from coxless.launcher.status.source import Source
 from coxless.protocol.text import printable
-from coxless.status.diagnosis import STILL, report_on
-from coxless.status.look import look_at
-from coxless.status.observation import Observation, observe
-from coxless.status.report import Report
-from coxless.status.screen import plain, screen_of
-from coxless.status.source import Source
 
 PAUSE = 0.5
 """Seconds between two looks."""

@@ -3,8 +3,8 @@
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from coxless.launcher.status.look import Look
 from coxless.protocol.values import Member
-from coxless.status.look import Look
 
 WINDOW = 10.0
 """The rate of the iterations is that of so many seconds."""
