@@ -1,5 +1,6 @@
 # make demo   trains through crashes and shows it (make demo-etcd: on an etcd whose members are killed, too)
 # make demo-text   a larger model learns to write: ranks die, and then the whole job, which is started again
+# make demo-finetune   distilgpt2 is fine-tuned with LoRA through the Trainer of transformers, while ranks are killed
 # make test   lints, type-checks, and tests every module and each mechanism: ten minutes at most
 # make test-long   the campaigns: the proof, Spin, large covers, mutant searches, the soak, matrices of faults, clusters
 # make check  `make test` without the tests that are slow or start processes
@@ -24,7 +25,7 @@ PYTEST := $(BIN)/python -m pytest -n 3 --dist worksteal -r sfE
 # The tests start about a thousand processes. Without the bytecode cache each would compile coxless anew.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo demo-etcd demo-text test test-long check lint docs verify soak bench bench-model clean
+.PHONY: demo demo-etcd demo-text demo-finetune test test-long check lint docs verify soak bench bench-model clean
 
 demo: $(STAMP)
 	$(BIN)/python -m examples.digits
@@ -34,6 +35,9 @@ demo-etcd: $(STAMP)
 
 demo-text: $(STAMP)
 	$(BIN)/python -m examples.text
+
+demo-finetune: $(STAMP)
+	$(BIN)/python -m examples.finetune
 
 test: $(STAMP) lint
 	$(PYTEST) -m "not long"
@@ -85,7 +89,7 @@ $(STAMP): pyproject.toml constraints.txt
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
 	$(INSTALL) --upgrade pip  # older ones know no dependency groups
 	$(INSTALL) torch
-	PIP_CONSTRAINT=constraints.txt $(INSTALL) --editable '.[etcd,metrics,model,prove,demo,bench]' --group dev
+	PIP_CONSTRAINT=constraints.txt $(INSTALL) --editable '.[etcd,metrics,model,prove,demo-finetune,lightning,bench]' --group dev
 	touch $(STAMP)
 
 clean:
