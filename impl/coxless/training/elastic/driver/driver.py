@@ -175,7 +175,7 @@ class ElasticDriver(Driver):
         iteration, state = self.crew.iteration, self.state
         rank, size = iteration.index, len(iteration.participants)
         self._tell_of_size(size)
-        with closing(Lookout(self.crew)) as lookout:
+        with closing(self.lookout()) as lookout:
             groups = Groups(
                 self.crew.store,
                 f"{iteration.epoch}:{iteration.number}",
@@ -195,6 +195,10 @@ class ElasticDriver(Driver):
                     yield self._live
             finally:
                 self._live = None
+
+    def lookout(self) -> Lookout:
+        """Asks for trouble on behalf of the thread that aborts NCCL."""
+        return Lookout(self.crew)
 
     def _detach(self) -> None:
         """Take the last savepoint out of the script's objects."""
