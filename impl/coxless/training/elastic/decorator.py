@@ -10,6 +10,8 @@ from dataclasses import fields
 from datetime import timedelta
 from typing import Any, ParamSpec, TypeVar, overload
 
+import torch.distributed as dist
+
 from coxless.errors import CoxlessError
 from coxless.training.elastic import entry, joining
 from coxless.training.elastic.driver.driver import ElasticDriver
@@ -109,6 +111,11 @@ _joined: list[ElasticDriver] = []
 def _call(function: Callable[[], Any], name: str, options: Options) -> Any:
     if entry.is_inside():
         raise RuntimeError(f"{name} is called inside of another elastic function: decorate only the outer one")
+    if dist.is_initialized():
+        raise RuntimeError(
+            f"{name} is called while a process group exists, which a rank that is restarted could not join. Move "
+            "init_process_group into the function, and what calls it, such as TrainingArguments or Accelerator"
+        )
     if not joining.is_launched():
         with joining.alone(options) as driver:
             return driver.call(function, name)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple, Protocol
@@ -33,6 +34,8 @@ class Resumed(NamedTuple):
     """What this rank of the default group has given to `vote`; None if there was no such rank yet."""
     size: int
     """The number of ranks that voted."""
+    private_of: Callable[[int], Any] = lambda rank: None
+    """Returns `private` of any rank."""
 
 
 class Host(Protocol):
@@ -159,5 +162,12 @@ def entered(entry: Entry) -> Iterator[None]:
 
 
 def _clear_caches() -> None:
+    # A script may use Accelerate without any integration of ours. It keeps rank and size in class attributes.
+    if (accelerate := sys.modules.get("accelerate.state")) is not None:
+        try:
+            accelerate.AcceleratorState._reset_state(reset_partial_state=True)
+            accelerate.GradientState._reset_state()
+        except (AttributeError, TypeError) as error:
+            raise RuntimeError(f"the state of this accelerate cannot be reset ({error}): 1.16 is tested") from error
     for callback in list(_callbacks):
         callback()

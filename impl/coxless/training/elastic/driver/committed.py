@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -73,12 +74,9 @@ class CommittedState(TrainingState):
         """Where the rank with this number in the default group resumes."""
         if self.savepoint is None:
             return None
-        parts = self.slots[slot] if slot < len(self.slots) else {}
-        private = decoded(parts[PRIVATE]) if PRIVATE in parts else None
-        if isinstance(private, dict) and RARE in private:
-            private[RARE] = decoded(parts[RARE])
+        private_of = partial(_private, tuple(self.slots))
         # Its containers are the script's to take apart.
-        return Resumed(unpack(*pack(self.savepoint.state_dict())), private, self.size)
+        return Resumed(unpack(*pack(self.savepoint.state_dict())), private_of(slot), self.size, private_of)
 
     def buckets(self) -> Any:
         """What `ddp_buckets.Buckets` has kept on rank 0."""
@@ -119,6 +117,13 @@ class CommittedState(TrainingState):
     def fingerprints(self) -> tuple[int, int]:
         """The same for all elastic functions."""
         return _STRUCTURE.digests()
+
+
+def _private(slots: Sequence[Parts], slot: int) -> Any:
+    private = decoded(slots[slot][PRIVATE]) if slot < len(slots) else None
+    if isinstance(private, dict) and RARE in private:
+        private[RARE] = decoded(slots[slot][RARE])
+    return private
 
 
 def _cloned(tensors: list[Tensor]) -> list[Tensor]:
