@@ -1,0 +1,109 @@
+"""What a loader is made of. All that is known of the insides of torch, torchdata and accelerate is here."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from torch.utils.data import DataLoader, IterableDataset, Sampler
+
+_PRIVATE = ("_iterator", "_index_sampler")
+_TESTED = "2.13"
+
+
+def is_loader(candidate: object) -> bool:
+    """Return whether this is a DataLoader (also one of torchdata or accelerate), a sampler or an IterableDataset."""
+    return isinstance(candidate, DataLoader | Sampler | IterableDataset)
+
+
+class Anatomy:
+    """The parts of one loader."""
+
+    def __init__(self, loader: Iterable[Any]) -> None:
+        """Raises RuntimeError if torch's DataLoader lacks a private attribute that is needed."""
+        self.loader = loader
+        inner = getattr(loader, "__dict__", {}).get("base_dataloader", loader)
+        self.base: Any = inner if isinstance(inner, DataLoader) else None
+        """The DataLoader that does the loading, if there is one."""
+        if self.base is not None and (missing := [name for name in _PRIVATE if not hasattr(self.base, name)]):
+            raise RuntimeError(
+                f"the DataLoader of torch {torch.__version__} has no {missing[0]}, which coxless needs to resume a "
+                f"pass. It is tested with torch {_TESTED}"
+            )
+        self.dataset: Any = loader if isinstance(loader, IterableDataset) else getattr(self.base, "dataset", None)
+        self.stream = isinstance(self.dataset, IterableDataset)
+        self.workers: int = getattr(self.base, "num_workers", 0)
+        self.persistent = bool(self.workers and self.base.persistent_workers)
+        self.slot = "sampler" if getattr(self.base, "batch_sampler", None) is None else "batch_sampler"
+        """The attribute of `base` that gives the indices of one batch after the other."""
+        self.samplers = _chain(loader if self.base is None else getattr(self.base, self.slot))
+        """That sampler, the one that it wraps, and so on."""
+        shard = _class("accelerate.data_loader", "DataLoaderShard")
+        self.looks_ahead = _iterates_as(loader, shard) and not getattr(loader, "skip_batches", 0)
+        """Whether a batch is loaded before the one ahead of it is handed out."""
+        stateful = _iterates_as(self.base, _class("torchdata.stateful_dataloader", "StatefulDataLoader"))
+        self.transparent = (stateful or _iterates_as(self.base, DataLoader)) and (inner is loader or self.looks_ahead)
+        """Whether the batches of `base` come out one for one. An `__iter__` of the user's can do anything."""
+        self.saves_itself = stateful and inner is loader and self.stream and hasattr(self.dataset, "state_dict")
+        """Whether `state_dict` of the loader tells the place in a stream."""
+
+    @property
+    def in_flight(self) -> int:
+        """The most batches whose indices are drawn and that are not handed out yet."""
+        return int(self.workers and self.workers * self.base.prefetch_factor) + self.looks_ahead
+
+    @property
+    def kept_iterator(self) -> Any:
+        """The iterator that the next pass will use again, with its workers; None if it makes a new one."""
+        reused = self.persistent or getattr(self.base, "_initial_iter_for_state_dict", False)
+        return self.base._iterator if reused else None
+
+    def end_workers(self, iterator: object = None) -> None:
+        """End the workers of this iterator, and those that the loader keeps."""
+        for each in (iterator, getattr(self.base, "_iterator", None)):
+            if end := getattr(each, "_shutdown_workers", None) or getattr(each, "close", None):
+                end()
+        if self.base is not None:
+            self.base._iterator = None
+            if hasattr(self.base, "_initial_iter_for_state_dict"):
+                self.base._initial_iter_for_state_dict = False
+
+    def put(self, **attributes: object) -> None:
+        """Set attributes of `base`, also those that it protects."""
+        vars(self.base).update(attributes)
+
+    @contextmanager
+    def replaced(self, attributes: dict[str, object]) -> Iterator[None]:
+        """Give `base` other attributes while it makes an iterator. The script never sees them."""
+        before = {name: getattr(self.base, name) for name in attributes}
+        if attributes:
+            self.put(**attributes)
+        try:
+            yield
+        finally:
+            if attributes:
+                self.put(**before)
+
+
+def _class(module: str, name: str) -> type | None:
+    return getattr(sys.modules.get(module), name, None)
+
+
+def _iterates_as(loader: object, kind: type | None) -> bool:
+    return kind is not None and getattr(type(loader), "__iter__", None) is getattr(kind, "__iter__", False)
+
+
+def inner_sampler(sampler: object) -> str | None:
+    """Return the name of the attribute that holds the sampler which this one wraps."""
+    attributes = getattr(sampler, "__dict__", {})
+    return next((name for name in ("batch_sampler", "sampler") if attributes.get(name) is not None), None)
+
+
+def _chain(sampler: object) -> list[Any]:
+    chain = [sampler]
+    while (name := inner_sampler(chain[-1])) and len(chain) < 8:
+        chain.append(getattr(chain[-1], name))
+    return chain

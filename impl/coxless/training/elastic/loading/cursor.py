@@ -1,0 +1,277 @@
+"""The place of one rank in a loader."""
+
+from __future__ import annotations
+
+import os
+import weakref
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from typing import Any
+
+from coxless.errors import StateMismatchError
+from coxless.training.data.fingerprint import dataset_fingerprint
+from coxless.training.elastic.loading.anatomy import Anatomy
+from coxless.training.elastic.loading.counting import resumed_batch
+from coxless.training.elastic.loading.passes import Lasting, Progress
+from coxless.training.elastic.loading.resplit import Resplit, layout_of, named
+from coxless.training.elastic.loading.sources import Generators, State, differing, numbers_of, set_numbers
+from coxless.training.elastic.loading.workers import Stamps
+
+
+def resumable(loader: Iterable[Any], *, rank: int, size: int, full_size: int, warn: Callable[..., None]) -> Cursor:
+    """Return a cursor for a DataLoader, a sampler or another iterable that can be run more than once.
+
+    The cursor iterates with the `__iter__` that the loader has now, so the caller may replace that afterwards.
+    warn: takes a format and its arguments, as a logger does, and logs each message once.
+
+    Raises TypeError for an iterator, and for what is not iterable.
+    """
+    if (isinstance(loader, Iterator) and not hasattr(loader, "__getitem__")) or not isinstance(loader, Iterable):
+        raise TypeError(
+            f"a {type(loader).__name__} cannot be run again after a fault; give the DataLoader, the sampler or the "
+            "dataset that it comes from"
+        )
+    return Cursor(loader, rank, size, full_size, warn)
+
+
+class Cursor:
+    """Runs passes over a loader as the loader itself does, and can resume one after any batch."""
+
+    def __init__(self, loader: Iterable[Any], rank: int, size: int, full_size: int, warn: Callable[..., None]) -> None:
+        """Use `resumable`."""
+        self._rank, self._size, self._full_size, self._warn = rank, size, full_size, warn
+        self._parts = parts = Anatomy(loader)
+        self._iterate = partial(type(loader).__iter__, loader)
+        self._counters = named(parts.samplers) | ({"dataset": parts.dataset} if parts.stream else {})
+        if parts.base is not None and parts.base is not loader:
+            self._counters["loader"] = loader
+        self._first_numbers = numbers_of(self._counters)
+        self._moved = {path for path in self._first_numbers if path.endswith(("epoch", ".iteration"))}
+        self._layout = self._own_layout = layout_of(parts.samplers, size)
+        self._resplit = False
+        self._lasting = Lasting(parts)
+        self._samples = "" if parts.stream or parts.dataset is None else dataset_fingerprint(parts.dataset)
+        self._progress: Progress | None = None
+        self._at_start: State = {}
+        self._open: weakref.ref[_Pass] | None = None
+        self._find_generators()
+        if parts.workers and not getattr(parts.base, "in_order", True):
+            parts.put(in_order=True)
+            warn("A DataLoader with in_order=False cannot be resumed, so it gives its batches in order.")
+
+    @property
+    def consumed(self) -> int:
+        """The batches that the latest pass has given, those before a resume included."""
+        return self._progress.consumed if self._progress else 0
+
+    @property
+    def divided_samples(self) -> str:
+        """A fingerprint of the dataset if the sampler divides it among the ranks, which then must agree; else ""."""
+        return self._samples if self._own_layout["rank"] else ""
+
+    def begin(self, resume: State | None = None) -> Iterator[Any]:
+        """Begin a pass: a new one, or the rest of the one that was open when `state_dict` returned `resume`.
+
+        A resume leaves the global generators as it finds them. With accelerate it takes part in collectives.
+        Raises StateMismatchError, as `load_state_dict`.
+        """
+        if resume is not None:
+            self.load_state_dict(resume)
+            if resume["pass"] is not None:
+                return self._resume(resume)
+        elif self._size == self._full_size and self._layout["size"] != self._size:
+            self._keep_layout(self._own_layout)
+        return self._begin(None)
+
+    def state_dict(self) -> State:
+        """Return this rank's place, between two batches or two passes. The global generators are not part of it."""
+        current = self._open and self._open()
+        progress = self._progress if current is not None and current.is_open else None
+        lasting = self._lasting
+        between = progress is None and self._parts.persistent
+        return {
+            "rank": self._rank,
+            "size": self._size,
+            "samples": self._samples,
+            "layout": self._layout,
+            "generators": self._own.get(),
+            "numbers": self._numbers(),
+            "seed": lasting.seed,
+            "workers": list(lasting.stamps.latest) if between else None,
+            "pass": progress and progress.state_dict() | self._at_start,
+        }
+
+    def load_state_dict(self, state: State) -> None:
+        """Set all that outlives a pass, so that `len(loader)` and the next new pass are right.
+
+        state: this rank's own. A rank that had no part in that savepoint takes the state of any other.
+        Raises StateMismatchError if the script has made a dataset with other samples this time.
+        """
+        own = state["rank"] == self._rank
+        if own and state["size"] == self._size and state["samples"] != self._samples:
+            raise StateMismatchError(
+                f"the dataset of rank {self._rank} has other samples, or another order, than before the fault. Give "
+                "random_split and the like a generator with a fixed seed, and sort lists of files"
+            )
+        self._end_pass()
+        if self._lasting.running or state["seed"] is not None:
+            self._parts.end_workers()
+        self._lasting = Lasting(self._parts)
+        self._lasting.seed = state["seed"]
+        if own and len(state["workers"] or ()) == self._parts.workers:
+            self._lasting.stamps = Stamps(state["workers"] or [])
+        if state["seed"] is not None and self._parts.stream:
+            self._warn(
+                "The persistent workers of an IterableDataset are made anew. They get back their generators and the "
+                "dataset's integers as of their last batch. Whatever else the dataset keeps between passes is lost."
+            )
+        self._keep_layout(state["layout"])
+        self._set(state, state)
+
+    def close(self) -> None:
+        """End the open pass and all workers, and leave the loader as the script made it."""
+        self._end_pass()
+        self._parts.end_workers()
+        self._lasting.running = False
+        self._keep_layout(self._own_layout)
+
+    def _begin(self, recorded: State | None) -> _Pass:
+        if (earlier := self._open and self._open()) is not None and self._parts.persistent:
+            earlier.abandon()
+        self._find_generators()
+        self._at_start = {"numbers": self._numbers(), "length": self._length()}
+        self._progress = Progress(self._parts, self._lasting, Generators.of_process() | self._own, recorded)
+        opened = _Pass(self._progress, self._progress.open(self._iterate))
+        self._open = weakref.ref(opened)
+        return opened
+
+    def _resume(self, state: State) -> _Pass:
+        recorded = self._adapted(state)
+        with Generators.of_process().kept():
+            self._set(state, {"numbers": recorded["numbers"], "generators": {}})
+            opened = self._begin(recorded)
+            if not opened.catch_up():
+                self._warn(
+                    "The loader gives other batches than before the fault, so in this pass some samples may come twice "
+                    "and others not at all. Give its sampler or dataset a generator of its own with a fixed seed."
+                )
+        self._set(state, state)
+        opened.announce = partial(resumed_batch, self, self.consumed, self._warn)
+        return opened
+
+    def _adapted(self, state: State) -> State:
+        """The recorded pass, as this rank has to resume it."""
+        recorded: State = dict(state["pass"])
+        if state["rank"] == self._rank and state["size"] == self._size:
+            return recorded
+        recorded["last"] = None
+        then, now = recorded["length"], self._length()
+        if then and now is not None and then != now:
+            recorded["consumed"] = recorded["consumed"] * now // then
+        if state["rank"] != self._rank or not self._layout["rank"]:
+            recorded.pop("place", None)
+        if state["rank"] != self._rank:
+            del recorded["workers"]
+            if not self._layout["rank"]:  # It would draw the very samples of the other rank.
+                recorded |= {"start": {}, "batches": {}, "indices": {}}
+        return recorded
+
+    def _set(self, state: State, values: State) -> None:
+        generators = values["generators"]
+        if state["rank"] != self._rank:
+            divides = self._layout["rank"] is not None
+            generators = {name: it for name, it in generators.items() if divides and name.startswith("sampler")}
+        self._find_generators()
+        self._own.set(generators)
+        self._moved |= values["numbers"].keys()
+        unmoved = {path: value for path, value in self._first_numbers.items() if path in self._moved}
+        set_numbers(self._counters, unmoved | values["numbers"])
+
+    def _numbers(self) -> State:
+        """The counters that have moved. The others may follow from the number of ranks, and are the script's."""
+        numbers = numbers_of(self._counters)
+        self._moved |= differing(numbers, self._first_numbers).keys()
+        return {path: value for path, value in numbers.items() if path in self._moved}
+
+    def _keep_layout(self, layout: State) -> None:
+        parts = self._parts
+        if self._resplit:
+            parts.put(**{parts.slot: parts.samplers[0]})
+        self._layout, self._resplit = layout, False
+        if layout["size"] == self._size:
+            self._layout = self._own_layout
+            return
+        resplit = Resplit(parts.samplers, layout, self._own_layout, self._rank, self._warn)
+        if parts.transparent and not parts.stream and (samples := resplit.global_batch()):
+            parts.put(**{parts.slot: resplit})
+            self._resplit = True
+            self._warn(
+                "With %d ranks in place of %d, the loader keeps its global batch of %d samples: up to %d on each rank.",
+                *(self._size, layout["size"], samples, -(-samples // self._size)),
+            )
+        else:
+            self._warn(
+                "With %d ranks in place of %d, the loader cannot keep its global batch: that takes a DataLoader whose "
+                "sampler divides the data by its attributes rank and num_replicas. An update now has the batches that "
+                "the script makes for %d ranks. In a pass in which the ranks change, some samples may come twice and "
+                "others not at all.",
+                *(self._size, layout["size"], self._size),
+            )
+
+    def _find_generators(self) -> None:
+        parts = self._parts
+        owners = named(parts.samplers) | {name: getattr(parts.base, name, None) for name in ("generator", "collate_fn")}
+        self._own = Generators.within(owners | {"dataset": parts.dataset})
+
+    def _length(self) -> int | None:
+        parts = self._parts
+        try:  # A DataLoader that was asked for the length of a stream warns when that is exceeded.
+            return len(parts.dataset if parts.stream else parts.loader)  # type: ignore[arg-type]
+        except (TypeError, NotImplementedError):
+            return None
+
+    def _end_pass(self) -> None:
+        if (opened := self._open and self._open()) is not None and opened.is_open:
+            self._parts.end_workers(opened.detach())
+
+
+class _Pass:
+    """The iterator that the script gets."""
+
+    def __init__(self, progress: Progress, iterator: Iterator[Any]) -> None:
+        self._progress, self._process = progress, os.getpid()
+        self._iterator: Iterator[Any] | None = iterator
+        self.announce: Callable[[], None] | None = None
+
+    @property
+    def is_open(self) -> bool:
+        return self._iterator is not None
+
+    def __iter__(self) -> Iterator[Any]:
+        return self
+
+    def __next__(self) -> Any:
+        if self.announce is not None:
+            self.announce()
+        if self._iterator is None:
+            raise StopIteration
+        try:
+            return self._progress.next(self._iterator)
+        except StopIteration:
+            self._iterator = None
+            self._progress.end(exhausted=True)
+            raise
+
+    def catch_up(self) -> bool:
+        assert self._iterator is not None
+        return self._progress.catch_up(self._iterator)
+
+    def detach(self) -> Iterator[Any] | None:
+        iterator, self._iterator = self._iterator, None
+        return iterator
+
+    def abandon(self) -> None:
+        if self.detach() is not None and self._process == os.getpid():  # A forked worker has a copy of this.
+            self._progress.end(exhausted=False)
+
+    close = __del__ = abandon

@@ -1,0 +1,167 @@
+"""One pass over a loader: what it notes, and how it gets back to where it was."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from typing import Any
+
+import torch
+
+from coxless.training.elastic.loading.anatomy import Anatomy
+from coxless.training.elastic.loading.indices import Draws, Indices, StatefulIndices
+from coxless.training.elastic.loading.sources import Generators, State, differing, set_state, state_of
+from coxless.training.elastic.loading.tape import Tape, digest
+from coxless.training.elastic.loading.workers import Stamps
+from coxless.training.state.transfer import pack
+
+
+class Lasting:
+    """What outlives a pass where the workers are persistent."""
+
+    def __init__(self, parts: Anatomy) -> None:
+        self.indices = StatefulIndices() if hasattr(parts.samplers[0], "state_dict") else Indices()
+        self.stamps = Stamps([{}] * parts.workers)
+        self.seed: str | None = None
+        """The state of the generator that has seeded the workers, before it did."""
+        self.running = False
+        """Whether the workers that the loader keeps are ours."""
+
+
+class Progress:
+    """How far a pass has come. It holds no iterator, so workers end when the script drops theirs."""
+
+    def __init__(self, parts: Anatomy, lasting: Lasting, generators: Generators, recorded: State | None) -> None:
+        """recorded: the `state_dict` of the pass to resume."""
+        self._parts, self._lasting, self._generators = parts, lasting, generators
+        self._recorded = recorded or {}
+        self._hooked = parts.transparent and (parts.kept_iterator is None or lasting.running)
+        """Workers that were there before us have no stamps, and their iterator has the script's sampler."""
+        self._by_index = self._hooked and not parts.stream
+        self._reused = parts.persistent and self._recorded.get("reused", lasting.seed is not None)
+        self._hooks: dict[str, object] = {}
+        self._start: State = self._recorded.get("start", {})
+        """The generators that `iter` has drawn from, before it did."""
+        self._last: int | None = None
+        self.consumed = self._skipped(self._recorded.get("consumed", 0))
+        self._batches = Tape(generators, keep=2, recorded=recorded and recorded.get("batches", {}))
+        indices = Tape(generators, keep=parts.in_flight + 2, recorded=recorded and recorded.get("indices", {}))
+        self._draws = Draws(indices, skip=self.consumed, in_flight=parts.in_flight)
+        if not lasting.running:
+            carried = lasting.stamps.latest if parts.persistent else [{}] * parts.workers
+            lasting.stamps = Stamps(self._recorded.get("workers", carried))
+        self._stamps = lasting.stamps
+        self._anchor = list(self._stamps.latest)
+        """The stamps from which a resumed pass loads again."""
+
+    def _skipped(self, consumed: int) -> int:
+        """The batches that a resume need not load. It loads the last again, which leaves all as it was after that."""
+        if "place" in self._recorded:
+            return consumed
+        if not self._by_index:
+            return 0
+        if workers := self._parts.workers:
+            return max(consumed - 1, 0) // workers * workers  # Each batch goes to the worker that had it.
+        return max(consumed - 1 - self._parts.looks_ahead, 0)
+
+    def open(self, iterate: Callable[[], Iterator[Any]]) -> Iterator[Any]:
+        """Return the loader's iterator."""
+        self._generators.set(self._start)
+        before = self._generators.get()
+        self._hooks = self._make_hooks() if self._hooked else {}
+        if "place" in self._recorded:
+            self._parts.base.load_state_dict(self._recorded["place"])
+            self._stamps.turn = self._recorded["turn"]
+        with self._parts.replaced(self._hooks):
+            iterator = iterate()
+        self._start = differing(before, self._generators.get())
+        if not self._parts.looks_ahead:  # accelerate makes the real iterator when it is asked for a batch
+            self._hooks = {}
+        return iterator
+
+    def _make_hooks(self) -> dict[str, object]:
+        parts, lasting = self._parts, self._lasting
+        hooks: dict[str, object] = {}
+        if self._by_index:
+            lasting.indices.source, lasting.indices.current = getattr(parts.base, parts.slot), self._draws
+            hooks[parts.slot] = lasting.indices
+        if not parts.workers or lasting.running:
+            return hooks
+        hooks |= self._stamps.hooks(parts.base, count=parts.persistent and parts.stream and not parts.saves_itself)
+        lasting.running = parts.persistent
+        if self._reused and lasting.seed is not None:
+            # The undisturbed run has made its workers in an earlier pass, and draws no seed in this one.
+            hooks["generator"] = seeding = torch.Generator()
+            set_state(seeding, lasting.seed)
+            lasting.indices.idle_once = True
+        elif parts.persistent:
+            source = parts.base.generator or torch.default_generator
+
+            def note_seed() -> None:
+                lasting.seed = state_of(source)
+
+            note_seed()
+            lasting.indices.before_seed = note_seed
+        return hooks
+
+    def next(self, iterator: Iterator[Any]) -> Any:
+        """Return the next batch. Raises StopIteration."""
+        if self._hooks:
+            hooks, self._hooks = self._hooks, {}
+            with self._parts.replaced(hooks):
+                batch = self._batches.next(iterator)
+        elif not self._by_index or self._parts.looks_ahead:
+            self._batches.position = self.consumed
+            batch = self._batches.next(iterator)
+        else:
+            batch = next(iterator)
+        if self._hooked and self._parts.workers:
+            if self._by_index and self.consumed % self._parts.workers == 0:
+                self._anchor = list(self._stamps.latest)
+            self._stamps.hand_out()
+        self._last = self._draws.digest_of(self.consumed) if self._by_index else digest(batch)
+        self.consumed += 1
+        return batch
+
+    def catch_up(self, iterator: Iterator[Any]) -> bool:
+        """Take batches until the pass is where it was. Return whether the last of them is what it was."""
+        wanted = self._recorded["consumed"]
+        replayed = self.consumed < wanted
+        with suppress(StopIteration):
+            while self.consumed < wanted:
+                self.next(iterator)
+        self._batches.record()
+        self._draws.tape.record()
+        same = self.consumed == wanted and (not replayed or self._recorded.get("last") in (None, self._last))
+        self.consumed = wanted
+        return same
+
+    def end(self, *, exhausted: bool) -> None:
+        """Note the state in which persistent workers will begin the next pass."""
+        if not (self._hooked and self._lasting.running):
+            return
+        if not exhausted and self._by_index and (iterator := self._parts.kept_iterator) is not None:
+            # They load what they were asked for in any case. The script will never ask for it, nor for its errors.
+            self._draws.stopped = True
+            for _ in range(self._parts.in_flight):
+                with suppress(Exception):
+                    next(iterator)
+        self._stamps.end_pass()
+
+    def state_dict(self) -> State:
+        """Return what a resume needs."""
+        state = {
+            "consumed": self.consumed,
+            "start": self._start,
+            "batches": self._batches.state_dict(),
+            "indices": self._draws.tape.state_dict(),
+            "workers": self._anchor,
+            "reused": self._reused,
+            "last": self._last,
+        }
+        if self._parts.saves_itself and self._hooked and self.consumed:
+            place = self._parts.base.state_dict()
+            with suppress(TypeError):  # What cannot travel is found again by replay.
+                pack(place)
+                state |= {"place": place, "workers": list(self._stamps.latest), "turn": self._stamps.turn}
+        return state
