@@ -129,6 +129,11 @@ class EpochGroup:
         return self._sentinel is not None
 
     @property
+    def backend(self) -> Any:
+        """The connected backend, for a caller that launches and watches its work itself. None: closed, or alone."""
+        return self._backend
+
+    @property
     def closed(self) -> bool:
         """Whether no collective is possible any more."""
         return self._closed
@@ -164,7 +169,7 @@ class EpochGroup:
         options.rootRank, options.rootTensor = source, 0
         self._start_in_place(lambda backend, sent: backend.broadcast([sent], options), tensor)
 
-    def all_gather(self, output: torch.Tensor, input: torch.Tensor) -> None:  # noqa: A002  (torch's name)
+    def all_gather(self, output: torch.Tensor, input: torch.Tensor) -> None:
         """Fills the flat tensor `output` with the flat `input` of every participant, in their order."""
         if input.dim() != 1 or output.shape != (self.size * len(input),) or output.dtype != input.dtype:
             raise ValueError(
@@ -239,7 +244,7 @@ class EpochGroup:
             try:
                 return self.confirm()
             except ValueError as error:
-                refusal = _reason(error)
+                refusal = reason_of(error)
         self.close()
         raise ValueError(
             f"the backend refuses a tensor on {self._used} ({refusal}): move the model to the backend's device before "
@@ -277,7 +282,7 @@ class EpochGroup:
             except CoxlessError:
                 raise
             except RuntimeError as error:
-                reason = self._aborted() or _reason(error)
+                reason = self._aborted() or reason_of(error)
             else:
                 self._pending.append(_Pending(work, self._backend, tensor, then))
                 if sentinel is not None:
@@ -324,7 +329,7 @@ class EpochGroup:
         except CoxlessError:
             raise
         except RuntimeError as error:
-            return self._aborted() or _reason(error)
+            return self._aborted() or reason_of(error)
         return self._aborted()
 
 
@@ -447,7 +452,7 @@ def _await_meeting(met: threading.Event, failures: list[BaseException], watch: W
         # No network's doing: another attempt would end in the same way.
         if not is_transient(failures[0]) and not isinstance(failures[0], CollectiveError):
             raise failures[0]
-        raise CollectiveError(f"while the group was made: {_reason(failures[0])}")
+        raise CollectiveError(f"while the group was made: {reason_of(failures[0])}")
 
 
 def prefix_of_meeting(epoch: str) -> str:
@@ -455,7 +460,7 @@ def prefix_of_meeting(epoch: str) -> str:
     return f"process_group:{epoch}"
 
 
-def _reason(error: BaseException) -> str:
+def reason_of(error: BaseException) -> str:
     """What the backend says, without the place in its source and its advice."""
     line = str(error).partition("\n")[0].partition(" This is typically")[0]
     if cause := str(error).partition("\nLast error:\n")[2].partition("\n")[0]:  # NCCL names it last

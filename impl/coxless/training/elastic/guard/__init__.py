@@ -1,0 +1,5 @@
+"""Torch's own process groups for one entry, with waits that end when a rank is lost. Start with `groups.py`."""
+
+from coxless.training.elastic.guard.groups import Groups
+
+__all__ = ["Groups"]

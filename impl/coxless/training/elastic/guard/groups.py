@@ -1,0 +1,217 @@
+"""Has every process group that torch makes within one entry guarded."""
+
+from __future__ import annotations
+
+import atexit
+import os
+import sys
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from datetime import timedelta
+from functools import partial
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.distributed import distributed_c10d as c10d
+
+from coxless.errors import CollectiveError
+from coxless.stores.blocking_calls import EXIT_LIMIT, leak_in_forks
+from coxless.training.elastic.guard import internals
+from coxless.training.elastic.guard.channel import Channel
+from coxless.training.elastic.guard.entry_store import EntryStore
+from coxless.training.elastic.guard.gloo import GlooChannel
+from coxless.training.elastic.guard.process_group import GuardedGroup
+from coxless.training.elastic.guard.supervisor import Supervisor
+from coxless.training.group.current_group import Cleaner
+from coxless.training.group.epoch_group import BACKENDS, Watch, make_gloo, open_group, prefix_of_meeting
+from coxless.training.group.pending_work import Background
+
+LONGEST_TIMEOUT = timedelta(days=20)
+"""Sockets count milliseconds in 31 bits, and Lightning asks for 10,000 days."""
+
+
+class Groups:
+    """A context manager around one entry. Within it, `torch.distributed` makes guarded groups of these ranks.
+
+    When an operation fails, all groups are closed, and whoever waits for one or starts one gets `Reenter`.
+    """
+
+    def __init__(
+        self,
+        store: dist.Store,
+        name: str,
+        rank: int,
+        size: int,
+        *,
+        watch: Watch,
+        lookout: Watch | None = None,
+        timeout: timedelta = timedelta(minutes=30),
+        on_collective: Callable[[str], object] | None = None,
+    ) -> None:
+        """Nothing is connected until the script makes a group.
+
+        Args:
+            store: Where the ranks meet. Only clones of it are used.
+            name: Of this entry: the same on all its ranks, and never used again.
+            rank: Of this process in the default group.
+            size: Of the default group.
+            watch: Says why a wait cannot end well, or None. Called by this thread only.
+            lookout: As `watch`, for one other thread, while work is pending and this thread is elsewhere.
+            timeout: Of the groups for which the script leaves torch's default.
+            on_collective: Called with its name before each operation. A CollectiveError that it raises is a failure.
+        """
+        self._store, self._name, self._rank, self._size, self._timeout = store, f"{name}:torch", rank, size, timeout
+        self._supervisor = Supervisor(watch, lookout, on_collective)
+        self._entry_store = EntryStore(store, f"{prefix_of_meeting(self._name)}/store/", self._supervisor)
+        self._meetings: Counter[tuple[str, tuple[int, ...]]] = Counter()
+        self._inits = 0
+        self._excepthook = sys.excepthook
+        self._undo = ExitStack()
+
+    @property
+    def failure(self) -> str | None:
+        """The first reason for which the groups were given up, or None."""
+        return self._supervisor.failure
+
+    def settle(self) -> None:
+        """Raises CollectiveError unless all results so far are true. It is no collective, and waits for nothing."""
+        if self._supervisor.pending and (reason := self._supervisor.reap()) is not None:
+            self._supervisor.fail(reason)
+        if self.failure is not None:
+            raise CollectiveError(self.failure)
+
+    def __enter__(self) -> Groups:
+        """Raises RuntimeError if there is a process group already, or if this version of torch does not fit."""
+        internals.check_torch()
+        if dist.is_initialized():
+            raise RuntimeError(
+                "init_process_group was called outside of the elastic function, and that group would not survive the "
+                "loss of a rank: move the call, or what makes it (TrainingArguments, Accelerator), into the function"
+            )
+        internals.forget_groups()
+        _background().start()
+        self._undo.enter_context(_environment(RANK=str(self._rank), WORLD_SIZE=str(self._size)))
+        self._undo.enter_context(internals.replaced(rendezvous=self._rendezvous, _new_process_group_helper=self._make))
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        """Closes all groups without waiting for a peer, and leaves `torch.distributed` as if never initialised."""
+        if self._supervisor.forked:
+            return
+        with self._undo:
+            self._supervisor.end()
+            if internals.is_torchs_excepthook(sys.excepthook):
+                sys.excepthook = self._excepthook
+            if self._inits:
+                _background().call(self._entry_store.close)
+                _background().call(partial(_delete_keys, self._store, self._name))
+            internals.forget_groups()
+
+    def _rendezvous(
+        self, url: str, rank: int = -1, world_size: int = -1, **options: object
+    ) -> Iterator[tuple[dist.Store, int, int]]:
+        """Whatever address the script names, the ranks meet in the crew's store."""
+        yield self._entry_store, self._rank if rank == -1 else rank, self._size if world_size == -1 else world_size
+
+    def _make(
+        self,
+        size: int,
+        rank: int,
+        ranks: list[int],
+        backend: str,
+        store: dist.Store,
+        name: str,
+        *,
+        timeout: timedelta,
+        pg_tag: str | None = None,
+        device_id: torch.device | None = None,
+        group_desc: str | None = None,
+        **options: object,
+    ) -> tuple[Any, dist.Store | None]:
+        """Stands in for torch's `_new_process_group_helper`. ranks: empty for the default group."""
+        self._supervisor.check()
+        if not dist.is_initialized():
+            self._begin(rank, size)
+        elif self._rank not in ranks:
+            return dist.GroupMember.NON_GROUP_MEMBER, None
+        if (known := internals.tagged(pg_tag, ranks)) is not None:
+            return known
+        timeout = min(self._timeout if timeout == c10d._get_default_timeout(backend) else timeout, LONGEST_TIMEOUT)
+        kinds = c10d.BackendConfig(backend).get_device_backend_map()
+        if unknown := set(kinds.values()) - set(BACKENDS):
+            raise ValueError(f'coxless.elastic cannot guard the backend {min(unknown)!r}: take "gloo" or "nccl"')
+        self._meetings[name, tuple(ranks)] += 1
+        meeting = f"{self._name}/{name}.{min(ranks, default=0)}.{self._meetings[name, tuple(ranks)]}"
+        channels: dict[str, Channel] = {}
+        for kind in sorted(set(kinds.values())):
+            devices = [device for device in kinds if kinds[device] == kind]
+            channel = self._open(f"{meeting}.{kind}", kind, devices, rank, size, timeout)
+            self._supervisor.adopt(channel)
+            channels |= dict.fromkeys(devices, channel)
+        group = GuardedGroup(self._supervisor, rank, size, channels, str(max(kinds.values())), timeout.total_seconds())
+        own_store = dist.PrefixStore(f"{self._inits}/{name}/", store)
+        internals.register(group, backend, own_store, name, group_desc, pg_tag)
+        return group, own_store
+
+    def _begin(self, rank: int, size: int) -> None:
+        if (rank, size) != (self._rank, self._size):
+            raise ValueError(
+                f"init_process_group got rank {rank} of {size}, but in this call of the elastic function the process "
+                f"is rank {self._rank} of {self._size}: leave out rank and world_size, or read RANK and WORLD_SIZE "
+                "from the environment inside the function"
+            )
+        self._inits += 1
+        if not internals.is_torchs_excepthook(sys.excepthook):
+            self._excepthook = sys.excepthook
+
+    def _open(self, meeting: str, kind: str, devices: list[str], rank: int, size: int, timeout: timedelta) -> Channel:
+        background = _background()
+        if size == 1:
+            return GlooChannel(leak_in_forks(make_gloo(dist.HashStore(), 0, 1, timeout)), devices, background)
+        try:
+            met = open_group(
+                self._store, meeting, rank, size, watch=self._supervisor.watch, background=background, timeout=timeout
+            )
+        except CollectiveError as error:
+            self._supervisor.abandon(str(error))
+        return GlooChannel(met.backend, devices, background)
+
+
+_backgrounds: dict[int, Background] = {}
+
+
+def _background() -> Background:
+    """One for the process: what an entry leaves behind outlives it."""
+    if os.getpid() not in _backgrounds:
+        _backgrounds[os.getpid()] = Background()
+    return _backgrounds[os.getpid()]
+
+
+@atexit.register
+def _let_groups_end() -> None:
+    """A thread that comes back from torch while the interpreter ends aborts the process."""
+    if (background := _backgrounds.get(os.getpid())) is not None:
+        background.settle(EXIT_LIMIT)
+
+
+def _delete_keys(store: dist.Store, name: str) -> None:
+    """Each rank deletes the keys of all, since any of them may be dead."""
+    cleaner = Cleaner(store)
+    try:
+        cleaner.delete(name, [], backend="any")
+    finally:
+        cleaner.close()
+
+
+@contextmanager
+def _environment(**values: str) -> Iterator[None]:
+    before = {name: os.environ[name] for name in values.keys() & os.environ.keys()}
+    os.environ.update(values)
+    try:
+        yield
+    finally:
+        for name in values:
+            os.environ.pop(name, None)
+        os.environ.update(before)

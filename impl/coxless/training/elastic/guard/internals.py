@@ -1,0 +1,101 @@
+"""All that the guard does to the private state of `torch.distributed`."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.distributed import distributed_c10d as c10d
+
+TESTED = "2.13"
+
+_HELPER = ["group_size", "group_rank", "global_ranks_in_group", "backend", "store", "group_name"]
+_NEEDED = (
+    (c10d, "_new_process_group_helper rendezvous _register_pg_in_world _find_pg_by_ranks_and_tag _check_p2p_op_list"),
+    (c10d, "_get_default_timeout _unregister_all_process_groups _update_default_pg _world"),
+    (dist.ProcessGroup, "all_gather_single reduce_scatter_single all_to_all_single _register_backend"),
+    (torch._C, "_current_graph_task_id"),
+    (torch._C.Future, "_set_unwrap_func"),
+)
+_DTENSOR_CACHES = (
+    ("torch.distributed.tensor._api", "DTensor._op_dispatcher.sharding_propagator.propagate_op_sharding.cache_clear"),
+    ("torch.distributed.tensor._api", "torch._C._clear_DTensor_sharding_propagator_cache"),
+    ("torch.distributed.tensor._redistribute", "_gen_transform_infos.cache_clear"),
+    ("torch.distributed.tensor._redistribute", "clear_redistribute_planner_cache"),
+)
+
+
+def check_torch() -> None:
+    """Raises RuntimeError if this torch lacks something that the guard relies on."""
+    missing = [name for owner, names in _NEEDED for name in names.split() if not hasattr(owner, name)]
+    if not missing and list(inspect.signature(c10d._new_process_group_helper).parameters)[: len(_HELPER)] != _HELPER:
+        missing = [f"_new_process_group_helper({', '.join(_HELPER)})"]
+    if missing:
+        raise _untested(missing[0])
+
+
+def _untested(missing: str) -> RuntimeError:
+    return RuntimeError(
+        f"coxless.elastic needs {missing}, which torch {torch.__version__} does not have: install torch {TESTED}, "
+        "with which it is tested"
+    )
+
+
+@contextmanager
+def replaced(**functions: Callable[..., Any]) -> Iterator[None]:
+    """Replaces what `init_process_group` and `new_group` call, so it does not matter how a script imports them."""
+    originals = {name: getattr(c10d, name) for name in functions}
+    vars(c10d).update(functions)
+    try:
+        yield
+    finally:
+        vars(c10d).update(originals)
+
+
+def register(group: Any, backend: str, store: dist.Store, name: str, description: str | None, tag: str | None) -> None:
+    """Makes a group known to torch, as it does with its own."""
+    group._set_group_name(name)
+    group._set_group_desc(description or "undefined")
+    tags = {"pg_tag": f"user:{tag}"} if tag else {"add_to_default_tag": True}
+    config = str(c10d.BackendConfig(backend))
+    c10d._register_pg_in_world(group, backend_name=backend, store=store, group_name=name, backend_config=config, **tags)
+
+
+def tagged(tag: str | None, ranks: list[int]) -> tuple[Any, dist.Store] | None:
+    """The group of these ranks that has this tag, with its store."""
+    group = c10d._find_pg_by_ranks_and_tag(tag, ranks) if tag else None
+    return (group, c10d._world.pg_map[group][1]) if group else None
+
+
+def is_torchs_excepthook(hook: object) -> bool:
+    """Whether this is the wrapper that each `init_process_group` puts around `sys.excepthook`."""
+    return getattr(hook, "__name__", None) == "_distributed_excepthook"
+
+
+def forget_groups() -> None:
+    """Leaves torch as if no group had ever been made, also after an `init_process_group` that was left half-way."""
+    world = c10d._world
+    c10d._update_default_pg(None)
+    for table in (world.pg_map, world.pg_names, world.pg_group_ranks, world.pg_backend_config, world.pg_to_tag):
+        table.clear()
+    world.tags_to_pg.clear()
+    world.pg_coalesce_state.clear()
+    c10d._unregister_all_process_groups()
+    world.group_count = 0  # it names the groups, which a rank that comes back has to name alike
+    c10d._backend = c10d._default_pg_init_method = None
+    _clear_dtensor_caches()
+
+
+def _clear_dtensor_caches() -> None:
+    """They take a new mesh for an old one of the same shape, with the groups and the rank of then."""
+    for module, path in _DTENSOR_CACHES:
+        if (clear := sys.modules.get(module)) is not None:
+            for name in path.split("."):
+                if (clear := getattr(clear, name, None)) is None:
+                    raise _untested(path)
+            clear()  # type: ignore[operator]

@@ -1,0 +1,140 @@
+"""The process group that the script sees. Torch calls its methods from Python and from C++."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from coxless.training.elastic.guard.channel import POINT_TO_POINT, BrokenTransferError, Channel, first_tensor
+from coxless.training.elastic.guard.supervisor import Supervisor
+from coxless.training.elastic.guard.work import GuardedWork
+from coxless.training.elastic.unwinding import Reenter
+
+
+def _operation(name: str) -> Callable[..., GuardedWork]:
+    def launch(self: GuardedGroup, *arguments: Any, **named: Any) -> GuardedWork:
+        return self._launch(name, arguments, named)
+
+    return launch
+
+
+class GuardedGroup(dist.ProcessGroup):  # type: ignore[misc]  # torch's types are not followed
+    """Hands each operation to the channel for the device of its tensors."""
+
+    def __init__(
+        self, supervisor: Supervisor, rank: int, size: int, channels: Mapping[str, Channel], kind: str, timeout: float
+    ) -> None:
+        """channels: by the type of device. kind: the name of the main backend. timeout: in seconds."""
+        super().__init__(rank, size)
+        self._supervisor, self._channels, self._kind, self._timeout = supervisor, dict(channels), kind, timeout
+        self._name = self._description = ""
+        self._destroyed = False
+
+    allgather = _operation("allgather")
+    allgather_coalesced = _operation("allgather_coalesced")
+    all_gather_single = _allgather_base = _operation("all_gather_single")
+    all_gather_single_coalesced = allgather_into_tensor_coalesced = _operation("all_gather_single_coalesced")
+    allreduce = _operation("allreduce")
+    allreduce_coalesced = _operation("allreduce_coalesced")
+    alltoall = _operation("alltoall")
+    all_to_all_single = alltoall_base = _operation("all_to_all_single")
+    barrier = _operation("barrier")
+    broadcast = _operation("broadcast")
+    gather = _operation("gather")
+    recv = _operation("recv")
+    recv_anysource = _operation("recv_anysource")
+    reduce = _operation("reduce")
+    reduce_scatter = _operation("reduce_scatter")
+    reduce_scatter_single = _reduce_scatter_base = _operation("reduce_scatter_single")
+    reduce_scatter_single_coalesced = reduce_scatter_tensor_coalesced = _operation("reduce_scatter_single_coalesced")
+    scatter = _operation("scatter")
+    send = _operation("send")
+
+    def monitored_barrier(self, *arguments: Any, **named: Any) -> None:
+        """As Gloo's. A rank that does not come in time is a failure of the entry."""
+        self._launch("monitored_barrier", arguments, named).wait()
+
+    def shutdown(self) -> None:
+        """For `destroy_process_group`. It raises nothing, since scripts call that in a `finally`."""
+        supervisor, channels = self._supervisor, set(self._channels.values())
+        self._destroyed = True
+        if supervisor.forked:
+            return
+        if sys.exc_info()[1] is None:  # as torch does, it completes what was started
+            with suppress(Reenter, RuntimeError):
+                for work in list(supervisor.pending):
+                    if isinstance(work, GuardedWork) and work.channel in channels:
+                        work.wait()
+        for channel in channels:
+            supervisor.close(channel)
+
+    def abort(self) -> None:
+        """Gives up the entry."""
+        self._destroyed = True
+        self._supervisor.fail("the script has aborted a process group")
+
+    def name(self) -> str:
+        """The name of the backend."""
+        return self._kind
+
+    _get_backend_name = name
+
+    def getBackendName(self) -> str:  # noqa: N802  (torch's names, for C++)
+        """For the real name, the logger of DistributedDataParallel would look for Gloo's C++ object in this one."""
+        return "coxless"
+
+    def getGroupName(self) -> str:  # noqa: N802
+        """The name by which functional collectives find the group."""
+        return self._name
+
+    def setGroupName(self, name: str) -> None:  # noqa: N802
+        """Sets the name."""
+        self._name = name
+
+    def getGroupDesc(self) -> str:  # noqa: N802
+        """The description."""
+        return self._description
+
+    def setGroupDesc(self, description: str) -> None:  # noqa: N802
+        """Sets the description."""
+        self._description = description
+
+    @property
+    def _device_types(self) -> list[torch.device]:
+        return [torch.device(kind) for kind in self._channels]
+
+    def _get_backend(self, device: torch.device) -> Any:
+        return self._channel(torch.device(device).type).backend
+
+    def _has_hooks(self) -> bool:
+        return False
+
+    def _channel(self, device: str) -> Channel:
+        if device not in self._channels:
+            raise RuntimeError(f"No backend type associated with device type {device}")
+        return self._channels[device]
+
+    def _launch(self, name: str, arguments: tuple[Any, ...], named: dict[str, Any]) -> GuardedWork:
+        supervisor = self._supervisor
+        supervisor.before(name)
+        if self._destroyed:
+            raise RuntimeError(f"{name} was called on a process group that has been destroyed")
+        tensor = first_tensor(arguments)
+        if tensor is None:
+            channel = self._channels.get("cpu") or next(iter(self._channels.values()))
+        else:
+            channel = self._channel("cpu" if tensor.is_cpu else tensor.device.type)
+        try:
+            transfer = channel.start(name, arguments, named)
+        except BrokenTransferError as error:
+            supervisor.abandon(str(error))
+        device = tensor.device if tensor is not None and tensor.is_cuda else None
+        work = GuardedWork(supervisor, channel, transfer, self._timeout, device)
+        if name not in POINT_TO_POINT:  # Gloo's receive makes no progress that could be watched until it is waited for
+            supervisor.pending[work] = None
+        return work

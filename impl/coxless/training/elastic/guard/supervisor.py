@@ -1,0 +1,152 @@
+"""The fate that all groups of an entry share: what is pending, who looks for trouble, and the first failure."""
+
+from __future__ import annotations
+
+import logging
+import os
+import threading
+import time
+from collections.abc import Callable
+from typing import NoReturn, Protocol
+
+from coxless.errors import CollectiveError
+from coxless.stores.blocking_calls import start_in_torch
+from coxless.training.elastic.guard.channel import Channel, Transfer
+from coxless.training.elastic.unwinding import Reenter
+from coxless.training.group.epoch_group import Watch
+
+logger = logging.getLogger(__name__)
+
+LOOK_EVERY = 0.25
+"""Seconds between two looks of the thread that stands in while the training thread does not wait in Python."""
+
+
+class Pending(Protocol):
+    """An operation, as the supervisor sees it."""
+
+    channel: Channel
+    transfer: Transfer | None
+    began: float
+
+    def reap(self) -> str | None:
+        """Takes note if it has ended. Returns a reason if it is overdue."""
+
+    def give_up(self) -> None:
+        """Lets go of the transfer, and fails whoever waits for its future."""
+
+
+class Supervisor:
+    """Fails all groups of an entry together. It is made on the training thread."""
+
+    def __init__(self, watch: Watch, lookout: Watch | None, on_collective: Callable[[str], object] | None) -> None:
+        self.failure: str | None = None
+        self.ended = False
+        self.pending: dict[Pending, None] = {}
+        self._watch, self._lookout, self._on_collective = watch, lookout, on_collective
+        self._channels: list[Channel] = []
+        self._training_thread, self._process = threading.get_ident(), os.getpid()
+        self._watched = 0.0
+        self._lock = threading.RLock()
+        self._wake = threading.Event()
+        self._looking = False
+
+    @property
+    def forked(self) -> bool:
+        """Whether this is a child, such as a loader's worker: it has the sockets of the groups, but not the threads."""
+        return os.getpid() != self._process
+
+    def adopt(self, channel: Channel) -> None:
+        """From now on the channel is closed with the others."""
+        with self._lock:
+            self._channels.append(channel)
+            if not self._looking:
+                self._looking = True
+                start_in_torch(self._look, "coxless-guard")
+        self.check()
+
+    def before(self, name: str) -> None:
+        """Raises unless an operation may start."""
+        if self.forked:
+            raise RuntimeError(f"{name} was called in a forked process, such as a loader's worker: only a rank can")
+        self.check()
+        if self._on_collective is not None:
+            try:
+                self._on_collective(name)
+            except CollectiveError as error:
+                self.abandon(str(error))
+
+    def check(self) -> None:
+        """Raises Reenter after a failure, and RuntimeError after the entry."""
+        if self.ended:
+            raise RuntimeError(
+                "this process group belongs to an earlier call of the elastic function: make groups, meshes and "
+                "DistributedDataParallel inside the function, and keep none of them for the next call"
+            )
+        if self.failure is not None:
+            self.abandon(self.failure)
+
+    def watch(self) -> str | None:
+        """Why a wait of this thread has to end, or None."""
+        if self.failure is None and threading.get_ident() == self._training_thread:
+            self._watched = time.monotonic()
+            return self._watch()
+        return self.failure
+
+    def fail(self, reason: str) -> None:
+        """Notes the failure, and has all groups closed. Any thread may call this."""
+        if self.failure is None and not self.ended:
+            self.failure = reason
+        # Gloo's threads come here too, and must not be the last to hold their own backend.
+        if threading.get_ident() == self._training_thread:
+            self._close_all()
+        self._wake.set()
+
+    def abandon(self, reason: str) -> NoReturn:
+        """As `fail`, and leaves the function."""
+        self.fail(reason)
+        raise Reenter(self.failure or reason) from None
+
+    def reap(self) -> str | None:
+        """Forgets what has ended with nobody waiting for it. Returns a reason if something is overdue."""
+        return next(filter(None, [work.reap() for work in list(self.pending)]), None)
+
+    def close(self, channel: Channel, *, abort: bool = False) -> None:
+        """Closes one channel, and gives up what is pending in it."""
+        with self._lock:
+            if channel in self._channels:
+                self._channels.remove(channel)
+            works = [work for work in list(self.pending) if work.channel is channel]
+            channel.close([transfer for work in works if (transfer := work.transfer) is not None], abort=abort)
+        for work in works:
+            work.give_up()
+
+    def end(self) -> None:
+        """Closes all channels."""
+        self.ended = True
+        self._close_all()
+        self._wake.set()
+        # Old models refer to this object, and these to the whole entry.
+        self._watch, self._lookout, self._on_collective = lambda: None, None, None
+
+    def _close_all(self) -> None:
+        for channel in list(self._channels):
+            self.close(channel, abort=self.failure is not None)
+
+    def _look(self) -> None:
+        while not self._wake.wait(LOOK_EVERY):
+            try:
+                reason = self.reap() or self._ask()
+            except Exception as error:  # noqa: BLE001  (without this thread, a wait inside torch would never end)
+                reason = f"the groups cannot be watched: {error}"
+            if reason is not None:
+                self.fail(reason)
+        self._close_all()
+
+    def _ask(self) -> str | None:
+        """The training thread may wait inside torch: for a future, or for the device."""
+        long_ago, lookout = time.monotonic() - LOOK_EVERY, self._lookout
+        old = [work for work in list(self.pending) if work.began < long_ago]
+        if lookout is None or not old or self._watched > long_ago:
+            return None
+        reason = lookout()
+        return reason if any(work in self.pending for work in old) else None

@@ -1,0 +1,198 @@
+"""What an operation returns: work and futures that have the true result, or raise."""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any, NoReturn
+
+import torch
+import torch.distributed as dist
+
+from coxless.training.elastic.guard.channel import BrokenTransferError, Channel, Transfer
+from coxless.training.elastic.guard.supervisor import Supervisor
+from coxless.training.group.epoch_group import WATCH_AFTER, WATCH_EVERY
+from coxless.training.group.sentinel import overdue
+
+_futures = threading.Lock()
+
+
+class GuardedWork(dist.Work):  # type: ignore[misc]  # torch's types are not followed
+    """An operation of a guarded group. A wait for it raises Reenter when the entry has failed."""
+
+    def __init__(
+        self, supervisor: Supervisor, channel: Channel, transfer: Transfer, timeout: float, device: torch.device | None
+    ) -> None:
+        """timeout: in seconds. device: of the result, if it has streams."""
+        super().__init__()
+        self.channel = channel
+        self.transfer: Transfer | None = transfer
+        """None when it has ended. Gloo's work would keep the sockets open."""
+        self.began = time.monotonic()
+        self._supervisor, self._timeout, self._device = supervisor, timeout, device
+        self._outcome: tuple[Callable[[], Any], int] | None = None
+        self._error: Exception | None = None
+        self._future: _Future | None = None
+
+    def wait(self, timeout: timedelta | None = None) -> bool:
+        """Waits for the result. After `timeout` it raises RuntimeError as torch does, and the operation goes on."""
+        if self.transfer is not None and not self._advance(WATCH_AFTER):
+            self._wait_long(timeout.total_seconds() - WATCH_AFTER if timeout else math.inf)
+        if self._outcome is None:
+            self._raise()
+        return True
+
+    def is_completed(self) -> bool:
+        """Whether `wait` would return at once. It raises for a failure, since a loop that polls may never wait."""
+        transfer = self.transfer
+        if transfer is not None and not transfer.is_completed():
+            self._supervisor.pending[self] = None
+            self._supervisor.check()
+            return False
+        return self.wait()
+
+    def is_success(self) -> bool:
+        """Whether it has not failed so far."""
+        return self.transfer is not None or self._outcome is not None
+
+    def exception(self) -> Exception | None:
+        """The script's error, if there was one."""
+        return self._error
+
+    def result(self) -> Any:
+        """The tensors that were written."""
+        self.wait()
+        return self._outcome and self._outcome[0]()
+
+    def _source_rank(self) -> int:
+        self.wait()
+        return self._outcome[1] if self._outcome else -1
+
+    source_rank = _source_rank
+
+    def synchronize(self) -> None:
+        """As `wait`."""
+        self.wait()
+
+    def get_future(self) -> torch.futures.Future:
+        """A future of the tensors that are written."""
+        if (future := self._future) is not None:
+            return future
+        future = self._future = _Future(self, self._device)
+        if (transfer := self.transfer) is None:
+            self._complete_future(self.result)
+            return future
+        self._supervisor.pending[self] = None
+        transfer.when_ended(self._complete_future)
+        if self.transfer is None and self._outcome is None:  # given up meanwhile
+            self._complete_future(self._raise)
+        if torch._C._current_graph_task_id() != -1:
+            # DistributedDataParallel waits for its futures inside torch, in a callback that is queued after this one.
+            torch.autograd.Variable._execution_engine.queue_callback(self.wait)
+        return future
+
+    def reap(self) -> str | None:
+        """As `Pending.reap`."""
+        transfer = self.transfer
+        if transfer is None:
+            self._supervisor.pending.pop(self, None)
+        elif transfer.is_completed():
+            self._advance(WATCH_AFTER)
+        elif time.monotonic() - self.began > self._timeout:
+            return overdue(self._timeout)
+        return None
+
+    def give_up(self) -> None:
+        """As `Pending.give_up`."""
+        self.transfer = None
+        self._supervisor.pending.pop(self, None)
+        self._complete_future(self._raise)
+
+    def _advance(self, seconds: float) -> bool:
+        """Waits at most so long, and says whether it has ended. Any thread may call this."""
+        transfer = self.transfer
+        if transfer is None:
+            return True
+        try:
+            if not transfer.wait(seconds):
+                return False
+            self._outcome = transfer.outcome()
+        except BrokenTransferError as error:
+            self._supervisor.fail(str(error))
+        except Exception as error:  # noqa: BLE001  (raised by `wait`)
+            self._error = error.with_traceback(None)
+        self.transfer = None
+        self._supervisor.pending.pop(self, None)
+        self._complete_future(self._outcome[0] if self._outcome else self._raise)
+        return True
+
+    def _wait_long(self, patience: float) -> None:
+        supervisor, limit = self._supervisor, time.monotonic() + patience
+        supervisor.pending[self] = None
+        while True:
+            reason = supervisor.watch()
+            if reason is None and time.monotonic() - self.began > self._timeout:
+                reason = overdue(self._timeout)
+            if (reason is not None or supervisor.ended) and not self._advance(0.001):
+                supervisor.check()
+                supervisor.abandon(reason or "")
+            if self._advance(WATCH_EVERY):
+                return
+            if time.monotonic() > limit:
+                raise RuntimeError("Operation timed out!")
+
+    def _raise(self) -> NoReturn:
+        if self._error is not None:
+            raise self._error
+        self._supervisor.check()
+        raise RuntimeError("the process group was destroyed before this operation had completed")
+
+    def _complete_future(self, result: Callable[[], Any]) -> None:
+        if self._future is None:
+            return
+        with _futures:
+            future, self._future = self._future, None
+        if future is None:
+            return
+        future.work = None
+        try:
+            value = result()
+        except BrokenTransferError as error:
+            self._supervisor.fail(str(error))
+            future.fail(self._raise)
+        except BaseException as error:  # noqa: BLE001  (raised by the future)
+            self._error = error if isinstance(error, Exception) else None
+            future.fail(self._raise)
+        else:
+            future.set_result(value)
+
+
+class _Future(torch.futures.Future):  # type: ignore[misc]
+    """It can be failed while the backend's own future is still waiting for a rank that hangs."""
+
+    def __init__(self, work: GuardedWork, device: torch.device | None) -> None:
+        super().__init__(devices=None if device is None else [device])
+        self.work: GuardedWork | None = work
+
+    def wait(self) -> Any:
+        if (work := self.work) is not None:
+            work.wait()
+        return super().wait()
+
+    def fail(self, throw: Callable[[], NoReturn]) -> None:
+        # `set_exception` works for readers in Python only. Torch's C++ would take the exception for the result.
+        self._set_unwrap_func(lambda _: throw())
+        self.set_result(_NoResult(throw))
+
+
+class _NoResult:
+    """Torch's C++ finds the tensors in a Python value by pickling it. For this value that raises."""
+
+    def __init__(self, throw: Callable[[], NoReturn]) -> None:
+        self._throw = throw
+
+    def __reduce__(self) -> NoReturn:
+        self._throw()
