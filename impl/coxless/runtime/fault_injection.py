@@ -30,7 +30,7 @@ STEPS = (
 EVENTS = ("opened", "received", "shared", "bucket", "averaged", "failed", "decided", "applied", "entered")
 """The events of `DataParallel` and `elastic`. A fault can strike there, too."""
 COLLECTIVE = "collective"
-"""The event before each collective of an elastic function. Its details are the collective's name and the position."""
+"""The event before each collective of an elastic function. Its details have `name` and `position`."""
 VOTE = "vote"
 """The name of the collective by which the ranks of an elastic function vote."""
 _NTH_COLLECTIVE = re.compile(rf"{COLLECTIVE}(?:\.(\w+))?#([1-9][0-9]{{0,17}})")
@@ -163,7 +163,7 @@ def _at_collective(point: str, strike: Strike) -> EventObserver:
 
     def observe(name: str, at: Any, details: Any) -> None:
         nonlocal left
-        if name == COLLECTIVE and wanted in ("", details[0]):
+        if name == COLLECTIVE and wanted in ("", details["name"]):
             left -= 1
             if left == 0:
                 strike()

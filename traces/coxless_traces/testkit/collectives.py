@@ -73,7 +73,7 @@ class _Observer:
             self._log = [each for each in _read(self._folder) if each.iteration < iteration.number]
         if event == COLLECTIVE:
             self._count += 1
-            self._before(*details)
+            self._before(details["name"], details["position"])
 
     def _before(self, name: str, position: int) -> None:
         positions, turn = self._wanted.positions, self._wanted.rank

@@ -21,11 +21,11 @@ from typing import Any, NamedTuple
 from coxless.errors import CoxlessError
 from coxless.launcher.dead_marks import DeadMarker
 from coxless.launcher.rank_process import rank_environment
+from coxless.launcher.status.diagnosis import STILL, report_on
+from coxless.launcher.status.look import look_at
+from coxless.launcher.status.observation import observe
+from coxless.launcher.status.source import Source
 from coxless.runtime import fault_injection
-from coxless.status.diagnosis import STILL, report_on
-from coxless.status.look import look_at
-from coxless.status.observation import observe
-from coxless.status.source import Source
 from coxless_traces.testkit import collectives
 from coxless_traces.testkit.faults import CrewFailed, Ended, EveryCollective, Fault
 from coxless_traces.testkit.fork_server import ForkServer

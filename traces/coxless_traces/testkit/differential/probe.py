@@ -126,8 +126,8 @@ def _watch_library(at: Callable[[str, int], None]) -> None:
         if name in fault_injection.EVENTS:
             at(name, iteration.number)
         elif name == fault_injection.COLLECTIVE:
-            collectives[details[0]] += 1
-            at(f"{name}.{details[0]}", collectives[details[0]])
+            collectives[details["name"]] += 1
+            at(f"{name}.{details['name']}", collectives[details["name"]])
 
     _add_observer("observers_of_crew", step)
     fault_injection.watching.append(event)
