@@ -1,0 +1,114 @@
+"""In a rank on plain torch.distributed: a DDP that is made anew after some steps, in many configurations."""
+
+import contextlib
+import copy
+import json
+import warnings
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+from coxless.training.elastic.ddp_buckets import Buckets
+
+STEPS = 5
+SMALL = {"bucket_cap_mb": 0.001}
+CASES = {
+    "default": {},
+    "small buckets": {"ddp": SMALL},
+    "accumulation": {"ddp": SMALL, "accumulate": True},
+    "unused parameters": {"ddp": {"find_unused_parameters": True, **SMALL}, "unused": True},
+    "static graph": {"ddp": {"static_graph": True, **SMALL}, "unused": True},
+    "static graph that looks for unused": {"ddp": {"static_graph": True, "find_unused_parameters": True}},
+    "views": {"ddp": {"gradient_as_bucket_view": True, **SMALL}},
+    "views that stay": {"ddp": {"gradient_as_bucket_view": True}, "set_to_none": False},
+    "order that changes": {"ddp": SMALL, "swap": True},
+    "evaluation": {"evaluate": True},
+    "wrapped after the restore": {"evaluate": True, "wrap_last": True},
+    "sparse": {"sparse": True},
+}
+
+
+class Model(nn.Module):
+    def __init__(self, case):
+        super().__init__()
+        self.last, self.left, self.right = nn.Linear(17, 1), nn.Linear(17, 17), nn.Linear(17, 17)
+        self.spare = nn.Linear(3, 3) if case.get("unused") else None
+        self.table = nn.Embedding(4, 17, sparse=case.get("sparse", False))
+        self.norm = nn.BatchNorm1d(17)
+
+    def forward(self, x, swap=False):
+        first, second = (self.right, self.left) if swap else (self.left, self.right)
+        return self.last(second(self.norm(first(x + self.table(torch.arange(len(x)) % 4))).tanh()))
+
+
+def step(ddp, number, case):
+    generator = torch.Generator().manual_seed(10 * number + dist.get_rank())
+    ddp.train().zero_grad(case.get("set_to_none", True))
+    if case.get("accumulate"):
+        with ddp.no_sync():
+            ddp(torch.randn(8, 17, generator=generator)).square().mean().backward()
+    ddp(torch.randn(8, 17, generator=generator), case.get("swap", False) and number > 0).square().mean().backward()
+    torch.optim.SGD(ddp.parameters(), lr=0.1).step()
+    if case.get("evaluate"):
+        with torch.no_grad():
+            ddp(torch.randn(8, 17, generator=generator))
+
+
+def train(case, stops, *, follow=True):
+    """The buffers and weights after each step, with a new model and DDP after each of `stops` steps."""
+    weights, learned, history = None, None, []
+    for start, stop in zip((0, *stops), (*stops, STEPS), strict=True):
+        with Buckets(learned) if follow else contextlib.nullcontext() as buckets:
+            torch.manual_seed(0)
+            model = Model(case)
+            ddp = None if case.get("wrap_last") else DistributedDataParallel(model, **case.get("ddp", {}))
+            if weights is not None:
+                model.load_state_dict(weights)
+                if follow:
+                    buckets.restored()
+            ddp = ddp or DistributedDataParallel(model, **case.get("ddp", {}))
+            for number in range(start, stop):
+                step(ddp, number, case)
+                weights = copy.deepcopy(model.state_dict())
+                history.append(torch.cat([each.flatten() for each in weights.values()]).tolist())
+                learned = json.loads(json.dumps(buckets.state_dict())) if follow else None
+    return history
+
+
+def all_cases():
+    """For each case, whether each way of stopping gives the bits of plain DDP."""
+    warnings.simplefilter("ignore")
+    dist.init_process_group("gloo")
+    same = {}
+    for name, case in CASES.items():
+        plain = train(case, (), follow=False)
+        same[name] = {stops: train(case, stops) == plain for stops in [(), (1,), (2,), (1, 2, 3, 4)]}
+        same[name]["unaided"] = train(case, (2,), follow=False) == plain
+    return same, old_ddp()
+
+
+def old_ddp():
+    """A model lives through two entries. The first ends between a forward and a backward pass, and its DDP stays."""
+    torch.manual_seed(0)
+    model, x = nn.Linear(3, 1), torch.full((1, 3), float(dist.get_rank()))
+    sums = []
+
+    def noted(state, bucket):
+        sums.append(bucket.index())
+        return dist.all_reduce(bucket.buffer(), async_op=True).get_future().then(lambda done: done.value()[0])
+
+    with Buckets(None):
+        old = DistributedDataParallel(model)
+        old.register_comm_hook(None, noted)
+        old(x)
+    with Buckets(None):
+        new = DistributedDataParallel(model)
+        new(x).sum().backward()
+        try:
+            old(x)
+            refusal = ""
+        except RuntimeError as error:
+            refusal = str(error)
+    return sums, model.weight.grad.tolist(), refusal

@@ -1,0 +1,37 @@
+"""A DDP that is made anew goes on as the old one would have."""
+
+import pytest
+import torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+from coxless.training.elastic import ddp_buckets
+from coxless_traces.testkit.crew import run_plain
+from tests.impl.training.elastic.ddp.resumed import CASES, all_cases
+
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
+
+
+@pytest.fixture(scope="module")
+def ranks(coxless_processes):
+    """Three, since the order of summation does not matter with two."""
+    return run_plain(coxless_processes, 3, all_cases).results
+
+
+def test_new_instances_give_the_bits_of_plain_ddp_and_an_old_one_keeps_out(ranks):
+    for same, (sums_of_the_old, gradient, refusal) in ranks:
+        assert [
+            (name, stops) for name in CASES for stops, ok in same[name].items() if not ok and stops != "unaided"
+        ] == []
+        assert sums_of_the_old == []
+        assert gradient == [[1.0, 1.0, 1.0]]
+        assert "wrap the model anew in each call" in refusal
+    # The cases have teeth. Only a DDP that looks for unused parameters never rebuilds its buckets.
+    assert [name for name in CASES if ranks[1][0][name]["unaided"]] == ["unused parameters"]
+
+
+def test_a_torch_without_the_private_names_is_refused_with_the_tested_version(monkeypatch):
+    monkeypatch.delattr(DistributedDataParallel, "_ddp_init_helper")
+    group = dist.ProcessGroup(0, 1)
+    with ddp_buckets.Buckets(None), pytest.raises(RuntimeError, match=r"no _ddp_init_helper.*install torch 2\.13"):
+        DistributedDataParallel(nn.Linear(1, 1), process_group=group)
