@@ -38,7 +38,7 @@ class Effects:
         process = world.of(rank)
         assert world.script is not None
         stopped = process.machine.stopped or any(entry.stopped for entry in process.journal)
-        passes = copy.updates + (stopped and not world.script.uneven)
+        passes = copy.updates + (stopped and not (world.script.uneven or world.script.returns))
         right = not copy.torn and (copy.updates, copy.passes) == (process.machine.position, passes)
         return world.require(right, "T1", f"rank {rank} {what} {copy} at position {process.machine.position}")
 
@@ -127,6 +127,7 @@ class Effects:
             return world.but(rank, at="call")
         kind, more = (*script.calls, (Kind.CLOSE, 0))[process.line]
         more -= script.breaks == "rank 0 by its total" and rank == 0
+        more += script.returns
         return self.feed(world, rank, events.Called(kind, self.iterations + more if kind is Kind.LOOP else 0))
 
     def _exited(self, world: World, rank: int) -> World:
@@ -155,6 +156,8 @@ class Effects:
         position, copy = process.machine.position, process.copy
         if process.at == "collective":
             return None
+        if script.returns and position == self.iterations:  # a state saved after the return leads to the return again
+            return self.feed(world, rank, events.Left(by_error=False))
         breaks = process.line == 0 and position == self.iterations - 1 and _breaks(script, process)
         if process.at == "end" and breaks:
             return self.feed(world, rank, events.Left(by_error=False, reach=1))
@@ -191,6 +194,9 @@ class Effects:
         return self.feed(world, rank, events.Done())
 
     def _settled(self, world: World, rank: int) -> World:
+        machine = world.of(rank).machine
+        if world.script and world.script.returns and machine.position == self.iterations and not machine.dirty:
+            return self.feed(self.save(world, rank), rank, events.Left(by_error=False))
         return self.feed(world, rank, events.Continued())
 
     def _roll_back(self, world: World, rank: int) -> World:

@@ -96,6 +96,13 @@ class Training:
 
     # -- faults
 
+    def _may_catch(self, world: World, machine: MachineState) -> bool:
+        """An elastic function is called again only after an error in its own code, and the last update has none."""
+        in_script = machine.phase is Phase.COMPUTE or (
+            machine.phase is Phase.APPLY and machine.position < self._effects.iterations - 1
+        )
+        return in_script or not (world.script and world.script.returns)
+
     def _faults(self, world: World, rank: int) -> Iterator[Move]:
         effects, process = self._effects, world.of(rank)
         machine = process.machine
@@ -115,7 +122,7 @@ class Training:
             yield _action(rank, "exception after the update", _FAULT), effects.raises(half, rank)
         if phase in (Phase.COMPUTE, Phase.APPLY, Phase.APPLIED, Phase.VOTE) or process.at == "gap":
             yield _action(rank, "exception", _FAULT), effects.raises(spent, rank)
-            if machine.kind is Kind.LOOP:
+            if machine.kind is Kind.LOOP and self._may_catch(world, machine):
                 caught = effects.raises(spent, rank, caught=True)
                 lost = not any(each.machine.holds for each in caught.living().values())
                 yield (
@@ -123,7 +130,8 @@ class Training:
                     caught.note(holders_lost=world.ghost.holders_lost or lost),
                 )
         if phase is Phase.VOTE and process.vote is not None and machine.kind in (Kind.LOOP, Kind.CLOSE):
-            yield _action(rank, "time out", _FAULT), effects.raises(spent, rank, caught=True, unreachable=True)
+            timed_out = effects.raises(spent, rank, caught=self._may_catch(world, machine), unreachable=True)
+            yield _action(rank, "time out", _FAULT), timed_out
         if phase is Phase.RESTORE:
             yield _action(rank, "failed read of the progress", _FAULT), effects.feed(spent, rank, events.Failed())
         if phase is Phase.WAIT:

@@ -37,6 +37,9 @@ class Script(NamedTuple):
     """When a rank aborts an all-reduce, the others may complete it with stale numbers. Only that of the gradients is
     not confirmed before the vote: for any other collective this is the fault that it fails."""
 
+    returns: bool = False
+    """An elastic function: its loop has no total, and all leave it after the decision on the last attempt."""
+
     @property
     def uneven(self) -> bool:
         """Whether the ranks run different scripts."""
@@ -59,6 +62,8 @@ SCRIPTS = (
     Script("a final sum without a launcher", (_LOOP, (Kind.SUM, 0)), Waiting.IN_COLLECTIVES),
     Script("a rank that is asked for fewer updates", (_MORE,), breaks="rank 0 by its total"),
     Script("a plain loop on NCCL", (_LOOP,), folder=False, nccl=True),
+    Script("an elastic function", (_LOOP,), Waiting.ALWAYS, nccl=True, returns=True),
+    Script("an elastic function that does not wait", (_LOOP,), Waiting.NEVER, folder=False, nccl=True, returns=True),
 )
 
 
