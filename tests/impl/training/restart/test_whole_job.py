@@ -35,7 +35,7 @@ def code(page: str, number: int) -> str:
 
 def start(folder: Path, total: int, **changes: str) -> subprocess.Popen[str]:
     """Two ranks under `coxless run`."""
-    script = code("port-a-loop.md", 1)
+    script = code("port-a-loop.md", 0)
     for old, new in {"steps(200)": f"steps({total})", **changes}.items():
         assert old in script
         script = script.replace(old, new)
