@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -10,8 +11,11 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader, IterableDataset, Sampler
 
+from coxless.training.state.transfer import pack
+
 _PRIVATE = ("_iterator", "_index_sampler")
 _TESTED = "2.13"
+_DEEPEST = 8
 
 
 def is_loader(candidate: object) -> bool:
@@ -61,6 +65,20 @@ class Anatomy:
         reused = self.persistent or getattr(self.base, "_initial_iter_for_state_dict", False)
         return self.base._iterator if reused else None
 
+    def place(self) -> dict[str, Any] | None:
+        """Return the `state_dict` of a loader that saves itself; None if that would not lead back here."""
+        place: dict[str, Any] = self.base.state_dict()
+        states = place.get("_snapshot", {}).get("_worker_snapshots", {}).values()
+        # torchdata begins a worker anew whose stream had ended.
+        ended = any((state.get("fetcher_state") or {}).get("fetcher_ended") for state in states)
+        if ended or place.get("_steps_since_snapshot"):
+            return None
+        try:
+            pack(place)
+        except TypeError:
+            return None
+        return copy.deepcopy(place)
+
     def end_workers(self, iterator: object = None) -> None:
         """End the workers of this iterator, and those that the loader keeps."""
         for each in (iterator, getattr(self.base, "_iterator", None)):
@@ -102,8 +120,16 @@ def inner_sampler(sampler: object) -> str | None:
     return next((name for name in ("batch_sampler", "sampler") if attributes.get(name) is not None), None)
 
 
+def datasets_within(dataset: object) -> dict[str, object]:
+    """Return a dataset and those that it wraps, by the names that they have in a state."""
+    found: dict[str, object] = {}
+    while dataset is not None and len(found) < _DEEPEST:
+        found[f"dataset{len(found)}"], dataset = dataset, getattr(dataset, "__dict__", {}).get("dataset")
+    return found
+
+
 def _chain(sampler: object) -> list[Any]:
     chain = [sampler]
-    while (name := inner_sampler(chain[-1])) and len(chain) < 8:
+    while (name := inner_sampler(chain[-1])) and len(chain) < _DEEPEST:
         chain.append(getattr(chain[-1], name))
     return chain

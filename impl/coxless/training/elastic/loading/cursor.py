@@ -10,11 +10,11 @@ from typing import Any
 
 from coxless.errors import StateMismatchError
 from coxless.training.data.fingerprint import dataset_fingerprint
-from coxless.training.elastic.loading.anatomy import Anatomy
+from coxless.training.elastic.loading.anatomy import Anatomy, datasets_within
 from coxless.training.elastic.loading.counting import resumed_batch
 from coxless.training.elastic.loading.passes import Lasting, Progress
 from coxless.training.elastic.loading.resplit import Resplit, layout_of, named
-from coxless.training.elastic.loading.sources import Generators, State, differing, numbers_of, set_numbers
+from coxless.training.elastic.loading.sources import Generators, State, differing, is_counter, numbers_of, set_numbers
 from coxless.training.elastic.loading.workers import Stamps
 
 
@@ -42,7 +42,7 @@ class Cursor:
         self._rank, self._size, self._full_size, self._warn = rank, size, full_size, warn
         self._parts = parts = Anatomy(loader)
         self._iterate = partial(type(loader).__iter__, loader)
-        self._counters = named(parts.samplers) | ({"dataset": parts.dataset} if parts.stream else {})
+        self._counters = named(parts.samplers) | datasets_within(parts.dataset if parts.stream else None)
         if parts.base is not None and parts.base is not loader:
             self._counters["loader"] = loader
         self._first_numbers = numbers_of(self._counters)
@@ -83,6 +83,11 @@ class Cursor:
             self._keep_layout(self._own_layout)
         return self._begin(None)
 
+    def back_to(self, iterator: Iterator[Any]) -> None:
+        """Make an earlier pass that is still open the latest again, after another has run within it."""
+        assert isinstance(iterator, _Pass)
+        self._open, self._progress, self._at_start = weakref.ref(iterator), iterator.progress, iterator.at_start
+
     def state_dict(self) -> State:
         """Return this rank's place, between two batches or two passes. The global generators are not part of it."""
         current = self._open and self._open()
@@ -116,6 +121,11 @@ class Cursor:
         self._end_pass()
         if self._lasting.running or state["seed"] is not None:
             self._parts.end_workers()
+        elif self._parts.persistent and (self._parts.kept_iterator is not None or not self._parts.transparent):
+            self._warn(
+                "The random state of a loader's persistent workers cannot be restored, so their augmentations differ "
+                "from now on. That takes torch's own DataLoader.__iter__, and no pass over it before track()."
+            )
         self._lasting = Lasting(self._parts)
         self._lasting.seed = state["seed"]
         if own and len(state["workers"] or ()) == self._parts.workers:
@@ -141,7 +151,7 @@ class Cursor:
         self._find_generators()
         self._at_start = {"numbers": self._numbers(), "length": self._length()}
         self._progress = Progress(self._parts, self._lasting, Generators.of_process() | self._own, recorded)
-        opened = _Pass(self._progress, self._progress.open(self._iterate))
+        opened = _Pass(self._progress, self._at_start, self._progress.open(self._iterate))
         self._open = weakref.ref(opened)
         return opened
 
@@ -168,8 +178,7 @@ class Cursor:
         then, now = recorded["length"], self._length()
         if then and now is not None and then != now:
             recorded["consumed"] = recorded["consumed"] * now // then
-        if state["rank"] != self._rank or not self._layout["rank"]:
-            recorded.pop("place", None)
+        recorded["place"] = None
         if state["rank"] != self._rank:
             del recorded["workers"]
             if not self._layout["rank"]:  # It would draw the very samples of the other rank.
@@ -190,7 +199,7 @@ class Cursor:
     def _numbers(self) -> State:
         """The counters that have moved. The others may follow from the number of ranks, and are the script's."""
         numbers = numbers_of(self._counters)
-        self._moved |= differing(numbers, self._first_numbers).keys()
+        self._moved |= {path for path in differing(numbers, self._first_numbers) if is_counter(path)}
         return {path: value for path, value in numbers.items() if path in self._moved}
 
     def _keep_layout(self, layout: State) -> None:
@@ -238,8 +247,8 @@ class Cursor:
 class _Pass:
     """The iterator that the script gets."""
 
-    def __init__(self, progress: Progress, iterator: Iterator[Any]) -> None:
-        self._progress, self._process = progress, os.getpid()
+    def __init__(self, progress: Progress, at_start: State, iterator: Iterator[Any]) -> None:
+        self.progress, self.at_start, self._process = progress, at_start, os.getpid()
         self._iterator: Iterator[Any] | None = iterator
         self.announce: Callable[[], None] | None = None
 
@@ -256,15 +265,15 @@ class _Pass:
         if self._iterator is None:
             raise StopIteration
         try:
-            return self._progress.next(self._iterator)
+            return self.progress.next(self._iterator)
         except StopIteration:
             self._iterator = None
-            self._progress.end(exhausted=True)
+            self.progress.end(exhausted=True)
             raise
 
     def catch_up(self) -> bool:
         assert self._iterator is not None
-        return self._progress.catch_up(self._iterator)
+        return self.progress.catch_up(self._iterator)
 
     def detach(self) -> Iterator[Any] | None:
         iterator, self._iterator = self._iterator, None
@@ -272,6 +281,6 @@ class _Pass:
 
     def abandon(self) -> None:
         if self.detach() is not None and self._process == os.getpid():  # A forked worker has a copy of this.
-            self._progress.end(exhausted=False)
+            self.progress.end(exhausted=False)
 
     close = __del__ = abandon

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any
@@ -13,7 +14,6 @@ from coxless.training.elastic.loading.indices import Draws, Indices, StatefulInd
 from coxless.training.elastic.loading.sources import Generators, State, differing, set_state, state_of
 from coxless.training.elastic.loading.tape import Tape, digest
 from coxless.training.elastic.loading.workers import Stamps
-from coxless.training.state.transfer import pack
 
 
 class Lasting:
@@ -43,6 +43,8 @@ class Progress:
         self._start: State = self._recorded.get("start", {})
         """The generators that `iter` has drawn from, before it did."""
         self._last: int | None = None
+        self._place: State | None = self._recorded.get("place")
+        """The latest from which a loader that saves itself can go on."""
         self.consumed = self._skipped(self._recorded.get("consumed", 0))
         self._batches = Tape(generators, keep=2, recorded=recorded and recorded.get("batches", {}))
         indices = Tape(generators, keep=parts.in_flight + 2, recorded=recorded and recorded.get("indices", {}))
@@ -56,8 +58,8 @@ class Progress:
 
     def _skipped(self, consumed: int) -> int:
         """The batches that a resume need not load. It loads the last again, which leaves all as it was after that."""
-        if "place" in self._recorded:
-            return consumed
+        if self._place:
+            return int(self._place["consumed"])
         if not self._by_index:
             return 0
         if workers := self._parts.workers:
@@ -68,10 +70,10 @@ class Progress:
         """Return the loader's iterator."""
         self._generators.set(self._start)
         before = self._generators.get()
+        if self._place:
+            self._parts.base.load_state_dict(copy.deepcopy(self._place["loader"]))
+            self._stamps.latest, self._stamps.turn = list(self._place["workers"]), self._place["turn"]
         self._hooks = self._make_hooks() if self._hooked else {}
-        if "place" in self._recorded:
-            self._parts.base.load_state_dict(self._recorded["place"])
-            self._stamps.turn = self._recorded["turn"]
         with self._parts.replaced(self._hooks):
             iterator = iterate()
         self._start = differing(before, self._generators.get())
@@ -150,7 +152,11 @@ class Progress:
 
     def state_dict(self) -> State:
         """Return what a resume needs."""
-        state = {
+        if self._parts.saves_itself and self._hooked and self.consumed and (place := self._parts.place()):
+            stamps = self._stamps
+            self._place = {"loader": place, "consumed": self.consumed, "workers": stamps.latest[:], "turn": stamps.turn}
+        return {
+            "place": self._place,
             "consumed": self.consumed,
             "start": self._start,
             "batches": self._batches.state_dict(),
@@ -159,9 +165,3 @@ class Progress:
             "reused": self._reused,
             "last": self._last,
         }
-        if self._parts.saves_itself and self._hooked and self.consumed:
-            place = self._parts.base.state_dict()
-            with suppress(TypeError):  # What cannot travel is found again by replay.
-                pack(place)
-                state |= {"place": place, "workers": list(self._stamps.latest), "turn": self._stamps.turn}
-        return state

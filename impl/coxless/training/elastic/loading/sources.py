@@ -10,6 +10,7 @@ import base64
 import ctypes
 import json
 import random
+import re
 import sys
 from array import array
 from collections.abc import Iterable, Iterator, Mapping
@@ -21,8 +22,9 @@ import torch
 
 State = dict[str, Any]
 
-_DEPTH, _BREADTH = 5, 64
+_DEPTH, _BREADTH, _NODES = 6, 64, 2000
 """How far generators are looked for: `dataset.dataset.transform.transforms[0].rng` is found."""
+_OF_THE_PROCESS = re.compile(r"[._](fd|fileno|handle|pid|rank|world_size|num_replicas)$")
 
 
 class Generators:
@@ -52,7 +54,7 @@ class Generators:
                         found[name] = node
                     else:
                         below += [(f"{name}.{key}", part) for key, part in _parts(node)]
-            level = below
+            level = [part for part in below if not isinstance(part[1], int | float | str | None)][:_NODES]
         return cls(found)
 
     def __or__(self, other: Generators) -> Generators:
@@ -90,6 +92,11 @@ def numbers_of(owners: Mapping[str, object]) -> State:
         for key, value in getattr(owner, "__dict__", {}).items()
         if type(value) is int
     }
+
+
+def is_counter(path: str) -> bool:
+    """Return whether a number of this name may be carried to another process, as a file descriptor may not."""
+    return not _OF_THE_PROCESS.search(path)
 
 
 def set_numbers(owners: Mapping[str, object], numbers: Mapping[str, Any]) -> None:

@@ -15,7 +15,8 @@ from typing import Any
 
 from torch.utils.data import get_worker_info
 
-from coxless.training.elastic.loading.sources import Generators, State, differing, numbers_of, set_numbers
+from coxless.training.elastic.loading.anatomy import datasets_within
+from coxless.training.elastic.loading.sources import Generators, State, differing, is_counter, numbers_of, set_numbers
 
 _keys = itertools.count()
 _receivers: weakref.WeakValueDictionary[int, Stamps] = weakref.WeakValueDictionary()
@@ -78,7 +79,7 @@ class _Worker:
         info = get_worker_info()
         assert info is not None
         self._number = number
-        self._counters = {"dataset": info.dataset} if self._count else {}
+        self._counters = datasets_within(info.dataset if self._count else None)
         own = Generators.within({"dataset": info.dataset, "collate": self._collate})
         self._generators = Generators.of_process() | own
         self._unused = self._state()
@@ -90,7 +91,8 @@ class _Worker:
         return _Stamped(self._key, self._number, differing(self._state(), self._unused), batch)
 
     def _state(self) -> State:
-        return self._generators.get() | numbers_of(self._counters)
+        counters = {path: value for path, value in numbers_of(self._counters).items() if is_counter(path)}
+        return self._generators.get() | counters
 
 
 class _Stamped:
