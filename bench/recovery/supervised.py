@@ -76,7 +76,7 @@ def measure(ranks: int, kills: int, *, mark: bool) -> dict[str, list[float]]:
         # Without the mark the rank must stay away until the others have noticed. Its return would tell them earlier.
         delay = datetime.timedelta(seconds=0 if mark else 10)
         supervisor = Supervisor(
-            [sys.executable, "-c", "from bench.recovery import train; train()"],
+            [sys.executable, "-c", "from bench.recovery.supervised import train; train()"],
             ranks=ranks,
             on_line=lambda *line: None,
             restart=RestartPolicy(kills, lambda exited: None if os.path.exists(leave) else delay),
@@ -219,7 +219,3 @@ def main(ranks: int, kills: int, unmarked: int, out: Path) -> None:
     publish(
         out / "recovery.md", f"{ranks} ranks, step time 5 ms, {kills} kills with the mark, {unmarked} without", columns
     )
-
-
-if __name__ == "__main__":
-    main()

@@ -1,7 +1,7 @@
-"""Measures the same crash as bench/recovery.py under torchft, with its default timeouts.
+"""Measures the same crash as supervised.py under torchft, with its default timeouts.
 
 It needs an environment with torchft; docs/reference/benchmarks.md has the commands. A replica group is one rank, and
-the training is that of bench/recovery.py. The Manager of torchft listens on every interface, so run this in a network
+the training is that of supervised.py. The Manager of torchft listens on every interface, so run this in a network
 namespace of its own.
 """
 
@@ -20,7 +20,7 @@ from typing import Any
 
 import click
 
-from bench.recovery import EXIT, FILE, History, publish, together, wait_for
+from bench.recovery.supervised import EXIT, FILE, History, publish, together, wait_for
 
 LIGHTHOUSE = "COXLESS_BENCH_LIGHTHOUSE"
 
@@ -86,7 +86,7 @@ class Ranks:
         self._processes = {rank: self._start(rank) for rank in range(size)}
 
     def _start(self, rank: int) -> subprocess.Popen[bytes]:
-        command = [sys.executable, "-c", "from bench.recovery_torchft import train; train()"]
+        command = [sys.executable, "-c", "from bench.recovery.with_torchft import train; train()"]
         environment = {
             **os.environ,
             **self._environment,

@@ -1,0 +1,1 @@
+"""The recovery from a crash: `python -m bench.recovery`, and the same under torchft."""

@@ -1,0 +1,5 @@
+"""`python -m bench.recovery`."""
+
+from bench.recovery.supervised import main
+
+main()
