@@ -36,9 +36,17 @@ class Channel(Protocol):
 
     backend: Any
     """None when closed."""
+    stream_ordered: bool
+    """As NCCL: a launch may block, and torch runs the callbacks of a future at once, in the order of the launches."""
 
     def start(self, name: str, arguments: tuple[Any, ...], named: dict[str, Any]) -> Transfer:
         """Launches the method of `ProcessGroup` with this name. Raises as `Transfer.wait` does."""
+
+    def begin_batch(self, device: torch.device) -> None:
+        """What is started from now on is launched as one, by `end_batch`."""
+
+    def end_batch(self, device: torch.device) -> None:
+        """Launches the batch."""
 
     def close(self, pending: Sequence[Transfer], *, abort: bool) -> None:
         """Lets go of the backend without waiting for a peer. abort: the peers' operations fail at once."""

@@ -39,6 +39,8 @@ _MOST_INTERFACES = 8
 class GlooChannel:
     """A Gloo backend."""
 
+    stream_ordered = False
+
     def __init__(self, backend: Any, devices: Sequence[str], background: Background) -> None:
         self.backend = backend
         kind = dist.ProcessGroup.BackendType.GLOO
@@ -61,6 +63,14 @@ class GlooChannel:
             return _Blocking(work.wait, outputs_of(arguments), uses_threads=True)
         return _Collective(work)
 
+    def begin_batch(self, device: torch.device) -> None:
+        """Raises torch's error: Gloo has no batches."""
+        self._group._start_coalescing(device)
+
+    def end_batch(self, device: torch.device) -> None:
+        """As `begin_batch`."""
+        self._group._end_coalescing(device)
+
     def close(self, pending: Sequence[Transfer], *, abort: bool) -> None:
         """As `Channel.close`."""
         owned = [self.backend, self._group]
@@ -81,7 +91,7 @@ def _disconnect(backend: Any) -> None:
     if backend.size() > 1:
         for interface in range(min(len(backend.options._devices), _MOST_INTERFACES)):  # the tag chooses it
             with suppress(RuntimeError):
-                backend.recv_anysource([torch.empty(1)], _UNUSED_TAG + interface).wait(timedelta(milliseconds=1))
+                backend.recv_anysource([torch.empty(1, device="cpu")], _UNUSED_TAG + interface).wait(timedelta(milliseconds=1))
 
 
 def _classified(error: RuntimeError) -> RuntimeError:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from datetime import timedelta
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -22,10 +22,12 @@ from coxless.training.elastic.guard import internals
 from coxless.training.elastic.guard.channel import Channel
 from coxless.training.elastic.guard.entry_store import EntryStore
 from coxless.training.elastic.guard.gloo import GlooChannel
+from coxless.training.elastic.guard.nccl import NcclChannel, device_for
 from coxless.training.elastic.guard.process_group import GuardedGroup
 from coxless.training.elastic.guard.supervisor import Supervisor
 from coxless.training.group.current_group import Cleaner
-from coxless.training.group.epoch_group import BACKENDS, Watch, make_gloo, open_group, prefix_of_meeting
+from coxless.training.group.epoch_group import BACKENDS, EpochGroup, Watch, make_gloo, open_group, prefix_of_meeting
+from coxless.training.group.nccl import prepare_environment
 from coxless.training.group.pending_work import Background
 
 LONGEST_TIMEOUT = timedelta(days=20)
@@ -67,6 +69,7 @@ class Groups:
         self._entry_store = EntryStore(store, f"{prefix_of_meeting(self._name)}/store/", self._supervisor)
         self._meetings: Counter[tuple[str, tuple[int, ...]]] = Counter()
         self._inits = 0
+        self._device: torch.device | None = None
         self._excepthook = sys.excepthook
         self._undo = ExitStack()
 
@@ -93,7 +96,13 @@ class Groups:
         internals.forget_groups()
         _background().start()
         self._undo.enter_context(_environment(RANK=str(self._rank), WORLD_SIZE=str(self._size)))
-        self._undo.enter_context(internals.replaced(rendezvous=self._rendezvous, _new_process_group_helper=self._make))
+        self._undo.enter_context(
+            internals.replaced(
+                rendezvous=self._rendezvous,
+                _new_process_group_helper=self._make,
+                _check_p2p_op_list=partial(_announcing_batches, c10d._check_p2p_op_list),
+            )
+        )
         return self
 
     def __exit__(self, *exception: object) -> None:
@@ -134,6 +143,7 @@ class Groups:
         self._supervisor.check()
         if not dist.is_initialized():
             self._begin(rank, size)
+            self._device = device_id
         elif self._rank not in ranks:
             return dist.GroupMember.NON_GROUP_MEMBER, None
         if (known := internals.tagged(pg_tag, ranks)) is not None:
@@ -143,11 +153,15 @@ class Groups:
         if unknown := set(kinds.values()) - set(BACKENDS):
             raise ValueError(f'coxless.elastic cannot guard the backend {min(unknown)!r}: take "gloo" or "nccl"')
         self._meetings[name, tuple(ranks)] += 1
-        meeting = f"{self._name}/{name}.{min(ranks, default=0)}.{self._meetings[name, tuple(ranks)]}"
+        where = f"{self._name}/{name}.{min(ranks, default=0)}.{self._meetings[name, tuple(ranks)]}"
+        meeting = _Meeting(where, rank, size, timeout)
         channels: dict[str, Channel] = {}
         for kind in sorted(set(kinds.values())):
             devices = [device for device in kinds if kinds[device] == kind]
-            channel = self._open(f"{meeting}.{kind}", kind, devices, rank, size, timeout)
+            if kind == "gloo":
+                channel = self._gloo(meeting, devices)
+            else:
+                channel = self._nccl(meeting, device_for(devices[0], device_id or self._device))
             self._supervisor.adopt(channel)
             channels |= dict.fromkeys(devices, channel)
         group = GuardedGroup(self._supervisor, rank, size, channels, str(max(kinds.values())), timeout.total_seconds())
@@ -166,17 +180,55 @@ class Groups:
         if not internals.is_torchs_excepthook(sys.excepthook):
             self._excepthook = sys.excepthook
 
-    def _open(self, meeting: str, kind: str, devices: list[str], rank: int, size: int, timeout: timedelta) -> Channel:
-        background = _background()
-        if size == 1:
-            return GlooChannel(leak_in_forks(make_gloo(dist.HashStore(), 0, 1, timeout)), devices, background)
+    def _gloo(self, meeting: _Meeting, devices: list[str]) -> Channel:
+        if meeting.size == 1:
+            backend = leak_in_forks(make_gloo(dist.HashStore(), 0, 1, meeting.timeout))
+        else:
+            backend = self._meet(meeting, "gloo", None).backend
+        return GlooChannel(backend, devices, _background())
+
+    def _nccl(self, meeting: _Meeting, device: torch.device) -> Channel:
+        if meeting.size == 1:
+            prepare_environment(meeting.timeout)
+            alone = leak_in_forks(BACKENDS["nccl"](dist.HashStore(), 0, 1, meeting.timeout))
+            met = EpochGroup(alone, 0, 1, watch=lambda: None, background=_background(), device=device)
+        else:
+            met = self._meet(meeting, "nccl", device)
+        with ExitStack() as unless_complete:
+            unless_complete.callback(met.close)
+            receipts = self._gloo(meeting._replace(name=f"{meeting.name}.receipts"), ["cpu"])
+            unless_complete.pop_all()
+        return NcclChannel(met, device, receipts)
+
+    def _meet(self, meeting: _Meeting, kind: str, device: torch.device | None) -> EpochGroup:
         try:
-            met = open_group(
-                self._store, meeting, rank, size, watch=self._supervisor.watch, background=background, timeout=timeout
+            return open_group(
+                self._store,
+                f"{meeting.name}.{kind}",
+                meeting.rank,
+                meeting.size,
+                watch=self._supervisor.watch,
+                background=_background(),
+                backend=kind,
+                timeout=meeting.timeout,
+                device=device,
             )
         except CollectiveError as error:
             self._supervisor.abandon(str(error))
-        return GlooChannel(met.backend, devices, background)
+
+
+class _Meeting(NamedTuple):
+    name: str
+    rank: int
+    size: int
+    timeout: timedelta
+
+
+def _announcing_batches(check: Callable[[Any], None], operations: Any) -> None:
+    """Follows the check with which `batch_isend_irecv` begins. Torch makes a batch only for its own class of groups."""
+    check(operations)
+    if operations and isinstance(group := operations[0].group or dist.group.WORLD, GuardedGroup):
+        group.expect_batch(operations[0].tensor.device, len(operations))
 
 
 _backgrounds: dict[int, Background] = {}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from datetime import timedelta
 from typing import Any
 
 import torch
@@ -12,7 +13,7 @@ import torch.distributed as dist
 
 from coxless.training.elastic.guard.channel import POINT_TO_POINT, BrokenTransferError, Channel, first_tensor
 from coxless.training.elastic.guard.supervisor import Supervisor
-from coxless.training.elastic.guard.work import GuardedWork
+from coxless.training.elastic.guard.work import BatchWork, GuardedWork
 from coxless.training.elastic.unwinding import Reenter
 
 
@@ -34,6 +35,8 @@ class GuardedGroup(dist.ProcessGroup):  # type: ignore[misc]  # torch's types ar
         self._supervisor, self._channels, self._kind, self._timeout = supervisor, dict(channels), kind, timeout
         self._name = self._description = ""
         self._destroyed = False
+        self._batch: list[GuardedWork] | None = None
+        self._expected = 0  # operations until the batch is complete
 
     allgather = _operation("allgather")
     allgather_coalesced = _operation("allgather_coalesced")
@@ -59,6 +62,12 @@ class GuardedGroup(dist.ProcessGroup):  # type: ignore[misc]  # torch's types ar
         """As Gloo's. A rank that does not come in time is a failure of the entry."""
         self._launch("monitored_barrier", arguments, named).wait()
 
+    def expect_batch(self, device: torch.device, count: int) -> None:
+        """The next operations are those of `batch_isend_irecv`. Launched one by one, they would deadlock in NCCL."""
+        if self._channel(device.type).stream_ordered:
+            self._start_coalescing(device)
+            self._expected = count
+
     def shutdown(self) -> None:
         """For `destroy_process_group`. It raises nothing, since scripts call that in a `finally`."""
         supervisor, channels = self._supervisor, set(self._channels.values())
@@ -78,29 +87,40 @@ class GuardedGroup(dist.ProcessGroup):  # type: ignore[misc]  # torch's types ar
         self._destroyed = True
         self._supervisor.fail("the script has aborted a process group")
 
+    def set_timeout(self, timeout: timedelta) -> None:
+        """For the operations that start from now on."""
+        self._timeout = timeout.total_seconds()
+        for channel in self._channels.values():
+            if not channel.stream_ordered and channel.backend is not None:
+                channel.backend.set_timeout(timeout)
+
+    def get_group_store(self) -> dist.Store:
+        """Keys that last for this entry."""
+        return dist.distributed_c10d._get_process_group_store(self)
+
     def name(self) -> str:
         """The name of the backend."""
         return self._kind
 
     _get_backend_name = name
 
-    def getBackendName(self) -> str:  # noqa: N802  (torch's names, for C++)
+    def getBackendName(self) -> str:
         """For the real name, the logger of DistributedDataParallel would look for Gloo's C++ object in this one."""
         return "coxless"
 
-    def getGroupName(self) -> str:  # noqa: N802
+    def getGroupName(self) -> str:
         """The name by which functional collectives find the group."""
         return self._name
 
-    def setGroupName(self, name: str) -> None:  # noqa: N802
+    def setGroupName(self, name: str) -> None:
         """Sets the name."""
         self._name = name
 
-    def getGroupDesc(self) -> str:  # noqa: N802
+    def getGroupDesc(self) -> str:
         """The description."""
         return self._description
 
-    def setGroupDesc(self, description: str) -> None:  # noqa: N802
+    def setGroupDesc(self, description: str) -> None:
         """Sets the description."""
         self._description = description
 
@@ -113,6 +133,20 @@ class GuardedGroup(dist.ProcessGroup):  # type: ignore[misc]  # torch's types ar
 
     def _has_hooks(self) -> bool:
         return False
+
+    def _start_coalescing(self, device: torch.device) -> None:
+        self._supervisor.check()
+        channel = self._channel(device.type)
+        with self._supervisor.launching(channel, self._timeout):
+            channel.begin_batch(device)
+        self._batch = []
+
+    def _end_coalescing(self, device: torch.device) -> BatchWork:
+        works, self._batch, self._expected = self._batch or [], None, 0
+        channel = self._channel(device.type)
+        with self._supervisor.launching(channel, self._timeout):
+            channel.end_batch(device)
+        return BatchWork(works)
 
     def _channel(self, device: str) -> Channel:
         if device not in self._channels:
@@ -130,11 +164,25 @@ class GuardedGroup(dist.ProcessGroup):  # type: ignore[misc]  # torch's types ar
         else:
             channel = self._channel("cpu" if tensor.is_cpu else tensor.device.type)
         try:
-            transfer = channel.start(name, arguments, named)
+            if channel.stream_ordered:
+                with supervisor.launching(channel, self._timeout):
+                    transfer = channel.start(name, arguments, named)
+            else:
+                transfer = channel.start(name, arguments, named)
         except BrokenTransferError as error:
             supervisor.abandon(str(error))
+        except Exception:
+            if self._expected and tensor is not None:  # or all that follows would join this batch
+                self._end_coalescing(tensor.device)
+            raise
         device = tensor.device if tensor is not None and tensor.is_cuda else None
         work = GuardedWork(supervisor, channel, transfer, self._timeout, device)
-        if name not in POINT_TO_POINT:  # Gloo's receive makes no progress that could be watched until it is waited for
+        if name in POINT_TO_POINT and not channel.stream_ordered:
+            supervisor.post(work)
+        else:
             supervisor.pending[work] = None
+        if self._batch is not None:
+            self._batch.append(work)
+            if tensor is not None and len(self._batch) == self._expected:
+                self._end_coalescing(tensor.device)
         return work

@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import threading
 import time
-from collections.abc import Callable
+import weakref
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import NoReturn, Protocol
 
 from coxless.errors import CollectiveError
 from coxless.stores.blocking_calls import start_in_torch
-from coxless.training.elastic.guard.channel import Channel, Transfer
+from coxless.training.elastic.guard.channel import BrokenTransferError, Channel, Transfer
 from coxless.training.elastic.unwinding import Reenter
 from coxless.training.group.epoch_group import Watch
-
-logger = logging.getLogger(__name__)
+from coxless.training.group.sentinel import overdue
 
 LOOK_EVERY = 0.25
 """Seconds between two looks of the thread that stands in while the training thread does not wait in Python."""
@@ -35,6 +35,18 @@ class Pending(Protocol):
         """Lets go of the transfer, and fails whoever waits for its future."""
 
 
+class _Launch:
+    def __init__(self, channel: Channel, timeout: float) -> None:
+        self.channel, self.began, self._timeout = channel, time.monotonic(), timeout
+        self.transfer: Transfer | None = None
+
+    def reap(self) -> str | None:
+        return overdue(self._timeout) if time.monotonic() - self.began > self._timeout else None
+
+    def give_up(self) -> None:
+        pass
+
+
 class Supervisor:
     """Fails all groups of an entry together. It is made on the training thread."""
 
@@ -42,6 +54,8 @@ class Supervisor:
         self.failure: str | None = None
         self.ended = False
         self.pending: dict[Pending, None] = {}
+        """What is watched. Each thread changes it by single operations, and reads a copy."""
+        self._posted: weakref.WeakSet[Pending] = weakref.WeakSet()
         self._watch, self._lookout, self._on_collective = watch, lookout, on_collective
         self._channels: list[Channel] = []
         self._training_thread, self._process = threading.get_ident(), os.getpid()
@@ -74,6 +88,23 @@ class Supervisor:
                 self._on_collective(name)
             except CollectiveError as error:
                 self.abandon(str(error))
+
+    @contextmanager
+    def launching(self, channel: Channel, timeout: float) -> Iterator[None]:
+        """Watches a launch that may block, for at most `timeout` seconds."""
+        launch = _Launch(channel, timeout)
+        self.pending[launch] = None
+        try:
+            yield
+        except BrokenTransferError as error:
+            self.abandon(str(error))
+        finally:
+            self.pending.pop(launch, None)
+
+    def post(self, work: Pending) -> None:
+        """Notes a send or receive. It may rest for any time, so it is watched only once somebody waits for it."""
+        with self._lock:
+            self._posted.add(work)
 
     def check(self) -> None:
         """Raises Reenter after a failure, and RuntimeError after the entry."""
@@ -115,7 +146,7 @@ class Supervisor:
         with self._lock:
             if channel in self._channels:
                 self._channels.remove(channel)
-            works = [work for work in list(self.pending) if work.channel is channel]
+            works = [work for work in {*list(self.pending), *self._posted} if work.channel is channel]
             channel.close([transfer for work in works if (transfer := work.transfer) is not None], abort=abort)
         for work in works:
             work.give_up()

@@ -49,7 +49,7 @@ class GuardedWork(dist.Work):  # type: ignore[misc]  # torch's types are not fol
         """Whether `wait` would return at once. It raises for a failure, since a loop that polls may never wait."""
         transfer = self.transfer
         if transfer is not None and not transfer.is_completed():
-            self._supervisor.pending[self] = None
+            self._have_watched()
             self._supervisor.check()
             return False
         return self.wait()
@@ -85,7 +85,7 @@ class GuardedWork(dist.Work):  # type: ignore[misc]  # torch's types are not fol
         if (transfer := self.transfer) is None:
             self._complete_future(self.result)
             return future
-        self._supervisor.pending[self] = None
+        self._have_watched()
         transfer.when_ended(self._complete_future)
         if self.transfer is None and self._outcome is None:  # given up meanwhile
             self._complete_future(self._raise)
@@ -111,6 +111,11 @@ class GuardedWork(dist.Work):  # type: ignore[misc]  # torch's types are not fol
         self._supervisor.pending.pop(self, None)
         self._complete_future(self._raise)
 
+    def _have_watched(self) -> None:
+        if self not in self._supervisor.pending:  # a send or receive, whose time begins now
+            self.began = time.monotonic()
+            self._supervisor.pending[self] = None
+
     def _advance(self, seconds: float) -> bool:
         """Waits at most so long, and says whether it has ended. Any thread may call this."""
         transfer = self.transfer
@@ -131,7 +136,7 @@ class GuardedWork(dist.Work):  # type: ignore[misc]  # torch's types are not fol
 
     def _wait_long(self, patience: float) -> None:
         supervisor, limit = self._supervisor, time.monotonic() + patience
-        supervisor.pending[self] = None
+        self._have_watched()
         while True:
             reason = supervisor.watch()
             if reason is None and time.monotonic() - self.began > self._timeout:
@@ -170,6 +175,22 @@ class GuardedWork(dist.Work):  # type: ignore[misc]  # torch's types are not fol
             future.set_result(value)
 
 
+class BatchWork(dist.Work):  # type: ignore[misc]
+    """The operations of one batch."""
+
+    def __init__(self, works: list[GuardedWork]) -> None:
+        super().__init__()
+        self._works = works
+
+    def wait(self, timeout: timedelta | None = None) -> bool:
+        """Waits for each."""
+        return all(work.wait(timeout) for work in self._works)
+
+    def is_completed(self) -> bool:
+        """Whether all have completed."""
+        return all(work.is_completed() for work in self._works)
+
+
 class _Future(torch.futures.Future):  # type: ignore[misc]
     """It can be failed while the backend's own future is still waiting for a rank that hangs."""
 
@@ -181,6 +202,19 @@ class _Future(torch.futures.Future):  # type: ignore[misc]
         if (work := self.work) is not None:
             work.wait()
         return super().wait()
+
+    def then(self, callback: Callable[[Any], Any]) -> Any:
+        self._keep_order()
+        return super().then(callback)
+
+    def add_done_callback(self, callback: Callable[[Any], None]) -> None:
+        self._keep_order()
+        super().add_done_callback(callback)
+
+    def _keep_order(self) -> None:
+        """A callback may start a collective, as PowerSGD does. With NCCL it relies on being run at once."""
+        if (work := self.work) is not None and work.channel.stream_ordered:
+            work.wait()
 
     def fail(self, throw: Callable[[], NoReturn]) -> None:
         # `set_exception` works for readers in Python only. Torch's C++ would take the exception for the result.
