@@ -1,0 +1,158 @@
+"""Making values from the trees of `encoding`.
+
+A tree can name a class, but only one that is loaded already and whose instances are plain data. Nothing is imported,
+and no constructor of the script's is called.
+"""
+
+from __future__ import annotations
+
+import copy
+import enum
+import sys
+from collections import defaultdict, deque
+from collections.abc import Mapping
+from itertools import chain, repeat
+from types import SimpleNamespace
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from coxless.training.elastic.variables import numbers
+from coxless.training.elastic.variables.baseline import Baseline, overwrite
+from coxless.training.elastic.variables.kinds import Kind, NotCarriedError, contents, fill, kind_of
+
+_BUILT_IN = (list, set, deque, defaultdict, dict, SimpleNamespace, object)
+
+
+class Decoder:
+    """Reads the values of one savepoint.
+
+    reuse: an object that the loop has made already, and that stands where the tree has one of its type, is filled
+    instead of replaced. It may have been passed to a function that is running.
+    """
+
+    def __init__(self, baseline: Baseline, rare: Mapping[str, Any], *, reuse: bool) -> None:
+        self._baseline = baseline
+        self._rare = rare
+        self._reuse = reuse
+        self._made: dict[int, Any] = {}
+        self._taken: set[int] = set()
+
+    def value(self, tree: Any, present: Any = None) -> Any:
+        """The value of a tree, to replace `present`. Raises NotCarriedError if it needs something that is not there."""
+        match tree:
+            case ["at", path]:
+                return self._at(path)
+            case ["part", key]:
+                return self.value(self._rare[key], present)
+            case ["constant", constant]:
+                return numbers.constant_from(constant)
+            case ["class", module, name]:
+                return _class(module, name)
+            case ["member", cls, value] if issubclass(cls := self.value(cls), enum.Enum):
+                return cls(self.value(value))
+            case ["tuple", cls, runs] if kind_of(cls := self.value(cls)) is Kind.TUPLE:
+                return _tuple(cls, self.items(runs, present if type(present) is cls else ()))
+            case ["weight", path, name, itself]:
+                module = self._at(path)
+                weight = dict(chain(module.named_parameters(), module.named_buffers()))[name]
+                return weight if itself else weight.detach()
+            case ["submodule", path, name]:
+                return self._at(path).get_submodule(name)
+            case [str(), int(identity), *_]:
+                if identity not in self._made:
+                    self._made[identity] = self._mutable(tree, present)
+                return self._made[identity]
+            case list():
+                raise NotCarriedError(f"something unknown ({tree!a:.60})")
+        return tree
+
+    def items(self, runs: list[Any], present: Any) -> list[Any]:
+        """The `contents` that `Encoder.items` wrote."""
+        trees = chain.from_iterable(self._rare[run] if tag == "part" else run for tag, run in runs)
+        return [self.value(*pair) for pair in zip(trees, chain(contents(present), repeat(None)), strict=False)]
+
+    def numeric(self, tree: list[Any]) -> Any:
+        """A new tensor, array or generator."""
+        tag, _, data, *rest = tree
+        if tag == "generator":
+            return numbers.generator_from(data)
+        if isinstance(data, list) and data[0] == "part":
+            data = self._rare[data[1]]
+        if tag == "array":
+            return numbers.array_from(data)
+        device, requires_grad = rest
+        with torch.inference_mode(False):
+            tensor = data.to(self._device(device), copy=True)
+            # Not a leaf, as it most likely was none: `total += loss` is refused for a leaf.
+            return tensor.requires_grad_().clone() if requires_grad else tensor
+
+    def _mutable(self, tree: list[Any], present: Any) -> Any:
+        match tree:
+            case ["object", _, cls, extra, runs]:
+                cls = self.value(cls)
+                value = present if self._take(present, cls) else _empty(cls, self.value(extra))
+                fill(value, self.items(runs, value))
+                return value
+            case ["module", _, path, name, modes, state]:
+                original = self._at(path).get_submodule(name)
+                module = present if self._take(present, type(original)) else copy.deepcopy(original)
+                module.load_state_dict(dict(zip(module.state_dict(), map(self.value, state), strict=True)))
+                for each, training in zip(module.modules(), modes, strict=True):
+                    each.training = training
+                return module
+        value = self.numeric(tree)
+        alike = all(getattr(present, name, None) == getattr(value, name, None) for name in ("shape", "dtype"))
+        if alike and not getattr(present, "requires_grad", False) and self._take(present, type(value)):
+            overwrite(present, value)
+            return present
+        return value
+
+    def _take(self, present: Any, cls: type) -> bool:
+        if not self._reuse or type(present) is not cls or id(present) in self._baseline.paths:
+            return False
+        if id(present) in self._taken or (isinstance(present, Tensor) and present._base is not None):
+            return False
+        self._taken.add(id(present))
+        return True
+
+    def _at(self, path: str) -> Any:
+        if path not in self._baseline.objects:
+            raise NotCarriedError(f"`{path}`, which is not there this time")
+        return self._baseline.objects[path]
+
+    def _device(self, kind: str) -> torch.device:
+        """The state of a slot may come from a process that had another GPU."""
+        weights = (weight.device for _, _, weight in self._baseline.weights.values())
+        return torch.device(kind) if kind == "cpu" else next((d for d in weights if d.type == kind), torch.device(kind))
+
+
+def _class(module: str, name: str) -> type:
+    found: Any = sys.modules.get(module)
+    for part in name.split("."):
+        found = getattr(found, "__dict__", {}).get(part)
+    if not isinstance(found, type):
+        raise NotCarriedError(f"a {name}, which {module} does not define this time")
+    if kind_of(found) in (Kind.OPAQUE, Kind.REPORTER) or issubclass(found, nn.Module):
+        raise NotCarriedError(f"the class {name}")
+    return found
+
+
+def _tuple(cls: Any, items: list[Any]) -> Any:
+    if issubclass(cls, frozenset):
+        return frozenset.__new__(cls, items)
+    # What `torch.max` returns is a structure from C, which only its own constructor can make.
+    return cls(items) if hasattr(cls, "n_sequence_fields") else tuple.__new__(cls, items)
+
+
+def _empty(cls: Any, extra: Any) -> Any:
+    if kind_of(cls) not in (Kind.COLLECTION, Kind.MAPPING, Kind.OBJECT) or hasattr(cls, "__del__"):
+        raise NotCarriedError(f"a {cls.__name__}")
+    base: Any = next(each for each in _BUILT_IN if issubclass(cls, each))
+    value = base.__new__(cls)
+    if base is deque:
+        deque.__init__(value, (), extra)
+    elif base is defaultdict:
+        value.default_factory = extra
+    return value

@@ -1,0 +1,223 @@
+"""Writing values as trees.
+
+An atom stands for itself, and all else is a list that begins with a tag. A mutable value carries its `id`, so that
+two names for one object are that again afterwards. What is large or long goes into *parts*. A part is made once, and
+used again for as long as its objects do not change.
+"""
+
+from __future__ import annotations
+
+import enum
+import os
+from collections import defaultdict, deque
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from coxless.training.elastic.variables import numbers
+from coxless.training.elastic.variables.baseline import Baseline
+from coxless.training.elastic.variables.kinds import ATOMS, Kind, NotCarriedError, contents, kind_of
+from coxless.training.elastic.variables.snapshot import Snapshot, same
+
+CHUNK = 16
+"""The last entries of a long container, fewer than these, are sent at each step."""
+_DEEPEST = 40
+
+_Slot = tuple[int, int, int]
+"""The `id` of an object, and the range of its contents."""
+
+
+@dataclass(eq=False)
+class _Part:
+    key: str
+    tree: Any
+    owner: Any
+    """Held, so that its `id` is not given to another."""
+    items: list[Any]
+    snapshot: Snapshot
+    needs: dict[_Slot, _Part]
+    restless: bool
+    """Its objects have been changed in place before."""
+
+
+class Encoder:
+    """Writes the values of one savepoint after another."""
+
+    def __init__(self, baseline: Baseline) -> None:
+        self.rare: dict[str, Any] = {}
+        """The parts of the last savepoint, by keys that are never used again."""
+        self.copied = 0
+        """Bytes of large tensors and arrays that were copied so far."""
+        self._baseline = baseline
+        self._parts: dict[_Slot, _Part] = {}
+        self._used: dict[_Slot, _Part] = {}
+        self._copies: dict[int, list[Any]] = {}
+        self._next_copies: dict[int, list[Any]] = {}
+        self._mutable: list[Any] | None = None
+        """Within a part: the objects on which it depends."""
+
+    def finish(self) -> dict[str, Any]:
+        """Ends a savepoint, forgets the parts that it did not use, and returns `rare`."""
+        if self._used != self._parts:
+            self.rare = {part.key: part.tree for part in self._used.values()}
+        self._parts, self._used = self._used, {}
+        self._copies, self._next_copies = self._next_copies, {}
+        return self.rare
+
+    def value(self, value: Any, depth: int = 0) -> Any:
+        """The tree of a value. Raises NotCarriedError."""
+        if type(value) in ATOMS:
+            return value
+        if (path := self._baseline.paths.get(id(value))) is not None:
+            return ["at", path]
+        if depth > _DEEPEST:
+            raise NotCarriedError("a structure that contains itself")
+        cls = type(value)
+        kind = kind_of(cls)
+        if kind is Kind.TENSOR or cls is nn.Parameter:
+            path, name, weight = self._baseline.weights.get(_address(value), ("", "", None))
+            if weight is not None and (value.shape, value.dtype) == (weight.shape, weight.dtype):
+                return ["weight", path, name, value is weight]
+        match kind:
+            case Kind.TENSOR | Kind.ARRAY | Kind.GENERATOR:
+                return self.numeric(value)
+            case Kind.CONSTANT if isinstance(value, enum.Enum):
+                return ["member", self._class(cls), self.value(value.value, depth + 1)]
+            case Kind.CONSTANT:
+                return ["constant", numbers.constant_tree(value)]
+            case Kind.TUPLE:
+                return ["tuple", self._class(cls), self.items(value, depth)]
+            case Kind.COLLECTION | Kind.MAPPING | Kind.OBJECT if not hasattr(cls, "__del__"):
+                self._depend_on(value)
+                extra = value.maxlen if isinstance(value, deque) else None
+                if isinstance(value, defaultdict):
+                    extra = self.value(value.default_factory, depth + 1)
+                return ["object", id(value), self._class(cls), extra, self.items(value, depth)]
+        if isinstance(value, type):
+            return self._class(value)
+        if isinstance(value, nn.Module):
+            return self._part((id(value), 0, 0), value, [], lambda: self._module(value))
+        raise NotCarriedError(f"a {cls.__name__}")
+
+    def numeric(self, value: Any) -> Any:
+        """The tree of a tensor, an array or a generator, even if the baseline has it."""
+        kind = kind_of(type(value))
+        if kind is Kind.GENERATOR:
+            self._depend_on(value)
+            return ["generator", id(value), numbers.generator_tree(value)]
+        if kind is Kind.TENSOR and not _address(value) and (value.layout is not torch.strided or value.numel()):
+            raise NotCarriedError(f"a {value.layout} tensor on {value.device}")
+        if kind is Kind.TENSOR and (value.is_quantized or value.dtype is torch.complex32):
+            raise NotCarriedError(f"a tensor of {value.dtype}")
+        large = value.nbytes > numbers.SMALL_BYTES
+
+        def data() -> Any:
+            self._depend_on(value)
+            self.copied += value.nbytes if large else 0
+            if kind is Kind.ARRAY:
+                return numbers.array_tree(value)
+            return value.detach().to("cpu" if large else value.device, copy=True, memory_format=torch.contiguous_format)
+
+        tree = self._part((id(value), 0, 0), value, [], data) if large else data()
+        if kind is Kind.ARRAY:
+            return ["array", id(value), tree]
+        return ["tensor", id(value), tree, value.device.type, value.requires_grad]
+
+    def items(self, owner: Any, depth: int = 0) -> list[Any]:
+        """The trees of the `contents` of an object: a list of runs, each a list of trees or a part that holds one.
+
+        The lengths of the parts are falling powers of two. So a list that grows has few parts, and an entry is written
+        again only a few times.
+        """
+        items = contents(owner)
+        runs, start = [], 0
+        if len(items) >= 2 * CHUNK:
+            appended = self._only_grew(owner, items)
+            while len(items) - start >= CHUNK:
+                stop = start + (1 << (len(items) - start).bit_length() - 1)
+                slot = (id(owner), start, stop)
+                known = self._parts.get(slot) if appended else None
+                run = items[start:stop] if known is None else known.items
+                runs.append(self._part(slot, owner, run, lambda run=run: self._run(run, depth)))  # type: ignore[misc]
+                start = stop
+        return [*runs, ["run", self._run(items[start:], depth)]]
+
+    def _only_grew(self, owner: Any, items: list[Any]) -> bool:
+        """Whether a container still begins with all that it held at the last savepoint. It copies only what is new."""
+        copy = self._copies.pop(id(owner), [])
+        known = len(copy)
+        copy += items[known:]
+        grew = known > 0 and same(copy, items)
+        self._next_copies[id(owner)] = copy if grew or not known else list(items)
+        return grew
+
+    def _run(self, items: list[Any], depth: int) -> list[Any]:
+        if ATOMS.issuperset(map(type, items)):
+            return items
+        return [self.value(item, depth + 1) for item in items]
+
+    def _part(self, slot: _Slot, owner: Any, items: list[Any], write: Callable[[], Any]) -> list[Any]:
+        part = self._used.get(slot)
+        if part is None:
+            part, restless = self._parts.get(slot), False
+            if part is not None and (part.items is items or same(part.items, items)):
+                certain = part.restless or self._mutable is not None
+                restless = not (part.snapshot.holds() if certain else part.snapshot.seems_to_hold())
+            else:
+                part = None
+            if part is None or restless:
+                outer, used = self._mutable, self._used
+                self._mutable, self._used = [], {}
+                try:
+                    tree = write()
+                    part = _Part(os.urandom(8).hex(), tree, owner, items, Snapshot(self._mutable), self._used, restless)
+                finally:
+                    self._mutable, self._used = outer, used
+            self._keep(slot, part)
+        if self._mutable is not None:
+            self._mutable += part.snapshot.objects
+        return ["part", part.key]
+
+    def _keep(self, slot: _Slot, part: _Part) -> None:
+        self._used[slot] = part
+        self._used.update(part.needs)
+
+    def _depend_on(self, value: Any) -> None:
+        if self._mutable is not None:
+            self._mutable.append(value)
+
+    def _class(self, cls: type) -> list[Any]:
+        if (path := self._baseline.paths.get(id(cls))) is not None:
+            return ["at", path]
+        return class_tree(cls)
+
+    def _module(self, module: nn.Module) -> list[Any]:
+        """`best_model = copy.deepcopy(model)` is made again in that way, and given its numbers."""
+        state = module.state_dict()
+        shapes = _shapes(state)
+        for path, root in self._baseline.modules.items():
+            for name, each in root.named_modules():
+                if each is module:
+                    return ["submodule", path, name]
+                if type(each) is type(module) and _shapes(each.state_dict()) == shapes:
+                    modes = [each.training for each in module.modules()]
+                    return ["module", id(module), path, name, modes, [self.value(item) for item in state.values()]]
+        raise NotCarriedError(f"a {type(module).__name__} that is no copy of a module from before the loop")
+
+
+def class_tree(cls: type) -> list[Any]:
+    """Names a class that a module holds."""
+    if "<locals>" in cls.__qualname__:
+        raise NotCarriedError(f"a {cls.__name__}, whose class is not defined in a module")
+    return ["class", cls.__module__, cls.__qualname__]
+
+
+def _address(tensor: Tensor) -> int:
+    return int(tensor.data_ptr()) if tensor.layout is torch.strided and not tensor.is_nested else 0
+
+
+def _shapes(state: dict[str, Any]) -> list[tuple[str, Any]]:
+    return [(name, getattr(each, "shape", None)) for name, each in state.items()]

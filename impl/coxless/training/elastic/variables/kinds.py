@@ -1,0 +1,186 @@
+"""What kind of thing a value is, and so whether and how it can be carried."""
+
+from __future__ import annotations
+
+import argparse
+import collections
+import datetime
+import enum
+import functools
+import pathlib
+import random
+import sys
+import sysconfig
+import types
+from collections.abc import Mapping
+from itertools import chain
+from typing import Any
+
+import torch
+
+from coxless.training.elastic.variables.frames import package_of
+
+ATOMS = frozenset({type(None), bool, int, float, str})
+"""Types that stand in a tree as they are."""
+
+
+class Kind(enum.Enum):
+    """How a value is taken apart."""
+
+    ATOM = enum.auto()
+    CONSTANT = enum.auto()
+    """Immutable, and holds nothing mutable: a path, a numpy scalar."""
+    TUPLE = enum.auto()
+    COLLECTION = enum.auto()
+    """A list, a deque, a set."""
+    MAPPING = enum.auto()
+    OBJECT = enum.auto()
+    """An instance of a class written in Python, which is its attributes."""
+    CELL = enum.auto()
+    TENSOR = enum.auto()
+    ARRAY = enum.auto()
+    GENERATOR = enum.auto()
+    """Of random numbers."""
+    REPORTER = enum.auto()
+    """A logger, a progress bar, a writer: the results do not depend on it."""
+    OPAQUE = enum.auto()
+
+
+class NotCarriedError(TypeError):
+    """A value that cannot be written as a tree, or made from one. The text says what it is."""
+
+
+_REPORTERS = frozenset(
+    {"logging", "loguru", "structlog", "tqdm", "rich", "progressbar", "alive_progress", "matplotlib"}
+    | {"wandb", "mlflow", "tensorboard", "tensorboardX", "comet_ml", "neptune", "clearml", "aim"}
+)
+_FRAMEWORKS = frozenset(
+    {"coxless", "coxless_traces", "torch", "torchdata", "torchvision", "numpy", "pandas", "accelerate", "datasets"}
+    | {"transformers", "tokenizers", "lightning", "pytorch_lightning", "lightning_fabric", "_pytest"}
+)
+_CONSTANTS = (bytes, complex, range, enum.Enum, pathlib.PurePath, datetime.date, datetime.timedelta)
+_BASES = (object, argparse.Namespace, argparse.Namespace.__base__, types.SimpleNamespace)
+_INSTALLED = (sysconfig.get_path("stdlib"), "<frozen")
+
+
+@functools.lru_cache(maxsize=1024)
+def kind_of(cls: type) -> Kind:
+    """The kind of the instances of a class."""
+    if cls in ATOMS:
+        return Kind.ATOM
+    if cls is torch.Tensor:
+        return Kind.TENSOR
+    if cls is types.CellType:
+        return Kind.CELL
+    if cls in (random.Random, torch.Generator):
+        return Kind.GENERATOR
+    if issubclass(cls, (*_CONSTANTS, torch.dtype, torch.device, torch.Size)):
+        return Kind.CONSTANT
+    if numpy := sys.modules.get("numpy"):
+        if cls is numpy.ndarray:
+            return Kind.ARRAY
+        if issubclass(cls, numpy.generic):
+            return Kind.CONSTANT
+        if cls.__module__.startswith("numpy.random") and cls.__name__ in ("Generator", "RandomState"):
+            return Kind.GENERATOR
+    if issubclass(cls, tuple | frozenset):
+        return Kind.TUPLE
+    if issubclass(cls, list | set | collections.deque):
+        return Kind.COLLECTION
+    if issubclass(cls, dict):
+        return Kind.MAPPING
+    bases = [base for base in cls.__mro__ if base not in _BASES and base.__module__ not in ("abc", "typing")]
+    modules = [str(base.__module__) for base in bases if not str(base.__module__).startswith("collections.abc")]
+    packages = {module.partition(".")[0] for module in modules}
+    if packages & _REPORTERS or any(module.startswith("torch.utils.tensorboard") for module in modules):
+        return Kind.REPORTER
+    if packages & (_FRAMEWORKS | sys.stdlib_module_names) or cls is object or hasattr(cls, "__next__"):
+        return Kind.OPAQUE
+    # A class from C has state that its attributes do not show.
+    in_python = all("__dict__" in vars(base) or "__slots__" in vars(base) or base.__dictoffset__ for base in bases)
+    return Kind.OBJECT if in_python and cls.__new__ in (object.__new__, types.SimpleNamespace.__new__) else Kind.OPAQUE
+
+
+def is_script(namespace: Mapping[str, Any], home: str) -> bool:
+    """Whether the module with these globals is the user's: not installed, or of the package `home`."""
+    package, file = package_of(namespace), str(namespace.get("__file__", ""))
+    if package in (home, "__main__"):
+        return True
+    if package in _FRAMEWORKS or package in sys.stdlib_module_names:
+        return False
+    return not (file.startswith(_INSTALLED) or "site-packages" in file or "dist-packages" in file)
+
+
+@functools.lru_cache(maxsize=1024)
+def slots_of(cls: type) -> tuple[str, ...]:
+    """The attributes that instances keep outside of a `__dict__`."""
+    return tuple(
+        name
+        for base in cls.__mro__
+        if "__slots__" in vars(base)
+        for name, member in vars(base).items()
+        if isinstance(member, types.MemberDescriptorType)
+    )
+
+
+def fields(value: Any) -> Mapping[Any, Any]:
+    """The entries of a mapping, the attributes of an object or a class, or the content of a cell."""
+    if isinstance(value, dict):
+        return value
+    if isinstance(value, types.CellType):
+        try:
+            return {"cell_contents": value.cell_contents}
+        except ValueError:
+            return {}
+    attributes: Mapping[str, Any] = getattr(value, "__dict__", {})
+    if slots := slots_of(type(value)):
+        return {**attributes, **{name: getattr(value, name) for name in slots if hasattr(value, name)}}
+    return attributes
+
+
+def set_field(value: Any, key: Any, item: Any) -> None:
+    """Sets one of `fields(value)`, past a property or a frozen dataclass."""
+    if isinstance(value, dict):
+        value[key] = item
+    elif isinstance(value, type | types.CellType):
+        setattr(value, key, item)
+    elif key in slots_of(type(value)):
+        object.__setattr__(value, key, item)
+    else:
+        vars(value)[key] = item
+
+
+def remove_field(value: Any, key: Any) -> None:
+    """Removes one of `fields(value)`."""
+    if isinstance(value, dict):
+        del value[key]
+    elif isinstance(value, type):
+        delattr(value, key)
+    else:
+        object.__delattr__(value, key)
+
+
+def is_collection(value: Any) -> bool:
+    """Whether it has items, as opposed to fields."""
+    return isinstance(value, list | set | collections.deque | tuple | frozenset)
+
+
+def contents(value: Any) -> list[Any]:
+    """The items of a collection, or keys and values in turn. A list is its own contents."""
+    if type(value) is list:
+        return value
+    return list(value) if is_collection(value) else list(chain.from_iterable(fields(value).items()))
+
+
+def fill(value: Any, items: list[Any]) -> None:
+    """Gives a mutable value these `contents`."""
+    if is_collection(value):
+        value.clear()
+        (value.update if isinstance(value, set) else value.extend)(items)
+        return
+    wanted = dict(zip(items[::2], items[1::2], strict=True))
+    for key in list(fields(value)):
+        if key not in wanted or isinstance(value, dict):  # The order of a mapping counts.
+            remove_field(value, key)
+    for key, item in wanted.items():
+        set_field(value, key, item)

@@ -1,0 +1,101 @@
+"""Which variables the rest of a function can read, and what a loop does with them."""
+
+from __future__ import annotations
+
+import functools
+from dataclasses import dataclass
+from types import CodeType
+
+from coxless.training.elastic.variables.flow import COMPREHENSIONS, Flow, flow_of
+
+
+@dataclass(frozen=True)
+class Place:
+    """An instruction at which a frame waits for an iterator, or for a function."""
+
+    resumable: bool
+    """It is the head of a `for` statement, or a call of `next` or of a function in a `while` statement."""
+    live: frozenset[str]
+    """Locals and cells whose present value may be read."""
+    unlikely: frozenset[str]
+    """Those read only if a context manager swallows an exception: whatever is assigned under `autocast()`."""
+    deleted: frozenset[str]
+    """Those that only have to be bound, for a `del`."""
+    assigned: frozenset[str]
+    """Locals and cells that the loop around it assigns."""
+    assigned_globals: frozenset[str]
+    loaded: frozenset[str]
+    """Locals, cells and globals that the loop reads."""
+    indexed: frozenset[str]
+    """Variables to whose items the loop assigns."""
+    calls_next: bool
+
+
+@functools.lru_cache(maxsize=1024)
+def place_of(code: CodeType, offset: int) -> Place:
+    """Analyses the place of a frame whose `f_lasti` is `offset`."""
+    flow = flow_of(code)
+    index = flow.index(offset)
+    here = flow.nodes[index]
+    body = flow.loop_around(index)
+    loop = [flow.nodes[each] for each in body]
+    swallows = "suppress" in code.co_names + code.co_varnames + code.co_freevars
+    live = _live(flow, swallowing=swallows, deleting=False)[index] | _captured(code, flow, index)
+    possible = _live(flow, swallowing=True, deleting=False)[index]
+    if "locals" in code.co_names:
+        possible = frozenset(code.co_varnames + code.co_cellvars)
+    accesses = {access for node in loop for access in node.accesses}
+    return Place(
+        resumable=not here.in_comprehension and (here.opname == "FOR_ITER" or (bool(body) and not flow.is_for(body))),
+        live=live,
+        unlikely=possible - live,
+        deleted=_live(flow, swallowing=swallows, deleting=True)[index] - live,
+        assigned=frozenset(name for verb, name in accesses if verb == "store"),
+        assigned_globals=frozenset(str(node.argument) for node in loop if node.opname == "STORE_GLOBAL"),
+        loaded=frozenset(name for verb, name in accesses if verb == "load")
+        | {str(node.argument) for node in loop if node.opname == "LOAD_GLOBAL"},
+        indexed=frozenset(
+            str(flow.subject(each)) for each in body if flow.nodes[each].opname in ("STORE_SUBSCR", "STORE_SLICE")
+        ),
+        calls_next=here.opname == "FOR_ITER" or flow.subject(index) == "next",
+    )
+
+
+@functools.lru_cache(maxsize=4096)
+def names_in(code: CodeType) -> tuple[str, ...]:
+    """The globals and attributes that a function and those within it name."""
+    inner = [name for each in code.co_consts if isinstance(each, CodeType) for name in names_in(each)]
+    return tuple(dict.fromkeys([*code.co_names, *inner]))
+
+
+@functools.lru_cache(maxsize=256)
+def _live(flow: Flow, *, swallowing: bool, deleting: bool) -> list[frozenset[str]]:
+    """For each instruction, the variables that are live before it: the least solution, found by iteration."""
+    live: list[frozenset[str]] = [frozenset()] * len(flow.nodes)
+    changed = True
+    while changed:
+        changed = False
+        for index in reversed(range(len(flow.nodes))):
+            node = flow.nodes[index]
+            names = frozenset[str]().union(*(live[each] for each in node.successors))
+            if swallowing and node.swallowed is not None:
+                names |= live[node.swallowed]
+            for verb, name in reversed(node.accesses):
+                names = names | {name} if verb == "load" or (deleting and verb == "delete") else names - {name}
+            if names != live[index]:
+                live[index], changed = names, True
+    return live
+
+
+def _captured(code: CodeType, flow: Flow, index: int) -> frozenset[str]:
+    """Cells that other code can read at any time.
+
+    A closure that the loop makes anew, such as that for LBFGS, counts as a read where it is made. So the batch in it
+    is not live.
+    """
+    names = set(code.co_freevars)
+    for each in flow.leading_to(index) - flow.loop_around(index):
+        made = flow.nodes[each].argument
+        if isinstance(made, CodeType) and made.co_name not in COMPREHENSIONS | {"<genexpr>"}:
+            names.update(made.co_freevars)
+    return frozenset(names)
