@@ -40,6 +40,11 @@ Exit code:
 @click.command(context_settings={"ignore_unknown_options": True, "allow_interspersed_args": False}, epilog=_EXIT_CODES)
 @placement_options
 @click.option(
+    "--sharded",
+    is_flag=True,
+    help="The ranks of this machine hold one replica of the model together, as with FSDP2 under @coxless.elastic.",
+)
+@click.option(
     "--restarts",
     type=click.IntRange(min=0),
     default=3,
@@ -109,6 +114,7 @@ Exit code:
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
 def run(
     placement: "Placement",
+    sharded: bool,
     restarts: int,
     restart_window: timedelta,
     backoff: timedelta,
@@ -146,6 +152,8 @@ def run(
         raise click.UsageError(f"there is no file {script!r}; to run a module, add -m")
     if not no_python and not module and script.endswith(".py"):
         _refuse_bad_syntax(Path(script))
+    if sharded:
+        _refuse_no_replica(placement)
     if events is not None:
         try:
             events.open("a").close()
@@ -176,14 +184,14 @@ def run(
                 if where is not None and not quiet:
                     click.echo(f"[coxless] metrics: {where}", err=True)
             place = served.enter_context(placed(placement, chosen, quiet=quiet))
-            crew = place.supervisor(
+            crew = (place.replica_supervisor if sharded else place.supervisor)(
                 command,
                 restart=supervisor.backoff(restarts, first=backoff, window=restart_window),
                 environment=environment | defaults | chosen,
                 on_event=None if quiet else _report,
                 grace=grace if placement.grace is None else placement.grace,
             )
-            if crew.run_id:  # else the ranks will tell
+            if crew.run_id and not sharded:  # else the ranks will tell
                 COUNTS.tell(RUN, None, label=crew.run_id)
             code = crew.run(handle_signals=True)
     except (errors.CoxlessError, ValueError, OSError) as error:
@@ -211,6 +219,28 @@ def _variables(settings: dict[str, str | None], world_size: int) -> dict[str, st
     except ValueError as error:
         raise click.UsageError(str(error)) from None
     return flags if folder is None else flags | {config.CHECKPOINT: str(folder)}
+
+
+def _refuse_no_replica(placement: "Placement") -> None:
+    """With --sharded the job has to consist of machines of one size, which know that they belong together."""
+    from coxless.runtime.run_identity import wanted_run
+
+    if placement.first_rank % placement.ranks or placement.all_ranks % placement.ranks:
+        raise click.UsageError(
+            f"with --sharded each machine has the same number of ranks, but the first rank {placement.first_rank} and "
+            f"the world size {placement.all_ranks} are not both multiples of {placement.ranks}: give --nnodes, "
+            "--nproc-per-node and --node-rank"
+        )
+    if placement.alone:
+        return
+    if placement.store is None and placement.rendezvous is None:
+        raise click.UsageError("the machines of a job with --sharded need one store: give --store, or --master-addr")
+    try:
+        named = wanted_run(placement.run_id).run
+    except ValueError as error:
+        raise click.UsageError(str(error)) from None
+    if placement.store is not None and named is None:
+        raise click.UsageError("with --sharded and --store the job needs a name: give each machine the same --run-id")
 
 
 def _refuse_unknown_option(word: str) -> None:

@@ -8,6 +8,7 @@ the crew of hosts. `steps.py` says how the two advance together, `crew.py` carri
 the leader tells the others. docs/how-to/a-crew-of-hosts.md has the guarantees.
 """
 
-from coxless.hosts.crew import CrewOfHosts, join
+from coxless.hosts.crew import CrewOfHosts
+from coxless.hosts.joining import join, join_from_env
 
-__all__ = ["CrewOfHosts", "join"]
+__all__ = ["CrewOfHosts", "join", "join_from_env"]

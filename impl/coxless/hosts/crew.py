@@ -5,26 +5,23 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterable
-from contextlib import ExitStack
+from contextlib import suppress
 from datetime import timedelta
 from types import TracebackType
-from typing import Self, Unpack
-
-from torch.distributed import Store
+from typing import Self
 
 from coxless.errors import CoxlessError, CrewEndedError, IterationTimeoutError, StoreUnreachableError
 from coxless.hosts import steps
 from coxless.hosts.decision import KEY, decode
-from coxless.hosts.membership import Membership, left_until
+from coxless.hosts.membership import Membership, evict_after, left_until
 from coxless.protocol.operations import ConnectionBroken
 from coxless.protocol.values import parse_published, published_text
-from coxless.runtime.config import Settings, World
-from coxless.runtime.crew import Crew, Durations, LeaveCallbacks, checked_vote, in_call, join_within_host
+from coxless.runtime.abandoned_ranks import still_away
+from coxless.runtime.config import World
+from coxless.runtime.crew import Crew, LeaveCallbacks, checked_vote, driver_of, in_call
 from coxless.runtime.iteration import Iteration
-from coxless.runtime.run_identity import checked_run, prefix_of
-from coxless.stores.connect import connect, refuse_unfit
+from coxless.runtime.run_identity import prefix_of
 from coxless.stores.connection import Connection
-from coxless.stores.torch_stores import close_store
 
 _TROUBLE = "trouble"
 _RELAY = 1.0
@@ -49,6 +46,9 @@ class CrewOfHosts:
         """The run that this rank belongs to."""
         self.rank = membership.hosts.rank * self._size + local.rank
         """Which rank of the whole job this process is."""
+        hosts = membership.hosts
+        self.world = World(self.rank, hosts.world_size * self._size, hosts.min_ranks * self._size)
+        """The whole job, counted in ranks."""
         self.iteration: Iteration | None = None
         """The latest iteration that this rank takes part in; None before the first."""
         self._stopped: tuple[steps.Steps, steps.Request] | None = None  # an advance whose time ran out
@@ -60,6 +60,11 @@ class CrewOfHosts:
         self._connection = Connection(local.store)
         self._connection.prefix = prefix_of(local.run_id)
 
+    @property
+    def local(self) -> Crew:
+        """The crew of the ranks of this host. Only for reading: it is advanced here."""
+        return self._local
+
     def advance(self, ok: bool = True, *, holds: bool | None = None) -> Iteration:
         """Vote on the present iteration, and return the next one: see `coxless.Crew.advance`.
 
@@ -68,7 +73,7 @@ class CrewOfHosts:
         Raises:
             IterationTimeoutError: The call may be repeated.
             StoreUnreachableError: The call may be repeated.
-            CrewEndedError: A rank of this host has not come back within `join_timeout`.
+            CrewEndedError: A rank of this host has not come back within `join_timeout`, or never will.
             CoxlessError: What else `Crew.advance` raises; or an earlier call was interrupted, as by Ctrl-C.
         """
         ok, holds = checked_vote(ok, holds)
@@ -167,6 +172,8 @@ class CrewOfHosts:
         while present.world_size < self._size:
             missing = sorted({*range(self._size)} - {member.rank for member in present.participants})
             said = f"host {self._membership.hosts.rank} lacks its ranks {missing}, and takes part only as a whole"
+            if self._is_abandoned(present, missing):
+                raise CrewEndedError(f"{said}: they will not all be started again. See why they ended")
             if time.monotonic() > self._incomplete_since + local.timing.join_timeout.total_seconds():
                 raise CrewEndedError(f"{said}: they have not come within join_timeout. See why they ended")
             if time.monotonic() > deadline:
@@ -174,6 +181,17 @@ class CrewOfHosts:
             time.sleep(_PAUSE)
             present = self._round(True, deadline)
         self._incomplete_since = math.inf
+
+    def _is_abandoned(self, present: Iteration, missing: list[int]) -> bool:
+        """Whether the supervisor has given up one of these ranks."""
+
+        def ask(connection: Connection) -> bool:
+            answers = (still_away(connection, present.number, frozenset([rank])) for rank in missing)
+            return any(away and not expected for away, expected in answers)
+
+        with suppress(StoreUnreachableError):
+            return driver_of(self._local).ask(ask)
+        return False
 
     def trouble(self) -> str | None:
         """Why the present iteration cannot complete, or None. Only the leader asks the job's store."""
@@ -192,11 +210,50 @@ class CrewOfHosts:
         return trouble and trouble.replace("rank", "host")
 
     def await_return(self, ranks: Iterable[int], timeout: timedelta) -> frozenset[int]:
-        """Return all these ranks of the job at once, as not come. Unlike `coxless.Crew.await_return`, it never waits.
+        """Wait until the hosts of these ranks are whole and have come back: see `coxless.Crew.await_return`.
 
-        Each host's supervisor has a store of its own, so no other host learns whether a rank will be started again.
+        Only `coxless run --sharded` tells the job's store that a host has ended for good. Any other is waited for
+        until `timeout`.
+
+        Returns:
+            The ranks that have not come. Empty if the crew has gone on, or if this host has lost a rank meanwhile.
         """
-        return frozenset(ranks) - {self.rank}
+        if not isinstance(timeout, timedelta) or timeout < timedelta(0):
+            raise ValueError(f"timeout must be a datetime.timedelta of zero or more, not {timeout!r}")
+        if self._left or self.iteration is None:
+            raise CoxlessError(f"rank {self.rank} is in no iteration: call await_return between two advances")
+        wanted, began = frozenset(ranks), time.monotonic()
+        hosts = frozenset(rank // self._size for rank in wanted) - {self._membership.hosts.rank}
+        try:
+            away = self._membership.await_return(
+                hosts, self.iteration.number, began + timeout.total_seconds(), self._lacks_a_rank
+            )
+        finally:
+            self.waited(time.monotonic() - began)
+        return frozenset(rank for rank in wanted if rank // self._size in away)
+
+    def _lacks_a_rank(self) -> bool:
+        """Not `trouble`: a rank of this host that has waited long enough votes no, while the others may wait on."""
+        self.send_heartbeat()
+        assert self._local.iteration is not None
+        with suppress(StoreUnreachableError):
+            return len(self._local.get_active_ranks_for_coordination()) < self._size
+        return False
+
+    def send_heartbeat(self) -> None:
+        """Show that the loop of this rank does not hang: see `coxless.Crew.send_heartbeat`."""
+        for crew in filter(None, (self._membership.crew, self._local)):
+            crew.send_heartbeat()
+
+    def evict_after(self, timeout: timedelta | None) -> None:
+        """Go on without a rank, or a whole host, whose loop keeps the others waiting in `advance` for so long.
+
+        Its supervisor then ends it. At most half the time of an advance counts, since that has to outlast the hang.
+        None: nobody is evicted, as at the start.
+        """
+        seconds = math.inf if timeout is None else min(timeout, self._local.timing.timeout / 2).total_seconds()
+        self._membership.evict_after(seconds)
+        evict_after(self._local, seconds)
 
     def waited(self, seconds: float) -> None:
         """Say that this rank has waited for the others: see `coxless.Crew.waited`."""
@@ -240,63 +297,3 @@ class CrewOfHosts:
         self._connection.close()
         for crew in filter(None, (self._membership.crew, self._local)):
             crew.__exit__(kind, value, traceback)
-
-
-def join(
-    store: Store | str,
-    *,
-    host: int,
-    hosts: int,
-    run_id: str,
-    min_hosts: int = 1,
-    local_store: Store | str | None = None,
-    local_rank: int | None = None,
-    local_world_size: int | None = None,
-    **durations: Unpack[Durations],
-) -> CrewOfHosts:
-    """Take this rank's place in a crew of hosts. Does not wait for the others: the first iteration does.
-
-    Start the ranks of each host as a job of their own, with `coxless run -n 8 train.py`. That gives them their local
-    store, and numbers them from 0. All hosts need the same number of ranks.
-
-    The variables of `coxless.join` win over the arguments here, too. COXLESS_MIN_RANKS counts the ranks of all hosts,
-    and is rounded up to whole hosts.
-
-    Args:
-        store: The job's store, or its address: the same for all hosts.
-        host: Which host this is, 0 to hosts - 1.
-        hosts: How many hosts founding waits for.
-        run_id: The name of the run: the same on all hosts, and different from that of every other job.
-        min_hosts: No iteration is decided with fewer hosts.
-        local_store: The store of this host alone. From the environment when None, as in `coxless.join`.
-        local_rank: Which rank of its host this process is. From RANK when None.
-        local_world_size: How many ranks the host has. From WORLD_SIZE when None.
-        durations: `heartbeat_timeout` and so on, as in `coxless.join`. They hold within a host and between hosts.
-
-    Raises:
-        ValueError: For a bad argument.
-        CoxlessError: What `coxless.join` raises.
-    """
-    if not 0 <= host < hosts or not 1 <= min_hosts <= hosts:
-        raise ValueError(
-            f"host is {host} and min_hosts is {min_hosts}: with hosts={hosts} they must be 0 to {hosts - 1}, "
-            f"and 1 to {hosts}"
-        )
-    world, run = World(host, hosts, min_hosts), checked_run(run_id, "run_id")
-    with ExitStack() as opened:
-        if isinstance(store, str):
-            store = connect(store)
-            opened.callback(close_store, store)
-        else:
-            refuse_unfit(store)
-        local = opened.enter_context(join_within_host(local_store, local_rank, local_world_size, **durations))
-        if local.run_id == run:
-            raise ValueError(
-                f"the ranks of this host alone are run {run!r} already: give the whole job another run_id, and a "
-                "store of its own"
-            )
-        size = local.world.world_size
-        world = World(host, hosts, math.ceil(Settings().min_ranks(world.min_ranks * size, hosts * size) / size))
-        crew = CrewOfHosts(local, Membership(store, world, local.timing, run, size=size))
-        opened.pop_all()
-        return crew

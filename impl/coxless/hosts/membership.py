@@ -1,6 +1,7 @@
 """A host's place in the crew of hosts: the leader's member, and the little that the other ranks ask of that store."""
 
 import logging
+import math
 import time
 from collections.abc import Callable
 from datetime import timedelta
@@ -13,8 +14,10 @@ from coxless.hosts.decision import encode, encode_error
 from coxless.protocol import keys
 from coxless.protocol.operations import ConnectionBroken
 from coxless.protocol.values import DEAD, Member
+from coxless.runtime.abandoned_ranks import still_away
 from coxless.runtime.config import Timing, World
-from coxless.runtime.crew import Crew
+from coxless.runtime.crew import Crew, driver_of, limit_loop
+from coxless.runtime.peers.evictions import WARN_AFTER, EvictionPolicy
 from coxless.runtime.run_identity import prefix_of, wanted_run
 from coxless.stores.connection import Connection
 from coxless.stores.torch_stores import address
@@ -25,6 +28,8 @@ T = TypeVar("T")
 
 SIZE = keys.published("ranks_of_a_host")
 _CONNECT = timedelta(seconds=2)
+_RETURN_POLL = 0.2
+"""The time (s) between two looks at whether missing hosts have come back. Each rank of the job looks."""
 
 
 class Membership:
@@ -36,6 +41,7 @@ class Membership:
         self.crew: Crew | None = None
         """None on the other ranks, and between two members."""
         self._size = size
+        self._hung_after: float | None = None
 
     def decide(self, ok: bool, holds: bool, deadline: float) -> str:
         """Advance, or join. Returns the decision as text; also a final error, which all ranks have to get.
@@ -68,7 +74,40 @@ class Membership:
                 if time.monotonic() >= deadline:
                     raise
         self.crew.publish("ranks_of_a_host", str(self._size))  # so that it comes back after a loss of the store
+        if self._hung_after is not None:
+            evict_after(self.crew, self._hung_after)
         return self.crew
+
+    def evict_after(self, seconds: float) -> None:
+        """Have the members of this host evict another host whose loop hangs for so long."""
+        self._hung_after = seconds
+        if self.crew is not None:
+            evict_after(self.crew, seconds)
+
+    def await_return(
+        self, hosts: frozenset[int], iteration: int, deadline: float, needless: Callable[[], bool]
+    ) -> frozenset[int]:
+        """The hosts that have not signed at this iteration's barrier by the deadline; none once it is `needless`."""
+
+        def watch(connection: Connection) -> None:
+            nonlocal away
+            while not needless():
+                away, expected = still_away(connection, iteration, hosts)
+                if not expected or time.monotonic() >= deadline:
+                    return
+                time.sleep(_RETURN_POLL)
+            away = frozenset()
+
+        away = hosts
+        while away:
+            try:
+                self.ask(watch)
+                break
+            except StoreUnreachableError:
+                if time.monotonic() >= deadline:
+                    break
+                time.sleep(_RETURN_POLL)
+        return away
 
     def leave(self) -> None:
         """End the member, if this rank has one."""
@@ -102,6 +141,14 @@ class Membership:
             raise StoreUnreachableError(f"the store at {address(self.store)} does not answer") from None
         finally:
             connection.close()
+
+
+def evict_after(crew: Crew, seconds: float) -> None:
+    """Have this crew go on without a member whose loop keeps it waiting for so long."""
+    look_every = min(0.5, crew.timing.heartbeat_timeout.total_seconds() / 10)
+    driver_of(crew).peers.evictions.policy = EvictionPolicy(look_every, min(WARN_AFTER, seconds / 2), seconds)
+    if math.isfinite(seconds):
+        limit_loop(crew, seconds)
 
 
 def left_until(deadline: float) -> timedelta:

@@ -20,6 +20,7 @@ from coxless.events import happened
 from coxless.launcher import supervisor
 from coxless.launcher.events import Event, Kind
 from coxless.launcher.placement import Placement, Rendezvous, nodes
+from coxless.launcher.replica import Replica, ReplicaSupervisor
 from coxless.launcher.signals import STOPPING, handling
 from coxless.launcher.store_server import SupervisedServer
 from coxless.protocol.operations import ConnectionBroken
@@ -79,6 +80,13 @@ class Place:
             run_id=self.run_id,
             **options,
         )
+        self.supervisors.append(made)
+        return made
+
+    def replica_supervisor(self, command: Sequence[str], **options: Any) -> ReplicaSupervisor:
+        """As `supervisor`, where these ranks are one replica of a sharded model."""
+        replica = Replica(self.first_rank // self.ranks, self.world_size // self.ranks, self.store, self.run_id)
+        made = ReplicaSupervisor(command, replica, ranks=self.ranks, host=self.host, port=self.port, **options)
         self.supervisors.append(made)
         return made
 

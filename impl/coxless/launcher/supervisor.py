@@ -320,7 +320,9 @@ class Supervisor:
     def _clean_up(self, folder: Path) -> None:
         """Delete the temporary folder, except for the state that the ranks of a failed run have saved there."""
         rescue = folder / _RESCUE_FOLDER
-        newest = max(rescue.rglob("position-*.pt"), key=os.path.getmtime, default=None)  # each crew has a folder
+        sharded = [each.parent for each in rescue.rglob("position-*/.metadata")]  # it is there when all shards are
+        saved = [*rescue.rglob("position-*.pt"), *sharded]
+        newest = max(saved, key=os.path.getmtime, default=None)  # each crew has a folder
         unsaved = any(rescue.rglob(".unsaved"))  # the checkpoint folder lacks the last state: see training's Storage
         if (self._outcome() == ALL_ENDED_WELL and not unsaved) or newest is None:
             shutil.rmtree(folder, ignore_errors=True)
@@ -385,19 +387,22 @@ class Supervisor:
 
     # --- The ranks
 
-    def _launch(self, rank: int) -> None:
-        assert self._forwarder is not None and self._folder is not None
-        state = self._ranks[rank]
-        environment = rank_environment(
+    def _place_of(self, rank: int) -> dict[str, str]:
+        """The variables that tell a rank who it is, and where the others are."""
+        return rank_environment(
             rank=rank,
             local_rank=rank - self._first_rank,
             ranks=len(self._ranks),
             world_size=self.world_size,
-            restarts=state.restarts.count,
+            restarts=self._ranks[rank].restarts.count,
             max_restarts=self._restart.max_restarts,
             store=self.store_address,
             run_id=self.run_id,
         )
+
+    def _launch(self, rank: int) -> None:
+        assert self._forwarder is not None and self._folder is not None
+        state, environment = self._ranks[rank], self._place_of(rank)
         environment[RESCUE] = str(self._folder / _RESCUE_FOLDER)
         if len(self._ranks) > 1 and variable("OMP_NUM_THREADS", os.environ) is None:
             environment["OMP_NUM_THREADS"] = "1"  # as torchrun does; otherwise each rank uses all cores

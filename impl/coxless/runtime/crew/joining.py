@@ -1,5 +1,6 @@
 """`join`: from arguments and variables to a store and a `Crew`."""
 
+import os
 import time
 from dataclasses import fields
 from datetime import timedelta
@@ -8,9 +9,10 @@ from typing import TypedDict, Unpack
 from torch.distributed import Store
 
 from coxless.errors import StoreUnreachableError
+from coxless.protocol.variables import variable
 from coxless.runtime.config import Settings, Timing, World, world_from
 from coxless.runtime.crew.crew import Crew
-from coxless.runtime.crew.launchers import Ending, cause_of, meet_launcher, tell_ending
+from coxless.runtime.crew.launchers import JOB_STORE, Ending, cause_of, meet_launcher, tell_ending
 from coxless.runtime.run_identity import (
     Wanted,
     wanted_run,
@@ -63,6 +65,11 @@ def join(
         StoreUnreachableError: No store answered within ten seconds, or within `timeout` if that is shorter.
         UnfitStoreError: The store cannot carry the protocol.
     """
+    if store is None and variable(JOB_STORE, os.environ):
+        raise ValueError(
+            "under 'coxless run --sharded' the ranks of this machine would be a crew of their own: leave out "
+            "--sharded, or use @coxless.elastic or coxless.hosts.join_from_env()"
+        )
     settings = Settings()
     settings.check()
     world = world_from(rank, world_size, 1)

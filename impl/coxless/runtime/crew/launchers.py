@@ -30,6 +30,8 @@ logger = logging.getLogger("coxless.runtime.crew")
 
 MEMBER_FILE = "COXLESS_MEMBER_FILE"
 END_FILE = "COXLESS_END_FILE"
+JOB_STORE, JOB_RUN_ID = "COXLESS_JOB_STORE", "COXLESS_JOB_RUN_ID"
+"""`coxless run --sharded` names the crew of hosts by these. COXLESS_STORE and COXLESS_RUN_ID are of the host then."""
 STACK_SIGNAL: int = signal.SIGRTMIN + 7 if hasattr(signal, "SIGRTMIN") else signal.SIGIO
 """Makes a supervised rank print the stacks of its threads. SIGUSR1 and SIGUSR2 belong to the script."""
 

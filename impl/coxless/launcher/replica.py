@@ -1,0 +1,218 @@
+"""`coxless run --sharded`: the ranks of this machine are one host in a crew of hosts.
+
+They are supervised as a job of their own, on a store of this machine. What the other hosts need to know is written to
+the job's store: that this one is dead, or has ended for good.
+"""
+
+import contextlib
+import logging
+import socket
+import threading
+import time
+import uuid
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+from coxless.errors import CoxlessError
+from coxless.launcher.dead_marks import DeadMarker, connection_to, expect_ranks
+from coxless.launcher.events import Event, Kind
+from coxless.launcher.output import OnLine, print_line
+from coxless.launcher.rank import Hang, Rank
+from coxless.launcher.store_server import SupervisedServer
+from coxless.launcher.supervisor import Supervisor
+from coxless.launcher.watch.hangs import Hangs
+from coxless.protocol import keys
+from coxless.protocol.notes import ProcessNote, parse_as
+from coxless.protocol.operations import ConnectionBroken
+from coxless.runtime.crew.launchers import JOB_RUN_ID, JOB_STORE
+from coxless.runtime.run_identity import prefix_of, wanted_run
+from coxless.stores.address import normalized, parse
+from coxless.stores.connection import Connection
+from coxless.stores.outage import Outage
+
+logger = logging.getLogger(__name__)
+
+_UNNAMED = "sharded"
+"""The run of launchers that have no name for it. One of them has started the store, so no other run is there."""
+_INTERVAL = 1.0
+"""Seconds between two looks at the job's store."""
+
+
+class Replica(NamedTuple):
+    """The place of this machine in the job."""
+
+    number: int
+    replicas: int
+    store: str | None
+    """The job's store; None: it is started here."""
+    run_id: str | None
+
+
+def replica_environment(*, rank: int, ranks: int, replicas: int, store: str, run_id: str) -> dict[str, str]:
+    """The variables that differ from those of a job of this machine alone. All but `ranks` are of the whole job."""
+    return {
+        **dict.fromkeys(("RANK", "ROLE_RANK"), str(rank)),
+        **dict.fromkeys(("WORLD_SIZE", "ROLE_WORLD_SIZE"), str(replicas * ranks)),
+        **dict.fromkeys((JOB_RUN_ID, "TORCHELASTIC_RUN_ID"), run_id),
+        "GROUP_RANK": str(rank // ranks),
+        "GROUP_WORLD_SIZE": str(replicas),
+        JOB_STORE: store,
+    }
+
+
+class ReplicaSupervisor(Supervisor):
+    """A `Supervisor` for one replica. Its methods count ranks within the machine; callbacks and RANK within the job."""
+
+    def __init__(
+        self,
+        command: Sequence[str],
+        replica: Replica,
+        *,
+        ranks: int,
+        host: str = "127.0.0.1",
+        port: int = 0,
+        on_event: Callable[[Event], None] | None = None,
+        on_line: OnLine = print_line,
+        **options: Any,
+    ) -> None:
+        """`host` and `port` are for the job's store, if it is started here. See `Supervisor` for the other options."""
+        first = replica.number * ranks
+
+        def tell(event: Event) -> None:
+            if on_event is not None:
+                on_event(event if event.rank is None else replace(event, rank=first + event.rank))
+
+        super().__init__(
+            command,
+            ranks=ranks,
+            on_event=tell,
+            on_line=lambda rank, stream, line: on_line(first + rank, stream, line),
+            run_id=f"replica{replica.number}-{uuid.uuid4().hex[:8]}",
+            **options,
+        )
+        self._replica = replica
+        self._job_store = replica.store and normalized(replica.store)
+        if self._job_store is not None:
+            parse(self._job_store)
+        self._job_run = wanted_run(replica.run_id).run or (_UNNAMED if replica.replicas > 1 else uuid.uuid4().hex[:8])
+        self._job_address = host, port
+        self._job_server: SupervisedServer | None = None
+        self._delegate: _Delegate | None = None
+
+    def start(self) -> None:
+        """As `Supervisor.start`, after the job's store is there."""
+        try:
+            if self._job_store is None:
+                self._job_server = SupervisedServer(*self._job_address, self._report)
+                self._job_server.start()
+                self._job_store = self._job_server.server.address
+            expect_ranks(self._job_store, self._job_run, [self._replica.number])
+            host = Rank(self._replica.number, self._restart, self._report)
+            self._delegate = _Delegate(self._job_store, self._job_run, host, list(self._ranks.values()))
+        except BaseException:
+            self.stop()
+            raise
+        super().start()
+
+    def poll(self) -> bool:
+        """As `Supervisor.poll`."""
+        if self._job_server is not None:
+            self._job_server.check()
+        return super().poll()
+
+    @property
+    def _lost_the_store(self) -> bool:
+        return super()._lost_the_store or (self._job_server is not None and self._job_server.lost)
+
+    def _place_of(self, rank: int) -> dict[str, str]:
+        assert self._job_store is not None
+        size = len(self._ranks)
+        return super()._place_of(rank) | replica_environment(
+            rank=self._replica.number * size + rank,
+            ranks=size,
+            replicas=self._replica.replicas,
+            store=self._job_store,
+            run_id=self._job_run,
+        )
+
+    def _report(self, kind: Kind, rank: int | None = None, **details: Any) -> None:
+        if kind is Kind.EXITED and rank == 0 and self._delegate is not None:
+            self._delegate.leader_ended()
+        super()._report(kind, rank, **details)
+
+    def _close(self) -> None:
+        if self._delegate is not None:
+            # After a signal another launcher may take this place, so the other hosts may wait for that.
+            self._delegate.close(for_good=self._stop_code is None)
+        super()._close()
+        if self._job_server is not None:
+            self._job_server.close()
+
+
+class _Delegate:
+    """Looks after this host's member in the job's store, on a thread of its own."""
+
+    def __init__(self, address: str, run_id: str, host: Rank, ranks: list[Rank]) -> None:
+        """host: stands for the member, and never has a process."""
+        self._address, self._prefix, self._host, self._ranks = address, prefix_of(run_id), host, ranks
+        self._marker = DeadMarker(address, lambda rank, tokens: None, run_id=run_id)
+        self._hangs = Hangs([host])
+        self._wake = threading.Event()
+        self._leader_ended = self._closing = False
+        self._thread = threading.Thread(target=self._run, name="coxless-replica", daemon=True)
+        self._thread.start()
+
+    def leader_ended(self) -> None:
+        """Have the member marked dead: no rank may be left here that could do so."""
+        self._leader_ended = True
+        self._wake.set()
+
+    def close(self, *, for_good: bool) -> None:
+        """End the threads. for_good: the other hosts need not wait for this one."""
+        self._closing = True
+        self._wake.set()
+        self._thread.join(2.0)
+        if for_good:
+            self._marker.abandon(self._host.number)
+        self._marker.close()
+
+    def _run(self) -> None:
+        connection: Connection | None = None
+        looked, last = time.monotonic(), False
+        while not last:
+            self._wake.wait(_INTERVAL)
+            self._wake.clear()
+            last = self._closing
+            before, looked = looked, time.monotonic()
+            try:
+                connection = connection or connection_to(self._address, outage=Outage(logging.DEBUG))
+                if connection.broken:
+                    connection.reconnect(time.monotonic() + _INTERVAL)
+                self._look(connection, min(looked - before, 2 * _INTERVAL))
+            except (ConnectionBroken, CoxlessError, RuntimeError, ValueError) as error:
+                logger.debug("the job's store cannot be watched: %s", error)
+        if connection is not None:
+            with contextlib.suppress(CoxlessError):
+                connection.close()
+
+    def _look(self, connection: Connection, seconds: float) -> None:
+        ended, self._leader_ended = self._leader_ended, False  # a mark that comes later could hit the successor
+        host = self._host
+        note = parse_as(ProcessNote, connection.read(self._prefix + keys.process_note(host.number)))
+        host.token = self._prefix + note.member if note is not None and note.host == socket.gethostname() else None
+        if host.token is None:
+            return
+        if ended:
+            self._marker.mark(host.number, [host.token])
+        self._hangs.look(connection, seconds)
+        hang, host.hang = host.hang, None
+        # The ranks of a host notice when one of them hangs. When all do, only the other hosts can tell.
+        if hang is not None and note is not None and note.pid == self._pid_of_leader():
+            for rank in self._ranks:
+                if (token := rank.token) is not None and (process := rank.process) is not None:
+                    rank.hang = Hang(token, process.pid, hang.reason)
+
+    def _pid_of_leader(self) -> int | None:
+        process = self._ranks[0].process
+        return None if process is None else process.pid
