@@ -9,13 +9,19 @@ from dataclasses import replace
 
 from torch.distributed import HashStore
 
+from coxless import hosts
 from coxless.protocol.variables import variable
 from coxless.runtime.crew import join, join_from_env
+from coxless.runtime.crew.launchers import JOB_STORE
 from coxless.training.elastic.driver.driver import ElasticDriver
+from coxless.training.elastic.entry import at_each_entry
 from coxless.training.elastic.options import Options
+from coxless.training.elastic.sharded.caches import clear_dtensor_caches
 
 _ALONE = {"LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "29500"}
 """What a script reads of its launcher. Nothing listens at that port."""
+
+at_each_entry(clear_dtensor_caches)
 
 
 def is_launched() -> bool:
@@ -25,6 +31,10 @@ def is_launched() -> bool:
 
 def make_driver(options: Options) -> ElasticDriver:
     """Join the crew of the launcher. The rank leaves it when the interpreter ends."""
+    if variable(JOB_STORE, os.environ) is not None:
+        from coxless.training.elastic.sharded.driver import ShardedDriver  # it imports DTensor, which takes a second
+
+        return ShardedDriver(hosts.join_from_env(), options)
     crew = join_from_env()
     return ElasticDriver(crew, options, crew.world.world_size)
 

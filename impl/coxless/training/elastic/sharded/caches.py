@@ -1,4 +1,4 @@
-"""DTensor's caches take a new mesh for an old one of the same shape, whose groups are closed and whose rank is another."""
+"""DTensor's caches take a new mesh for an old one of the same shape, which has closed groups and another rank."""
 
 import sys
 from collections.abc import Callable
