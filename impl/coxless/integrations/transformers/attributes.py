@@ -1,0 +1,103 @@
+"""The state that callbacks, and subclasses of Trainer, keep in their attributes. It belongs to one rank."""
+
+from __future__ import annotations
+
+import io
+import logging
+import os
+from collections import Counter
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import torch
+from torch import nn
+from torch.optim import Optimizer
+from torch.utils.data import DataLoader, Dataset
+from transformers.trainer_callback import ExportableState
+
+from coxless.integrations.transformers.requirements import assigned_by
+from coxless.integrations.transformers.trees import NotPlainError, from_tree, is_plain, to_tree
+from coxless.training.state.transfer import pack
+
+LARGE = 1 << 20
+"""Bytes. So much at each step is worth a warning."""
+_MEASURE_EVERY = 256
+_LIBRARIES = ("transformers", "accelerate", "peft", "datasets", "tokenizers", "coxless")
+_HANDLES = (io.IOBase, os.PathLike, logging.Logger, torch.device, torch.dtype, Dataset, DataLoader, Optimizer)
+
+
+def is_from_a_library(kind: type) -> bool:
+    """Whether a class is one of the framework's, and not the script's."""
+    return kind.__module__.partition(".")[0] in _LIBRARIES
+
+
+class Attributes:
+    """Takes and restores the plain attributes of a trainer's callbacks, and those that its subclass adds."""
+
+    def __init__(self, trainer: Any, warn: Callable[..., None]) -> None:
+        self._trainer, self._warn = trainer, warn
+        libraries = [each for each in type(trainer).__mro__ if is_from_a_library(each)]
+        self._framework = frozenset(name for each in libraries for name in (*assigned_by(each), *vars(each)))
+        self._count = 0
+
+    def state_dict(self) -> dict[str, dict[str, Any]]:
+        """Copies of them, by owner and name."""
+        thorough, self._count = self._count % _MEASURE_EVERY < 2, self._count + 1
+        state: dict[str, dict[str, Any]] = {}
+        for key, owner in self._owners():
+            state[key] = trees = {}
+            for name, value in self._own(owner).items():
+                try:
+                    trees[name] = to_tree(value)
+                except NotPlainError as error:
+                    if thorough and not self._needs_no_carrying(value):
+                        self._tell(owner, name, f"is not carried over a fault: it is or holds {error}")
+                else:
+                    if thorough and _bytes(trees[name]) > LARGE:
+                        self._tell(owner, name, "is large, and goes to all ranks at each step")
+        return state
+
+    def load_state_dict(self, state: dict[str, dict[str, Any]]) -> None:
+        """Put them back. An open file or the like stays, whatever stood in its place."""
+        for key, owner in self._owners():
+            if key not in state:  # only some ranks have this callback
+                continue
+            live = self._own(owner)
+            for name, tree in state[key].items():
+                if is_plain(live.get(name)):
+                    setattr(owner, name, from_tree(tree, self._trainer.args.device, live.get(name)))
+            for name in live.keys() - state[key].keys():
+                if live[name] is not None and name in vars(owner) and is_plain(live[name]):
+                    delattr(owner, name)  # the owner has outlived an entry, in which it went further
+
+    def _owners(self) -> Iterator[tuple[str, Any]]:
+        yield "trainer", self._trainer
+        seen: Counter[str] = Counter()
+        for callback in self._trainer.callback_handler.callbacks:
+            # The framework's own callbacks hold bars and connections, which each entry makes anew.
+            if isinstance(callback, ExportableState) or not is_from_a_library(type(callback)):
+                name = type(callback).__qualname__
+                seen[name] += 1
+                yield f"{name}#{seen[name]}", callback
+
+    def _own(self, owner: Any) -> dict[str, Any]:
+        left_out = set(getattr(owner, "not_carried", ()))
+        if owner is self._trainer:
+            names = vars(owner).keys() - self._framework - left_out
+            return {name: vars(owner)[name] for name in sorted(names)}
+        exported = owner.state().get("attributes", {}) if isinstance(owner, ExportableState) else {}
+        return {name: each for name, each in (exported | vars(owner)).items() if name not in left_out}
+
+    def _needs_no_carrying(self, value: Any) -> bool:
+        if isinstance(value, nn.Module):
+            return value is self._trainer.model_wrapped or any(value is each for each in self._trainer.model.modules())
+        return callable(value) or isinstance(value, _HANDLES) or any(map(is_from_a_library, type(value).__mro__))
+
+    def _tell(self, owner: Any, name: str, what: str) -> None:
+        attribute = f"{type(owner).__name__}.{name}"
+        self._warn("%s %s. If it does not change in training, name it in the class's not_carried", attribute, what)
+
+
+def _bytes(tree: Any) -> int:
+    shape, tensors = pack(tree)
+    return len(shape) + sum(each.nbytes for each in tensors)

@@ -1,0 +1,57 @@
+"""The Trainer's own checkpoints, after a kill in the middle of saving or rotating them."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import logging
+import os
+import re
+from pathlib import Path
+
+logger = logging.getLogger(__name__)
+
+_NAME = re.compile(r"checkpoint-(\d+)")
+
+
+def _folders(output_dir: str) -> list[Path]:
+    """By step."""
+    found = [(_NAME.fullmatch(each.name), each) for each in Path(output_dir).glob("checkpoint-*") if each.is_dir()]
+    return [folder for _, folder in sorted((int(match[1]), folder) for match, folder in found if match)]
+
+
+def ages(output_dir: str) -> dict[str, int]:
+    """When each checkpoint was last changed, in nanoseconds. The Trainer deletes the oldest by this."""
+    return {folder.name: folder.stat().st_mtime_ns for folder in _folders(output_dir)}
+
+
+def prepare_to_save_again(output_dir: str, step: int, before: dict[str, int]) -> None:
+    """Let the save of this step do what it would have done the first time.
+
+    A checkpoint that is half deleted looks like the newest one, and would stay in place of one that is whole.
+
+    Args:
+        output_dir: The folder of the checkpoints.
+        step: The save that was interrupted.
+        before: The `ages` before it began.
+    """
+    for name, changed in before.items():
+        with contextlib.suppress(FileNotFoundError):
+            os.utime(Path(output_dir, name), ns=(changed, changed))
+    folder = Path(output_dir, f"checkpoint-{step}")
+    if folder.is_dir():
+        for left in folder.glob(".tmp*"):  # of safetensors
+            left.unlink(missing_ok=True)
+        os.utime(folder)
+
+
+def last_whole(output_dir: str) -> str | None:
+    """The newest checkpoint that has its trainer_state.json, which is written last."""
+    for folder in reversed(_folders(output_dir)):
+        try:
+            json.loads((folder / "trainer_state.json").read_text(encoding="utf-8"))
+        except (OSError, ValueError):
+            logger.warning("%s was not written to its end, and is passed over", folder)
+        else:
+            return str(folder)
+    return None
