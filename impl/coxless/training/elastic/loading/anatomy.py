@@ -9,13 +9,23 @@ from contextlib import contextmanager
 from typing import Any
 
 import torch
-from torch.utils.data import DataLoader, IterableDataset, Sampler
+from torch.utils.data import (
+    BatchSampler,
+    DataLoader,
+    DistributedSampler,
+    IterableDataset,
+    RandomSampler,
+    Sampler,
+    SequentialSampler,
+    WeightedRandomSampler,
+)
 
 from coxless.training.state.transfer import pack
 
 _PRIVATE = ("_iterator", "_index_sampler")
 _TESTED = "2.13"
 _DEEPEST = 8
+_OF_TORCH = (BatchSampler, DistributedSampler, RandomSampler, SequentialSampler, WeightedRandomSampler)
 
 
 def is_loader(candidate: object) -> bool:
@@ -40,7 +50,7 @@ class Anatomy:
         self.dataset: Any = loader if isinstance(loader, IterableDataset) else getattr(self.base, "dataset", None)
         self.stream = isinstance(self.dataset, IterableDataset)
         self.workers: int = getattr(self.base, "num_workers", 0)
-        self.persistent = bool(self.workers and self.base.persistent_workers)
+        self.persistent = bool(self.workers and getattr(self.base, "persistent_workers", False))
         self.slot = "sampler" if getattr(self.base, "batch_sampler", None) is None else "batch_sampler"
         """The attribute of `base` that gives the indices of one batch after the other."""
         self.samplers = _chain(loader if self.base is None else getattr(self.base, self.slot))
@@ -58,6 +68,14 @@ class Anatomy:
     def in_flight(self) -> int:
         """The most batches whose indices are drawn and that are not handed out yet."""
         return int(self.workers and self.workers * self.base.prefetch_factor) + self.looks_ahead
+
+    @property
+    def draws_at_once(self) -> bool:
+        """Whether the samplers are known to need the global generators for the first batch only."""
+        return all(
+            type(sampler) in _OF_TORCH and getattr(sampler, "generator", None) is not torch.default_generator
+            for sampler in self.samplers
+        )
 
     @property
     def kept_iterator(self) -> Any:
@@ -78,6 +96,11 @@ class Anatomy:
         except TypeError:
             return None
         return copy.deepcopy(place)
+
+    def forget_loaded_place(self) -> None:
+        """Drop the place that the script has given a StatefulDataLoader from a checkpoint of its own."""
+        if getattr(self.base, "next_iter_state", None) is not None:
+            self.base.next_iter_state = None
 
     def end_workers(self, iterator: object = None) -> None:
         """End the workers of this iterator, and those that the loader keeps."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import weakref
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
@@ -12,7 +11,7 @@ from coxless.errors import StateMismatchError
 from coxless.training.data.fingerprint import dataset_fingerprint
 from coxless.training.elastic.loading.anatomy import Anatomy, datasets_within
 from coxless.training.elastic.loading.counting import resumed_batch
-from coxless.training.elastic.loading.passes import Lasting, Progress
+from coxless.training.elastic.loading.passes import Lasting, Pass, Progress
 from coxless.training.elastic.loading.resplit import Resplit, layout_of, named
 from coxless.training.elastic.loading.sources import Generators, State, differing, is_counter, numbers_of, set_numbers
 from coxless.training.elastic.loading.workers import Stamps
@@ -47,13 +46,13 @@ class Cursor:
             self._counters["loader"] = loader
         self._first_numbers = numbers_of(self._counters)
         self._moved = {path for path in self._first_numbers if path.endswith(("epoch", ".iteration"))}
-        self._layout = self._own_layout = layout_of(parts.samplers, size)
-        self._resplit = False
+        self._layout = self._own_layout = layout_of(parts.samplers, size) | {"full": size == full_size}
+        self._resplit: Resplit | None = None
         self._lasting = Lasting(parts)
         self._samples = "" if parts.stream or parts.dataset is None else dataset_fingerprint(parts.dataset)
         self._progress: Progress | None = None
         self._at_start: State = {}
-        self._open: weakref.ref[_Pass] | None = None
+        self._open: Callable[[], Pass | None] = lambda: None
         self._find_generators()
         if parts.workers and not getattr(parts.base, "in_order", True):
             parts.put(in_order=True)
@@ -79,18 +78,19 @@ class Cursor:
             self.load_state_dict(resume)
             if resume["pass"] is not None:
                 return self._resume(resume)
-        elif self._size == self._full_size and self._layout["size"] != self._size:
+        elif self._size == self._full_size and not self._layout["full"]:
             self._keep_layout(self._own_layout)
+            self._warn("The job has begun with fewer ranks. Now it takes the batches that the script makes for all.")
         return self._begin(None)
 
     def back_to(self, iterator: Iterator[Any]) -> None:
         """Make an earlier pass that is still open the latest again, after another has run within it."""
-        assert isinstance(iterator, _Pass)
+        assert isinstance(iterator, Pass)
         self._open, self._progress, self._at_start = weakref.ref(iterator), iterator.progress, iterator.at_start
 
     def state_dict(self) -> State:
         """Return this rank's place, between two batches or two passes. The global generators are not part of it."""
-        current = self._open and self._open()
+        current = self._open()
         progress = self._progress if current is not None and current.is_open else None
         lasting = self._lasting
         between = progress is None and self._parts.persistent
@@ -119,6 +119,7 @@ class Cursor:
                 "random_split and the like a generator with a fixed seed, and sort lists of files"
             )
         self._end_pass()
+        self._parts.forget_loaded_place()
         if self._lasting.running or state["seed"] is not None:
             self._parts.end_workers()
         elif self._parts.persistent and (self._parts.kept_iterator is not None or not self._parts.transparent):
@@ -145,17 +146,17 @@ class Cursor:
         self._lasting.running = False
         self._keep_layout(self._own_layout)
 
-    def _begin(self, recorded: State | None) -> _Pass:
-        if (earlier := self._open and self._open()) is not None and self._parts.persistent:
+    def _begin(self, recorded: State | None) -> Pass:
+        if (earlier := self._open()) is not None and self._parts.persistent:
             earlier.abandon()
         self._find_generators()
         self._at_start = {"numbers": self._numbers(), "length": self._length()}
-        self._progress = Progress(self._parts, self._lasting, Generators.of_process() | self._own, recorded)
-        opened = _Pass(self._progress, self._at_start, self._progress.open(self._iterate))
+        self._progress = Progress(self._parts, self._lasting, self._own, recorded)
+        opened = Pass(self._progress, self._at_start, self._progress.open(self._iterate))
         self._open = weakref.ref(opened)
         return opened
 
-    def _resume(self, state: State) -> _Pass:
+    def _resume(self, state: State) -> Pass:
         recorded = self._adapted(state)
         with Generators.of_process().kept():
             self._set(state, {"numbers": recorded["numbers"], "generators": {}})
@@ -174,6 +175,8 @@ class Cursor:
         recorded: State = dict(state["pass"])
         if state["rank"] == self._rank and state["size"] == self._size:
             return recorded
+        if self._resplit is not None and state["size"] == self._layout["size"]:
+            self._resplit.known = recorded["consumed"] - 1, state["rank"], recorded["last"]
         recorded["last"] = None
         then, now = recorded["length"], self._length()
         if then and now is not None and then != now:
@@ -204,18 +207,19 @@ class Cursor:
 
     def _keep_layout(self, layout: State) -> None:
         parts = self._parts
-        if self._resplit:
+        if self._resplit is not None:
             parts.put(**{parts.slot: parts.samplers[0]})
-        self._layout, self._resplit = layout, False
+        self._layout, self._resplit = layout, None
         if layout["size"] == self._size:
             self._layout = self._own_layout
             return
         resplit = Resplit(parts.samplers, layout, self._own_layout, self._rank, self._warn)
         if parts.transparent and not parts.stream and (samples := resplit.global_batch()):
             parts.put(**{parts.slot: resplit})
-            self._resplit = True
+            self._resplit = resplit
             self._warn(
-                "With %d ranks in place of %d, the loader keeps its global batch of %d samples: up to %d on each rank.",
+                "With %d ranks in place of %d, the loader keeps its global batch of %d samples: up to %d on each rank. "
+                "Accumulate as many batches as before.",
                 *(self._size, layout["size"], samples, -(-samples // self._size)),
             )
         else:
@@ -240,47 +244,5 @@ class Cursor:
             return None
 
     def _end_pass(self) -> None:
-        if (opened := self._open and self._open()) is not None and opened.is_open:
+        if (opened := self._open()) is not None and opened.is_open:
             self._parts.end_workers(opened.detach())
-
-
-class _Pass:
-    """The iterator that the script gets."""
-
-    def __init__(self, progress: Progress, at_start: State, iterator: Iterator[Any]) -> None:
-        self.progress, self.at_start, self._process = progress, at_start, os.getpid()
-        self._iterator: Iterator[Any] | None = iterator
-        self.announce: Callable[[], None] | None = None
-
-    @property
-    def is_open(self) -> bool:
-        return self._iterator is not None
-
-    def __iter__(self) -> Iterator[Any]:
-        return self
-
-    def __next__(self) -> Any:
-        if self.announce is not None:
-            self.announce()
-        if self._iterator is None:
-            raise StopIteration
-        try:
-            return self.progress.next(self._iterator)
-        except StopIteration:
-            self._iterator = None
-            self.progress.end(exhausted=True)
-            raise
-
-    def catch_up(self) -> bool:
-        assert self._iterator is not None
-        return self.progress.catch_up(self._iterator)
-
-    def detach(self) -> Iterator[Any] | None:
-        iterator, self._iterator = self._iterator, None
-        return iterator
-
-    def abandon(self) -> None:
-        if self.detach() is not None and self._process == os.getpid():  # A forked worker has a copy of this.
-            self.progress.end(exhausted=False)
-
-    close = __del__ = abandon

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import os
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any
@@ -31,8 +32,9 @@ class Lasting:
 class Progress:
     """How far a pass has come. It holds no iterator, so workers end when the script drops theirs."""
 
-    def __init__(self, parts: Anatomy, lasting: Lasting, generators: Generators, recorded: State | None) -> None:
-        """recorded: the `state_dict` of the pass to resume."""
+    def __init__(self, parts: Anatomy, lasting: Lasting, own: Generators, recorded: State | None) -> None:
+        """own: the loader's generators. recorded: the `state_dict` of the pass to resume."""
+        generators = Generators.of_process() | own
         self._parts, self._lasting, self._generators = parts, lasting, generators
         self._recorded = recorded or {}
         self._hooked = parts.transparent and (parts.kept_iterator is None or lasting.running)
@@ -46,8 +48,9 @@ class Progress:
         self._place: State | None = self._recorded.get("place")
         """The latest from which a loader that saves itself can go on."""
         self.consumed = self._skipped(self._recorded.get("consumed", 0))
-        self._batches = Tape(generators, keep=2, recorded=recorded and recorded.get("batches", {}))
-        indices = Tape(generators, keep=parts.in_flight + 2, recorded=recorded and recorded.get("indices", {}))
+        self._batches = Tape(generators, generators, keep=2, recorded=recorded and recorded.get("batches", {}))
+        later = own if parts.draws_at_once else generators
+        indices = Tape(generators, later, keep=parts.in_flight + 2, recorded=recorded and recorded.get("indices", {}))
         self._draws = Draws(indices, skip=self.consumed, in_flight=parts.in_flight)
         if not lasting.running:
             carried = lasting.stamps.latest if parts.persistent else [{}] * parts.workers
@@ -165,3 +168,50 @@ class Progress:
             "reused": self._reused,
             "last": self._last,
         }
+
+
+class Pass:
+    """The iterator that the script gets."""
+
+    def __init__(self, progress: Progress, at_start: State, iterator: Iterator[Any]) -> None:
+        self.progress, self.at_start, self._process = progress, at_start, os.getpid()
+        self._iterator: Iterator[Any] | None = iterator
+        self.announce: Callable[[], None] | None = None
+        """Called before each batch."""
+
+    @property
+    def is_open(self) -> bool:
+        """Whether it has neither ended nor been left."""
+        return self._iterator is not None
+
+    def __iter__(self) -> Iterator[Any]:
+        return self
+
+    def __next__(self) -> Any:
+        if self.announce is not None:
+            self.announce()
+        if self._iterator is None:
+            raise StopIteration
+        try:
+            return self.progress.next(self._iterator)
+        except StopIteration:
+            self._iterator = None
+            self.progress.end(exhausted=True)
+            raise
+
+    def catch_up(self) -> bool:
+        """See `Progress.catch_up`."""
+        assert self._iterator is not None
+        return self.progress.catch_up(self._iterator)
+
+    def detach(self) -> Iterator[Any] | None:
+        """End the pass at once, and return the loader's iterator."""
+        iterator, self._iterator = self._iterator, None
+        return iterator
+
+    def abandon(self) -> None:
+        """End the pass as a `break` does."""
+        if self.detach() is not None and self._process == os.getpid():  # A forked worker has a copy of this.
+            self.progress.end(exhausted=False)
+
+    close = __del__ = abandon

@@ -21,6 +21,7 @@ from coxless.training.elastic.loading.sources import (
     numbers_of,
     set_numbers,
 )
+from coxless.training.elastic.loading.tape import digest
 
 _RANK_AND_SIZE = (("rank", "num_replicas"), ("rank", "world_size"), ("process_index", "num_processes"))
 _PROBED = 8
@@ -61,6 +62,8 @@ class Resplit:
         self._rank, self._size = rank, own["size"]
         self._numbers = differing(layout["numbers"], own["numbers"])
         self._alike = layout["rank"] is not None and layout["kinds"] == own["kinds"]
+        self.known: tuple[int, int, int | None] | None = None
+        """A batch of the next pass as a rank of the layout had it: its number, that rank, and its digest."""
 
     def global_batch(self) -> int | None:
         """Return the samples of the first update; None if the sampler ignores its attributes or gives no lists."""
@@ -78,7 +81,14 @@ class Resplit:
     def __iter__(self) -> Iterator[list[Any]]:
         copies = [self._copy(rank) for rank in range(self._layout["size"])]
         before = numbers_of(copies[0])
-        for update in self._updates(copies):
+        (known, rank, expected), self.known = self.known or (-1, 0, None), None
+        for number, update in enumerate(self._updates(copies)):
+            if number == known and expected not in (None, *map(digest, update[rank : rank + 1])):
+                self._warn(
+                    "The sampler orders the samples in another way with %d ranks, so in this pass some may come twice "
+                    "and others not at all. Let it divide them in __iter__, and seed it alike on all ranks.",
+                    self._size,
+                )
             batch = list(chain.from_iterable(update))
             if len(batch) < self._size:
                 self._warn("A batch has fewer samples than the %d ranks, so some of them come twice.", self._size)
@@ -106,7 +116,8 @@ class Resplit:
         shared = Generators.of_process()
         iterators = [_lazily(samplers["sampler0"]) for samplers in copies]
         while True:
-            before, update = shared.get(), []
+            before = shared.get()
+            update: list[Any] = []
             for iterator in iterators:
                 shared.set(differing(before, shared.get()))
                 update += islice(iterator, 1)

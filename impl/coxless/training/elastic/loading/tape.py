@@ -21,9 +21,12 @@ _VALUES, _PARTS = 64, 8
 class Tape:
     """The state of each generator before the first call that drew from it, and before the last few."""
 
-    def __init__(self, generators: Generators, *, keep: int, recorded: State | None = None) -> None:
-        """keep: how many of the last draws are noted. recorded: the `state_dict` of a tape to play."""
-        self._generators, self._keep = generators, keep
+    def __init__(self, generators: Generators, later: Generators, *, keep: int, recorded: State | None) -> None:
+        """Make a tape that records, or one that plays the `state_dict` of another.
+
+        later: those of the generators that a call after the first can draw from. keep: how many draws are the last few.
+        """
+        self._generators, self._later, self._keep = generators, later, keep
         self._marks: dict[str, dict[int, str]] = {name: dict(marks) for name, marks in (recorded or {}).items()}
         self._playing = recorded is not None
         self.position = 0
@@ -36,11 +39,12 @@ class Tape:
         if self._playing:
             self._generators.set({name: marks[number] for name, marks in self._marks.items() if number in marks})
             return next(iterator)
-        before = self._generators.get()
+        watched = self._later if number else self._generators
+        before = watched.get()
         try:
             return next(iterator)
         finally:
-            for name, state in differing(before, self._generators.get()).items():
+            for name, state in differing(before, watched.get()).items():
                 marks = self._marks.setdefault(name, {})
                 marks[number] = state
                 if len(marks) > 1 + self._keep:

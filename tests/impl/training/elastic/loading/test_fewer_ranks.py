@@ -108,8 +108,29 @@ def test_a_job_that_began_with_fewer_ranks_ends_its_pass_and_then_takes_the_scri
     warnings = []
     updates, _ = changing(loader_of, {0: 2, 3: 3}, warnings)
     assert {sample for update in joined(updates[:8]) for sample in update} == set(range(SAMPLES))
-    assert sum(map(len, joined(updates[:8]))) == SAMPLES + 1 and "some of them come twice" in warnings[-1]
+    assert sum(map(len, joined(updates[:8]))) == SAMPLES + 1 and "some of them come twice" in " ".join(warnings)
     assert joined(updates[8:]) == undisturbed(loader_of)[5:]
+
+
+def test_a_job_that_is_started_again_with_other_ranks_keeps_its_global_batch():
+    state, loader = s.cursor_of(loader_of(0, FULL), 0, FULL).state_dict(), loader_of(0, 2)
+    cursor = s.cursor_of(loader, 0, 2, warnings=[])
+    cursor.load_state_dict(state)
+    assert [batch.tolist() for batch in cursor.begin()] == [update[:6] for update in undisturbed(loader_of)[:5]]
+
+
+def test_a_sampler_whose_order_follows_from_the_ranks_at_its_making_is_reported():
+    class Early(DistributedSampler):
+        def __init__(self, *arguments):
+            super().__init__(*arguments)
+            self.order = torch.randperm(SAMPLES, generator=s.own(self.num_replicas)).tolist()[:54]
+
+        def __iter__(self):
+            return iter(self.order[self.rank :: self.num_replicas])
+
+    warnings = []
+    changing(lambda rank, size: loader_of(rank, size, kind=Early), {0: 3, 2: 2}, warnings)
+    assert "orders the samples in another way with 2 ranks" in warnings[1]
 
 
 def deaf(rank, size):

@@ -137,6 +137,13 @@ def test_the_scripts_own_checkpoint_of_a_stateful_loader_still_works():
     assert [batch.tolist() for batch in other] == [batch.tolist() for batch in rest]
 
 
+def test_a_savepoint_wins_over_the_place_that_the_script_has_loaded():
+    old, loader = stateful(s.Plain(), 2), stateful(s.Plain(), 2)
+    next(iter(old))
+    loader.load_state_dict(old.state_dict())
+    assert next(s.cursor_of(loader).begin(after(3, stateful(s.Plain(), 2)))).tolist() == [6, 7]
+
+
 @pytest.mark.processes
 @pytest.mark.parametrize("persistent", [False, True])
 def test_no_worker_outlives_the_cursor(persistent):
