@@ -84,14 +84,16 @@ class ShardedCheckpoints(Checkpoints):
             CheckpointError: There are checkpoints, and none can be read. Or a later version has written them.
         """
         complete = [each for each in self._found() if each.shards]
-        if (shards := complete[0].shards if complete else int(bool(super().positions()))) not in (0, self._shards):
+        if complete and (shards := complete[0].shards) != self._shards:
             raise StateMismatchError(
                 f"the checkpoints in {self.folder} have {shards} shard{'s' * (shards > 1)}, and a replica has "
                 f"{self._shards} ranks now. Start {shards} on each machine; or give another folder, and let the "
                 "script load the weights itself"
             )
-        if not complete and shards:
-            raise StateMismatchError(f"the checkpoints in {self.folder} were written without --sharded: leave it out")
+        if not complete and super().positions():
+            raise StateMismatchError(
+                f"the checkpoints in {self.folder} were written without --sharded: leave it out, or give another folder"
+            )
         wanted = [each for each in complete if self.below is None or each.position < self.below]
         failed = ""
         for position, path, _ in sorted(wanted, key=lambda each: self._has(each.path, "nan")):
