@@ -1,0 +1,215 @@
+"""Parameters and optimizer states as they were at a savepoint, with as few copies as will do.
+
+A snapshot refers to the live tensors, and copies those that may be written before the next vote. It notices other
+writes. Then it is torn, and the following snapshots copy these tensors too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from coxless.errors import StateMismatchError
+from coxless.training.elastic.buffers import version_of
+from coxless.training.elastic.entry import TornSavepointError
+from coxless.training.state.optimizer_state import load_state, state_of
+
+Place = tuple[Any, ...]
+"""The keys that lead to a tensor in a snapshot's tree."""
+_SAMPLES = 8
+
+
+class _Parameters:
+    """Aliases of the parameters, and a few numbers of each: torch does not count a write through `.data`."""
+
+    def __init__(self, named: dict[str, nn.Parameter]) -> None:
+        self.addresses = [each.data_ptr() for each in named.values()]
+        self.aliases = {name: each.detach() for name, each in named.items()}
+        self.places: list[Place] = [("model", name) for name in named]
+        device = next((each.device for each in named.values()), None)
+        self.views = {
+            name: each.view(-1)[:: -(-each.numel() // _SAMPLES)] if each.is_contiguous() else each.as_strided([1], [1])
+            for name, each in self.aliases.items()
+            if each.numel() and each.device == device and each.is_floating_point() and each.element_size() > 1
+        }
+
+    def sample(self) -> Tensor:
+        return torch.cat(list(self.views.values())).nan_to_num_() if self.views else torch.empty(0)
+
+    def differing_from(self, sample: Tensor) -> set[Place]:
+        now = self.sample()
+        if torch.equal(now, sample):
+            return set()
+        owners = [name for name, view in self.views.items() for _ in range(len(view))]
+        return {("model", owners[index]) for index in (now != sample).nonzero().flatten().tolist()}
+
+
+class Snapshot:
+    """The large part of a savepoint."""
+
+    def __init__(self, parameters: _Parameters, others: dict[str, Any]) -> None:
+        self._parameters, self._sample = parameters, parameters.sample()
+        self._places, self._live = list(parameters.places), list(parameters.aliases.values())
+        self._tree = {"model": dict(parameters.aliases), **self._adopt(others, ())}
+        self._versions = [version_of(each) for each in self._live]
+        self._copied: set[Place] = set()
+        self._torn: set[Place] = set()
+
+    def _adopt(self, node: Any, place: Place) -> Any:
+        """A copy of the containers, with the same tensors."""
+        if isinstance(node, Tensor):
+            self._places.append(place)
+            self._live.append(node)
+            return node
+        if isinstance(node, dict):
+            return {key: self._adopt(each, (*place, key)) for key, each in node.items()}
+        if isinstance(node, list):
+            return [self._adopt(each, (*place, index)) for index, each in enumerate(node)]
+        return node
+
+    def copy(self, spared: Container[Place], room: dict[Place, Tensor]) -> None:
+        """Copy all tensors but some, into the memory of an earlier snapshot where it fits."""
+        sources, targets = [], []
+        for place, tensor in zip(self._places, self._live, strict=True):
+            if place in spared:
+                continue
+            target = room.get(place)
+            if target is None or target.shape != tensor.shape or target.dtype != tensor.dtype:
+                target = room[place] = torch.empty_like(tensor)
+            sources.append(tensor)
+            targets.append(target)
+            self._replace(place, target)
+        if sources:
+            with torch.no_grad():
+                torch._foreach_copy_(targets, sources)
+
+    def protect(self) -> None:
+        """Copy all that is not copied yet, to the CPU."""
+        if len(self._copied) == len(self._places):
+            return
+        self._torn = self.overwritten() - self._copied
+        for place, tensor in zip(self._places, self._live, strict=True):
+            if place not in self._copied:
+                self._replace(place, tensor.detach().to("cpu", copy=True))
+
+    def _replace(self, place: Place, tensor: Tensor) -> None:
+        node: Any = self._tree
+        for key in place[:-1]:
+            node = node[key]
+        node[place[-1]] = tensor
+        self._copied.add(place)
+
+    def overwritten(self) -> set[Place]:
+        """The live tensors that have been written since the snapshot was taken."""
+        places = self._parameters.differing_from(self._sample)
+        if (versions := [version_of(each) for each in self._live]) != self._versions:
+            pairs = zip(self._places, versions, self._versions, strict=True)
+            places |= {place for place, now, then in pairs if now != then}
+        return places
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the tree. Raises TornSavepointError."""
+        if torn := self._torn | (self.overwritten() - self._copied):
+            name = min(".".join(map(str, place)) for place in torn)
+            raise TornSavepointError(
+                f"{name} was changed in place outside of the optimizer's step, for the first time, just before a "
+                "fault. Make such changes in on_train_batch_end, or in a hook of the epoch"
+            )
+        return self._tree
+
+
+class _AllBut:
+    def __init__(self, places: set[Place]) -> None:
+        self._places = places
+
+    def __contains__(self, place: object) -> bool:
+        return place not in self._places
+
+
+class Weights:
+    """Takes and restores snapshots of one model and its optimizers."""
+
+    def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer], *, copying: bool, gradients: bool) -> None:
+        """Watch them.
+
+        Args:
+            model: The module.
+            optimizers: Its optimizers.
+            copying: The optimizers step before the next vote, so all that they write is copied.
+            gradients: The gradients outlive a batch.
+        """
+        self._model, self.optimizers, self._copying, self._gradients = model, optimizers, copying, gradients
+        self._volatile: set[Place] = set()
+        self._room: dict[Place, Tensor] = {}
+        self.look()
+
+    def look(self) -> None:
+        """Find the parameters again. Those that only an optimizer knows count as the model's."""
+        self.named = dict(self._model.named_parameters())
+        names = {id(parameter): name for name, parameter in self.named.items()}
+        for number, optimizer in enumerate(self.optimizers):
+            for index, parameter in enumerate(each for group in optimizer.param_groups for each in group["params"]):
+                self.named[names.setdefault(id(parameter), f"optimizers[{number}][{index}]")] = parameter
+        self._groups = [
+            [[names[id(each)] for each in group["params"]] for group in optimizer.param_groups]
+            for optimizer in self.optimizers
+        ]
+        trained = {name for groups in self._groups for group in groups for name in group}
+        self._untrained: set[Place] = {("model", name) for name in self.named if name not in trained}
+        self._row_major = all(each.is_contiguous() for each in self.named.values())
+        self._parameters = _Parameters(self.named)
+
+    def learn_from(self, snapshot: Snapshot) -> None:
+        """From now on, copy what has been written since that snapshot."""
+        self._volatile |= snapshot.overwritten()
+
+    def snapshot(self) -> Snapshot:
+        """Take one. It may use the memory of the one before."""
+        if [len(each.param_groups) for each in self.optimizers] != [len(groups) for groups in self._groups]:
+            self.look()
+        elif [each.data_ptr() for each in self.named.values()] != self._parameters.addresses:
+            self._parameters = _Parameters(self.named)
+        states = [each.state_dict() if self._row_major else state_of(each) for each in self.optimizers]
+        for state in states:  # schedulers write these
+            if "param_groups" in state:
+                state["param_groups"] = [
+                    {key: value.clone() if isinstance(value, Tensor) else value for key, value in group.items()}
+                    for group in state["param_groups"]
+                ]
+        frozen = [name for name, each in self.named.items() if not each.requires_grad]
+        others: dict[str, Any] = {"optimizer": states, "frozen": tuple(frozen), "groups": tuple(self._groups)}
+        if self._gradients:
+            others["gradients"] = {name: each.grad for name, each in self.named.items() if each.grad is not None}
+        snapshot = Snapshot(self._parameters, others)
+        if self._copying:
+            snapshot.copy(self._untrained - self._volatile, self._room)
+        elif self._volatile:
+            snapshot.copy(_AllBut(self._volatile), self._room)
+        return snapshot
+
+    def restore(self, tree: dict[str, Any]) -> None:
+        """Load a snapshot's tree. Raises StateMismatchError if the script has made other parameters."""
+        saved = tree["model"]
+        if other := sorted(
+            name
+            for name in saved.keys() | self.named.keys()
+            if name not in saved or name not in self.named or saved[name].shape != self.named[name].shape
+        ):
+            raise StateMismatchError(
+                f"the parameter {other[0]!r} is not as it was before the fault: make all parameters before training starts"
+            )
+        frozen, gradients = set(tree["frozen"]), tree.get("gradients", {})
+        with torch.no_grad():
+            for name, parameter in self.named.items():
+                parameter.copy_(saved[name]).requires_grad_(name not in frozen)
+                if name in gradients:
+                    parameter.grad = torch.empty_like(parameter).copy_(gradients[name])
+        for optimizer, groups, state in zip(self.optimizers, tree["groups"], tree["optimizer"], strict=True):
+            for group in groups[len(optimizer.param_groups) :]:  # a hook has added them
+                optimizer.add_param_group({"params": [self.named[name] for name in group]})
+            load_state(optimizer, state, keep_dtypes=True)
+        self.look()
