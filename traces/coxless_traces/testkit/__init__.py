@@ -3,6 +3,7 @@
     plugin.py         the fixtures
     faults.py         what can happen to a crew, and when: `kill_at("arrive@40")`
     crew.py           runs a crew of real processes to its end
+    machines.py       their stores and variables
     rank.py           what each of these processes does
     collectives.py    fails each collective of an elastic function in turn
     differential/     a fault at every point in turn, compared with the undisturbed run

@@ -12,15 +12,13 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from coxless.errors import CoxlessError
-from coxless.launcher.dead_marks import DeadMarker
-from coxless.launcher.rank_process import rank_environment
 from coxless.launcher.status.diagnosis import STILL, report_on
 from coxless.launcher.status.look import look_at
 from coxless.launcher.status.observation import observe
@@ -29,12 +27,11 @@ from coxless.runtime import fault_injection
 from coxless_traces.testkit import collectives
 from coxless_traces.testkit.faults import CrewFailed, Ended, EveryCollective, Fault
 from coxless_traces.testkit.fork_server import ForkServer
+from coxless_traces.testkit.machines import Machines, check_replicas
 from coxless_traces.testkit.rank import Function, Job, main
-from coxless_traces.testkit.store_process import StoreProcess
 
 RESTARTS = 10
 """A rank that is killed more often does not get to its end."""
-RUN = "test"
 _TICK = 0.005
 _TO_PRINT = 0.5
 """How long (s) a rank has to print where it stands."""
@@ -56,6 +53,8 @@ class Launch(NamedTuple):
     """Gets each line that a rank prints."""
     plain: bool = False
     """Whether the ranks get torchrun's variables only, and none of coxless."""
+    replica_size: int | None = None
+    """See `run_crew`."""
 
 
 def run_crew(
@@ -64,6 +63,7 @@ def run_crew(
     what: What,
     *faults: Fault | EveryCollective,
     restart: bool = True,
+    replica_size: int | None = None,
     preload: Sequence[str] = (),
     cwd: Path | None = None,
     timeout: timedelta = timedelta(minutes=2),
@@ -77,6 +77,7 @@ def run_crew(
             top level of its file, and what it returns must be possible to pickle.
         faults: What happens to them. Each fault strikes once.
         restart: Whether a rank that was killed is started again.
+        replica_size: So many ranks are a machine that holds one replica, as under `coxless run --sharded`.
         preload: Modules that are imported once for all crews with this list, such as `["transformers.trainer"]`.
         cwd: The working directory of the ranks. None: that of the test.
         timeout: After this time the test fails, and says who waits for whom.
@@ -92,7 +93,8 @@ def run_crew(
     check_crew(ranks, at_points)
     collectives.check(in_turn, ranks)
     job = Job(loadable(what), _path(), at_points, partial(collectives.prepare, *in_turn) if in_turn else None)
-    ended = _to_the_end(processes.preloading(preload), ranks, job, Launch(RESTARTS if restart else 0, cwd=cwd), timeout)
+    launch = Launch(RESTARTS if restart else 0, cwd=cwd, replica_size=replica_size)
+    ended = _to_the_end(processes.preloading(preload), ranks, job, launch, timeout)
     if in_turn and not ended.failed:
         raise CrewFailed("the crew has ended, and no elastic function came to a collective of fail_every_collective")
     return ended
@@ -103,6 +105,7 @@ def run_plain(
     ranks: int,
     what: What,
     *,
+    replica_size: int | None = None,
     preload: Sequence[str] = (),
     cwd: Path | None = None,
     timeout: timedelta = timedelta(minutes=2),
@@ -114,7 +117,8 @@ def run_plain(
     __tracebackhide__ = True
     check_crew(ranks, ())
     job = Job(loadable(what), _path())
-    return _to_the_end(processes.preloading(preload), ranks, job, Launch(0, cwd=cwd, plain=True), timeout)
+    launch = Launch(0, cwd=cwd, plain=True, replica_size=replica_size)
+    return _to_the_end(processes.preloading(preload), ranks, job, launch, timeout)
 
 
 def _path() -> tuple[str, ...]:
@@ -132,9 +136,11 @@ def _to_the_end(processes: ForkServer, ranks: int, job: Job, launch: Launch, tim
 @contextmanager
 def launched(processes: ForkServer, ranks: int, job: Job, launch: Launch) -> Iterator["Ranks"]:
     """The ranks of a job, ready to run, with a store and a folder of their own for the time of the block."""
-    with tempfile.TemporaryDirectory(prefix="coxless-test-") as folder, StoreProcess(processes) as store:
+    check_replicas(ranks, launch.replica_size)
+    with tempfile.TemporaryDirectory(prefix="coxless-test-") as folder, ExitStack() as stack:
+        machines = Machines(stack, processes, ranks, launch.replica_size, plain=launch.plain)
         Path(folder, "job").write_bytes(pickle.dumps(job))
-        yield Ranks(processes, store, ranks, job.faults, Path(folder), launch)
+        yield Ranks(processes, machines, ranks, job.faults, Path(folder), launch)
 
 
 def loadable(what: What) -> Function | tuple[str, ...]:
@@ -225,19 +231,19 @@ class Ranks:
     def __init__(
         self,
         processes: ForkServer,
-        store: StoreProcess,
+        machines: Machines,
         ranks: int,
         faults: Sequence[Fault],
         folder: Path,
         launch: Launch,
     ) -> None:
-        self._processes, self._store, self.folder, self._launch = processes, store, folder, launch
+        self._processes, self._machines, self.folder, self._launch = processes, machines, folder, launch
+        self._store = machines.store
         self._ranks = [_Rank(rank, folder, launch.say) for rank in range(ranks)]
         self._coming = dict(enumerate(faults))
         """The faults that have not struck yet."""
         self._frozen: list[tuple[float, int, Path]] = []
         """Until when (time.monotonic()), the process, and the file that tells it that this is over."""
-        self._marker = DeadMarker(store.address, lambda rank, members: None, run_id=RUN)
 
     def run(self, timeout: float, meanwhile: Callable[[], object] = lambda: None) -> str:
         """Run until all have ended, or one has failed. No process is left then.
@@ -286,7 +292,6 @@ class Ranks:
                 self._processes.kill(rank.pid)
             rank.stdout.read(to_the_end=True)
             rank.stderr.read(to_the_end=True)
-        self._marker.close(write=False)
 
     def ended(self) -> Ended:
         """What it has left."""
@@ -298,20 +303,10 @@ class Ranks:
         )
 
     def _start(self, rank: _Rank) -> None:
-        environment = rank_environment(
-            rank=rank.rank,
-            local_rank=rank.rank,
-            ranks=len(self._ranks),
-            world_size=len(self._ranks),
-            restarts=rank.restarts,
-            max_restarts=self._launch.restarts,
-            store=self._store.address,
-            run_id=RUN,
-        )
         environment = {
             "GLOO_SOCKET_IFNAME": "lo",
             **os.environ,
-            **environment,
+            **self._machines.environment(rank.rank, rank.restarts, self._launch.restarts),
             **self._launch.environment,
             "COXLESS_MEMBER_FILE": str(rank.members),
             "COXLESS_RESCUE": str(self.folder / "rescue"),
@@ -344,12 +339,12 @@ class Ranks:
                 return rank.how_it_ended()
             if rank.code and 0 < rank.restarts == self._launch.restarts:
                 return f"rank {rank.rank} was killed {rank.restarts + 1} times"
-        self._marker.mark(rank.rank, rank.members.read_text().split())
+        self._machines.mark(rank.rank, rank.members.read_text().split())
         if rank.code and rank.restarts < self._launch.restarts:
             rank.restarts += 1
             self._start(rank)
         else:
-            self._marker.abandon(rank.rank)
+            self._machines.abandon(rank.rank)
         return ""
 
     # --- faults

@@ -21,6 +21,7 @@ from coxless_traces.testkit.differential.report import DIFFERENCES, Finding, rep
 from coxless_traces.testkit.differential.values import Tolerance, differences
 from coxless_traces.testkit.faults import Compared, CrewFailed
 from coxless_traces.testkit.fork_server import ForkServer
+from coxless_traces.testkit.machines import check_replicas
 from coxless_traces.testkit.rank import Function, Job
 
 RESTARTS = 3
@@ -43,6 +44,7 @@ def run_differential(
     rtol: float = 0.0,
     atol: float = 0.0,
     allow_failure: bool = False,
+    replica_size: int | None = None,
     preload: Sequence[str] = (),
     timeout: timedelta = TIMEOUT,
 ) -> Compared:
@@ -67,6 +69,7 @@ def run_differential(
         rtol: The relative tolerance for floating-point numbers in results and in files of `torch.save`.
         atol: The absolute one. If both are 0, they are compared bit for bit.
         allow_failure: Whether a run with a fault may end with an exit code other than 0.
+        replica_size: As for `run_crew`.
         preload: Modules that are imported once, as for `run_crew`.
         timeout: For each run.
 
@@ -78,15 +81,16 @@ def run_differential(
     """
     __tracebackhide__ = True  # the report of the test begins at the line that called this
     check_crew(ranks, ())
+    check_replicas(ranks, replica_size)
     kinds, ignore, logs = _listed(kinds), _listed(ignore), _listed(logs)
     comparison = Comparison(ignore, logs, Tolerance(rtol, atol))
     _check(ranks, kinds, shard, min_ranks, comparison.tolerance, timeout)
     job, file = _job(what)
     given = named(points, ranks, file.name)
     with tempfile.TemporaryDirectory(prefix="coxless-differential-") as folder:
-        runner = _Runner(
-            processes.preloading(preload), ranks, job, file, Path(folder), min_ranks or ranks, timeout, comparison
-        )
+        least = min_ranks or ranks
+        processes = processes.preloading(preload)
+        runner = _Runner(processes, ranks, replica_size, job, file, Path(folder), least, timeout, comparison)
         usual = runner.undisturbed()
         passed = [point for point in usual.passed if any(Trial(point, kind).is_possible for kind in kinds)]
         trials = _trials(given or chosen(passed, points, seed), kinds, file)[shard[0] :: shard[1]]
@@ -94,7 +98,7 @@ def run_differential(
     if findings:
         options: dict[str, object] = {"ignore": ignore, "logs": logs, "min_ranks": min_ranks, "rtol": rtol}
         options |= {"atol": atol, "allow_failure": allow_failure, "preload": preload}
-        options |= {"timeout": timeout != TIMEOUT and timeout}
+        options |= {"replica_size": replica_size, "timeout": timeout != TIMEOUT and timeout}
         others = "".join(f", {name}={value!r}" for name, value in options.items() if value)
         raise CrewFailed(report(findings, len(trials), file, f"{ranks}, {_as_argument(what, job)}", others))
     if compared.missed:
@@ -175,6 +179,7 @@ class _Run(NamedTuple):
 class _Runner(NamedTuple):
     processes: ForkServer
     ranks: int
+    replica_size: int | None
     job: Job
     file: Path
     folder: Path
@@ -204,6 +209,7 @@ class _Runner(NamedTuple):
         output: list[str] = []
         environment = {"COXLESS_MIN_RANKS": str(self.min_ranks), "PWD": str(cwd)}
         launch = Launch(RESTARTS, supervised=trial is not None, environment=environment, cwd=cwd, say=output.append)
+        launch = launch._replace(replica_size=self.replica_size)
         job = self.job._replace(prepare=partial(probe.prepare, str(self.file), trial), ends_quickly=True)
         with launched(self.processes, self.ranks, job, launch) as ranks:
             due = trial is not None and trial.kind == "kill_all"
