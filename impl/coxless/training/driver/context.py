@@ -78,6 +78,9 @@ class Policy(NamedTuple):
 class Context(ABC):
     """The machine, the replica and the connections of one rank, with what several effects do to them."""
 
+    carries_variables = False
+    """Whether the variables of the script travel with the state."""
+
     def __init__(
         self,
         crew: CrewLike,

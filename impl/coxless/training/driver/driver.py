@@ -56,6 +56,10 @@ _EFFECTS: dict[Phase, Callable[[Context], Event]] = {
 }
 
 
+class ScriptError(CollectiveError):
+    """An attempt has failed by an error of the script, which no eviction of its rank would cure."""
+
+
 class Driver(Context):
     """Runs one rank's machine. A front end reports what the script does, and gets control back when it may go on."""
 
@@ -257,6 +261,6 @@ class Driver(Context):
         iteration = self.crew.iteration
         reason = f"{error} (after {time.monotonic() - self.since:.1f} s)"
         self.budget.failed_here(self.state.position, iteration, reason)
-        if self.health is not None:
+        if self.health is not None and not isinstance(error, ScriptError):
             self.health.failed(error)
         self.tell("failed", reason=str(error))

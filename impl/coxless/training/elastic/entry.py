@@ -45,7 +45,7 @@ class Host(Protocol):
     def position(self) -> int:
         """See `Entry.position`."""
 
-    def vote(self, private: Any) -> None:
+    def vote(self, private: Any, /) -> None:
         """See `Entry.vote`."""
 
     def keep(self, savepoint: Savepoint) -> None:
@@ -72,6 +72,8 @@ class Entry:
         """How many ranks hold one copy of the model together."""
         self.resumed = resumed
         """Where to resume, until `restored` is called. None: at the start."""
+        self.before_return: list[Callable[[], object]] = []
+        """Called when the function has returned. What they raise is an error of the script."""
         self._owner: str | None = None
 
     @property
@@ -97,8 +99,8 @@ class Entry:
         """Commit what the function has done since the last savepoint. All ranks call it at the same place.
 
         Args:
-            private: The state of this rank alone, which all others get. If it is a dictionary, the value of its key
-                "rare" is sent only when it is another object than at the last vote.
+            private: The state of this rank alone, which all others get. It may have a dictionary under the key "rare".
+                A value in there is sent only when it is another object than at the last vote.
 
         Raises:
             Reenter: It is not committed.

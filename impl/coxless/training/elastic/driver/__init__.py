@@ -2,6 +2,7 @@
 
 driver.py     calls the function, and reports its savepoints and its end to the machine
 committed.py  the last committed savepoint, in the place of the machine's replica
-exchange.py   the all-gather of the ranks' private state
+private.py    a rank's private state, of which only the changes travel
+exchange.py   the all-gather of it
 results.py    what a rank that comes back learns of a call that has ended
 """

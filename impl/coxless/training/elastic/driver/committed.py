@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
 
+from coxless.training.elastic.driver import private
 from coxless.training.elastic.driver.exchange import Parts, decoded, encoded
 from coxless.training.elastic.entry import Resumed, Savepoint
 from coxless.training.group.agreement import weights_digest
@@ -18,8 +19,6 @@ from coxless.training.state.structure import Structure
 from coxless.training.state.training_state import TrainingState
 from coxless.training.state.transfer import pack, unpack
 
-PRIVATE, RARE, BUCKETS = "private", "rare", "buckets"
-"""The parts of what a rank sends with its vote."""
 _STRUCTURE = Structure({"the training": "coxless.elastic"}, {}, {})
 """A rank that joins has built nothing yet. Whether the state fits shows when the function loads it."""
 _AT_THE_TOP = ("model", "optimizer")
@@ -49,8 +48,7 @@ class CommittedState(TrainingState):
 
     def commit(self, savepoint: Savepoint | None, sent: list[Parts]) -> None:
         """Move on to the next savepoint. sent: with each rank's vote, less the parts that have not changed."""
-        self.slots += [{} for _ in sent[len(self.slots) :]]
-        self.slots[: len(sent)] = [before | parts for before, parts in zip(self.slots, sent, strict=False)]
+        self.slots = private.merged(self.slots, sent)
         self.savepoint, self.size = savepoint, len(sent)
         self.position += 1
 
@@ -74,13 +72,13 @@ class CommittedState(TrainingState):
         """Where the rank with this number in the default group resumes."""
         if self.savepoint is None:
             return None
-        private_of = partial(_private, tuple(self.slots))
+        private_of = partial(private.of_slot, tuple(self.slots))
         # Its containers are the script's to take apart.
         return Resumed(unpack(*pack(self.savepoint.state_dict())), private_of(slot), self.size, private_of)
 
     def buckets(self) -> Any:
         """What `ddp_buckets.Buckets` has kept on rank 0."""
-        return decoded(self.slots[0][BUCKETS]) if self.slots and BUCKETS in self.slots[0] else None
+        return decoded(self.slots[0][private.BUCKETS]) if self.slots else None
 
     def state_dict(self) -> dict[str, Any]:
         """What a checkpoint holds, and a rank that joins receives."""
@@ -117,13 +115,6 @@ class CommittedState(TrainingState):
     def fingerprints(self) -> tuple[int, int]:
         """The same for all elastic functions."""
         return _STRUCTURE.digests()
-
-
-def _private(slots: Sequence[Parts], slot: int) -> Any:
-    private = decoded(slots[slot][PRIVATE]) if slot < len(slots) else None
-    if isinstance(private, dict) and RARE in private:
-        private[RARE] = decoded(slots[slot][RARE])
-    return private
 
 
 def _cloned(tensors: list[Tensor]) -> list[Tensor]:

@@ -20,14 +20,15 @@ from coxless.protocol.text import encode_text
 from coxless.runtime.config import COLLECTIVE_TIMEOUT, REJOIN_TIMEOUT, Settings, duration_from_env
 from coxless.runtime.fault_injection import observers_of_training
 from coxless.training.driver.context import Policy
-from coxless.training.driver.driver import Driver
+from coxless.training.driver.driver import Driver, ScriptError
 from coxless.training.driver.participants import Transport
 from coxless.training.driver.retry_budget import first_line
 from coxless.training.driver.storage import Storage
+from coxless.training.elastic import generators
 from coxless.training.elastic.ddp_buckets import Buckets
-from coxless.training.elastic.driver import results
-from coxless.training.elastic.driver.committed import BUCKETS, PRIVATE, RARE, CommittedState
-from coxless.training.elastic.driver.exchange import Exchange, Message, Parts, encoded
+from coxless.training.elastic.driver import private, results
+from coxless.training.elastic.driver.committed import CommittedState
+from coxless.training.elastic.driver.exchange import Exchange, Message, Parts
 from coxless.training.elastic.entry import Entry, Savepoint, entered
 from coxless.training.elastic.guard import Groups
 from coxless.training.elastic.options import Options
@@ -60,30 +61,21 @@ class _Returned(NamedTuple):
     value: Any
 
 
-class _Connections:
+class _Connections(NamedTuple):
     """What lives as long as one entry."""
 
-    def __init__(self, groups: Groups, buckets: Buckets, exchange: Exchange) -> None:
-        self.groups, self.buckets, self.exchange = groups, buckets, exchange
-        self._rare: tuple[object] | None = None
-        self._buckets: tuple[object] | None = None
-
-    def parts(self, private: Any) -> Parts:
-        """What goes with a vote: the private state, less what the others have from the last one."""
-        rare, buckets = private.get(RARE) if isinstance(private, dict) else None, self.buckets.state_dict()
-        parts = {PRIVATE: encoded(private if rare is None else private | {RARE: None})}
-        if self._rare is None or rare is not self._rare[0]:
-            parts[RARE] = encoded(rare)
-        if self._buckets != (buckets,):
-            parts[BUCKETS] = encoded(buckets)
-        self._rare, self._buckets = (rare,), (buckets,)
-        return parts
+    groups: Groups
+    buckets: Buckets
+    sender: private.Sender
+    exchange: Exchange
+    entry: Entry
 
 
 class ElasticDriver(Driver):
     """One rank's machine for all calls of elastic functions. It is the `Host` of their entries."""
 
     state: CommittedState
+    carries_variables = True
     replica_size = 1
     """How many ranks hold one copy of the model together."""
 
@@ -133,7 +125,7 @@ class ElasticDriver(Driver):
                 "from now on cannot get that, and cannot rejoin: put both into one elastic function",
                 name,
             )
-        trained = results.TrainedParameters()
+        trained, seeded = results.TrainedParameters(), generators.capture()
         try:
             with _frozen_heap(), trained:
                 phase = self._run(machine.Called(Kind.LOOP, UNBOUNDED))
@@ -142,6 +134,7 @@ class ElasticDriver(Driver):
                         self._complete(trained)
                         return outcome.value
                     phase = self._resume()
+                    generators.restore(seeded)  # the set-up draws what it drew the first time, as on a restarted rank
         except (AttemptsFailedError, StateLostError) as ending:
             if self._error is None:
                 raise
@@ -157,12 +150,15 @@ class ElasticDriver(Driver):
         with self._entry() as live:
             try:
                 outcome = _Returned(function())
-                self._vote({PRIVATE: results.as_sent(outcome.value)}, returns=True)
+                for check in live.entry.before_return:
+                    check()
+                self._vote({private.USUAL: results.as_sent(outcome.value)}, returns=True)
             except Reenter:
                 self._message = CollectiveError(live.groups.failure or "the function was left")
             except Exception as error:  # noqa: BLE001  (logged, and raised after the last attempt)
                 if self.machine.phase in (Phase.COMPUTE, Phase.APPLY):  # else it follows from a failed vote
-                    self._message = CollectiveError(live.groups.failure or self._note_error(error))
+                    failure = live.groups.failure
+                    self._message = CollectiveError(failure) if failure else ScriptError(self._note_error(error))
             else:
                 return outcome
             if self._fatal is not None:
@@ -187,8 +183,9 @@ class ElasticDriver(Driver):
                 on_collective=self._before_collective,
             )
             buckets = Buckets(state.buckets())
-            self._live = _Connections(groups, buckets, Exchange(self.participants.group, (PRIVATE, RARE, BUCKETS)))
             entry = Entry(self, rank, size, max(size, self.full_size), self.replica_size, state.resumed(rank))
+            exchange = Exchange(self.participants.group, private.NAMES)
+            self._live = _Connections(groups, buckets, private.Sender(), exchange, entry)
             try:
                 with entered(entry), groups, buckets:
                     self.tell("entered", position=self.position)
@@ -226,7 +223,7 @@ class ElasticDriver(Driver):
     def _complete(self, trained: results.TrainedParameters) -> None:
         """The function has returned on all. Its last savepoint stays only if a rank could miss what it has left."""
         state, ranks = self.state, [row.rank for row in self.participants.rows]
-        sent = [message.parts[PRIVATE] for message in self._received]
+        sent = [message.parts[private.USUAL] for message in self._received]
         state.position += 1
         try:
             state.detach()
@@ -274,10 +271,10 @@ class ElasticDriver(Driver):
         """See `Entry.position`."""
         return self.state.position
 
-    def vote(self, private: Any) -> None:
+    def vote(self, own: Any, /) -> None:
         """See `Entry.vote`."""
         assert self._live is not None
-        self._vote(self._live.parts(private), returns=False)
+        self._vote(self._live.sender.parts(own, self._live.buckets.state_dict()), returns=False)
 
     def keep(self, savepoint: Savepoint) -> None:
         """See `Entry.keep`."""
@@ -291,6 +288,8 @@ class ElasticDriver(Driver):
 
     def restored(self, savepoint: Savepoint) -> None:
         """See `Entry.restored`."""
+        assert self._live is not None
+        self._live.buckets.restored()
         if self.state.savepoint is not None:
             self.state.savepoint = savepoint
 

@@ -1,0 +1,98 @@
+"""`coxless.elastic` in one process: plain `python`, and what it refuses."""
+
+import os
+import subprocess
+import sys
+from datetime import timedelta
+
+import pytest
+import torch.distributed as dist
+
+import coxless
+from coxless.training.elastic.entry import current
+from tests.impl.training.elastic.driver import counter
+
+pytestmark = pytest.mark.usefixtures("loopback")
+
+
+def test_without_a_launcher_it_trains_in_one_process_and_leaves_nothing_behind(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    before = dict(os.environ), sys.excepthook
+    for _ in range(2):
+        assert counter.waits() == (counter.TOTAL, list(range(12 * counter.STEPS)), [1] * counter.STEPS)
+    assert (dict(os.environ), sys.excepthook) == before
+    assert not dist.is_initialized()
+
+
+def test_the_function_gets_its_arguments_and_the_variables_of_a_launcher():
+    @coxless.elastic(max_attempts=2)
+    def main(a, *, b):
+        """Its own."""
+        return a, b, [os.environ[name] for name in ("RANK", "LOCAL_RANK", "WORLD_SIZE")]
+
+    assert main(print, b=2) == (print, 2, ["0", "0", "1"])
+    assert (main.__name__, main.__doc__) == ("main", "Its own.")
+
+
+def test_without_a_launcher_an_error_is_raised_at_once():
+    calls = []
+    with pytest.raises(KeyError, match="missing"):
+        coxless.elastic(lambda: calls.append(1) or {}["missing"])()
+    assert calls == [1]
+
+
+@pytest.mark.parametrize(
+    ("options", "error", "told"),
+    [
+        ({"wait": 5}, TypeError, "wait is 5: give a datetime.timedelta"),
+        ({"wait": timedelta(seconds=-1)}, ValueError, "wait is -1 s"),
+        ({"timeout": timedelta(0)}, ValueError, "timeout is 0 s"),
+        ({"max_attempts": 0}, ValueError, "max_attempts is 0"),
+        ({"every": 1.5}, TypeError, "every is 1.5"),
+        ({"checkpoint": True}, TypeError, "checkpoint is True"),
+    ],
+)
+def test_a_bad_option_is_named(options, error, told):
+    with pytest.raises(error, match=told):
+        coxless.elastic(**options)
+
+
+@pytest.mark.parametrize("given", [60, lambda: (yield)])
+def test_what_would_not_train_when_it_is_called_is_refused(given):
+    with pytest.raises(TypeError, match="put it on a function that trains"):
+        coxless.elastic(given)
+
+
+def test_one_elastic_function_cannot_call_another():
+    with pytest.raises(RuntimeError, match="decorate only the outer one"):
+        coxless.elastic(coxless.elastic(print))()
+
+
+def test_a_process_group_from_outside_is_refused():
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    try:
+        with pytest.raises(RuntimeError, match="into the function"):
+            coxless.elastic(print)()
+    finally:
+        dist.destroy_process_group()
+
+
+def test_an_entry_serves_one_owner_and_only_while_it_lasts():
+    @coxless.elastic
+    def main():
+        current().claim("track()")
+        with pytest.raises(RuntimeError, match=r"a Trainer comes after track\(\)"):
+            current().claim("a Trainer")
+        return current()
+
+    with pytest.raises(RuntimeError, match="belongs to an earlier call"):
+        main().vote(None)
+    with pytest.raises(RuntimeError, match="only inside of a function"):
+        current()
+
+
+@pytest.mark.processes
+def test_coxless_imports_no_framework():
+    names = "{'transformers', 'accelerate', 'lightning', 'peft', 'torchmetrics'}"
+    script = f"import sys, coxless; coxless.elastic, coxless.track; print(sorted({names} & sys.modules.keys()))"
+    assert subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True).stdout == "[]\n"
