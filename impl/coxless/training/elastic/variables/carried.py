@@ -5,23 +5,24 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from itertools import islice
 from types import CodeType, FrameType
 from typing import Any
 
 from torch import nn
 
 from coxless.training.elastic.variables import frames
-from coxless.training.elastic.variables.baseline import LARGE_BYTES, Baseline, Watched
+from coxless.training.elastic.variables.baseline import Baseline
 from coxless.training.elastic.variables.changes import apply, change_of
 from coxless.training.elastic.variables.decoding import Decoder
 from coxless.training.elastic.variables.encoding import Encoder
-from coxless.training.elastic.variables.iterators import lost_position
-from coxless.training.elastic.variables.kinds import ATOMS, Kind, NotCarriedError, is_script, kind_of
+from coxless.training.elastic.variables.iterators import describe, has_position, resumes
+from coxless.training.elastic.variables.kinds import ATOMS, Global, Kind, NotCarriedError, is_framework, kind_of
 from coxless.training.elastic.variables.liveness import Place, place_of
+from coxless.training.elastic.variables.watched import LARGE_BYTES, MISSING, Watched
 
 logger = logging.getLogger(__name__)
 
-_MISSING = object()
 _COSTLY_STEPS = 20
 """After so many savepoints in a row with a large copy, the user is told."""
 _NOT_CARRIED = (
@@ -53,7 +54,7 @@ class Carried:
     """The variables of a loop that is beginning in `frame`, which is waiting for its first item.
 
     A variable is carried if the rest of the function can read it, and if the loop has assigned it or changed its value
-    in place. That includes the script's generators through which the items pass, and the globals and closures of the
+    in place. That includes generators through which the items pass, and the globals and closures of the
     script's functions that the loop can call.
 
     Args:
@@ -69,6 +70,7 @@ class Carried:
         home = frames.package_of(frame.f_globals)
         self._where = f"{frame.f_code.co_filename}:{frame.f_lineno}"
         self._warn = warn
+        self._tracked = set(map(id, left_alone))
         self._refused: dict[str, str] = {}
         self._told = 0
         self._costly: dict[str, int] = {}
@@ -81,11 +83,10 @@ class Carried:
         for each in frames.stack():
             if each is frame:
                 break
-            if frames.is_generator(each) and is_script(each.f_globals, home):
+            if frames.is_generator(each) and not is_framework(each.f_globals):
                 between.append(each)
-        tracked = set(map(id, left_alone))
         self._scopes = [
-            self._begin(each, f"{each.f_code.co_name}#{depth}:" if depth else "", baseline, tracked)
+            self._begin(each, f"{each.f_code.co_name}#{depth}:" if depth else "", baseline)
             for depth, each in enumerate([frame, *reversed(between)])
         ]
         self._tell()
@@ -132,8 +133,7 @@ class Carried:
             try:
                 if path not in baseline.watched:
                     raise NotCarriedError("not there this time")
-                baseline.mark(baseline.watched[path])
-                apply(change, baseline.watched[path], decoder, self._refuse)
+                apply(change, baseline.mark(path), decoder, self._refuse)
             except NotCarriedError as error:
                 self._refuse(path, error)
         for scope, frame in running:
@@ -164,25 +164,24 @@ class Carried:
         while self._undo:
             self._undo.pop().rewind()
 
-    def _begin(self, frame: FrameType, prefix: str, baseline: Baseline, tracked: set[int]) -> _Scope:
+    def _begin(self, frame: FrameType, prefix: str, baseline: Baseline) -> _Scope:
         code = frame.f_code
         head = place_of(code, frame.f_lasti)
         values = frames.read(frame, code.co_varnames + code.co_cellvars + code.co_freevars)
         given = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount] + code.co_freevars
+        known = len(baseline.objects)
         baseline.add_globals(code, frame.f_globals, head.indexed)
+        self._look_for_positions(baseline, known)
         for name in sorted(values, key=lambda name: name not in given):
-            if name in head.live:
+            known = len(baseline.objects)
+            if name in head.live or name in given:
                 baseline.add(prefix + name, values[name], outlives=name in given, written=name in head.indexed)
-            elif isinstance(values[name], nn.Module | type):
+            elif issubclass(type(values[name]), nn.Module | type):
                 baseline.name(prefix + name, values[name])
-        namespace = baseline.watched.get(baseline.paths[id(frame.f_globals)])
-        if namespace is not None and head.assigned_globals:
-            namespace.keys.update(name for name in head.assigned_globals if name in frame.f_globals)
-            baseline.mark(namespace)
-        for name in sorted(head.loaded):
-            value = values.get(name) if name in head.live else None if name in values else frame.f_globals.get(name)
-            if what := lost_position(value, tracked):
-                self._refused[name] = what
+            if name in head.live and name in head.loaded:
+                self._look_for_positions(baseline, known)
+        for name in head.assigned_globals:
+            baseline.mark(Global(frame.f_globals, name).path).keys.add(name)
         before = {name: value for name, value in values.items() if name in head.live or type(value) in ATOMS}
         return _Scope(id(frame), code, frame.f_lasti, head, prefix, before)
 
@@ -205,7 +204,7 @@ class Carried:
         trees = {}
         for name, value in frames.read(frame, [*live, *head.unlikely, *head.deleted]).items():
             plain = type(value) in ATOMS
-            if scope.before.get(name, _MISSING) is not value:
+            if scope.before.get(name, MISSING) is not value:
                 scope.changed.add(name)
             # A number that the loop assigns may begin otherwise next time, from a file that has been saved since.
             if name not in scope.changed and not (plain and name in head.assigned):
@@ -220,9 +219,8 @@ class Carried:
                 try:
                     trees[scope.prefix + name] = encoder.value(value)
                 except NotCarriedError as error:
-                    # What was made since the head of the loop is made again. So is the iterator of a tracked loader.
-                    if name in head.live and (lost_position(value, ()) or not hasattr(type(value), "__next__")):
-                        self._refuse(name, error)
+                    if name in head.live:  # What was made since the head of the loop is made again.
+                        self._refuse(name, error, value)
                 self._count(name, encoder.copied - copied)
         return trees
 
@@ -234,8 +232,18 @@ class Carried:
         if self._costly[path] == _COSTLY_STEPS:
             self._warn(_COSTLY, self._where, copied / 1e6, path)
 
-    def _refuse(self, path: str, error: NotCarriedError) -> None:
-        self._refused.setdefault(path, str(error))
+    def _look_for_positions(self, baseline: Baseline, start: int) -> None:
+        for path, value in islice(baseline.objects.items(), start, None):
+            if has_position(value) and not resumes(value, self._tracked):
+                self._refused.setdefault(path, describe(value))
+
+    def _refuse(self, path: str, error: NotCarriedError, value: Any = None) -> None:
+        if path in self._refused:
+            return
+        if not has_position(value):
+            self._refused[path] = str(error)
+        elif not resumes(value, self._tracked):
+            self._refused[path] = describe(value)
 
     def _tell(self) -> None:
         if len(self._refused) > self._told:

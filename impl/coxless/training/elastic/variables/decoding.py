@@ -19,8 +19,9 @@ import torch
 from torch import Tensor, nn
 
 from coxless.training.elastic.variables import numbers
-from coxless.training.elastic.variables.baseline import Baseline, overwrite
+from coxless.training.elastic.variables.baseline import Baseline
 from coxless.training.elastic.variables.kinds import Kind, NotCarriedError, contents, fill, kind_of
+from coxless.training.elastic.variables.watched import overwrite
 
 _BUILT_IN = (list, set, deque, defaultdict, dict, SimpleNamespace, object)
 
@@ -71,7 +72,8 @@ class Decoder:
     def items(self, runs: list[Any], present: Any) -> list[Any]:
         """The `contents` that `Encoder.items` wrote."""
         trees = chain.from_iterable(self._rare[run] if tag == "part" else run for tag, run in runs)
-        return [self.value(*pair) for pair in zip(trees, chain(contents(present), repeat(None)), strict=False)]
+        old = chain(contents(present), repeat(None))
+        return [self.value(*pair) if type(pair[0]) is list else pair[0] for pair in zip(trees, old, strict=False)]
 
     def numeric(self, tree: list[Any]) -> Any:
         """A new tensor, array or generator."""
@@ -82,18 +84,21 @@ class Decoder:
             data = self._rare[data[1]]
         if tag == "array":
             return numbers.array_from(data)
-        device, requires_grad = rest
-        with torch.inference_mode(False):
-            tensor = data.to(self._device(device), copy=True)
-            # Not a leaf, as it most likely was none: `total += loss` is refused for a leaf.
-            return tensor.requires_grad_().clone() if requires_grad else tensor
+        device, order, gradient = rest
+        with torch.inference_mode(False), torch.enable_grad():
+            order = order or list(range(data.dim()))
+            tensor = torch.empty_permuted(data.shape, order, dtype=data.dtype, device=self._device(device)).copy_(data)
+            tensor.requires_grad_(gradient is not None)
+            return tensor.clone() if gradient == "result" else tensor  # `total += loss` is refused for a leaf.
 
     def _mutable(self, tree: list[Any], present: Any) -> Any:
         match tree:
-            case ["object", _, cls, extra, runs]:
+            case ["object", _, cls, extra, runs, attributes]:
                 cls = self.value(cls)
                 value = present if self._take(present, cls) else _empty(cls, self.value(extra))
                 fill(value, self.items(runs, value))
+                if attributes is not None:
+                    vars(value).update(self.value(attributes))
                 return value
             case ["module", _, path, name, modes, state]:
                 original = self._at(path).get_submodule(name)

@@ -20,10 +20,10 @@ from torch import Tensor, nn
 from coxless.training.elastic.variables import numbers
 from coxless.training.elastic.variables.baseline import Baseline
 from coxless.training.elastic.variables.kinds import ATOMS, Kind, NotCarriedError, contents, kind_of
-from coxless.training.elastic.variables.snapshot import Snapshot, same
+from coxless.training.elastic.variables.snapshot import Snapshot, hides_changes, same
 
-CHUNK = 16
-"""The last entries of a long container, fewer than these, are sent at each step."""
+_LONG, _CHUNK = 32, 8
+"""Of a container with as many entries as the first, fewer than the second are sent at each step."""
 _DEEPEST = 40
 
 _Slot = tuple[int, int, int]
@@ -83,7 +83,7 @@ class Encoder:
                 return ["weight", path, name, value is weight]
         match kind:
             case Kind.TENSOR | Kind.ARRAY | Kind.GENERATOR:
-                return self.numeric(value)
+                return self.numeric(value, fresh=depth == 0)
             case Kind.CONSTANT if isinstance(value, enum.Enum):
                 return ["member", self._class(cls), self.value(value.value, depth + 1)]
             case Kind.CONSTANT:
@@ -95,15 +95,20 @@ class Encoder:
                 extra = value.maxlen if isinstance(value, deque) else None
                 if isinstance(value, defaultdict):
                     extra = self.value(value.default_factory, depth + 1)
-                return ["object", id(value), self._class(cls), extra, self.items(value, depth)]
+                attributes = None if kind is Kind.OBJECT else getattr(value, "__dict__", None)
+                more = self.value(attributes, depth + 1) if attributes and attributes is not value else None
+                return ["object", id(value), self._class(cls), extra, self.items(value, depth), more]
         if isinstance(value, type):
             return self._class(value)
         if isinstance(value, nn.Module):
             return self._part((id(value), 0, 0), value, [], lambda: self._module(value))
         raise NotCarriedError(f"a {cls.__name__}")
 
-    def numeric(self, value: Any) -> Any:
-        """The tree of a tensor, an array or a generator, even if the baseline has it."""
+    def numeric(self, value: Any, *, fresh: bool) -> Any:
+        """The tree of a tensor, an array or a generator, even if the baseline has it.
+
+        fresh: a tensor that hides its changes is taken to have changed.
+        """
         kind = kind_of(type(value))
         if kind is Kind.GENERATOR:
             self._depend_on(value)
@@ -121,10 +126,14 @@ class Encoder:
                 return numbers.array_tree(value)
             return value.detach().to("cpu" if large else value.device, copy=True, memory_format=torch.contiguous_format)
 
-        tree = self._part((id(value), 0, 0), value, [], data) if large else data()
+        cached = large and not (fresh and hides_changes(value))
+        tree = self._part((id(value), 0, 0), value, [], data) if cached else data()
         if kind is Kind.ARRAY:
             return ["array", id(value), tree]
-        return ["tensor", id(value), tree, value.device.type, value.requires_grad]
+        # Channels last has other kernels, which round otherwise.
+        order = None if value.is_contiguous() else sorted(range(value.dim()), key=value.stride, reverse=True)
+        gradient = None if not value.requires_grad else "leaf" if value.is_leaf else "result"
+        return ["tensor", id(value), tree, value.device.type, order, gradient]
 
     def items(self, owner: Any, depth: int = 0) -> list[Any]:
         """The trees of the `contents` of an object: a list of runs, each a list of trees or a part that holds one.
@@ -134,9 +143,9 @@ class Encoder:
         """
         items = contents(owner)
         runs, start = [], 0
-        if len(items) >= 2 * CHUNK:
+        if len(items) >= _LONG:
             appended = self._only_grew(owner, items)
-            while len(items) - start >= CHUNK:
+            while len(items) - start >= _CHUNK:
                 stop = start + (1 << (len(items) - start).bit_length() - 1)
                 slot = (id(owner), start, stop)
                 known = self._parts.get(slot) if appended else None
@@ -176,14 +185,11 @@ class Encoder:
                     part = _Part(os.urandom(8).hex(), tree, owner, items, Snapshot(self._mutable), self._used, restless)
                 finally:
                     self._mutable, self._used = outer, used
-            self._keep(slot, part)
+            self._used[slot] = part
+            self._used.update(part.needs)
         if self._mutable is not None:
             self._mutable += part.snapshot.objects
         return ["part", part.key]
-
-    def _keep(self, slot: _Slot, part: _Part) -> None:
-        self._used[slot] = part
-        self._used.update(part.needs)
 
     def _depend_on(self, value: Any) -> None:
         if self._mutable is not None:

@@ -56,6 +56,14 @@ class Flow:
             index += 1
         return index
 
+    def repeated(self, index: int) -> int:
+        """The condition of a `while` is compiled twice. For a call in the first copy, this is that in the loop."""
+        here = self.nodes[index]
+        if "CALL" not in here.opname or here.span is None:
+            return index
+        twins = [each for each, node in enumerate(self.nodes) if (node.opname, node.span) == (here.opname, here.span)]
+        return min([index, *twins], key=lambda each: len(self.loop_around(each)) or len(self.nodes))
+
     def loop_around(self, index: int) -> frozenset[int]:
         """The instructions of the innermost loop around an instruction. Empty if there is none."""
         return min((body for body in _loops(self).values() if index in body), key=len, default=frozenset())

@@ -15,20 +15,23 @@ _DEPTH, _WIDTH = 5, 2000
 """Of the search for a tracked loader within an iterator."""
 
 
-def lost_position(value: Any, tracked: Collection[int]) -> str | None:
-    """Says what the value is, if it has a position that another entry does not find again.
+def has_position(value: Any) -> bool:
+    """Whether it is an iterator, as a file is."""
+    return hasattr(type(value), "__next__")
+
+
+def describe(iterator: Any) -> str:
+    """Says what it is."""
+    return "an open file" if isinstance(iterator, io.IOBase) else "an iterator"
+
+
+def resumes(iterator: Any, tracked: Collection[int]) -> bool:
+    """Whether another entry finds the position again: it is the end of a file, or that of a tracked loader.
 
     tracked: the `id` of each object that resumes by itself.
     """
-    if isinstance(value, io.IOBase):
-        harmless = value.closed or value in (sys.stdout, sys.stderr) or "a" in str(getattr(value, "mode", ""))
-        return None if harmless else "an open file"
-    if not hasattr(type(value), "__next__") or _is_fed(value, tracked):
-        return None
-    return "an iterator"
-
-
-def _is_fed(iterator: Any, tracked: Collection[int]) -> bool:
+    if isinstance(iterator, io.IOBase):
+        return iterator.closed or iterator in (sys.stdout, sys.stderr) or "a" in str(getattr(iterator, "mode", ""))
     layer = [iterator]
     for _ in range(_DEPTH):
         for each in layer:

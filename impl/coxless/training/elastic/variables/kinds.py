@@ -12,13 +12,17 @@ import random
 import sys
 import sysconfig
 import types
-from collections.abc import Mapping
+import weakref
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from itertools import chain
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 
 from coxless.training.elastic.variables.frames import package_of
+
+_T = TypeVar("_T")
 
 ATOMS = frozenset({type(None), bool, int, float, str})
 """Types that stand in a tree as they are."""
@@ -37,6 +41,7 @@ class Kind(enum.Enum):
     OBJECT = enum.auto()
     """An instance of a class written in Python, which is its attributes."""
     CELL = enum.auto()
+    """A variable of a closure, or a `Global`."""
     TENSOR = enum.auto()
     ARRAY = enum.auto()
     GENERATOR = enum.auto()
@@ -44,6 +49,23 @@ class Kind(enum.Enum):
     REPORTER = enum.auto()
     """A logger, a progress bar, a writer: the results do not depend on it."""
     OPAQUE = enum.auto()
+
+
+NUMERIC = (Kind.TENSOR, Kind.ARRAY, Kind.GENERATOR)
+"""The mutable kinds that hold no other objects."""
+
+
+@dataclass(eq=False)
+class Global:
+    """A global variable, as an object with one field."""
+
+    namespace: dict[str, Any]
+    name: str
+
+    @property
+    def path(self) -> str:
+        """Its name among the objects of a loop."""
+        return f"global {self.namespace.get('__name__')}.{self.name}"
 
 
 class NotCarriedError(TypeError):
@@ -60,17 +82,31 @@ _FRAMEWORKS = frozenset(
 )
 _CONSTANTS = (bytes, complex, range, enum.Enum, pathlib.PurePath, datetime.date, datetime.timedelta)
 _BASES = (object, argparse.Namespace, argparse.Namespace.__base__, types.SimpleNamespace)
+_COLLECTIONS = (list, set, collections.deque, tuple, frozenset)
 _INSTALLED = (sysconfig.get_path("stdlib"), "<frozen")
 
 
-@functools.lru_cache(maxsize=1024)
+def _per_class(function: Callable[[type], _T]) -> Callable[[type], _T]:
+    """A cache that keeps no class alive: one that is defined in the training function can hold the model."""
+    known: dict[int, tuple[_T, object]] = {}
+
+    @functools.wraps(function)
+    def cached(cls: type) -> _T:
+        if (key := id(cls)) not in known:
+            known[key] = function(cls), weakref.ref(cls, lambda _: known.pop(key, None))
+        return known[key][0]
+
+    return cached
+
+
+@_per_class
 def kind_of(cls: type) -> Kind:
     """The kind of the instances of a class."""
     if cls in ATOMS:
         return Kind.ATOM
     if cls is torch.Tensor:
         return Kind.TENSOR
-    if cls is types.CellType:
+    if cls in (types.CellType, Global):
         return Kind.CELL
     if cls in (random.Random, torch.Generator):
         return Kind.GENERATOR
@@ -101,17 +137,23 @@ def kind_of(cls: type) -> Kind:
     return Kind.OBJECT if in_python and cls.__new__ in (object.__new__, types.SimpleNamespace.__new__) else Kind.OPAQUE
 
 
+def is_framework(namespace: Mapping[str, Any]) -> bool:
+    """Whether the module with these globals is known to keep no state of the script's."""
+    package = package_of(namespace)
+    return package in _FRAMEWORKS or package in _REPORTERS or package in sys.stdlib_module_names
+
+
 def is_script(namespace: Mapping[str, Any], home: str) -> bool:
     """Whether the module with these globals is the user's: not installed, or of the package `home`."""
     package, file = package_of(namespace), str(namespace.get("__file__", ""))
     if package in (home, "__main__"):
         return True
-    if package in _FRAMEWORKS or package in sys.stdlib_module_names:
+    if is_framework(namespace):
         return False
     return not (file.startswith(_INSTALLED) or "site-packages" in file or "dist-packages" in file)
 
 
-@functools.lru_cache(maxsize=1024)
+@_per_class
 def slots_of(cls: type) -> tuple[str, ...]:
     """The attributes that instances keep outside of a `__dict__`."""
     return tuple(
@@ -127,6 +169,8 @@ def fields(value: Any) -> Mapping[Any, Any]:
     """The entries of a mapping, the attributes of an object or a class, or the content of a cell."""
     if isinstance(value, dict):
         return value
+    if type(value) is Global:
+        return {value.name: value.namespace[value.name]} if value.name in value.namespace else {}
     if isinstance(value, types.CellType):
         try:
             return {"cell_contents": value.cell_contents}
@@ -142,6 +186,8 @@ def set_field(value: Any, key: Any, item: Any) -> None:
     """Sets one of `fields(value)`, past a property or a frozen dataclass."""
     if isinstance(value, dict):
         value[key] = item
+    elif type(value) is Global:
+        value.namespace[value.name] = item
     elif isinstance(value, type | types.CellType):
         setattr(value, key, item)
     elif key in slots_of(type(value)):
@@ -154,6 +200,8 @@ def remove_field(value: Any, key: Any) -> None:
     """Removes one of `fields(value)`."""
     if isinstance(value, dict):
         del value[key]
+    elif type(value) is Global:
+        del value.namespace[value.name]
     elif isinstance(value, type):
         delattr(value, key)
     else:
@@ -162,7 +210,7 @@ def remove_field(value: Any, key: Any) -> None:
 
 def is_collection(value: Any) -> bool:
     """Whether it has items, as opposed to fields."""
-    return isinstance(value, list | set | collections.deque | tuple | frozenset)
+    return isinstance(value, _COLLECTIONS)
 
 
 def contents(value: Any) -> list[Any]:

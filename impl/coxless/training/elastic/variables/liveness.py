@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dis
 import functools
 from dataclasses import dataclass
 from types import CodeType
@@ -14,7 +15,7 @@ class Place:
     """An instruction at which a frame waits for an iterator, or for a function."""
 
     resumable: bool
-    """It is the head of a `for` statement, or a call of `next` or of a function in a `while` statement."""
+    """It is the head of a `for` statement, or lies in a `while` statement."""
     live: frozenset[str]
     """Locals and cells whose present value may be read."""
     unlikely: frozenset[str]
@@ -29,13 +30,14 @@ class Place:
     indexed: frozenset[str]
     """Variables to whose items the loop assigns."""
     calls_next: bool
+    """It takes an item from an iterator."""
 
 
 @functools.lru_cache(maxsize=1024)
 def place_of(code: CodeType, offset: int) -> Place:
     """Analyses the place of a frame whose `f_lasti` is `offset`."""
     flow = flow_of(code)
-    index = flow.index(offset)
+    index = flow.repeated(flow.index(offset))
     here = flow.nodes[index]
     body = flow.loop_around(index)
     loop = [flow.nodes[each] for each in body]
@@ -66,6 +68,19 @@ def names_in(code: CodeType) -> tuple[str, ...]:
     """The globals and attributes that a function and those within it name."""
     inner = [name for each in code.co_consts if isinstance(each, CodeType) for name in names_in(each)]
     return tuple(dict.fromkeys([*code.co_names, *inner]))
+
+
+@functools.lru_cache(maxsize=4096)
+def stored_in(code: CodeType, *, attributes: bool) -> frozenset[str]:
+    """The globals and cells, or else the attributes, that a function and those within it assign or delete."""
+    endings = ("ATTR",) if attributes else ("GLOBAL", "DEREF")
+    names = {
+        each.argval
+        for each in dis.get_instructions(code)
+        if each.opname.startswith(("STORE_", "DELETE_")) and each.opname.endswith(endings)
+    }
+    inner = [stored_in(each, attributes=attributes) for each in code.co_consts if isinstance(each, CodeType)]
+    return frozenset(names).union(*inner)
 
 
 @functools.lru_cache(maxsize=256)

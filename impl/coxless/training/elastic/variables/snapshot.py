@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from itertools import chain
 from operator import attrgetter, is_
 from typing import Any
 
 from torch import Tensor
 
-from coxless.training.elastic.variables.kinds import Kind, contents, fields, is_collection, kind_of, slots_of
+from coxless.training.elastic.variables.kinds import NUMERIC, Kind, contents, fields, is_collection, kind_of, slots_of
 from coxless.training.elastic.variables.numbers import SMALL_BYTES, generator_state, memory_of
 
 _EXACT = 256
@@ -41,6 +41,11 @@ def is_readable(tensor: Tensor) -> bool:
     return bool(tensor.is_cpu and not tensor.is_sparse and tensor.is_contiguous() and tensor.nbytes <= SMALL_BYTES)
 
 
+def hides_changes(value: Any) -> bool:
+    """Whether it is a tensor that has no version, since `inference_mode()` made it, and that is costly to read."""
+    return type(value) is Tensor and value.is_inference() and not is_readable(value)
+
+
 def fingerprint(value: Any) -> Any:
     """Something that differs once a tensor, an array or a generator has changed."""
     if isinstance(value, Tensor):
@@ -50,9 +55,12 @@ def fingerprint(value: Any) -> Any:
 
 
 class Snapshot:
-    """What some mutable objects hold now, each without what its entries hold in turn."""
+    """What some mutable objects hold now, each without what its entries hold in turn.
 
-    def __init__(self, objects: Iterable[Any]) -> None:
+    always: `seems_to_hold` is `holds`, however large they are.
+    """
+
+    def __init__(self, objects: Iterable[Any], *, always: bool = False) -> None:
         self.objects = list(objects)
         self._views: list[Any] = []
         self._viewless: list[Any] = []
@@ -63,7 +71,7 @@ class Snapshot:
             if kind is Kind.TENSOR and not each.is_inference():
                 by_value = len(self._numeric) < _READ_TENSORS and is_readable(each)
                 (self._numeric if by_value else self._versioned).append(each)
-            elif kind in (Kind.TENSOR, Kind.ARRAY, Kind.GENERATOR):
+            elif kind in NUMERIC:
                 self._numeric.append(each)
             elif is_collection(each):
                 self._views.append(each)
@@ -74,6 +82,7 @@ class Snapshot:
         self._entries, self._marks = self._look()
         arrays = sum(each.nbytes for each in self._numeric if kind_of(type(each)) is Kind.ARRAY)
         self._size = len(self._entries) + 4 * len(self.objects) + 50 * len(self._numeric) + arrays // 256
+        self._lazy = self._size > _ALWAYS and not always
         self._due = 0.0
         self._first = 3
 
@@ -84,13 +93,13 @@ class Snapshot:
         entries, marks = self._look()
         return marks == self._marks and same(entries, self._entries)
 
-    def seems_to_hold(self, clock: Callable[[], float] = time.monotonic) -> bool:
+    def seems_to_hold(self) -> bool:
         """As `holds`. But a large snapshot that has held in its first steps is compared for 1% of the time only."""
-        if self._size > _ALWAYS:
+        if self._lazy:
             self._first -= 1
-            if self._first < 0 and clock() < self._due:
+            if self._first < 0 and time.monotonic() < self._due:
                 return True
-            self._due = clock() + self._size * _SECONDS_PER_ENTRY
+            self._due = time.monotonic() + self._size * _SECONDS_PER_ENTRY
         return self.holds()
 
     def _look(self) -> tuple[list[Any], list[Any]]:
