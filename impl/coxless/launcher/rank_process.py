@@ -18,6 +18,7 @@ from coxless.launcher.torch_environment import quiet_torch
 from coxless.protocol.values import parse_member
 from coxless.protocol.variables import set_default, variable
 from coxless.runtime.config import REJOIN_TIMEOUT
+from coxless.runtime.crew.launchers import JOB_STORE
 from coxless.runtime.run_identity import without_run
 from coxless.stores.address import TcpAddress, is_local, parse
 
@@ -143,7 +144,8 @@ class RankProcess:
         self._complained = False
         full = {**os.environ, "PYTHONUNBUFFERED": "1", **environment, "COXLESS_MEMBER_FILE": name}
         quiet_torch(full)
-        if sys.platform.startswith("linux") and is_local(variable("COXLESS_STORE", full) or ""):
+        store = variable(JOB_STORE, full) or variable("COXLESS_STORE", full)
+        if sys.platform.startswith("linux") and is_local(store or ""):
             # All ranks are on this machine. Gloo would look for an interface by the host name, which often has no
             # address.
             set_default(full, "GLOO_SOCKET_IFNAME", "lo")
