@@ -15,6 +15,7 @@ import torch.distributed as dist
 from coxless.errors import CoxlessError
 from coxless.training.elastic import entry, joining
 from coxless.training.elastic.driver.driver import ElasticDriver
+from coxless.training.elastic.driver.inputs import Inputs
 from coxless.training.elastic.options import Options
 
 P = ParamSpec("P")
@@ -83,9 +84,11 @@ def elastic(
         @functools.wraps(function)
         def call(*arguments: P.args, **named: P.kwargs) -> R:
             exits: list[SystemExit] = []
+            inputs = Inputs(function, (*arguments, *named.values()))
 
             def enter() -> R | None:
                 exits.clear()
+                inputs.restore()
                 try:
                     return function(*arguments, **named)
                 except SystemExit as ending:

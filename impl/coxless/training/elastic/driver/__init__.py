@@ -4,5 +4,6 @@ driver.py     calls the function, and reports its savepoints and its end to the 
 committed.py  the last committed savepoint, in the place of the machine's replica
 private.py    a rank's private state, of which only the changes travel
 exchange.py   the all-gather of it
+inputs.py     what the function reads from outside, put back for each entry
 results.py    what a rank that comes back learns of a call that has ended
 """

@@ -6,7 +6,6 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any, NamedTuple
 
-import torch
 from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
 
@@ -53,16 +52,28 @@ class CommittedState(TrainingState):
         self.position += 1
 
     def detach(self) -> None:
-        """Copy the savepoint: the function's set-up may write into a model that outlives an entry.
+        """Let go of the script's objects, and keep their tensors.
 
         Raises:
-            TornSavepointError: The script has overwritten it.
+            TornSavepointError: The script has overwritten the savepoint.
         """
         savepoint, self.savepoint = self.savepoint, None
-        if savepoint is not None and not isinstance(savepoint, Detached):
-            shape, tensors = pack(savepoint.state_dict())
-            savepoint = Detached(unpack(shape, _cloned(tensors)))
-        self.savepoint = savepoint
+        if savepoint is not None:
+            self.savepoint = Detached(unpack(*pack(savepoint.state_dict())))
+
+    def copy(self) -> None:
+        """Give a detached savepoint memory of its own: the next set-up may write into a model that outlives an entry.
+
+        The tensors of a model that is gone are freed one by one meanwhile. Tied weights stay one tensor.
+        """
+        if self.savepoint is None:
+            return
+        (shape, tensors), self.savepoint = pack(self.savepoint.state_dict()), None
+        keys = [(each.device, each.data_ptr(), each.dtype, each.shape, each.stride()) for each in tensors]
+        copies: dict[object, Tensor] = {}
+        for at, key in enumerate(keys):
+            tensors[at] = copies[key] = copies[key] if key in copies else tensors[at].clone()
+        self.savepoint = Detached(unpack(shape, tensors))
 
     def forget(self) -> None:
         """A call has ended, and the next one begins with nothing."""
@@ -115,14 +126,3 @@ class CommittedState(TrainingState):
     def fingerprints(self) -> tuple[int, int]:
         """The same for all elastic functions."""
         return _STRUCTURE.digests()
-
-
-def _cloned(tensors: list[Tensor]) -> list[Tensor]:
-    """Tied weights stay one tensor."""
-    clones: dict[object, Tensor] = {}
-    keys = [(each.device, each.data_ptr(), each.dtype, each.shape, each.stride()) for each in tensors]
-    with torch.inference_mode(False):
-        for key, each in zip(keys, tensors, strict=True):
-            if key not in clones:
-                clones[key] = each.clone()
-    return [clones[key] for key in keys]

@@ -24,7 +24,6 @@ from coxless.training.driver.driver import Driver, ScriptError
 from coxless.training.driver.participants import Transport
 from coxless.training.driver.retry_budget import first_line
 from coxless.training.driver.storage import Storage
-from coxless.training.elastic import generators
 from coxless.training.elastic.ddp_buckets import Buckets
 from coxless.training.elastic.driver import private, results
 from coxless.training.elastic.driver.committed import CommittedState
@@ -125,7 +124,7 @@ class ElasticDriver(Driver):
                 "from now on cannot get that, and cannot rejoin: put both into one elastic function",
                 name,
             )
-        trained, seeded = results.TrainedParameters(), generators.capture()
+        trained = results.TrainedParameters()
         try:
             with _frozen_heap(), trained:
                 phase = self._run(machine.Called(Kind.LOOP, UNBOUNDED))
@@ -134,7 +133,6 @@ class ElasticDriver(Driver):
                         self._complete(trained)
                         return outcome.value
                     phase = self._resume()
-                    generators.restore(seeded)  # the set-up draws what it drew the first time, as on a restarted rank
         except (AttemptsFailedError, StateLostError) as ending:
             if self._error is None:
                 raise
@@ -213,6 +211,7 @@ class ElasticDriver(Driver):
         """The function has been left: advance the crew until it can be entered again."""
         self.participants.close_group()
         gc.collect()  # modules are reference cycles, and the old model must be gone before a new one is built
+        self.state.copy()
         if self.machine.phase is Phase.APPLY:
             self.feed(machine.Raised())
             return self._run(machine.Called(Kind.LOOP, UNBOUNDED))

@@ -3,13 +3,16 @@
 import os
 import subprocess
 import sys
+from argparse import Namespace
 from datetime import timedelta
 
 import pytest
+import torch
 import torch.distributed as dist
 
 import coxless
-from coxless.training.elastic.entry import current
+from coxless.training.elastic import joining
+from coxless.training.elastic.entry import Reenter, current
 from tests.impl.training.elastic.driver import counter
 
 pytestmark = pytest.mark.usefixtures("loopback")
@@ -96,3 +99,29 @@ def test_coxless_imports_no_framework():
     names = "{'transformers', 'accelerate', 'lightning', 'peft', 'torchmetrics'}"
     script = f"import sys, coxless; coxless.elastic, coxless.track; print(sorted({names} & sys.modules.keys()))"
     assert subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True).stdout == "[]\n"
+
+
+ACCUMULATION, OPTIONS = 40, Namespace(workers=8)
+
+
+def test_each_entry_finds_the_options_and_generators_that_the_first_one_found(monkeypatch):
+    monkeypatch.setitem(globals(), "ACCUMULATION", 40)
+    monkeypatch.setitem(globals(), "OPTIONS", Namespace(workers=8))
+    seen, seed = [], 7
+
+    @coxless.elastic
+    def main(args, config):
+        global ACCUMULATION
+        nonlocal seed
+        args.batch_size //= 2
+        config["lr"] *= 2
+        OPTIONS.workers //= 2
+        ACCUMULATION //= 2
+        seed += 1
+        seen.append((args.batch_size, config["lr"], OPTIONS.workers, ACCUMULATION, seed, torch.rand(()).item()))
+        if len(seen) < 3:
+            raise Reenter
+
+    monkeypatch.setattr(joining, "replace", lambda options, max_attempts: options)
+    main(Namespace(batch_size=64), config={"lr": 0.5})
+    assert seen == [(32, 1.0, 4, 20, 8, seen[0][-1])] * 3
