@@ -96,8 +96,10 @@ class Buffers:
         shared = {"constants": {name: constant.copy for name, constant in constants.items()}, "fallback": private}
         return BufferSnapshot(private, shared)
 
-    def restore(self, shared: Mapping[str, Any], private: Mapping[str, Any] | None) -> None:
+    def restore(self, shared: Mapping[str, Any], private: Mapping[str, Any] | None, *, strict: bool = True) -> None:
         """Put a snapshot back. Without a private part, the buffers become those of the rank that gave the shared one.
+
+        Unless strict, the buffers of modules that the script has not made yet are left out.
 
         Raises:
             StateMismatchError: A buffer's module is missing, or a large constant of this slot is nowhere to be had.
@@ -118,11 +120,16 @@ class Buffers:
                     "than before: make it from a fixed seed"
                 )
             values[name] = shared["constants"][name]
-        for name, value in values.items():
-            self._put(name, value)
-        for name in private["unset"]:
-            module, own = self._owner(name)
-            module._buffers[own] = None
+        modules = dict(self._modules)
+        for name in (*values, *private["unset"]):
+            prefix, _, own = name.rpartition(".")
+            if prefix not in modules:
+                if strict:
+                    raise StateMismatchError(f"the state has the buffer {name!r}, and the model no module {prefix!r}")
+            elif name in values:
+                self._put(modules[prefix], own, values[name])
+            else:
+                modules[prefix]._buffers[own] = None
 
     def changed_unseen(self) -> list[str]:
         """The large buffers that were taken for constants and have changed, by a write that torch does not count.
@@ -180,15 +187,7 @@ class Buffers:
         self._room.fill(tensors)
         return {"layout": self._layout, "bytes": self._room.memory.clone()}
 
-    def _owner(self, name: str) -> tuple[nn.Module, str]:
-        prefix, _, own = name.rpartition(".")
-        for path, module in self._modules:
-            if path == prefix:
-                return module, own
-        raise StateMismatchError(f"the state has the buffer {name!r}, but the script has made no module {prefix!r}")
-
-    def _put(self, name: str, value: Tensor) -> None:
-        module, own = self._owner(name)
+    def _put(self, module: nn.Module, own: str, value: Tensor) -> None:
         buffer = module._buffers.setdefault(own, None)  # a forward pass may have registered it
         if buffer is not None and local(buffer) is not buffer:
             local(buffer).detach().copy_(value)

@@ -1,0 +1,80 @@
+"""How the script drives an iterator of ours."""
+
+from __future__ import annotations
+
+import dis
+import gc
+import types
+from collections.abc import Iterator
+from types import FrameType
+from typing import Any
+
+from coxless.training.elastic.variables import frames
+
+_DEPTH = 6
+
+
+def caller() -> FrameType:
+    """The innermost frame outside of coxless."""
+    return next(frame for frame in frames.stack() if frames.package_of(frame.f_globals) != "coxless")
+
+
+def instruction(frame: FrameType) -> str:
+    """The name of the instruction that the frame is at."""
+    code, at = frame.f_code.co_code, frame.f_lasti
+    while dis.opname[code[at]] in ("CACHE", "EXTENDED_ARG"):
+        at += -2 if dis.opname[code[at]] == "CACHE" else 2
+    return dis.opname[code[at]]
+
+
+def is_for_statement(frame: FrameType) -> bool:
+    """Whether the frame asks for the next item of a `for` statement."""
+    return instruction(frame) == "FOR_ITER" and frames.can_resume(frame)
+
+
+def site_of(frame: FrameType) -> str:
+    """A name for the frame's present line that edits of other functions leave alone."""
+    return f"{frame.f_code.co_qualname}+{frame.f_lineno - frame.f_code.co_firstlineno}"
+
+
+def counting_wrapper(iterator: object) -> str | None:
+    """The name of what lies around the iterator and has a position of its own, such as `islice`, or None.
+
+    Such objects have no frames, so this searches the heap: call it once, while the iterator is asked for an item.
+    """
+    between = {id(frame) for frame in frames.stack() if frames.is_generator(frame)}
+    for each in [each for each in gc.get_objects() if _may_count(type(each))]:
+        if not _leads_to(each, iterator, between):
+            continue
+        if type(each) is not zip or not all(map(_resumes, each.__reduce__()[1])):
+            return type(each).__name__
+    return None
+
+
+def _may_count(kind: type) -> bool:
+    return kind is zip or (kind.__flags__ & _IMMUTABLE_TYPE != 0 and kind.__module__ == "itertools")
+
+
+_IMMUTABLE_TYPE = 1 << 8
+"""A flag of types that are written in C. To ask any other for its module could run its code."""
+
+
+def _leads_to(wrapper: object, iterator: object, between: set[int]) -> bool:
+    layer = [wrapper]
+    for _ in range(_DEPTH):
+        layer = gc.get_referents(*layer)
+        for each in layer:
+            if each is iterator or (type(each) is types.GeneratorType and id(each.gi_frame) in between):
+                return True
+        layer = [each for each in layer if _hands_on(each)]
+    return False
+
+
+def _hands_on(each: Any) -> bool:
+    kind = type(each)
+    return (kind is tuple and len(each) < 16) or issubclass(kind, enumerate | map | filter) or _may_count(kind)
+
+
+def _resumes(member: Iterator[Any]) -> bool:
+    """Whether a member of a `zip` goes on where it was. A generator may draw from a tracked loader."""
+    return type(member) is types.GeneratorType or type(member).__module__.startswith("coxless.")

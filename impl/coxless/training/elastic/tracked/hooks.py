@@ -1,0 +1,189 @@
+"""What is watched in torch during an entry.
+
+The hooks are on torch's classes and not on the script's objects. So a copy or a pickle of a model has none, and
+objects that the script has forgotten to track are seen.
+"""
+
+from __future__ import annotations
+
+import functools
+import gc
+import weakref
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Any
+
+import torch
+from torch import nn
+from torch.nn.modules.module import register_module_forward_pre_hook
+from torch.optim import Optimizer, lr_scheduler
+from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+from torch.utils.data import DataLoader, dataloader
+
+from coxless.training.elastic.loading import counting_from
+from coxless.training.elastic.tracked.callers import caller
+from coxless.training.elastic.tracked.iterators import Link, Pass
+from coxless.training.elastic.tracked.loops import Loops
+from coxless.training.elastic.tracked.parts.things import Things
+
+LONG = 200
+"""Updates without a savepoint, after which the user is told."""
+_SCHEDULERS = (lr_scheduler.LRScheduler, lr_scheduler.ReduceLROnPlateau, lr_scheduler.CosineAnnealingWarmRestarts)
+
+
+class Hooks:
+    """Installed when it is made, until `close`."""
+
+    def __init__(self, things: Things, loops: Loops, link: Link) -> None:
+        self._loops, self._link, self._savepoints, self._warn = loops, link, loops.savepoints, loops.warn
+        self._optimizers = set(map(id, things.optimizers.values()))
+        self._schedulers = _with_parts([*things.schedulers.values(), *things.others.values()])
+        self._loaders = _with_parts(things.loaders.values())
+        self._untracked: weakref.WeakKeyDictionary[Any, tuple[int, int]] = weakref.WeakKeyDictionary()
+        """Iterators of other DataLoaders: their batches at the last savepoint, and at how many that had grown."""
+        self._installed, self._replay = ExitStack(), ExitStack()
+        install = self._installed.enter_context
+        install(self._replay)
+        install(register_optimizer_step_pre_hook(torch.compiler.disable(self._before_step)))
+        install(register_optimizer_step_post_hook(torch.compiler.disable(self._after_step)))
+        install(_preceded(nn.Module, "load_state_dict", self._before_load))
+        for kind in _SCHEDULERS:
+            install(_preceded(kind, "step", self._before_schedule))
+        for kind in dict.fromkeys([DataLoader, *map(type, things.loaders.values())]):
+            install(_replaced(kind, "__iter__", self._iter_of(kind)))
+        loops.before_savepoint, loops.at_resume_point = self._check_untracked, self._replay.close
+        if loops.replays:
+            self._watch_replay(things)
+        else:
+            self._find_earlier_iterators()
+
+    def close(self) -> None:
+        """Leave torch as it was."""
+        self._installed.close()
+
+    def _before_step(self, optimizer: Optimizer, *_: object) -> None:
+        if (kept := self._savepoints.kept) is not None:
+            kept.weights.before_step(optimizer)
+
+    def _after_step(self, optimizer: Optimizer, *_: object) -> None:
+        loops, gradients = self._loops, self._savepoints.gradients
+        if id(optimizer) not in self._optimizers:
+            self._warn(
+                "The script steps an optimizer (%s) that is not tracked. Its state begins anew after a fault: make it "
+                "before coxless.track(), and name it there.",
+                type(optimizer).__name__,
+            )
+            return
+        gradients.stepped(optimizer)
+        if not loops.stack:
+            self._warn(
+                "An optimizer steps outside of any tracked loop. Such updates have no savepoints, and all are made "
+                "again after a fault. Loop over state.range(), state.count() or a tracked loader."
+            )
+        elif gradients.steps - loops.steps_at_savepoint == LONG:
+            self._warn(
+                "The loop at %s has made %d updates without a savepoint, and a fault would repeat them all. Name its "
+                "loader in coxless.track(), or count its steps with state.range(). Gradients that are never used "
+                "hold savepoints back, too: set them to None.",
+                *(loops.stack[-1].where, LONG),
+            )
+
+    def _before_load(self, module: nn.Module) -> None:
+        if (kept := self._savepoints.kept) is not None:
+            kept.weights.before_load(module)
+
+    def _before_schedule(self, scheduler: Any) -> None:
+        if id(scheduler) not in self._schedulers and id(scheduler.optimizer) in self._optimizers:
+            self._warn(
+                "The script steps a scheduler (%s) that is not tracked. It begins anew after a fault: make it before "
+                "coxless.track(), and name it there.",
+                type(scheduler).__name__,
+            )
+
+    def _iter_of(self, kind: type[Any]) -> Callable[[Any], Iterator[Any]]:
+        original = kind.__iter__
+
+        @functools.wraps(original)
+        def __iter__(loader: Any) -> Any:
+            feed = self._savepoints.feeds.get(id(loader))
+            loops = self._link.get() if type(loader) is kind and feed is not None else None
+            # A DataLoader reads its sampler and its dataset ahead of the script.
+            if loops and feed and not caller().f_globals.get("__name__", "").startswith(("torch.utils.", "torchdata")):
+                return Pass(self._link, loops, feed)
+            iterator = original(loader)
+            if kind is DataLoader and id(loader) not in self._loaders:
+                self._untracked[iterator] = 0, 0
+            return iterator
+
+        return __iter__
+
+    def _find_earlier_iterators(self) -> None:
+        kind = getattr(dataloader, "_BaseDataLoaderIter", None)
+        if kind is not None:
+            self._untracked.update({each: (0, 0) for each in gc.get_objects() if issubclass(type(each), kind)})
+
+    def _check_untracked(self) -> None:
+        for iterator, (before, times) in list(self._untracked.items()):
+            if (now := getattr(iterator, "_num_yielded", 0)) > before:
+                self._untracked[iterator] = now, times + 1
+                if times:
+                    self._warn(
+                        "The script takes batches from a DataLoader that is not tracked, or whose iterator is older "
+                        "than coxless.track(). It begins anew after a fault: name it in track(), before iter()."
+                    )
+
+    def _watch_replay(self, things: Things) -> None:
+        roots, install = set(map(id, things.modules.values())), self._replay.enter_context
+
+        def used(module: nn.Module, *_: object) -> None:
+            if id(module) in roots:
+                self._warn(
+                    "The script uses or saves its model before the loop that resumes. After a fault that code runs "
+                    "again on later weights, so what it prints or saves differs from the first time. Move it behind "
+                    "the training loop of the epoch."
+                )
+
+        install(register_module_forward_pre_hook(torch.compiler.disable(used)))
+        install(_preceded(nn.Module, "state_dict", used))
+        install(counting_from(self))
+        assert self._savepoints.resumed is not None
+        kinds = self._savepoints.resumed["loops"][-1]["address"]
+        for feed in self._savepoints.feeds.values():
+            if feed.kind in kinds:
+                self._installed.enter_context(counting_from(feed.cursor))
+
+
+def _with_parts(things: Iterable[Any]) -> set[int]:
+    """The ids of objects, and of those that they wrap."""
+    found, layer = set(), list(things)
+    for _ in range(4):
+        found.update(map(id, layer))
+        held = [part for each in layer for part in getattr(each, "__dict__", {}).values()]
+        held += [each for part in held if type(part) in (list, tuple) for each in part[:64]]
+        layer = [each for each in held if isinstance(each, (*_SCHEDULERS, DataLoader))]
+    return found
+
+
+@contextmanager
+def _replaced(kind: type, name: str, function: Callable[..., Any]) -> Iterator[None]:
+    own = vars(kind).get(name)
+    setattr(kind, name, function)
+    try:
+        yield
+    finally:
+        if own is None:
+            delattr(kind, name)
+        else:
+            setattr(kind, name, own)
+
+
+def _preceded(kind: type, name: str, hook: Callable[[Any], None]) -> Any:
+    """A context in which each call of a method is told to the hook first."""
+    original, hook = getattr(kind, name), torch.compiler.disable(hook)
+
+    @functools.wraps(original)
+    def method(self: Any, *arguments: Any, **named: Any) -> Any:
+        hook(self)
+        return original(self, *arguments, **named)
+
+    return _replaced(kind, name, method)

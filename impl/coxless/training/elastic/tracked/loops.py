@@ -1,0 +1,244 @@
+"""The tracked loops that are active, and the replay that leads a new entry back into them.
+
+The replay skips the loops that were completed. Of each loop around the resume point it runs the head of one iteration
+again, from the small state that this iteration began with. At the resume point all state is restored.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from types import FrameType
+from typing import Any
+
+from coxless.errors import StateMismatchError
+from coxless.training.elastic.tracked.callers import site_of
+from coxless.training.elastic.tracked.feeds import Feed, Opened
+from coxless.training.elastic.tracked.position import Address, Body, Replay, replay_of
+from coxless.training.elastic.tracked.savepoints import Savepoints, Tree, moment_of, opening_of
+from coxless.training.elastic.variables import Carried
+
+RANGE = "range"
+"""The kind of the loops that `State` makes. That of a pass is its loader's name."""
+
+
+@dataclass(eq=False)
+class Loop:
+    """One run of a `for` statement over something tracked."""
+
+    address: Address
+    statement: tuple[int, int]
+    """The id of its frame, and the instruction there."""
+    where: str
+    is_pass: bool
+    steps_at_start: int
+    steps_before: int
+    """`Gradients.steps` at the start of this iteration."""
+    carried: Carried | None = None
+    replay: Replay | None = None
+    iterations: int = 0
+    place: int = 0
+    """Of a range: the number that this iteration has."""
+    body: Body = field(default_factory=Body)
+    entered: Any = None
+    """Its variables when the last loop within it began."""
+    has_trained_within: bool = False
+    ended: list[Carried] = field(default_factory=list)
+    """Of the loops within this iteration."""
+    held_back: list[tuple[Any, ...]] = field(default_factory=list)
+    """Warnings that do not matter unless it trains."""
+
+
+class Loops:
+    """The stack of one entry."""
+
+    def __init__(self, savepoints: Savepoints, left_alone: Iterable[object], warn: Callable[..., None]) -> None:
+        self.savepoints, self.warn = savepoints, warn
+        self.left_alone = list(left_alone)
+        """What the loops' variables need not carry."""
+        self._function = Loop({}, (0, 0), "", False, 0, 0)
+        self.stack: list[Loop] = []
+        self.steps_at_savepoint = 0
+        self.before_savepoint: Callable[[], None] = lambda: None
+        self.at_resume_point: Callable[[], None] = lambda: None
+
+    @property
+    def replays(self) -> bool:
+        """Whether the script is still on its way to the resume point."""
+        return self.savepoints.resumed is not None
+
+    @property
+    def _steps(self) -> int:
+        return self.savepoints.gradients.steps
+
+    def has_trained(self, loop: Loop) -> bool:
+        """Whether an optimizer has stepped in it, in this entry or before."""
+        return self._steps > loop.steps_at_start
+
+    def can_begin(self, frame: FrameType) -> bool:
+        """Whether a loop that begins in this frame can have savepoints.
+
+        Within a pass it cannot: the batch would have to be loaded again. Nor can the second member of a `zip`.
+        """
+        return not self.stack or not (self.stack[-1].is_pass or self.stack[-1].statement == (id(frame), frame.f_lasti))
+
+    def begin(self, frame: FrameType, kind: str, *, goes_on: bool = False) -> Loop:
+        """A `for` statement asks for its first item. If the loop's `replay` is SKIP, it is over already.
+
+        goes_on: a generator hands the passes on, so none of the script's code lies between them.
+
+        Raises:
+            StateMismatchError: The loop was not there on the way to the savepoint.
+        """
+        outer = self.stack[-1] if self.stack else self._function
+        address = outer.body.begin(f"{kind} at {site_of(frame)}", kind)
+        where = f"{frame.f_code.co_filename}:{frame.f_lineno}"
+        loop = Loop(address, (id(frame), frame.f_lasti), where, kind != RANGE, self._steps, self._steps)
+        resumed, depth, variables = self.savepoints.resumed, len(self.stack), None
+        if resumed is not None:
+            body = resumed["rare"][f"body {depth}"]
+            loop.replay, variables = replay_of(address, body, resumed["loops"][depth]["address"])
+            if loop.replay is Replay.UNKNOWN and not loop.is_pass:
+                raise self.lost(f"the loop at {where} was not there before")
+            if loop.replay is Replay.RESUME and outer.carried is not None:
+                outer.carried.load_state_dict(resumed["rare"][f"entered {depth}"])
+        if outer.carried is not None:
+            outer.entered = outer.carried.state_dict()
+        warn = (lambda *words: loop.held_back.append(words)) if loop.is_pass else self.warn
+        loop.carried = Carried(frame, left_alone=self.left_alone, warn=warn)
+        if loop.replay is Replay.SKIP:
+            self._skip(loop, outer, variables, body["generators"], quietly=goes_on)
+            return loop
+        if loop.is_pass:
+            self.savepoints.before_first()
+        self.stack.append(loop)
+        return loop
+
+    def _skip(self, loop: Loop, outer: Loop, variables: Tree, generators: Tree, *, quietly: bool) -> None:
+        assert loop.carried is not None
+        loop.carried.load_state_dict(variables)
+        loop.carried.close()
+        outer.ended.append(loop.carried)
+        self.savepoints.load_generators(generators)
+        outer.body.complete(loop.address, variables, generators)
+        if not quietly:
+            self.warn(
+                "The loop at %s was completed before the fault, and is skipped. The code between it and the next "
+                "tracked loop runs again, on later weights: what it evaluates, copies or saves differs from the first "
+                "time. Move such code into the loop's last iteration. Count epochs with state.range().",
+                loop.where,
+            )
+
+    def place_to_resume(self) -> int:
+        """The number of the iteration at which the innermost loop resumes."""
+        assert self.savepoints.resumed is not None
+        return int(self.savepoints.resumed["loops"][len(self.stack) - 1]["place"])
+
+    def resume(self, loop: Loop, opened: tuple[Feed, Opened] | None) -> None:
+        """The first `next` of a loop that was active at the savepoint."""
+        resumed, depth = self.savepoints.resumed, len(self.stack)
+        assert resumed is not None and loop.carried is not None
+        loop.steps_at_start, loop.iterations = -1, 1
+        if depth < len(resumed["loops"]):
+            opening = resumed["rare"][f"body {depth}"]["opening"]
+            loop.carried.load_state_dict(opening["variables"])
+            self.savepoints.load_moment(moment_of(opening))
+            loop.body, loop.steps_before, loop.has_trained_within = Body(opening), -1, True
+            return
+        loop.carried.load_state_dict(resumed["variables"] | {"rare": resumed["rare"]})
+        self.savepoints.resume(opened, boundary=resumed["boundary"])
+        loop.steps_before = self.steps_at_savepoint = self._steps
+        self.at_resume_point()
+        if not loop.is_pass:
+            opening = opening_of(self.savepoints.moment(boundary=False)) | {"variables": loop.carried.state_dict()}
+            loop.body = Body(opening)
+
+    def advance(self, loop: Loop, place: int) -> None:
+        """The `next` of a range, before the iteration with this number. It takes a savepoint if it can."""
+        self._leave_inner(loop)
+        if self.replays:
+            raise self.lost(f"an iteration of the loop at {loop.where} has ended without the loop within it")
+        gradients = self.savepoints.gradients
+        if loop.iterations:
+            gradients.iteration_ended(loop.steps_before)
+        boundary = loop.has_trained_within if loop.iterations else len(self.stack) == 1
+        assert loop.carried is not None
+        moment, variables = self.savepoints.moment(boundary=boundary), loop.carried.state_dict()
+        loop.body, loop.ended = Body(opening_of(moment) | {"variables": variables}), []
+        loop.place, loop.steps_before, loop.has_trained_within = place, self._steps, False
+        loop.iterations += 1
+        if not gradients.pending:
+            self.savepoints.take(moment, self._position(variables, boundary), None, boundary=boundary)
+
+    def advance_pass(self, loop: Loop, opened: tuple[Feed, Opened], can_resume: Callable[[], bool]) -> None:
+        """The `next` of a pass. It takes a savepoint only after an update: one rank may make an evaluation alone."""
+        gradients, has_stepped = self.savepoints.gradients, self._steps > loop.steps_before
+        if self.has_trained(loop):
+            if self.replays:
+                raise self.lost(f"the loop at {loop.where} did not train before")
+            gradients.iteration_ended(loop.steps_before)
+        loop.steps_before = self._steps
+        loop.iterations += 1
+        if has_stepped and not gradients.pending and can_resume():
+            assert loop.carried is not None
+            variables = loop.carried.state_dict()
+            while loop.held_back:
+                self.warn(*loop.held_back.pop(0))
+            moment = self.savepoints.moment(boundary=False)
+            self.savepoints.take(moment, self._position(variables, False), opened, boundary=False)
+
+    def _position(self, variables: Tree, boundary: bool) -> Tree:
+        """What changes only when a loop begins or ends is the same object as last time, and is not sent again."""
+        self.before_savepoint()
+        self.steps_at_savepoint = self._steps
+        rare = dict(variables["rare"])
+        for depth, outer in enumerate([self._function, *self.stack[:-1]]):
+            rare |= {f"body {depth}": outer.body.state_dict(), f"entered {depth}": outer.entered}
+        return {
+            "loops": [{"address": loop.address, "place": loop.place, "where": loop.where} for loop in self.stack],
+            "variables": variables | {"rare": None},
+            "boundary": boundary,
+            "rare": rare,
+        }
+
+    def end(self, loop: Loop, *, exhausted: bool) -> None:
+        """A loop is over: it is exhausted, or the script has left it."""
+        if loop not in self.stack:
+            return
+        self._leave_inner(loop)
+        self.stack.pop()
+        outer = self.stack[-1] if self.stack else self._function
+        assert loop.carried is not None
+        trained = self.has_trained(loop)
+        if not self.replays and (trained or not loop.is_pass):
+            if not exhausted:
+                self.savepoints.gradients.iteration_ended(loop.steps_before)
+            outer.body.complete(loop.address, loop.carried.state_dict(), self.savepoints.generators())
+            outer.has_trained_within |= trained
+            if trained and self.savepoints.kept is not None:
+                self.savepoints.kept.weights.before_anything()
+        loop.carried.close()
+        outer.ended += [*loop.ended, loop.carried]
+
+    def _leave_inner(self, loop: Loop) -> None:
+        while self.stack[-1] is not loop:  # the script has left them, and holds their iterators
+            self.end(self.stack[-1], exhausted=False)
+
+    def lost(self, reason: str) -> StateMismatchError:
+        """The error for a replay that does not lead to the resume point."""
+        assert self.savepoints.resumed is not None
+        return StateMismatchError(
+            f"the function cannot resume in the loop that was at {self.savepoints.resumed['loops'][-1]['where']}: "
+            f"{reason}. Each call must come to the same tracked loops in the same order. If the script has changed, "
+            "start with an empty checkpoint folder"
+        )
+
+    def close(self, *, completed: bool) -> None:
+        """The entry is over. Unless it is completed, undo what the loops did to variables that outlive it."""
+        loops, self.stack = [self._function, *self.stack], []
+        for carried in reversed([each for loop in loops for each in (loop.carried, *loop.ended) if each is not None]):
+            if completed:
+                carried.close()
+            else:
+                carried.rewind()
+        self._function.ended, self.left_alone = [], []

@@ -1,0 +1,167 @@
+"""The state that may differ between ranks: values, generators, metrics, and whatever has a `state_dict`."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+import torch
+from torch import nn
+
+from coxless.errors import StateMismatchError
+from coxless.training.elastic import generators
+from coxless.training.elastic.sharded.shards import is_dtensor
+from coxless.training.elastic.tracked.parts.things import Things, is_a
+from coxless.training.elastic.tracked.parts.trees import copied, mapped
+from coxless.training.state.placement import moved, paths_on_device
+from coxless.training.state.transfer import pack
+from coxless.training.state.values import Values
+
+LARGE = 1 << 20
+"""Bytes of tensors. A larger object, such as an average of the weights, is taken to be the same on all ranks."""
+
+
+class _ExtraState(NamedTuple):
+    module: nn.Module
+
+    def state_dict(self) -> Any:
+        return self.module.get_extra_state()
+
+    def load_state_dict(self, state: Any) -> None:
+        self.module.set_extra_state(state)
+
+
+class Objects:
+    """Copies and restores them."""
+
+    def __init__(self, things: Things, values: Values, device: torch.device) -> None:
+        self._generators, self._values, self._device = things.generators, values, device
+        modules = dict(things.named_modules())
+        self._metrics: dict[str, Any] = {n: each for n, each in modules.items() if is_a(each, "torchmetrics", "Metric")}
+        self._collections: list[Any] = [m for m in modules.values() if is_a(m, "torchmetrics", "MetricCollection")]
+        self._others = things.others | {
+            f"extra state of {name!r}": _ExtraState(module)
+            for name, module in modules.items()
+            if type(module).get_extra_state is not nn.Module.get_extra_state
+        }
+        for metric in self._metrics.values():
+            if missing := [name for name in ("_defaults", "_update_count", "_computed") if not hasattr(metric, name)]:
+                raise RuntimeError(f"this torchmetrics has no Metric.{missing[0]}: coxless is tested with version 1.9")
+        for name, thing in self._others.items():
+            refuse_unfit(name, thing.state_dict())
+
+    def state_dicts(self) -> tuple[dict[str, Any], dict[str, Any]]:
+        """A copy of the private state, and the large objects' state, which is not copied."""
+        for collection in self._collections:
+            collection.values(copy_state=False)  # metrics that share their state catch up
+        states = {name: each.state_dict() for name, each in self._others.items()}
+        large = {name: state for name, state in states.items() if size_of(state) > LARGE}
+        own = {
+            "values": self._values.state_dict(),
+            "others": {name: None if name in large else state for name, state in states.items()},
+            "metrics": {
+                name: {key: getattr(metric, key) for key in (*metric._defaults, "_update_count")}
+                for name, metric in self._metrics.items()
+            },
+        }
+        private = {
+            "own": copied(own),
+            "on_device": [] if self._device.type == "cpu" else paths_on_device(own),
+            "large": list(large),
+        }
+        return private, large
+
+    def generators(self) -> dict[str, Any]:
+        """The state of the process's generators, and of the tracked ones."""
+        return {
+            "generators": {name: _generator_state(each) for name, each in self._generators.items()},
+            "process": generators.capture(self._device),
+            "seeds": [torch.initial_seed(), *map(_seed_of, self._generators.values())],
+        }
+
+    def load(self, private: Mapping[str, Any]) -> None:
+        """Restore the private part of `state_dicts`.
+
+        Raises:
+            StateMismatchError: An object has no state there.
+        """
+        own = moved(copied(private["own"]), private["on_device"], self._device)
+        self._values.load_state_dict(own["values"])
+        for kind, live in (("others", self._others), ("metrics", self._metrics)):
+            if missing := [name for name in live if name not in own[kind]]:
+                raise StateMismatchError(
+                    f"the state does not fit the tracked objects: it has nothing for {missing[0]!r}. Track the same "
+                    "objects in each call and on all ranks, or start with an empty checkpoint folder"
+                )
+        for name, thing in self._others.items():
+            if name not in private["large"]:
+                thing.load_state_dict(own["others"][name])
+        for name, metric in self._metrics.items():
+            metric.reset()
+            for key, value in own["metrics"][name].items():
+                setattr(metric, key, value)
+
+    def load_large(self, large: Mapping[str, Any]) -> None:
+        """Restore the large objects."""
+        for name, state in large.items():
+            if name in self._others:
+                self._others[name].load_state_dict(state)
+
+    def load_generators(self, private: Mapping[str, Any], *, foreign: bool) -> None:
+        """Restore the generators. From another rank's state, only those that the script has seeded alike."""
+        seeds = [torch.initial_seed(), *map(_seed_of, self._generators.values())]
+        alike = [mine == theirs for mine, theirs in zip(seeds, private["seeds"], strict=False)]
+        if alike[0] or not foreign:
+            generators.restore(private["process"], self._device)
+        for (name, generator), same in zip(self._generators.items(), alike[1:], strict=False):
+            if name in private["generators"] and (same or not foreign):
+                _set_generator_state(generator, private["generators"][name])
+
+    def reset_metrics(self) -> None:
+        """For a rank that has taken another rank's state: those samples must not count twice."""
+        for metric in self._metrics.values():
+            metric.reset()
+
+
+def refuse_unfit(name: str, state: Any) -> None:
+    """Raises TypeError for the state of an object that could not be sent to another rank."""
+    sharded: list[bool] = []
+    try:
+        pack(mapped(state, lambda tensor: sharded.append(is_dtensor(tensor)) or tensor))
+        if any(sharded):
+            raise TypeError("it has DTensors, which only the parameters of modules and plain optimizers may be")
+    except TypeError as error:
+        raise TypeError(f"coxless.track cannot keep the state of {name!r}: {error}") from None
+
+
+def size_of(tree: Any) -> int:
+    """The bytes of its tensors."""
+    sizes: list[int] = []
+    mapped(tree, lambda tensor: sizes.append(tensor.nbytes))
+    return sum(sizes)
+
+
+def _seed_of(generator: Any) -> int | None:
+    """Only torch tells it. The others count as seeded alike."""
+    return int(generator.initial_seed()) if isinstance(generator, torch.Generator) else None
+
+
+def _generator_state(generator: Any) -> Any:
+    if isinstance(generator, torch.Generator):
+        return generator.get_state()
+    if isinstance(generator, random.Random):
+        return generators.python_state(generator)
+    modern = hasattr(generator, "bit_generator")
+    return generators.without_arrays(generator.bit_generator.state if modern else generator.get_state(legacy=False))
+
+
+def _set_generator_state(generator: Any, state: Any) -> None:
+    if isinstance(generator, torch.Generator):
+        generator.set_state(generators.own_bytes(state))
+    elif isinstance(generator, random.Random):
+        generators.set_python_state(generator, state)
+    elif hasattr(generator, "bit_generator"):
+        generator.bit_generator.state = generators.with_arrays(state)
+    else:
+        generator.set_state(generators.with_arrays(state))

@@ -1,0 +1,249 @@
+"""The large state that all replicas share: parameters, and what the optimizers keep for them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from coxless.errors import StateMismatchError
+from coxless.training.elastic.buffers import is_probe, local
+from coxless.training.elastic.sharded.shards import LOCAL, from_shards, is_dtensor, is_shard, to_shards
+from coxless.training.elastic.tracked.parts.things import Things
+from coxless.training.elastic.tracked.parts.trees import mapped
+from coxless.training.elastic.tracked.parts.undo import Undo, Watched, watch
+from coxless.training.elastic.unwinding import TornSavepointError
+from coxless.training.group.bucket import with_strides_of
+
+SMALL = 64 << 20
+"""Bytes of parameters. Up to here memory is no concern: they are copied at the savepoint, so nothing can tear it."""
+OBJECTS = "(objects)"
+"""Among the parameters of the shared state: a digest of the large objects, so that the ranks compare those, too."""
+_EARLY = 4
+"""So many savepoints of an entry copy what may be written, because no write has been seen yet."""
+
+
+class Roles(NamedTuple):
+    """Parameters by their ids."""
+
+    trained: set[int]
+    exposed: set[int]
+    """Not trained, but cheap to copy or likely to be written. The frozen part of a large model is not among them."""
+    small: bool
+    """Whether the trained ones are within `SMALL`."""
+
+
+class Weights:
+    """Names the parameters, decides which of them a savepoint copies, and restores them."""
+
+    def __init__(self, things: Things, replica_size: int) -> None:
+        """Raises StateMismatchError for a sharding that no other replica can replace."""
+        self._things, self._replica_size = things, replica_size
+        self.parameters: dict[str, Tensor] = {}
+        self.written: set[str] = set()
+        """The parameters that the script writes outside of the optimizer's step."""
+        self._watched: dict[int, Watched] = {}
+        self._count = 0
+        self.find()
+        to_shards(self.parameters, replica_size=replica_size)
+
+    def find(self) -> None:
+        """Look again which parameters there are."""
+        found: dict[int, tuple[str, Tensor]] = {}
+        owners: dict[str, set[int]] = {}
+        for prefix, root in self._things.modules.items():
+            for name, parameter in root.named_parameters(prefix):
+                if is_dtensor(known := self.parameters.get(name)) and not is_dtensor(parameter):
+                    parameter = known  # after a forward pass without a backward pass, FSDP2 shows the unsharded one
+                if not nn.parameter.is_lazy(parameter):
+                    found.setdefault(id(parameter), (name, parameter))
+                    owners.setdefault(prefix, set()).add(id(parameter))
+        for name, parameter in self._things.parameters.items():
+            found.setdefault(id(parameter), (name, parameter))
+        self._optimized = set()
+        for name, optimizer in self._things.optimizers.items():
+            for number, parameter in enumerate(parameters_of(optimizer)):
+                if not nn.parameter.is_lazy(parameter):
+                    found.setdefault(id(parameter), (f"{name}.{number}", parameter))
+                    self._optimized.add(id(parameter))
+        self.parameters = dict(found.values())
+        self.names = {key: name for key, (name, _) in found.items()}
+        self._followers = {key for own in owners.values() if own.isdisjoint(self._optimized) for key in own}
+        """The parameters of modules that nothing optimizes, such as an average of the model."""
+        self._sizes = {key: local(parameter).nbytes for key, (_, parameter) in found.items()}
+
+    def refresh(self, *, thoroughly: bool) -> None:
+        """Call `find` if it may be needed."""
+        optimized = {id(each) for optimizer in self._things.optimizers.values() for each in parameters_of(optimizer)}
+        if thoroughly or is_probe(self._count) or optimized != self._optimized:
+            self.find()
+
+    def keep(self, *, boundary: bool) -> KeptWeights:
+        """Note the present values. What was kept before is void.
+
+        Args:
+            boundary: The code that follows is no training step, and may write anything.
+        """
+        parameters, tensors = self.parameters, list(self.parameters.values())
+        states = {name: self._state_of(each, tensors.append) for name, each in self._things.optimizers.items()}
+        self._watched = watch(tensors, self._watched)
+        trained = {id(each) for each in parameters.values() if each.requires_grad} & self._optimized
+        small = self._size(trained) <= SMALL
+        copied = {id(parameters[name]) for name in self.written if name in parameters} | (trained if small else set())
+        suspects = [key for key in self.names if key not in copied]
+        undo = Undo(self._watched, suspects, probe=is_probe(self._count) and not boundary)
+        undo.announce(copied, reuse=True)
+        frozen = self.names.keys() - trained
+        exposed = frozen if self._size(frozen) <= SMALL else self._followers
+        if self._count < _EARLY:
+            undo.copy(exposed, to_host=True)
+        self._count += 1
+        kept = KeptWeights(parameters, states, undo, Roles(trained, exposed, small), self._replica_size)
+        if boundary:
+            kept.before_anything()
+        return kept
+
+    def learn(self, kept: KeptWeights) -> None:
+        """Copy from now on what the script has written since that savepoint, unless it was copied for that reason."""
+        keys = kept.undo.torn() if kept.past_boundary else kept.undo.written()
+        self.written |= {self.names[key] for key in keys if key in self.names}
+
+    def _size(self, keys: Iterable[int]) -> int:
+        return sum(map(self._sizes.__getitem__, keys))
+
+    def _state_of(self, optimizer: Optimizer, note: Callable[[Tensor], None]) -> dict[Any, Any]:
+        """Its containers are new, and its tensors are not."""
+
+        def noted(tensor: Tensor) -> Tensor:
+            note(tensor)
+            return tensor
+
+        return {
+            self.names[id(key)] if isinstance(key, Tensor) else (key,): mapped(entries, noted)
+            for key, entries in getattr(optimizer, "state", {}).items()
+            if not isinstance(key, Tensor) or id(key) in self.names
+        }
+
+    def load_parameters(self, shared: Mapping[str, Any], *, strict: bool) -> None:
+        """Restore the parameters. Unless strict, leave out those that do not fit: the script may yet change them.
+
+        Raises:
+            StateMismatchError: They do not fit.
+        """
+        self.find()
+        saved = {name: each for name, each in shared["model"].items() if name != OBJECTS}
+        self.written = set(shared["written"])
+        mine = {name: _look(each) for name, each in self.parameters.items()}
+        theirs = {name: _look(each) for name, each in saved.items()}
+        if strict and (unfit := [name for name in mine | theirs if mine.get(name) != theirs.get(name)]):
+            raise StateMismatchError(
+                f"the state does not fit the tracked objects: the parameter {unfit[0]!r} is "
+                f"{theirs.get(unfit[0], 'missing')} there and {mine.get(unfit[0], 'missing')} here. Build the same "
+                "model in each call, or start with an empty checkpoint folder"
+            )
+        for name, parameter in self.parameters.items():
+            if mine[name] == theirs.get(name):
+                local(parameter).detach().copy_(local(from_shards(saved[name], like=parameter)))
+
+    def load_optimizers(self, shared: Mapping[str, Any]) -> None:
+        """Restore the optimizers' state for the parameters that are in their groups now."""
+        for name, optimizer in self._things.optimizers.items():
+            if not hasattr(optimizer, "state"):
+                continue
+            own = {self.names.get(id(parameter)): parameter for parameter in parameters_of(optimizer)}
+            optimizer.state.clear()
+            for key, entries in shared["optimizer"][name].items():
+                if isinstance(key, tuple):
+                    optimizer.state[key[0]] = mapped(entries, torch.clone)
+                elif key in own and _look(own[key]) == _look(shared["model"][key]):
+                    optimizer.state[own[key]] = _placed(entries, own[key], shared["layouts"][name].get(key, {}))
+
+
+class KeptWeights:
+    """Parameters and optimizer state at a savepoint."""
+
+    def __init__(
+        self,
+        parameters: dict[str, Tensor],
+        states: dict[str, dict[Any, Any]],
+        undo: Undo,
+        roles: Roles,
+        replica_size: int,
+    ) -> None:
+        self._parameters, self._states, self.undo = parameters, states, undo
+        self._roles, self._replica_size = roles, replica_size
+        self.past_boundary = False
+        self._moments = undo.watched.keys() - map(id, parameters.values())
+
+    def before_step(self, optimizer: Optimizer) -> None:
+        """Copy what the optimizer is about to write."""
+        own = [id(each) for each in parameters_of(optimizer) if each.requires_grad or each.grad is not None]
+        self.undo.announce([*own, *self._moments], reuse=self._roles.small)
+
+    def before_load(self, module: nn.Module) -> None:
+        """Copy what `load_state_dict` is about to write."""
+        sharded = any(map(is_dtensor, self._parameters.values()))  # FSDP2 may show other parameters than it writes
+        self.undo.announce(map(id, self._parameters.values() if sharded else module.parameters()), to_host=True)
+
+    def before_anything(self) -> None:
+        """Copy all that is trained. It goes to the host, because forward passes may follow."""
+        self.past_boundary = True
+        self.undo.announce([*self._roles.trained, *self._moments], to_host=True)
+        self.undo.copy(self._roles.exposed, to_host=True)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Raises TornSavepointError if the script has overwritten something that was not copied."""
+        if torn := self.undo.torn():
+            names = [repr(name) for name, each in self._parameters.items() if id(each) in torn]
+            what = f"the parameter {names[0]}" if names else "the state of an optimizer"
+            raise TornSavepointError(
+                f"the script has written {what} outside of optimizer.step() and load_state_dict(), for the first "
+                "time, and a fault came before the next savepoint"
+            )
+        layouts = {
+            name: {key: _layouts(entries, self._parameters[key]) for key, entries in state.items() if type(key) is str}
+            for name, state in self._states.items()
+        }
+        return mapped({"model": self._parameters, "optimizer": self._states}, self._old) | {"layouts": layouts}
+
+    def _old(self, tensor: Tensor) -> Any:
+        value = self.undo.value(tensor)
+        return to_shards(tensor, replica_size=self._replica_size) | {LOCAL: value} if is_dtensor(tensor) else value
+
+
+def parameters_of(optimizer: Optimizer) -> Iterator[Tensor]:
+    """Those of all its groups."""
+    return (parameter for group in optimizer.param_groups for parameter in group["params"])
+
+
+def _look(value: Any) -> str:
+    dtype, shape = (value[LOCAL].dtype, value["shape"]) if is_shard(value) else (value.dtype, value.shape)
+    return f"{str(dtype).removeprefix('torch.')} {[*shape]}"
+
+
+def _layouts(entries: Any, parameter: Tensor) -> dict[str, str]:
+    """The entries that lie otherwise than their parameter. A transfer makes all row-major, and on the CPU."""
+    layouts = {}
+    for key, value in entries.items() if isinstance(entries, dict) else ():
+        if isinstance(value, Tensor) and value.device != parameter.device:
+            layouts[key] = "cpu"
+        elif isinstance(value, Tensor) and value.shape == parameter.shape and value.stride() != parameter.stride():
+            layouts[key] = "row-major"
+    return layouts
+
+
+def _placed(entries: Any, parameter: Tensor, layouts: Mapping[str, str]) -> Any:
+    """A copy of a parameter's state, laid out as it was: fused kernels pair elements by their place in memory."""
+
+    def place(value: Any, layout: str | None) -> Any:
+        value = mapped(value, lambda each: each.to("cpu" if layout == "cpu" else parameter.device, copy=True))
+        if isinstance(value, Tensor) and layout is None and value.shape == parameter.shape:
+            return with_strides_of(local(parameter), value)
+        return from_shards(value, like=parameter)
+
+    if not isinstance(entries, dict) or is_shard(entries):
+        return place(entries, None)
+    return {key: place(value, layouts.get(key)) for key, value in entries.items()}

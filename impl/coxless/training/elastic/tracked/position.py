@@ -1,0 +1,79 @@
+"""How a later entry finds the loops of a savepoint again.
+
+A body is the function, or one iteration of a tracked loop. A loop is known by its site, and by how many loops have
+begun there in the same body. If the script was edited since a checkpoint, it is known by its kind instead.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from typing import Any
+
+Address = dict[str, int]
+"""The number of a loop within its body: among those of its site, and among those of its kind, in this order."""
+
+
+class Replay(Enum):
+    """What becomes of a loop that begins before the resume point."""
+
+    SKIP = auto()
+    """It was completed."""
+    RESUME = auto()
+    """It was active at the savepoint."""
+    REPEAT = auto()
+    """It made no update: a pass of an evaluation."""
+    UNKNOWN = auto()
+
+
+@dataclass
+class Body:
+    """What has happened in a body so far."""
+
+    opening: dict[str, Any] | None = None
+    """The small state at its start, from which its head can run again."""
+    begun: dict[str, int] = field(default_factory=dict)
+    completed: list[tuple[Address, Any]] = field(default_factory=list)
+    """The loops that need not run again, each with what it has left in the script's variables."""
+    generators: dict[str, Any] | None = None
+    """The generators at the end of the last completed loop."""
+    _tree: dict[str, Any] | None = None
+
+    def begin(self, site: str, kind: str) -> Address:
+        """A loop begins."""
+        address = {key: self.begun.get(key, 0) for key in (site, kind)}
+        self.begun |= {key: number + 1 for key, number in address.items()}
+        self._tree = None
+        return address
+
+    def complete(self, address: Address, variables: Any, generators: dict[str, Any] | None) -> None:
+        """A loop that need not run again is over."""
+        self.completed.append((address, variables))
+        self.generators = generators
+        self._tree = None
+
+    def state_dict(self) -> dict[str, Any]:
+        """A tree that later changes leave alone. It is the same object until there is one."""
+        self._tree = self._tree or {
+            "opening": self.opening,
+            "begun": dict(self.begun),
+            "completed": list(self.completed),
+            "generators": self.generators,
+        }
+        return self._tree
+
+
+def replay_of(address: Address, body: Mapping[str, Any], active: Address) -> tuple[Replay, Any]:
+    """Decide about a loop, from its body at the savepoint and the address of the loop that was active in that.
+
+    With SKIP come the variables that the loop has left.
+    """
+    site, kind = address
+    key = site if site in body["begun"] else kind
+    if active.get(key) == address[key]:
+        return Replay.RESUME, None
+    for completed, variables in body["completed"]:
+        if completed.get(key) == address[key]:
+            return Replay.SKIP, variables
+    return Replay.REPEAT if address[key] < body["begun"].get(key, 0) else Replay.UNKNOWN, None

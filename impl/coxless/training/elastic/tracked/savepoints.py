@@ -1,0 +1,268 @@
+"""Takes the savepoints of the tracked objects, and restores them from one."""
+
+from __future__ import annotations
+
+import weakref
+import zlib
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+
+from coxless.errors import StateMismatchError
+from coxless.training.elastic.buffers import Buffers
+from coxless.training.elastic.entry import Entry, TornSavepointError
+from coxless.training.elastic.tracked.feeds import Feed, Opened
+from coxless.training.elastic.tracked.parts.gradients import Gradients
+from coxless.training.elastic.tracked.parts.objects import LARGE, Objects, refuse_unfit, size_of
+from coxless.training.elastic.tracked.parts.settings import Settings
+from coxless.training.elastic.tracked.parts.things import Things
+from coxless.training.elastic.tracked.parts.trees import copied, mapped
+from coxless.training.elastic.tracked.parts.weights import OBJECTS, KeptWeights, Weights
+from coxless.training.group.agreement import weights_digest
+from coxless.training.state.placement import moved, paths_on_device
+from coxless.training.state.values import Values
+
+Tree = dict[str, Any]
+
+_unvoted: weakref.WeakKeyDictionary[Any, tuple[int, Tree, Tree]] = weakref.WeakKeyDictionary()
+"""For a model or optimizer that outlives an entry which has failed before its first savepoint: position and state."""
+
+
+class Moment(NamedTuple):
+    """The small state at one moment."""
+
+    settings: Tree
+    objects: Tree
+    generators: Tree
+    large: Tree
+    """The state of the large objects. It is not copied, and good only until the script goes on."""
+
+
+class Kept(NamedTuple):
+    """A savepoint."""
+
+    weights: KeptWeights
+    buffers: Buffers
+    rest: Tree
+
+    def state_dict(self) -> Tree:
+        """See `entry.Savepoint`."""
+        if unseen := self.buffers.changed_unseen():
+            raise TornSavepointError(
+                f"the script has written the buffer {unseen[0]!r} through .data for the first time"
+            )
+        shared = self.weights.state_dict() | self.rest
+        if self.rest["objects"]:
+            tensors: list[torch.Tensor] = []
+            mapped(self.rest["objects"], tensors.append)
+            shared["model"][OBJECTS] = torch.tensor(weights_digest(tensors) >> 1)
+        return shared
+
+
+class Savepoints:
+    """All tracked objects of one entry."""
+
+    def __init__(self, entry: Entry, things: Things, values: Values) -> None:
+        """Load the state that the entry resumes.
+
+        Raises:
+            TypeError: An object has state that cannot be sent.
+            StateMismatchError: The state does not fit the objects.
+        """
+        self._entry, self._things = entry, things
+        self._weights = Weights(things, entry.replica_size)
+        self._device = next((each.device for each in self._weights.parameters.values()), torch.device("cpu"))
+        self._settings = Settings(things, self._weights)
+        self._objects = Objects(things, values, self._device)
+        self._buffers = Buffers(things.modules)
+        self.gradients = Gradients(things.optimizers.values(), self._weights)
+        self.feeds = {id(loader): Feed(name, loader, entry) for name, loader in things.loaders.items()}
+        self.kept: Kept | None = None
+        self.count = 0
+        """The savepoints of this entry."""
+        self._before_any: Tree | None = None
+        self._anchor = next(iter([*things.modules.values(), *things.optimizers.values()]), None)
+        self._foreign = False
+        self.resumed: Tree | None = None
+        """The private state to resume, until the script has come to that point."""
+        for name, state in self._settings.state_dict()["schedulers"].items():
+            refuse_unfit(name, state)
+
+    def load(self) -> None:
+        """Load what the entry resumes, for the code that runs again before the resume point."""
+        resumed, unvoted = self._entry.resumed, None if self._anchor is None else _unvoted.pop(self._anchor, None)
+        if resumed is None:
+            if unvoted is not None and unvoted[0] == self._entry.position:
+                self._load_early(*unvoted[1:])
+                self.gradients.load((), {})
+            return
+        if resumed.shared.get("tracked") != self._things.names():
+            then = ", ".join(resumed.shared.get("tracked", ["the state of a Trainer"])) or "no optimizer"
+            raise StateMismatchError(
+                f"the state does not fit the tracked objects: it has {then}, and the script tracks "
+                f"{', '.join(self._things.names()) or 'no optimizer'}. Track the same objects in each call, or start "
+                "with an empty checkpoint folder"
+            )
+        # A slot that has rested has missed all that has happened since.
+        self._foreign = resumed.private is None or self._entry.rank >= resumed.size
+        self.resumed = resumed.private_of(0) if self._foreign else resumed.private
+        self._load_early(resumed.shared, self.resumed)
+        for feed in self.feeds.values():
+            if feed.name in self.resumed["loaders"]:
+                feed.cursor.load_state_dict(self.resumed["loaders"][feed.name]["cursor"])
+
+    def _load_early(self, shared: Tree, private: Tree) -> None:
+        self._weights.load_parameters(shared, strict=False)
+        self._weights.load_optimizers(shared)
+        self._settings.load_numbers(shared["settings"])
+        self._load_private(shared, private)
+
+    def _load_private(self, shared: Tree, private: Tree, *, strict: bool = False) -> None:
+        self._buffers.restore(shared["buffers"], private["buffers"], strict=strict)
+        self._objects.load_large(moved(copied(shared["objects"]), shared["on_device"], self._device))
+        self._objects.load(private["objects"])
+
+    def moment(self, *, boundary: bool) -> Moment:
+        """Copy the small state. boundary: the script may have changed the model's structure since the last one."""
+        self._weights.refresh(thoroughly=boundary)
+        if boundary:
+            self._settings.find()
+        objects, large = self._objects.state_dicts()
+        return Moment(self._settings.state_dict(), objects, self._objects.generators(), large)
+
+    def generators(self) -> Tree:
+        """Copy the generators."""
+        return self._objects.generators()
+
+    def load_generators(self, state: Tree) -> None:
+        """Undo `generators`."""
+        self._objects.load_generators(state, foreign=self._foreign)
+
+    def load_moment(self, moment: Moment) -> None:
+        """Restore the small state, so that the head of an iteration can run again."""
+        self._settings.load_state_dict(moment.settings)
+        assert self._entry.resumed is not None
+        self._weights.load_optimizers(self._entry.resumed.shared)  # for the groups that there are now
+        self._objects.load(moment.objects)
+        self.load_generators(moment.generators)
+
+    def take(self, moment: Moment, position: Tree, loop: tuple[Feed, Opened] | None, *, boundary: bool) -> None:
+        """Vote, and keep the savepoint. Raises Reenter.
+
+        Args:
+            moment: The present one.
+            position: The part of the private state that says where the script is.
+            loop: The pass at whose `next` this is.
+            boundary: The code that follows is no training step, and may write anything.
+        """
+        buffers = self._buffers.snapshot()
+        private = position | {
+            "objects": moment.objects,
+            "generators": moment.generators,
+            "buffers": buffers.private,
+            "gradients": self.gradients.state_dict(),
+            "loaders": {feed.name: feed.state_dict(_own(loop, feed)) for feed in self.feeds.values()},
+        }
+        if self.kept is not None:
+            self._weights.learn(self.kept.weights)
+        if self.count == 0:
+            self._compare_datasets()
+        if self.count % 64 == 0 and (size := size_of(moment.objects)) > 8 * LARGE:
+            self._entry.warn_once(
+                "The tracked values and metrics have grown beyond %d MB, and go to all ranks at each step. Keep a copy "
+                "of the weights in a tracked module, or in a file.",
+                8 if size < 100 * LARGE else 100,
+            )
+        self._entry.vote(private)
+        self.count, self._before_any = self.count + 1, None
+        self.kept = None  # its copies are freed before new ones are made
+        self.kept = self._keep(moment, buffers.shared, boundary=boundary)
+        self._entry.keep(self.kept)
+
+    def resume(self, loop: tuple[Feed, Opened] | None, *, boundary: bool) -> None:
+        """The script is at the resume point: undo what the code before it has changed.
+
+        Raises:
+            StateMismatchError: The state does not fit the objects.
+        """
+        assert self._entry.resumed is not None and self.resumed is not None
+        shared, private = self._entry.resumed.shared, self.resumed
+        self._weights.load_parameters(shared, strict=True)
+        self._settings.load_state_dict(shared["settings"])
+        self._weights.load_optimizers(shared)
+        self._load_private(shared, private, strict=True)
+        if self._foreign:
+            self._objects.reset_metrics()
+        self.gradients.load(shared["gradients"], private["gradients"])
+        for feed in self.feeds.values():
+            if feed.name in private["loaders"]:
+                feed.resume(private["loaders"][feed.name], _own(loop, feed))
+        self.load_generators(private["generators"])
+        self.count, self.resumed = 1, None
+        self.kept = self._keep(self.moment(boundary=True), self._buffers.snapshot().shared, boundary=boundary)
+        self._entry.restored(self.kept)
+
+    def before_first(self) -> None:
+        """Updates may come before the first savepoint. Prepare to undo them in objects that outlive the entry."""
+        if self.kept is None and self.resumed is None:
+            moment, buffers = self.moment(boundary=True), self._buffers.snapshot()
+            self._before_any = {"objects": moment.objects, "buffers": buffers.private}
+            self.kept = self._keep(moment, buffers.shared, boundary=False)
+
+    def _keep(self, moment: Moment, buffers: Tree, *, boundary: bool) -> Kept:
+        rest = {
+            "tracked": self._things.names(),
+            "settings": moment.settings,
+            "buffers": buffers,
+            "objects": copied(moment.large),
+            "on_device": paths_on_device(moment.large),
+            "gradients": self.gradients.present(),
+            "written": list(self._weights.written),
+        }
+        return Kept(self._weights.keep(boundary=boundary), self._buffers, rest)
+
+    def _compare_datasets(self) -> None:
+        """Ranks that divide different datasets train on some samples twice, or on each other's held-out ones."""
+        if not dist.is_initialized() or (size := dist.get_world_size()) == 1:
+            return
+        samples = "".join(feed.cursor.divided_samples for feed in self.feeds.values())
+        device = self._device if self._device.type != "cpu" or "gloo" in dist.get_backend() else torch.device("cuda")
+        mine = torch.tensor([zlib.crc32(samples.encode())], device=device)
+        dist.all_gather(gathered := [torch.empty_like(mine) for _ in range(size)], mine)
+        if len({int(each) for each in gathered} - {0}) > 1:
+            raise StateMismatchError(
+                "a DistributedSampler divides a dataset that has other samples, or another order, on each rank. Give "
+                "random_split and the like a generator with a fixed seed, and sort lists of files"
+            )
+
+    def close(self, *, completed: bool) -> None:
+        """The entry is over."""
+        for feed in self.feeds.values():
+            feed.close()
+        if not completed:
+            if self.kept is not None and self._before_any is not None and self._anchor is not None:
+                self._leave_unvoted(self.kept, self._before_any)
+            self._settings.as_built()
+        self.kept = self.resumed = None
+
+    def _leave_unvoted(self, kept: Kept, private: Tree) -> None:
+        try:
+            _unvoted[self._anchor] = self._entry.position, copied(kept.state_dict()), private
+        except TornSavepointError as error:
+            self._entry.warn_once("A model that was made outside of the function keeps a failed step: %s", str(error))
+
+
+def _own(loop: tuple[Feed, Opened] | None, feed: Feed) -> Opened | None:
+    return loop[1] if loop is not None and loop[0] is feed else None
+
+
+def opening_of(moment: Moment) -> Tree:
+    """A moment as a tree."""
+    return {"settings": moment.settings, "objects": moment.objects, "generators": moment.generators}
+
+
+def moment_of(opening: Mapping[str, Any]) -> Moment:
+    """Undo `opening_of`."""
+    return Moment(opening["settings"], opening["objects"], opening["generators"], {})
