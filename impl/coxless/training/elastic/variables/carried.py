@@ -94,7 +94,7 @@ class Carried:
     def state_dict(self) -> dict[str, Any]:
         """Returns the carried variables as a tree that shares nothing with them, and that nobody may change.
 
-        Its key "rare" holds what is large or long, as a dictionary of parts. A key of that is unique and always names
+        Its key "rare" holds what is large or long, as a dictionary of parts. A key of that always names
         the same content, and the dictionary is the same object for as long as it has the same keys. The frame may be
         at any place in the loop. After `close()`, the last tree is returned.
         """
@@ -118,8 +118,11 @@ class Carried:
         self._tell()
         return self._last
 
-    def load_state_dict(self, tree: Mapping[str, Any]) -> None:
+    def load_state_dict(self, tree: Mapping[str, Any], *, only_carried: bool = False) -> None:
         """Writes what `state_dict()` returned in an earlier entry into the frame, and into the objects that it reaches.
+
+        only_carried: for a tree from the middle of the loop's body, leave the variables that are made anew in each
+        iteration. They may follow from the number of ranks.
 
         Raises RuntimeError after `close()`, or if the loop's function is not among the callers.
         """
@@ -139,7 +142,7 @@ class Carried:
         for scope, frame in running:
             names = scope.code.co_varnames + scope.code.co_cellvars + scope.code.co_freevars
             present, values = frames.read(frame, names), {}
-            for name in names:
+            for name in set(names) - scope.head.made_anew if only_carried else names:
                 if (key := scope.prefix + name) in tree["variables"]:
                     try:
                         values[name] = decoder.value(tree["variables"][key], present.get(name))

@@ -8,6 +8,7 @@ used again for as long as its objects do not change.
 from __future__ import annotations
 
 import enum
+import functools
 import os
 from collections import defaultdict, deque
 from collections.abc import Callable
@@ -21,6 +22,7 @@ from coxless.training.elastic.variables import numbers
 from coxless.training.elastic.variables.baseline import Baseline
 from coxless.training.elastic.variables.kinds import ATOMS, Kind, NotCarriedError, contents, kind_of
 from coxless.training.elastic.variables.snapshot import Snapshot, hides_changes, same
+from coxless.training.state.transfer import digest_of, pack
 
 _LONG, _CHUNK = 32, 8
 """Of a container with as many entries as the first, fewer than the second are sent at each step."""
@@ -48,7 +50,7 @@ class Encoder:
 
     def __init__(self, baseline: Baseline) -> None:
         self.rare: dict[str, Any] = {}
-        """The parts of the last savepoint, by keys that are never used again."""
+        """The parts of the last savepoint, by keys that always name the same content."""
         self.copied = 0
         """Bytes of large tensors and arrays that were copied so far."""
         self._baseline = baseline
@@ -115,7 +117,7 @@ class Encoder:
             return ["generator", id(value), numbers.generator_tree(value)]
         if kind is Kind.TENSOR and not _address(value) and (value.layout is not torch.strided or value.numel()):
             raise NotCarriedError(f"a {value.layout} tensor on {value.device}")
-        if kind is Kind.TENSOR and (value.is_quantized or value.dtype is torch.complex32):
+        if kind is Kind.TENSOR and not _can_be_sent(value.dtype):
             raise NotCarriedError(f"a tensor of {value.dtype}")
         large = value.nbytes > numbers.SMALL_BYTES
 
@@ -124,7 +126,8 @@ class Encoder:
             self.copied += value.nbytes if large else 0
             if kind is Kind.ARRAY:
                 return numbers.array_tree(value)
-            return value.detach().to("cpu" if large else value.device, copy=True, memory_format=torch.contiguous_format)
+            device = "cpu" if large else value.device  # A small one waits for the GPU only when it is sent.
+            return value.detach().to(device, copy=True, memory_format=torch.contiguous_format)
 
         cached = large and not (fresh and hides_changes(value))
         tree = self._part((id(value), 0, 0), value, [], data) if cached else data()
@@ -182,7 +185,10 @@ class Encoder:
                 self._mutable, self._used = [], {}
                 try:
                     tree = write()
-                    part = _Part(os.urandom(8).hex(), tree, owner, items, Snapshot(self._mutable), self._used, restless)
+                    # Equal tensors get one key on all ranks and at all times, so that they are sent and held once.
+                    key = digest_of(tree)[:32] if isinstance(tree, Tensor) else os.urandom(8).hex()
+                    tree = self.rare.get(key, tree)
+                    part = _Part(key, tree, owner, items, Snapshot(self._mutable), self._used, restless)
                 finally:
                     self._mutable, self._used = outer, used
             self._used[slot] = part
@@ -219,6 +225,15 @@ def class_tree(cls: type) -> list[Any]:
     if "<locals>" in cls.__qualname__:
         raise NotCarriedError(f"a {cls.__name__}, whose class is not defined in a module")
     return ["class", cls.__module__, cls.__qualname__]
+
+
+@functools.cache
+def _can_be_sent(dtype: torch.dtype) -> bool:
+    try:
+        pack(torch.empty(0, dtype=dtype, device="cpu"))
+    except (TypeError, RuntimeError):
+        return False
+    return True
 
 
 def _address(tensor: Tensor) -> int:

@@ -22,6 +22,8 @@ class Place:
     """Those read only if a context manager swallows an exception: whatever is assigned under `autocast()`."""
     deleted: frozenset[str]
     """Those that only have to be bound, for a `del`."""
+    made_anew: frozenset[str]
+    """Locals and cells that the next iteration assigns before anything can read them."""
     assigned: frozenset[str]
     """Locals and cells that the loop around it assigns."""
     assigned_globals: frozenset[str]
@@ -42,7 +44,8 @@ def place_of(code: CodeType, offset: int) -> Place:
     body = flow.loop_around(index)
     loop = [flow.nodes[each] for each in body]
     swallows = "suppress" in code.co_names + code.co_varnames + code.co_freevars
-    live = _live(flow, swallowing=swallows, deleting=False)[index] | _captured(code, flow, index)
+    before, captured = _live(flow, swallowing=swallows, deleting=False), _captured(code, flow, index)
+    live = before[index] | captured
     possible = _live(flow, swallowing=True, deleting=False)[index]
     if "locals" in code.co_names:
         possible = frozenset(code.co_varnames + code.co_cellvars)
@@ -52,6 +55,7 @@ def place_of(code: CodeType, offset: int) -> Place:
         live=live,
         unlikely=possible - live,
         deleted=_live(flow, swallowing=swallows, deleting=True)[index] - live,
+        made_anew=frozenset(code.co_varnames + code.co_cellvars) - captured - before[min(index + 1, len(before) - 1)],
         assigned=frozenset(name for verb, name in accesses if verb == "store"),
         assigned_globals=frozenset(str(node.argument) for node in loop if node.opname == "STORE_GLOBAL"),
         loaded=frozenset(name for verb, name in accesses if verb == "load")

@@ -10,6 +10,7 @@ import itertools
 import pathlib
 import random
 import sys
+import threading
 import types
 
 import numpy as np
@@ -424,13 +425,27 @@ def test_a_tree_from_the_middle_of_the_body_fills_what_a_running_function_was_gi
     assert history == [{"accuracy": 0.5, "loss": 1.0}]
 
 
+def test_what_an_iteration_derives_from_the_number_of_ranks_can_be_left_out_of_such_a_tree():
+    def main(entry, size, call):
+        seen = 0
+        for _ in entry.range(1):
+            share, seen = 12 // size, seen + size
+            call()
+        return share, seen
+
+    first, second, trees = Entry(), Entry(), []
+    first.track(trees)
+    main(first, 3, lambda: trees.append(first.carried[0].state_dict()))
+    assert main(second, 2, lambda: second.carried[0].load_state_dict(trees[0], only_carried=True)) == (6, 3)
+
+
 def test_what_cannot_be_carried_is_named_once_with_the_way_out(tmp_path):
     def main(entry, log, appended):
-        numbers, optimizer, best = itertools.count(), None, 0
+        numbers, lock, best = itertools.count(), None, 0
         for _ in entry.range(4):
             print(next(numbers), file=log)
-            print(optimizer, file=appended)
-            optimizer = torch.optim.SGD([torch.zeros(1)])
+            print(lock, file=appended)
+            lock = threading.Lock()
             best += 1
         return best
 
@@ -440,7 +455,7 @@ def test_what_cannot_be_carried_is_named_once_with_the_way_out(tmp_path):
         assert main(Entry(failed(lambda entry: main(entry, log, appended), 3).savepoint), log, appended) == 4
     first, second = entry.warnings
     assert "cannot carry `log` (an open file), `numbers` (an iterator)." in first
-    assert "cannot carry `optimizer` (a SGD)." in second
+    assert "cannot carry `lock` (a lock)." in second
     assert "coxless.track()" in first and "test_carried.py:" in first
 
 

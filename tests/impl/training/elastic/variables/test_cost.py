@@ -54,13 +54,16 @@ def test_the_best_state_is_sent_when_it_is_new_and_not_again():
         model = nn.Sequential(*(nn.Linear(64, 64) for _ in range(20)))
         for step in entry.range(9):
             if step in (1, 5):
+                nn.init.constant_(model[0].weight, step)
                 best = copy.deepcopy(model.state_dict())
             if step == 7:
                 best["3.weight"].zero_()
         return best["3.weight"].abs().sum()
 
     main(entry := Entry())
-    assert [step for step, size in enumerate(sent(entry.trees)) if size > 10_000] == [2, 6, 8]
+    sizes = list(sent(entry.trees))
+    assert [step for step, size in enumerate(sizes) if size > 10_000] == [2, 6, 8]
+    assert sizes[6] < sizes[2] / 5, "a layer that is the same in both is not sent again"
     assert entry.trees[3]["rare"] is entry.trees[5]["rare"]
     assert main(Entry(entry.savepoint | entry.loops)) == 0
 
