@@ -27,7 +27,7 @@ from coxless.training.state.structure import Words
 logger = logging.getLogger(__name__)
 
 _NAME = re.compile(r"position-(\d{9,})-[0-9a-f]{15}")
-_SHARD = re.compile(r"shard-(\d+)-of-(\d+)")
+_SHARD = re.compile(r"shard-(\d+)-of-(\d+)\.json")
 
 
 class _Found(NamedTuple):
@@ -65,7 +65,7 @@ class ShardedCheckpoints(Checkpoints):
         """
         position, label = int(state["position"]), label_of(state.get("shared"))
         path = self.folder / f"position-{position:09d}-{NO_STAMP if label is None else label.stamp:015x}"
-        if not self._folder_of(path, self._shard).exists():  # another replica has the same numbers
+        if not self._index_of(path, self._shard).exists():  # another replica has the same numbers
             self._add_shard(state, path)
         if _shards_in(path) and not (path / shard_files.METADATA).exists():
             self._complete(path)
@@ -100,7 +100,7 @@ class ShardedCheckpoints(Checkpoints):
             if position <= beyond:
                 return None
             try:
-                state = shard_files.read_shard(self._folder_of(path, self._shard))
+                state = shard_files.read_shard(self._index_of(path, self._shard))
             except CheckpointError:
                 raise
             except Exception as error:  # noqa: BLE001  (whatever damage does to a file, an older one may be whole)
@@ -119,26 +119,25 @@ class ShardedCheckpoints(Checkpoints):
             )
         return None
 
-    def _folder_of(self, path: Path, shard: int) -> Path:
-        return path / f"shard-{shard}-of-{self._shards}"
+    def _index_of(self, path: Path, shard: int) -> Path:
+        return path / f"shard-{shard}-of-{self._shards}.json"
 
     def _add_shard(self, state: Mapping[str, Any], path: Path) -> None:
         doing("checking the state", COMPUTING)
         weights, moments = (_suspects(tree_leaves(state.get(name))) for name in ("model", "optimizer"))
         notes = {"nan": any(bool(each.isnan().any()) for each in weights), "infinite": _any_infinite(weights + moments)}
-        partial, own = self._partial(path.name), self._folder_of(path, self._shard)
+        partial, own = self._partial(path.name), self._index_of(path, self._shard)
         try:
             doing("making a folder")
             partial.mkdir(parents=True)
-            files = shard_files.write_shard(state, notes, partial, self._shard)
+            files = shard_files.write_shard(state, notes, partial / own.name, self._shard)
             self._refuse_other_run()
             path.mkdir(exist_ok=True)
             for file in files:
                 doing(f"renaming {file.name}", SLOW, size=file.stat().st_size)
                 file.replace(path / file.name)
             _flush_folder(path)
-            _flush_folder(partial)
-            partial.rename(own)
+            (partial / own.name).replace(own)
         except (OSError, RuntimeError) as error:  # the latter is torch's word for a file that cannot be written
             if not own.exists():
                 raise OSError(str(error).partition("\n")[0]) from error
@@ -151,8 +150,8 @@ class ShardedCheckpoints(Checkpoints):
         """Several ranks may do this at once. No rank of a job needs the result."""
         partial = self._partial(path.name)
         try:
-            shards = [self._folder_of(path, shard) for shard in range(self._shards)]
-            shard_files.write_whole_metadata(shards, partial).replace(path / shard_files.METADATA)
+            shards = [self._index_of(path, shard) for shard in range(self._shards)]
+            shard_files.write_metadata(shards, partial).replace(path / shard_files.METADATA)
         finally:
             shutil.rmtree(partial, ignore_errors=True)
 
@@ -178,7 +177,7 @@ class ShardedCheckpoints(Checkpoints):
         """Whether any shard has noted it. What cannot be read is left to the rank that needs it."""
         for shard in range(self._shards):
             with suppress(OSError, ValueError, LookupError, TypeError):
-                if shard_files.read_notes(self._folder_of(path, shard))[flaw]:
+                if shard_files.read_index(self._index_of(path, shard))[flaw]:
                     return True
         return False
 

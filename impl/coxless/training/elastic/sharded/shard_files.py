@@ -1,14 +1,12 @@
 """One rank's shard in the format of `torch.distributed.checkpoint`, written and read without a collective.
 
-__1_0.distcp                the tensors of shard 1
-shard-1-of-2/.metadata      where they lie in that file
-shard-1-of-2/state.json     the rest of the state, and the digests. This folder comes last, by a rename
-.metadata                   once all shards are there: the whole tensors, for `dcp.load` and torch's converters
+__1_0.distcp        the tensors of shard 1
+shard-1-of-2.json   its index: where they lie in that file, the rest of the state, and a digest. It comes last
+.metadata           once all shards are there: the whole tensors, for `dcp.load`. It is a pickle, and never read here
 """
 
 from __future__ import annotations
 
-import hashlib
 import json
 import os
 from collections.abc import Iterator, Mapping, Sequence
@@ -30,6 +28,7 @@ from torch.distributed.checkpoint import (
     TensorStorageMetadata,
     WriteItem,
 )
+from torch.distributed.checkpoint.filesystem import _StorageInfo
 from torch.distributed.checkpoint.metadata import MetadataIndex, TensorProperties
 from torch.distributed.checkpoint.planner import LoadItemType, TensorWriteData, WriteItemType
 from torch.distributed.checkpoint.storage import WriteResult
@@ -40,8 +39,8 @@ from coxless.training.restart.mount import COMPUTING, SLOW, doing
 from coxless.training.state.transfer import digest_of, pack, tensors_of, unpack
 
 FORMAT = 1
-"""The version of `state.json`. Increase it when earlier versions of this library could misread it."""
-METADATA, STATE = ".metadata", "state.json"
+"""The version of the index. Increase it when earlier versions of this library could misread it."""
+METADATA = ".metadata"
 
 
 class Piece(NamedTuple):
@@ -51,6 +50,26 @@ class Piece(NamedTuple):
     tensor: Tensor
     begins: Sequence[int]
     whole: Sequence[int]
+
+
+class _Block(NamedTuple):
+    """A piece on the disk. `offset` and `length` are bytes of the file."""
+
+    name: str
+    begins: list[int]
+    whole: list[int]
+    file: str
+    offset: int
+    length: int
+
+    @property
+    def key(self) -> MetadataIndex:
+        return MetadataIndex(self.name, self.begins)
+
+    @property
+    def place(self) -> _StorageInfo:
+        """The name of this class is part of torch's format: each `.metadata` has it."""
+        return _StorageInfo(Path(self.file).name, self.offset, self.length)
 
 
 def pieces_of(node: object, name: str, shard: int) -> Iterator[Piece]:
@@ -66,103 +85,76 @@ def pieces_of(node: object, name: str, shard: int) -> Iterator[Piece]:
             yield from pieces_of(value, f"{name}.{key}" if name else str(key), shard)
 
 
-def write_shard(state: Mapping[str, Any], notes: dict[str, Any], folder: Path, shard: int) -> list[Path]:
-    """Write the metadata and the state into a new folder, and the tensors beside them. Returns the files of those."""
+def write_shard(state: Mapping[str, Any], notes: dict[str, Any], index: Path, shard: int) -> list[Path]:
+    """Write the index, with some notes in it, and the tensors beside it. Returns the files of the tensors."""
     pieces: dict[str, Piece] = {}
     for number, piece in enumerate(pieces_of(state, "", shard)):
         name = f"{piece.name}#{number}" if piece.name in pieces else piece.name
         pieces[name] = piece._replace(name=name)
-    items = [_write_item(piece) for piece in pieces.values()]
-    writer = FileSystemWriter(folder, per_thread_copy_ahead=0)  # the tensors are on the CPU already
+    writer = FileSystemWriter(index.parent, per_thread_copy_ahead=0)  # the tensors are on the CPU already
     writer.set_up_storage_writer(True)
-    plans = [SavePlan([])] * shard + [writer.prepare_local_plan(SavePlan(items))]  # its place names the file
-    results = writer.write_data(writer.prepare_global_plan(plans)[shard], _Saving(pieces)).wait()
-    described = {item.index.fqn: item.tensor_data for item in items if item.tensor_data is not None}
-    tensors = {
-        name: TensorStorageMetadata(each.properties, each.size, [each.chunk]) for name, each in described.items()
-    }
-    writer.finish(Metadata({**tensors}), [results])
+    own = writer.prepare_local_plan(SavePlan([_write_item(piece) for piece in pieces.values()]))
+    plan = writer.prepare_global_plan([SavePlan([])] * shard + [own])[shard]  # its place names the file
+    places = {each.index.fqn: each.storage_data for each in writer.write_data(plan, _Saving(pieces)).wait()}
+    blocks = [
+        _Block(name, [*begins], [*whole], places[name].relative_path, places[name].offset, places[name].length)
+        for name, _, begins, whole in pieces.values()
+    ]
     doing("checking the state", COMPUTING)
-    content = {
-        "format": FORMAT,
-        **notes,
-        "tree": pack(state)[0],
-        "tensors": [[piece.name, [*piece.begins]] for piece in pieces.values()],
-        "digest": digest_of(state),
-        "metadata": _hash(folder / METADATA),
-    }
-    doing(f"writing {STATE}", SLOW)
-    write_durably(folder / STATE, json.dumps(content))
-    return [path for path in folder.iterdir() if path.name not in (METADATA, STATE)]
+    content = {"format": FORMAT, **notes, "tree": pack(state)[0], "blocks": blocks, "digest": digest_of(state)}
+    doing(f"writing {index.name}", SLOW)
+    with index.open("x", encoding="ascii") as file:
+        json.dump(content, file)
+        file.flush()
+        os.fsync(file.fileno())
+    return [index.parent / name for name in {block.file for block in blocks}]
 
 
-def read_notes(folder: Path) -> dict[str, Any]:
-    """What `state.json` holds. Raises CheckpointError if a later version wrote it, and anything else for damage."""
-    doing(f"reading {STATE}", SLOW)
-    notes: dict[str, Any] = json.loads((folder / STATE).read_bytes())
-    if notes["format"] > FORMAT:
+def read_index(index: Path) -> dict[str, Any]:
+    """What it holds. Raises CheckpointError if a later version wrote it, and anything else for damage."""
+    doing(f"reading {index.name}", SLOW)
+    content: dict[str, Any] = json.loads(index.read_bytes())
+    if content["format"] > FORMAT:
         raise CheckpointError(
-            f"a later version of coxless has written {folder} (format {notes['format']}; this version reads formats "
+            f"a later version of coxless has written {index} (format {content['format']}; this version reads formats "
             f"up to {FORMAT}). Install that version, or give another folder"
         )
-    return notes
+    return content
 
 
-def read_shard(folder: Path) -> dict[str, Any]:
-    """The state whose metadata is in this folder, and whose tensors are in the one above. Raises as `read_notes`."""
-    notes = read_notes(folder)
-    tensors = [torch.empty(sizes, dtype=dtype, device="cpu") for dtype, sizes in tensors_of(notes["tree"])]
-    named = {name: tensor for (name, _), tensor in zip(notes["tensors"], tensors, strict=True)}
-    reader = FileSystemReader(folder.parent)
-    reader.set_up_storage_reader(_metadata(folder), True)
-    items = [_read_item(MetadataIndex(name, begins), named[name]) for name, begins in notes["tensors"]]
-    reader.read_data(LoadPlan(items), _Loading(named)).wait()
-    state: dict[str, Any] = unpack(notes["tree"], tensors)
+def read_shard(index: Path) -> dict[str, Any]:
+    """The state that has this index. Raises as `read_index`."""
+    content = read_index(index)
+    blocks = [_Block(*each) for each in content["blocks"]]
+    tensors = [torch.empty(sizes, dtype=dtype, device="cpu") for dtype, sizes in tensors_of(content["tree"])]
+    named = {block.name: tensor for block, tensor in zip(blocks, tensors, strict=True)}
+    reader = FileSystemReader(index.parent)
+    reader.set_up_storage_reader(Metadata({}, storage_data={block.key: block.place for block in blocks}), True)
+    reader.read_data(LoadPlan([_read_item(block.key, named[block.name]) for block in blocks]), _Loading(named)).wait()
+    state: dict[str, Any] = unpack(content["tree"], tensors)
     doing("checking the state", COMPUTING)
-    if digest_of(state) != notes["digest"]:  # torch reads wrong numbers without an error
+    if digest_of(state) != content["digest"]:  # torch reads wrong numbers without an error
         raise ValueError("its contents do not match its digest")
     return state
 
 
-def write_whole_metadata(shards: Sequence[Path], folder: Path) -> Path:
+def write_metadata(indices: Sequence[Path], folder: Path) -> Path:
     """Describe the whole tensors in a new folder, and return that file. Of equal blocks the first shard's counts."""
     tensors: dict[str, TensorStorageMetadata] = {}
     results: dict[MetadataIndex, WriteResult] = {}
-    for metadata in map(_metadata, shards):
-        for name, own in metadata.state_dict_metadata.items():
-            assert isinstance(own, TensorStorageMetadata)
-            whole = tensors.setdefault(name, TensorStorageMetadata(own.properties, own.size, []))
-            index = MetadataIndex(name, own.chunks[0].offsets)
-            if (
-                index not in results
-                and own.size == whole.size
-                and (own.chunks[0].sizes.numel() or not own.size.numel())
-            ):
-                whole.chunks.append(own.chunks[0])
-                results[index] = WriteResult(index, 0, metadata.storage_data[index])
+    for content in map(read_index, indices):
+        for block, (dtype, sizes) in zip(
+            map(_Block._make, content["blocks"]), tensors_of(content["tree"]), strict=True
+        ):
+            shape, size = torch.Size(block.whole), torch.Size(sizes)
+            whole = tensors.setdefault(block.name, TensorStorageMetadata(TensorProperties(dtype), shape, []))
+            if block.key not in results and shape == whole.size and (size.numel() or not shape.numel()):
+                whole.chunks.append(ChunkStorageMetadata(torch.Size(block.begins), size))
+                results[block.key] = WriteResult(block.key, block.length, block.place)
     doing(f"writing {METADATA}", SLOW)
     folder.mkdir()
     FileSystemWriter(folder).finish(Metadata({**tensors}), [[*results.values()]])
     return folder / METADATA
-
-
-def write_durably(path: Path, text: str) -> None:
-    """Write a file, and flush it to the disk."""
-    with path.open("x", encoding="ascii") as file:
-        file.write(text)
-        file.flush()
-        os.fsync(file.fileno())
-
-
-def _metadata(folder: Path) -> Metadata:
-    if _hash(folder / METADATA) != read_notes(folder)["metadata"]:  # it is a pickle
-        raise ValueError(f"{METADATA} does not match its digest")
-    return FileSystemReader(folder).read_metadata()
-
-
-def _hash(path: Path) -> str:
-    doing(f"reading {path.name}", SLOW)
-    return hashlib.sha256(path.read_bytes()).hexdigest()
 
 
 def _write_item(piece: Piece) -> WriteItem:

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeGuard
 
 import torch
+import torch.distributed as dist
 from torch import Tensor
 
 from coxless.errors import StateMismatchError
@@ -121,11 +122,14 @@ def _dividing(tensor: DTensor) -> list[int]:
 
 def _cuts(tensor: DTensor) -> list[Cut]:
     mesh = tensor.device_mesh
-    return [(repr(tensor.placements[dim]), mesh.get_local_rank(dim), mesh.size(dim)) for dim in _dividing(tensor)]
+    place = mesh.get_coordinate()  # not `get_local_rank`: the script may have destroyed its groups
+    if place is None:
+        return []
+    return [(repr(tensor.placements[dim]), place[dim], mesh.size(dim)) for dim in _dividing(tensor)]
 
 
 def _refuse_other_division(tensor: DTensor, replica_size: int) -> None:
-    if not (dims := _dividing(tensor)):
+    if not (dims := _dividing(tensor)) or not dist.is_initialized():  # then a part of a mesh cannot list its ranks
         return
     ranks = tensor.device_mesh.mesh
     ranks = ranks.movedim(dims, list(range(-len(dims), 0))).flatten(-len(dims))

@@ -83,9 +83,8 @@ def flip_a_number(path):
         ("__1_0.distcp", flip_a_number),
         ("__1_0.distcp", lambda path: path.write_bytes(path.read_bytes()[:-900])),
         ("__1_0.distcp", lambda path: path.unlink()),
-        ("shard-1-of-2/.metadata", lambda path: path.write_bytes(path.read_bytes()[:-1])),
-        ("shard-1-of-2/state.json", lambda path: path.write_text(path.read_text().replace(", 10]", ", 11]"))),
-        ("shard-1-of-2/state.json", lambda path: path.write_text("[")),
+        ("shard-1-of-2.json", lambda path: path.write_text(path.read_text().replace(", 10]", ", 11]"))),
+        ("shard-1-of-2.json", lambda path: path.write_text("[")),
     ],
 )
 def test_a_damaged_shard_is_passed_over_and_the_other_ranks_can_follow(ranks, tmp_path, caplog, file, damage):
@@ -124,7 +123,7 @@ def test_checkpoints_of_another_layout_or_version_are_refused(ranks, tmp_path):
     save(ranks, 5)
     with pytest.raises(StateMismatchError, match="have 2 shards, and a replica has 4 ranks"):
         ShardedCheckpoints(tmp_path, 0, 4, keep=1).furthest({})
-    (notes,) = tmp_path.glob("*/shard-0-of-2/state.json")
+    (notes,) = tmp_path.glob("*/shard-0-of-2.json")
     notes.write_text(json.dumps({"format": 99}))
     with pytest.raises(CheckpointError, match="a later version"):
         ranks[0].furthest({})

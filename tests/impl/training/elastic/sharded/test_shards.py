@@ -55,6 +55,13 @@ def test_a_shard_fits_the_same_rank_of_a_job_with_fewer_replicas_and_no_other():
         from_shards(saved, like=WHOLE)
 
 
+def test_a_shard_can_be_taken_after_the_script_has_destroyed_its_groups():
+    with rank_in(3, 2, 2):
+        part = init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicate", "shard"))["shard"]
+        tensor = divided(part, [Shard(0)])
+    assert sent(tensor)["cuts"] == [("Shard(dim=0)", 1, 2)]
+
+
 @pytest.mark.parametrize("placements", [(Shard(0), Shard(0)), (Shard(1), Shard(0)), (Shard(0), Replicate())])
 def test_the_offsets_say_where_a_shard_lies_also_if_it_is_short_or_empty(placements):
     for rank in range(8):
