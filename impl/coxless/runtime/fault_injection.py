@@ -8,8 +8,11 @@ import os
 import re
 import signal
 from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import partial
 from typing import Any
 
+from coxless.errors import CollectiveError
 from coxless.protocol import Operation, RankState
 from coxless.protocol.operations import CompareSet
 from coxless.protocol.variables import variable
@@ -57,11 +60,23 @@ def observers_of_crew(environment: Mapping[str, str] = os.environ) -> list[Obser
 def observers_of_training(environment: Mapping[str, str] = os.environ) -> list[EventObserver]:
     """Those that let the planned faults strike at an event or a collective. Raises as `observers_of_crew`."""
     plans = _all(environment)
-    return [
+    observers = [
         *watching,
         *(_at_event(point, strike) for point, strike in plans if _named(point) in EVENTS),
         *(_at_collective(point, strike) for point, strike in plans if is_collective(point)),
     ]
+    return [partial(_tell_each, observers)] if observers else []
+
+
+def _tell_each(observers: list[EventObserver], name: str, at: Any, details: object) -> None:
+    """The others count a collective also when one of them fails it."""
+    for observer in (rest := iter(observers)):
+        try:
+            observer(name, at, details)
+        except CollectiveError:
+            with suppress(CollectiveError):
+                _tell_each(list(rest), name, at, details)
+            raise
 
 
 def _all(environment: Mapping[str, str]) -> list[tuple[str, Strike]]:
