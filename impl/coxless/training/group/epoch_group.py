@@ -412,7 +412,8 @@ def open_group(
             else:
                 group._connect(guess=device is None)
         except BaseException as error:  # noqa: BLE001  (raised below, in the caller's thread)
-            failures.append(error)
+            if not left.is_set():
+                failures.append(error)
         waited_in.clear()
         met.set()
 
@@ -422,9 +423,9 @@ def open_group(
         _await_meeting(met, failures, watch, timeout.total_seconds())
     except BaseException as error:
         left.set()
+        failures.clear()  # a traceback holds the connection to the store
         # A store in Python wakes now and then. Called from torch while the interpreter ends, that aborts the process.
-        for own in list(waited_in):
-            interrupt_waits(own)
+        _interrupt(list(waited_in))
         while made:
             made.pop().abort("this rank has left the meeting")
         if size > 1 or not isinstance(error, CollectiveError | ValueError):
@@ -436,6 +437,11 @@ def open_group(
         return EpochGroup(None, index, size, watch=watch, background=background)
     made[0]._watch = watch  # only now: it belongs to this thread
     return made.pop()
+
+
+def _interrupt(stores: list[Store]) -> None:
+    for store in stores:
+        interrupt_waits(store)
 
 
 def _await_meeting(met: threading.Event, failures: list[BaseException], watch: Watch, timeout: float) -> None:

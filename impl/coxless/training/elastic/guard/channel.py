@@ -48,8 +48,11 @@ class Channel(Protocol):
     def end_batch(self, device: torch.device) -> None:
         """Launches the batch."""
 
-    def close(self, pending: Sequence[Transfer], *, abort: bool) -> None:
-        """Lets go of the backend without waiting for a peer. abort: the peers' operations fail at once."""
+    def close(self, pending: Sequence[Transfer], *, abort: bool) -> list[Transfer]:
+        """Lets go of the backend without waiting for a peer. Returns the transfers that may still write to tensors.
+
+        abort: the peers' operations fail at once.
+        """
 
 
 def dispatching(backend: Any, kind: Any, devices: Sequence[str], rank: int, size: int) -> Any:

@@ -71,19 +71,20 @@ class GlooChannel:
         """As `begin_batch`."""
         self._group._end_coalescing(device)
 
-    def close(self, pending: Sequence[Transfer], *, abort: bool) -> None:
+    def close(self, pending: Sequence[Transfer], *, abort: bool) -> list[Transfer]:
         """As `Channel.close`."""
         owned = [self.backend, self._group]
         self.backend = self._group = None
         if owned[0] is None:
-            return
+            return []
         if abort or pending:
             _disconnect(owned[0])
         # The destructor waits for Gloo's threads, so it runs in the background, when they have nothing left to do.
-        for transfer in pending:
-            if not isinstance(transfer, _Blocking) or transfer.uses_threads:
-                self._background.hold(transfer, *owned)
+        running = [transfer for transfer in pending if not isinstance(transfer, _Blocking) or transfer.uses_threads]
+        for transfer in running:
+            self._background.hold(transfer, *owned)
         self._background.call(owned.clear)
+        return running
 
 
 def _disconnect(backend: Any) -> None:
@@ -91,7 +92,9 @@ def _disconnect(backend: Any) -> None:
     if backend.size() > 1:
         for interface in range(min(len(backend.options._devices), _MOST_INTERFACES)):  # the tag chooses it
             with suppress(RuntimeError):
-                backend.recv_anysource([torch.empty(1, device="cpu")], _UNUSED_TAG + interface).wait(timedelta(milliseconds=1))
+                backend.recv_anysource([torch.empty(1, device="cpu")], _UNUSED_TAG + interface).wait(
+                    timedelta(milliseconds=1)
+                )
 
 
 def _classified(error: RuntimeError) -> RuntimeError:

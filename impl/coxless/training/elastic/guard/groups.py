@@ -18,7 +18,7 @@ from torch.distributed import distributed_c10d as c10d
 
 from coxless.errors import CollectiveError
 from coxless.stores.blocking_calls import EXIT_LIMIT, leak_in_forks
-from coxless.training.elastic.guard import internals
+from coxless.training.elastic.guard import compiled, internals
 from coxless.training.elastic.guard.channel import Channel
 from coxless.training.elastic.guard.entry_store import EntryStore
 from coxless.training.elastic.guard.gloo import GlooChannel
@@ -94,6 +94,7 @@ class Groups:
                 "loss of a rank: move the call, or what makes it (TrainingArguments, Accelerator), into the function"
             )
         internals.forget_groups()
+        internals.forget_code_compiled_elsewhere(self._rank, self._size)
         _background().start()
         self._undo.enter_context(_environment(RANK=str(self._rank), WORLD_SIZE=str(self._size)))
         self._undo.enter_context(
@@ -103,6 +104,7 @@ class Groups:
                 _check_p2p_op_list=partial(_announcing_batches, c10d._check_p2p_op_list),
             )
         )
+        self._undo.enter_context(compiled.rerouted())
         return self
 
     def __exit__(self, *exception: object) -> None:
@@ -141,6 +143,9 @@ class Groups:
     ) -> tuple[Any, dist.Store | None]:
         """Stands in for torch's `_new_process_group_helper`. ranks: empty for the default group."""
         self._supervisor.check()
+        kinds = c10d.BackendConfig(backend).get_device_backend_map()
+        if unknown := set(kinds.values()) - set(BACKENDS):
+            raise ValueError(f'coxless.elastic cannot guard the backend {min(unknown)!r}: take "gloo" or "nccl"')
         if not dist.is_initialized():
             self._begin(rank, size)
             self._device = device_id
@@ -149,9 +154,6 @@ class Groups:
         if (known := internals.tagged(pg_tag, ranks)) is not None:
             return known
         timeout = min(self._timeout if timeout == c10d._get_default_timeout(backend) else timeout, LONGEST_TIMEOUT)
-        kinds = c10d.BackendConfig(backend).get_device_backend_map()
-        if unknown := set(kinds.values()) - set(BACKENDS):
-            raise ValueError(f'coxless.elastic cannot guard the backend {min(unknown)!r}: take "gloo" or "nccl"')
         self._meetings[name, tuple(ranks)] += 1
         where = f"{self._name}/{name}.{min(ranks, default=0)}.{self._meetings[name, tuple(ranks)]}"
         meeting = _Meeting(where, rank, size, timeout)

@@ -20,6 +20,8 @@ _NEEDED = (
     (c10d, "_get_default_timeout _unregister_all_process_groups _update_default_pg _world"),
     (dist.ProcessGroup, "all_gather_single reduce_scatter_single all_to_all_single _register_backend"),
     (torch._C, "_current_graph_task_id"),
+    (torch._C._distributed_c10d, "_register_work _resolve_process_group"),
+    (torch.library, "_scoped_library"),
     (torch._C.Future, "_set_unwrap_func"),
 )
 _DTENSOR_CACHES = (
@@ -28,6 +30,8 @@ _DTENSOR_CACHES = (
     ("torch.distributed.tensor._redistribute", "_gen_transform_infos.cache_clear"),
     ("torch.distributed.tensor._redistribute", "clear_redistribute_planner_cache"),
 )
+_place: list[int] = []
+"""The rank and the size of the entry before."""
 
 
 def check_torch() -> None:
@@ -89,6 +93,15 @@ def forget_groups() -> None:
     world.group_count = 0  # it names the groups, which a rank that comes back has to name alike
     c10d._backend = c10d._default_pg_init_method = None
     _clear_dtensor_caches()
+
+
+def forget_code_compiled_elsewhere(rank: int, size: int) -> None:
+    """`torch.compile` takes `get_rank()` and `get_world_size()` for constants, and does not check them again."""
+    if _place and _place != [rank, size] and (dynamo := sys.modules.get("torch._dynamo")) is not None:
+        if not hasattr(dynamo, "reset_code_caches"):
+            raise _untested("torch._dynamo.reset_code_caches")
+        dynamo.reset_code_caches()
+    _place[:] = rank, size
 
 
 def _clear_dtensor_caches() -> None:

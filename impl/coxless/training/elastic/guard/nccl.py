@@ -96,7 +96,7 @@ class NcclChannel:
         batch, self._batch = self._batch or [], None
         self._enqueue(batch, self._call("_end_coalescing", device))
 
-    def close(self, pending: Sequence[Transfer], *, abort: bool) -> None:
+    def close(self, pending: Sequence[Transfer], *, abort: bool) -> list[Transfer]:
         """As `Channel.close`. NCCL is always aborted: what this rank has taken as done, is done on the others."""
         with self._lock:  # first, since aborted work looks like work that has succeeded
             self.backend = self._group = None
@@ -107,6 +107,7 @@ class NcclChannel:
         self._met.close()
         for transfer in left:
             transfer.end(BrokenTransferError(_CLOSED))
+        return []
 
     def advance(self) -> None:
         """Sends the receipts that are due, and ends the transfers that are confirmed. Any thread may call this."""

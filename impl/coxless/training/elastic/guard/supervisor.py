@@ -15,10 +15,13 @@ from coxless.stores.blocking_calls import start_in_torch
 from coxless.training.elastic.guard.channel import BrokenTransferError, Channel, Transfer
 from coxless.training.elastic.unwinding import Reenter
 from coxless.training.group.epoch_group import Watch
+from coxless.training.group.pending_work import poll
 from coxless.training.group.sentinel import overdue
 
 LOOK_EVERY = 0.25
 """Seconds between two looks of the thread that stands in while the training thread does not wait in Python."""
+LAST_WRITES = 1.0
+"""Seconds for which the end of an entry waits until the operations that were cut off have noticed it."""
 
 
 class Pending(Protocol):
@@ -58,6 +61,7 @@ class Supervisor:
         self._posted: weakref.WeakSet[Pending] = weakref.WeakSet()
         self._watch, self._lookout, self._on_collective = watch, lookout, on_collective
         self._channels: list[Channel] = []
+        self._dying: list[Transfer] = []
         self._training_thread, self._process = threading.get_ident(), os.getpid()
         self._watched = 0.0
         self._lock = threading.RLock()
@@ -147,7 +151,8 @@ class Supervisor:
             if channel in self._channels:
                 self._channels.remove(channel)
             works = [work for work in {*list(self.pending), *self._posted} if work.channel is channel]
-            channel.close([transfer for work in works if (transfer := work.transfer) is not None], abort=abort)
+            transfers = [transfer for work in works if (transfer := work.transfer) is not None]
+            self._dying += channel.close(transfers, abort=abort)
         for work in works:
             work.give_up()
 
@@ -156,6 +161,12 @@ class Supervisor:
         self.ended = True
         self._close_all()
         self._wake.set()
+        with self._lock:
+            dying, self._dying = self._dying, []
+        # The next entry restores tensors that they may write to. One that takes longer is blocked, and writes no more.
+        deadline = time.monotonic() + LAST_WRITES
+        for transfer in dying:
+            poll(transfer, deadline - time.monotonic())
         # Old models refer to this object, and these to the whole entry.
         self._watch, self._lookout, self._on_collective = lambda: None, None, None
 

@@ -126,7 +126,7 @@ class GuardedWork(dist.Work):  # type: ignore[misc]  # torch's types are not fol
                 return False
             self._outcome = transfer.outcome()
         except BrokenTransferError as error:
-            self._supervisor.fail(str(error))
+            self._fail(error)
         except Exception as error:  # noqa: BLE001  (raised by `wait`)
             self._error = error.with_traceback(None)
         self.transfer = None
@@ -149,6 +149,10 @@ class GuardedWork(dist.Work):  # type: ignore[misc]  # torch's types are not fol
             if time.monotonic() > limit:
                 raise RuntimeError("Operation timed out!")
 
+    def _fail(self, error: BrokenTransferError) -> None:
+        if self.channel.backend is not None:  # else this rank has closed it, maybe after an error of the script
+            self._supervisor.fail(str(error))
+
     def _raise(self) -> NoReturn:
         if self._error is not None:
             raise self._error
@@ -166,7 +170,7 @@ class GuardedWork(dist.Work):  # type: ignore[misc]  # torch's types are not fol
         try:
             value = result()
         except BrokenTransferError as error:
-            self._supervisor.fail(str(error))
+            self._fail(error)
             future.fail(self._raise)
         except BaseException as error:  # noqa: BLE001  (raised by the future)
             self._error = error if isinstance(error, Exception) else None

@@ -1,0 +1,1 @@
+"""The guard around the process groups of an entry."""
