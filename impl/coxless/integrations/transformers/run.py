@@ -34,7 +34,6 @@ class Run:
         self._buffers: Buffers | None = None
         self._kept: SharedState | None = None
         self._shared_parts: dict[str, Any] = {}
-        self._rare: dict[str, Any] = {}
         self._voted = False
         self.pending = None if entry.resumed is None else private_of(entry.resumed, entry.rank)
         """The private tree of the savepoint to resume at, until the loop has come there."""
@@ -80,9 +79,7 @@ class Run:
         }
         start = None if batches is None else batches.starting_point() if self.loop.epoch_ends else batches.start
         rare = {"lines": self._progress.older_lines, "start": start, "prelude": self._prelude.calls}
-        if any(each is not self._rare.get(name, self) for name, each in rare.items()):
-            self._rare = rare
-        self._entry.vote(private | {"rare": self._rare})
+        self._entry.vote(private | {"rare": rare})
         self._shared_parts = {"buffers": buffers.shared, "predictions": self._prelude.predictions}
 
     def _keep(self, place: Place) -> None:

@@ -1,0 +1,280 @@
+"""Scripts for transformers' Trainer. `plain` is the unmodified script, and `ported` has the two added lines."""
+
+import functools
+import hashlib
+import logging
+import os
+import random
+import shutil
+import sys
+import time
+from datetime import timedelta
+from pathlib import Path
+
+import torch
+import transformers
+from safetensors.torch import load_file
+from torch.utils.data import IterableDataset
+from transformers import EarlyStoppingCallback, GPT2Config, GPT2LMHeadModel, TrainerCallback, TrainingArguments
+
+from coxless.errors import CollectiveError
+from coxless.integrations.transformers import Trainer, elastic
+from coxless.runtime import fault_injection
+from coxless.training.elastic.unwinding import Reenter
+from coxless_traces.testkit import reached
+
+PRELOAD = [
+    "transformers.trainer",
+    "transformers.models.gpt2.modeling_gpt2",
+    "peft",
+    "coxless.integrations.transformers",
+]
+WORDS, LENGTH = 16, 6
+TIMINGS = ("runtime", "per_second", "preparation_time")
+
+
+def rows(count, seed):
+    tokens = torch.randint(WORDS, (count, LENGTH), generator=torch.Generator().manual_seed(seed))
+    return [{"input_ids": row, "labels": row} for row in tokens]
+
+
+def tiny_gpt2(dropout=0.1, *, lora=False):
+    transformers.set_seed(0)
+    rates = dict.fromkeys(("resid_pdrop", "embd_pdrop", "attn_pdrop"), dropout)
+    sizes = {"vocab_size": WORDS, "n_positions": LENGTH, "n_embd": 8, "n_layer": 1, "n_head": 1}
+    model = GPT2LMHeadModel(GPT2Config(**sizes, **rates, bos_token_id=0, eos_token_id=0))
+    if lora:
+        import peft
+
+        config = peft.LoraConfig(task_type="CAUSAL_LM", r=2, lora_dropout=dropout, fan_in_fan_out=True)
+        model = peft.get_peft_model(model, config)
+    return model
+
+
+def noisy_collator(features):
+    """Draws from the generator that dropout draws from, as a collator for masked language models does."""
+    batch = transformers.default_data_collator(features)
+    masked = torch.rand(batch["input_ids"].shape) < 0.2
+    return batch | {"input_ids": batch["input_ids"].masked_fill(masked, random.randrange(WORDS))}
+
+
+class Stream(IterableDataset):
+    def __init__(self, count):
+        self.rows, self.epoch = rows(count, 1), 0
+
+    def set_epoch(self, epoch):
+        self.epoch = epoch
+
+    def __iter__(self):
+        return iter(random.Random(self.epoch).sample(self.rows, len(self.rows)))
+
+
+class Places(TrainerCallback):
+    """Names the places at which a test may kill."""
+
+    def on_step_begin(self, args, state, control, **_):
+        reached("stepping", state.global_step)
+
+    def on_substep_end(self, args, state, control, **_):
+        reached("training", state.global_step)
+
+    def on_prediction_step(self, args, state, control, **_):
+        reached("evaluating", state.global_step)
+
+    def on_train_end(self, args, state, control, **_):
+        reached("best_loaded")
+
+
+class Meddler(TrainerCallback):
+    """Has state of its own on each rank, reads gradients, makes a collective, and writes weights through `.data`."""
+
+    def __init__(self):
+        self.gradients, self.epochs, self.seen = [], 0, {}
+
+    def on_epoch_begin(self, args, state, control, **_):
+        self.epochs += 1
+
+    def on_optimizer_step(self, args, state, control, model, **_):
+        self.gradients.append(next(each for each in model.parameters() if each.requires_grad).grad.sum().item())
+
+    def on_step_end(self, args, state, control, model, **_):
+        for parameter in model.parameters():
+            parameter.data.mul_(0.99)
+        drawn = torch.rand(1) + args.process_index
+        self.seen[state.global_step] = drawn.item()
+        torch.distributed.all_reduce(drawn)
+
+
+class HoursApart(TrainerCallback):
+    """Checkpoints are rotated by their age only if they are more than a second apart."""
+
+    def on_save(self, args, state, control, **_):
+        if state.is_world_process_zero:
+            os.utime(f"out/checkpoint-{state.global_step}", (3600 * state.global_step,) * 2)
+
+
+class WaitsForAll(TrainerCallback):
+    """A rank that was killed is back after the second evaluation, however slow the machine is."""
+
+    def on_step_end(self, args, state, control, **_):
+        if state.global_step == 9 and args.world_size == 1:
+            time.sleep(1)
+            raise Reenter  # the crew takes in who has come
+
+
+def counting(base):
+    class Counting(base):
+        """A user's subclass, with state and with lines that only rank 0 logs."""
+
+        tokens = 0
+
+        def compute_loss(self, model, inputs, *arguments, **named):
+            self.tokens += int(inputs["input_ids"].sum())
+            return super().compute_loss(model, inputs, *arguments, **named)
+
+        def log(self, logs, *arguments):
+            super().log(logs, *arguments)
+            if self.is_world_process_zero():
+                super().log({"tokens": self.tokens})
+
+    return Counting
+
+
+def with_scaler(trainer):
+    """Accelerate makes a scaler only for a GPU. The first updates overflow with this scale, and are skipped."""
+    accelerator = trainer.accelerator
+    accelerator.scaler = torch.amp.GradScaler("cpu", init_scale=2.0**18, growth_interval=2)
+    accelerator.native_amp, accelerator.state._mixed_precision = True, "fp16"
+
+
+ARGUMENTS = {
+    "use_cpu": True,
+    "num_train_epochs": 2,
+    "per_device_train_batch_size": 2,
+    "per_device_eval_batch_size": 4,
+    "gradient_accumulation_steps": 2,
+    "learning_rate": 0.05,
+    "logging_steps": 2,
+    "save_strategy": "no",
+    "report_to": "none",
+    "disable_tqdm": True,
+}
+BEST = {"load_best_model_at_end": True, "metric_for_best_model": "loss", "save_total_limit": 1}
+BY_STEPS = {"eval_strategy": "steps", "eval_steps": 2, "save_strategy": "steps", "save_steps": 2}
+BY_EPOCHS = {"eval_strategy": "epoch", "save_strategy": "epoch", "logging_strategy": "epoch"}
+
+
+def finetune(
+    base,
+    model=None,
+    *,
+    samples=18,
+    dropout=0.1,
+    lora=False,
+    stream=False,
+    collator=None,
+    callbacks=(),
+    subclass=lambda base: base,
+    prepare=lambda trainer: None,
+    before=False,
+    merge=False,
+    resume=None,
+    **arguments,
+):
+    """18 samples are 5 batches for each of 2 ranks, so the last of an epoch's 3 updates is incomplete."""
+    model = model or tiny_gpt2(dropout, lora=lora)
+    args = TrainingArguments("out", **ARGUMENTS | arguments)
+    data, held_out = Stream(samples) if stream else rows(samples, 1), rows(6, 2)
+    callbacks = [Places(), *(make() for make in callbacks)]
+    trainer = subclass(base)(model, args, collator, data, held_out, callbacks=callbacks)
+    prepare(trainer)
+    result = {}
+    if before:
+        result["before"] = timeless(trainer.evaluate()), float(trainer.predict(held_out).predictions.sum())
+        trainer.save_model("out/first")
+        # The evaluation has marked the model as prepared, and accelerate 1.16 would now train it without DDP.
+        if base is transformers.Trainer:
+            vars(model).pop("_is_accelerate_prepared", None)
+    output = trainer.train(resume)
+    trainer.save_model("out/final")
+    result |= {
+        "output": [output.global_step, output.training_loss, timeless(output.metrics)],
+        "weights": {name: each.detach().clone() for name, each in model.named_parameters()},
+        "after": timeless(trainer.evaluate()),
+        "log": [timeless(line) for line in trainer.state.log_history],
+        "best": [trainer.state.best_model_checkpoint, trainer.state.best_metric],
+        "callbacks": [vars(each) for each in callbacks],
+    }
+    if merge:  # this writes the weights in place
+        result["merged"] = model.merge_and_unload().transformer.h[0].attn.c_attn.weight.detach().clone()
+        reached("merged")
+    return result
+
+
+def timeless(metrics):
+    return {
+        name: repr(value) if value != value else value for name, value in metrics.items() if not name.endswith(TIMINGS)
+    }
+
+
+def plain(**options):
+    return finetune(transformers.Trainer, **options)
+
+
+def fail_once_after(savepoints):
+    """Sends the job back to these savepoints, counted from 1: the next vote fails, on each rank in turn."""
+    left = {each for each in savepoints if each % 2 == int(os.environ["RANK"])}
+
+    def observe(event, _, details):
+        if event == "collective" and details["name"] == "vote" and details["position"] in left:
+            left.remove(details["position"])
+            print(f"back to savepoint {details['position']}.")
+            raise CollectiveError("the test fails this vote")
+
+    fault_injection.watching.append(observe)
+
+
+def ported(*, outside=False, wait=None, back_to=(), **options):
+    logging.getLogger("coxless.integrations").addHandler(logging.StreamHandler(sys.stdout))
+    fail_once_after(back_to)
+    model = tiny_gpt2(lora=options.get("lora", False)) if outside else None
+    wait = None if wait is None else timedelta(seconds=wait)
+    return elastic(max_attempts=30, wait=wait)(finetune)(Trainer, model, **options)
+
+
+def ported_with_places_in_saving(**options):
+    """With places in the middle of writing a checkpoint, and of deleting one."""
+    save, remove = torch.save, shutil.rmtree
+
+    def saving(value, path, **named):
+        if str(path).endswith("optimizer.pt"):
+            Path(path).write_bytes(b"half of it")
+            reached("saving", step_of(Path(path).parent))
+        save(value, path, **named)
+
+    def removing(path, **named):
+        if Path(path).name.startswith("checkpoint-"):
+            Path(path, "model.safetensors").unlink(missing_ok=True)
+            reached("rotating", step_of(path))
+        remove(path, **named)
+
+    torch.save, shutil.rmtree = saving, removing
+    return ported(**options)
+
+
+def step_of(folder):
+    return int(os.fspath(folder).rpartition("-")[2])
+
+
+def files(folder):
+    """All that was saved: weights by a digest, and the rest by name."""
+
+    def digest(path):
+        tensors = load_file(path)
+        return hashlib.sha256(b"".join(tensors[name].numpy().tobytes() for name in sorted(tensors))).hexdigest()
+
+    found = sorted(each for each in (folder / "out").rglob("*") if each.is_file())
+    return {str(each.relative_to(folder)): digest(each) if each.suffix == ".safetensors" else "" for each in found}
+
+
+patient = functools.partial(EarlyStoppingCallback, early_stopping_patience=2, early_stopping_threshold=10.0)
