@@ -14,7 +14,7 @@ from typing import Any
 from coxless.errors import StateMismatchError
 from coxless.training.elastic.tracked.callers import site_of
 from coxless.training.elastic.tracked.feeds import Feed, Opened
-from coxless.training.elastic.tracked.position import Address, Body, Replay, replay_of
+from coxless.training.elastic.tracked.position import Address, Body, Replay, replay_of, with_parts, without_parts
 from coxless.training.elastic.tracked.savepoints import Savepoints, Tree, moment_of, opening_of
 from coxless.training.elastic.variables import Carried
 
@@ -40,8 +40,8 @@ class Loop:
     place: int = 0
     """Of a range: the number that this iteration has."""
     body: Body = field(default_factory=Body)
-    entered: Any = None
-    """Its variables when the last loop within it began."""
+    entered: Tree = field(default_factory=dict)
+    """Its variables when the last loop within it began, as entries of the rare state."""
     has_trained_within: bool = False
     ended: list[Carried] = field(default_factory=list)
     """Of the loops within this iteration."""
@@ -101,9 +101,13 @@ class Loops:
             if loop.replay is Replay.UNKNOWN and not loop.is_pass:
                 raise self.lost(f"the loop at {where} was not there before")
             if loop.replay is Replay.RESUME and outer.carried is not None:
-                outer.carried.load_state_dict(resumed["rare"][f"entered {depth}"])
+                entered = with_parts(resumed["rare"][f"entered {depth}"], resumed["rare"])
+                outer.carried.load_state_dict(entered, only_carried=self.savepoints.resized)
+            if loop.replay is Replay.SKIP:
+                variables = with_parts(variables, resumed["rare"])
         if outer.carried is not None:
-            outer.entered = outer.carried.state_dict()
+            entered = outer.carried.state_dict()
+            outer.entered = entered["rare"] | {f"entered {depth}": without_parts(entered)}
         warn = (lambda *words: loop.held_back.append(words)) if loop.is_pass else self.warn
         loop.carried = Carried(frame, left_alone=self.left_alone, warn=warn)
         if loop.replay is Replay.SKIP:
@@ -141,11 +145,12 @@ class Loops:
         loop.steps_at_start, loop.iterations = -1, 1
         if depth < len(resumed["loops"]):
             opening = resumed["rare"][f"body {depth}"]["opening"]
+            opening |= {"variables": with_parts(opening["variables"], resumed["rare"])}
             loop.carried.load_state_dict(opening["variables"])
             self.savepoints.load_moment(moment_of(opening))
             loop.body, loop.steps_before, loop.has_trained_within = Body(opening), -1, True
             return
-        loop.carried.load_state_dict(resumed["variables"] | {"rare": resumed["rare"]})
+        loop.carried.load_state_dict(with_parts(resumed["variables"], resumed["rare"]))
         self.savepoints.resume(opened, boundary=resumed["boundary"])
         loop.steps_before = self.steps_at_savepoint = self._steps
         self.at_resume_point()
@@ -193,10 +198,10 @@ class Loops:
         self.steps_at_savepoint = self._steps
         rare = dict(variables["rare"])
         for depth, outer in enumerate([self._function, *self.stack[:-1]]):
-            rare |= {f"body {depth}": outer.body.state_dict(), f"entered {depth}": outer.entered}
+            rare |= {f"body {depth}": outer.body.state_dict()} | outer.body.parts() | outer.entered
         return {
             "loops": [{"address": loop.address, "place": loop.place, "where": loop.where} for loop in self.stack],
-            "variables": variables | {"rare": None},
+            "variables": without_parts(variables),
             "boundary": boundary,
             "rare": rare,
         }

@@ -56,12 +56,27 @@ class Body:
     def state_dict(self) -> dict[str, Any]:
         """A tree that later changes leave alone. It is the same object until there is one."""
         self._tree = self._tree or {
-            "opening": self.opening,
+            "opening": self.opening and self.opening | {"variables": without_parts(self.opening["variables"])},
             "begun": dict(self.begun),
-            "completed": list(self.completed),
+            "completed": [(address, without_parts(variables)) for address, variables in self.completed],
             "generators": self.generators,
         }
         return self._tree
+
+    def parts(self) -> dict[str, Any]:
+        """What `state_dict` leaves out."""
+        trees = [variables for _, variables in self.completed] + ([self.opening["variables"]] if self.opening else [])
+        return {key: part for variables in trees for key, part in variables["rare"].items()}
+
+
+def without_parts(variables: dict[str, Any]) -> dict[str, Any]:
+    """A loop's variables with only the keys of their large parts. Those travel by themselves, and each only once."""
+    return variables | {"rare": list(variables["rare"])}
+
+
+def with_parts(variables: dict[str, Any], parts: Mapping[str, Any]) -> dict[str, Any]:
+    """Undo `without_parts`."""
+    return variables | {"rare": {key: parts[key] for key in variables["rare"]}}
 
 
 def replay_of(address: Address, body: Mapping[str, Any], active: Address) -> tuple[Replay, Any]:

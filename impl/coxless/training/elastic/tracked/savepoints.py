@@ -85,6 +85,8 @@ class Savepoints:
         self._before_any: Tree | None = None
         self._anchor = next(iter([*things.modules.values(), *things.optimizers.values()]), None)
         self._foreign = False
+        self.resized = entry.resumed is not None and entry.resumed.size != entry.size
+        """Whether the savepoint to resume had another number of ranks."""
         self.resumed: Tree | None = None
         """The private state to resume, until the script has come to that point."""
         for name, state in self._settings.state_dict()["schedulers"].items():

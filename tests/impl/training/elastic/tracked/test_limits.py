@@ -1,0 +1,236 @@
+"""What `track` refuses, what it warns about, what it copies, and what it leaves behind."""
+
+import copy
+import gc
+import itertools
+import queue
+import weakref
+
+import pytest
+import torch
+from torch import nn
+from torch.optim import lr_scheduler
+from torch.utils.data import DataLoader
+
+import coxless
+from coxless.errors import StateLostError, StateMismatchError
+from coxless.training.elastic.tracked import hooks
+from coxless.training.elastic.tracked.parts import undo, weights
+
+from .kit import calm, disturbed, fail_once, loss_of, outcome, parts, samples, untracked, update
+
+pytestmark = pytest.mark.usefixtures("warned")
+
+
+def alone(function):
+    return coxless.elastic(function)()
+
+
+class ZeroRedundancyOptimizer(torch.optim.SGD):
+    """The real one needs a process group."""
+
+
+class Unsendable:
+    def state_dict(self):
+        return {"seen": {1}}
+
+    def load_state_dict(self, state):
+        raise AssertionError
+
+
+@pytest.mark.parametrize(
+    ("things", "named", "error", "words"),
+    [
+        ([0.0], {}, TypeError, "A plain value needs a name"),
+        ([iter([])], {}, TypeError, "the DataLoader that the iterator comes from"),
+        ([ZeroRedundancyOptimizer(nn.Linear(1, 1).parameters())], {}, TypeError, "only one rank holds"),
+        ([], {"meter": Unsendable()}, TypeError, "the state of 'meter': a set cannot be sent"),
+        ([], {"seen": {1}}, TypeError, "the value 'seen' cannot be kept"),
+        ([], {"count": 0}, ValueError, "'count' cannot be the name"),
+    ],
+)
+def test_what_cannot_be_restored_is_refused_at_once(things, named, error, words):
+    with pytest.raises(error, match=words):
+        alone(lambda: coxless.track(*things, **named))
+
+
+def test_track_works_once_and_only_in_an_elastic_function():
+    with pytest.raises(RuntimeError, match="only inside of a function"):
+        coxless.track()
+    with pytest.raises(RuntimeError, match="name all state in one call"):
+        alone(lambda: (coxless.track(), coxless.track()))
+    state = alone(lambda: coxless.track(best=3))
+    assert state.best == 3
+    with pytest.raises(AttributeError, match="no value 'worst' is tracked"):
+        _ = state.worst
+    with pytest.raises(RuntimeError, match="outside of the call"):
+        next(iter(state.range(3)))
+
+
+def in_a_comprehension(state, _):
+    return [step * 2 for step in state.range(3)]
+
+
+def second_in_a_zip(state, loader):
+    for _ in zip(loader, state.range(3), strict=True):
+        pass
+
+
+def cycled(state, loader):
+    batches = itertools.cycle(loader)
+    for _ in state.range(3):
+        next(batches)
+
+
+@pytest.mark.parametrize(
+    ("loop", "words"),
+    [(in_a_comprehension, "write a for statement"), (second_in_a_zip, "first member of a zip"), (cycled, "yield from")],
+)
+def test_a_loop_that_could_not_resume_is_refused_without_a_fault(loop, words):
+    loader = DataLoader(samples(), 8)
+    with pytest.raises((RuntimeError, TypeError), match=words):
+        alone(lambda: loop(coxless.track(loader), loader))
+
+
+def test_each_thing_that_the_script_has_forgotten_is_told_once(warned, monkeypatch):
+    monkeypatch.setattr(hooks, "LONG", 3)
+
+    def script():
+        model, optimizer, loader = parts()
+        other, scheduler = torch.optim.Adam(model.parameters()), lr_scheduler.ReduceLROnPlateau(optimizer)
+        batches = iter(loader)
+        state = coxless.track(model, optimizer)
+        for _ in state.range(3):
+            scheduler.step(update(model, optimizer, next(batches)))
+            other.step()
+        for _ in state.range(2):
+            for batch in loader:
+                update(model, optimizer, batch)
+        update(model, optimizer, batch)
+
+    alone(script)
+    for words in ("scheduler (Reduce", "optimizer (Adam)", "DataLoader that is not", "3 updates without", "outside of"):
+        assert sum(words in each for each in warned()) == 1, words
+
+
+def test_an_evaluation_that_runs_again_on_later_weights_is_told(warned):
+    def script(track, fault):
+        model, optimizer, loader = parts()
+        state = track(model, optimizer, loader)
+        for _ in state.range(1):
+            loss_of(model, samples()[:])
+            for number, batch in enumerate(loader):
+                update(model, optimizer, batch)
+                fault(number)
+        return outcome(model)
+
+    assert disturbed(script) == script(untracked, calm)
+    assert ["uses or saves its model before the loop" in each for each in warned()] == [True]
+
+
+def resumable(width=1, optimizer=True, loops=1, steps=2):
+    model = nn.Linear(1, width)
+    state = coxless.track(model, torch.optim.SGD(model.parameters()) if optimizer else None)
+    for _ in range(loops):
+        for _ in state.range(steps):
+            fail_once()
+
+
+@pytest.mark.parametrize(
+    ("change", "words"),
+    [
+        ({"width": 2}, r"the parameter 'weight' is float32 \[1, 1\] there and float32 \[2, 1\] here"),
+        ({"optimizer": False}, "it has the optimizer 'optimizer', and the script tracks no optimizer"),
+        ({"loops": 0}, "it has returned without coming to that loop"),
+    ],
+)
+def test_a_state_that_does_not_fit_the_next_call_ends_the_job(change, words):
+    calls = itertools.chain([{}], itertools.repeat(change))
+    with pytest.raises(StateMismatchError, match=words):
+        disturbed(lambda *_: resumable(**next(calls)), max_attempts=2)
+
+
+@pytest.mark.parametrize("through_data", [False, True])
+def test_a_first_write_outside_of_a_step_is_never_resumed_and_a_later_one_is_undone(through_data, monkeypatch):
+    monkeypatch.setattr(weights, "SMALL", 0)
+
+    def script(track, fault, failing):
+        model, optimizer, _ = parts()
+        state = track(model, optimizer)
+        for step in state.range(12):
+            with torch.no_grad():
+                if step >= 8:
+                    (model[0].weight.data if through_data else model[0].weight).mul_(0.5)
+            if step == failing:
+                fault()
+            update(model, optimizer, samples()[:])
+        return outcome(model)
+
+    assert disturbed(script, 9) == script(untracked, calm, 9)
+    with pytest.raises(StateLostError):
+        disturbed(script, 8)
+
+
+def test_a_large_model_has_no_copy_during_the_forward_pass_and_its_frozen_part_never(monkeypatch):
+    monkeypatch.setattr(weights, "SMALL", 0)
+    copies, real = queue.Queue(), undo.Undo.copy
+
+    def noting(self, *arguments, **named):
+        real(self, *arguments, **named)
+        copies.queue.extend((weakref.ref(each), each.shape) for each in self._copies.values())
+
+    monkeypatch.setattr(undo.Undo, "copy", noting)
+
+    def script():
+        model, optimizer, _ = parts()
+        model[0].requires_grad_(False)
+        state, counts = coxless.track(model, optimizer), []
+        for _ in state.range(4):
+            counts.append(sum(each() is not None for each, _ in list(copies.queue)))
+            update(model, optimizer, samples()[:])
+        return counts
+
+    assert alone(script)[1:] == [0, 0, 0]
+    assert {shape for _, shape in copies.queue} == {(8,), (1, 8), (1,), ()}
+
+
+def test_objects_from_outside_of_the_function_resume_also_before_the_first_savepoint():
+    def script(track, fault, model, optimizer, loader):
+        torch.manual_seed(1)
+        track(model, optimizer, loader)
+        for number, batch in enumerate(loader):
+            loss_of(model, batch).backward()
+            fault(number, "with gradients")
+            optimizer.step()
+            optimizer.zero_grad()
+            fault(number)
+        return outcome(model)
+
+    assert disturbed(script, *parts()) == script(untracked, calm, *parts())
+
+
+def test_no_entry_leaves_its_model_or_a_hook_behind():
+    loader, seen = DataLoader(samples(), 8), weakref.WeakSet()
+    before = DataLoader.__iter__, nn.Module.load_state_dict, nn.Module.state_dict, lr_scheduler.LRScheduler.step
+
+    def script(track, fault):
+        assert not seen
+        model, optimizer, _ = parts()
+        seen.update([model, optimizer, *model.modules()])
+        state = track(model, optimizer, loader)
+        assert not copy.deepcopy(model)._load_state_dict_pre_hooks
+        for _ in state.range(1):
+            for number, batch in enumerate(loader):
+                update(model, optimizer, batch)
+                fault(number)
+
+    disturbed(script, max_attempts=3)
+    gc.collect()
+    assert not seen
+    assert before == (
+        DataLoader.__iter__,
+        nn.Module.load_state_dict,
+        nn.Module.state_dict,
+        lr_scheduler.LRScheduler.step,
+    )
+    assert enumerate.__module__ == "builtins"
