@@ -74,6 +74,8 @@ class Entry:
         """Where to resume, until `restored` is called. None: at the start."""
         self.before_return: list[Callable[[], object]] = []
         """Called when the function has returned. What they raise is an error of the script."""
+        self.at_exit: list[Callable[[bool], object]] = []
+        """Called when the entry is over, the last first, with whether its return was committed."""
         self._owner: str | None = None
 
     @property

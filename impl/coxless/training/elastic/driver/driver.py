@@ -10,7 +10,7 @@ import logging
 import time
 import traceback
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from datetime import timedelta
 from typing import Any, NamedTuple
 
@@ -108,6 +108,8 @@ class ElasticDriver(Driver):
         self._message: Message | CollectiveError = CollectiveError("no attempt was made")
         self._received: list[Message] = []
         self._digest = self._began_at = self._size = 0
+        self._has_returned = False
+        """On all ranks, in the present entry."""
         self._fatal: BaseException | None = None
         """What has ended the machine's call while the function ran. It is raised outside of the script's handlers."""
         self._error: Exception | None = None
@@ -144,7 +146,7 @@ class ElasticDriver(Driver):
 
     def _enter(self, function: Callable[[], Any]) -> _Returned | None:
         """Call the function once. Returns None if it has to be entered again."""
-        self._error = None
+        self._error, self._has_returned = None, False
         with self._entry() as live:
             try:
                 outcome = _Returned(function())
@@ -158,6 +160,9 @@ class ElasticDriver(Driver):
                     failure = live.groups.failure
                     self._message = CollectiveError(failure) if failure else ScriptError(self._note_error(error))
             else:
+                self._has_returned = True
+                with suppress(TornSavepointError):  # it would serve only a rank that dies after the call
+                    self.state.detach()
                 return outcome
             if self._fatal is not None:
                 raise self._fatal
@@ -190,6 +195,9 @@ class ElasticDriver(Driver):
                     yield self._live
             finally:
                 self._live = None
+                while entry.at_exit:
+                    entry.at_exit.pop()(self._has_returned)
+                entry.before_return.clear()
 
     def lookout(self) -> Lookout:
         """Asks for trouble on behalf of the thread that aborts NCCL."""
@@ -224,10 +232,6 @@ class ElasticDriver(Driver):
         state, ranks = self.state, [row.rank for row in self.participants.rows]
         sent = [message.parts[private.USUAL] for message in self._received]
         state.position += 1
-        try:
-            state.detach()
-        except TornSavepointError:
-            state.forget()
         self._run(machine.Applied(state.position))
         if state.savepoint is not None and may_save(self.machine):
             self.storage.save(self.checkpoint)
