@@ -11,6 +11,7 @@ from coxless.errors import StateMismatchError
 from coxless.training.data.fingerprint import dataset_fingerprint
 from coxless.training.elastic.loading.anatomy import Anatomy, datasets_within
 from coxless.training.elastic.loading.counting import resumed_batch
+from coxless.training.elastic.loading.in_place import ShuffledInPlace
 from coxless.training.elastic.loading.passes import Lasting, Pass, Progress
 from coxless.training.elastic.loading.resplit import Resplit, layout_of, named
 from coxless.training.elastic.loading.sources import Generators, State, differing, is_counter, numbers_of, set_numbers
@@ -44,6 +45,7 @@ class Cursor:
         self._counters = named(parts.samplers) | datasets_within(parts.dataset if parts.stream else None)
         if parts.base is not None and parts.base is not loader:
             self._counters["loader"] = loader
+        self._shuffled = ShuffledInPlace(self._counters)
         self._first_numbers = numbers_of(self._counters)
         self._moved = {path for path in self._first_numbers if path.endswith(("epoch", ".iteration"))}
         self._layout = self._own_layout = layout_of(parts.samplers, size) | {"full": size == full_size}
@@ -101,6 +103,7 @@ class Cursor:
             "layout": self._layout,
             "generators": self._own.get(),
             "numbers": self._numbers(),
+            "shuffled": self._shuffled.names(),
             "seed": lasting.seed,
             "workers": list(lasting.stamps.latest) if between else None,
             "pass": progress and progress.state_dict() | self._at_start,
@@ -135,6 +138,13 @@ class Cursor:
             self._warn(
                 "The persistent workers of an IterableDataset are made anew. They get back their generators and the "
                 "dataset's integers as of their last batch. Whatever else the dataset keeps between passes is lost."
+            )
+        self._shuffled.known.update(state["shuffled"])
+        if state["shuffled"]:
+            self._warn(
+                "%s is changed in place and cannot be restored, so the samples may come in another order than without "
+                "the fault. Shuffle a copy.",
+                ", ".join(state["shuffled"]),
             )
         self._keep_layout(state["layout"])
         self._set(state, state)
@@ -213,22 +223,23 @@ class Cursor:
         if layout["size"] == self._size:
             self._layout = self._own_layout
             return
+        # The numbers are part of the message, so that each new size is logged.
+        ranks = f"With {self._size} of {layout['size']} ranks"
+        if self._size > layout["size"]:
+            ranks = f"With {self._size} ranks in place of {layout['size']}"
         resplit = Resplit(parts.samplers, layout, self._own_layout, self._rank, self._warn)
         if parts.transparent and not parts.stream and (samples := resplit.global_batch()):
             parts.put(**{parts.slot: resplit})
             self._resplit = resplit
             self._warn(
-                "With %d ranks in place of %d, the loader keeps its global batch of %d samples: up to %d on each rank. "
-                "Accumulate as many batches as before.",
-                *(self._size, layout["size"], samples, -(-samples // self._size)),
+                f"{ranks}, the loader keeps its global batch of {samples} samples: up to {-(-samples // self._size)} "
+                "on each rank. Accumulate as many batches as before."
             )
         else:
             self._warn(
-                "With %d ranks in place of %d, the loader cannot keep its global batch: that takes a DataLoader whose "
-                "sampler divides the data by its attributes rank and num_replicas. An update now has the batches that "
-                "the script makes for %d ranks. In a pass in which the ranks change, some samples may come twice and "
-                "others not at all.",
-                *(self._size, layout["size"], self._size),
+                f"{ranks}, the loader cannot keep its global batch: that takes a DataLoader whose sampler divides the "
+                "data by its attributes rank and num_replicas. An update now has the batches that the script makes for "
+                "these ranks. In a pass in which the ranks change, some samples may come twice and others not at all."
             )
 
     def _find_generators(self) -> None:

@@ -4,6 +4,8 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, DistributedSampler
 
+from coxless_traces.testkit import kill_at
+from tests.impl.training.elastic.loading import rank_with_fewer
 from tests.impl.training.elastic.loading import scripts as s
 
 SAMPLES = 58
@@ -181,3 +183,13 @@ def test_a_loader_of_accelerate_keeps_its_global_batch():
         return module.prepare_data_loader(loader, num_processes=size, process_index=rank, **options)
 
     assert joined(changing(make, {0: 3, 2: 2, 8: 3}, [])[0]) == undisturbed(make)
+
+
+@pytest.mark.processes
+@pytest.mark.long
+def test_a_job_that_loses_ranks_for_good_ends_with_the_weights_of_all_ranks(crew, torchrun):
+    _, usual = torchrun(3, rank_with_fewer.train).results[0]
+    kills = kill_at("place.batch@2", rank=0), kill_at("place.batch@13", rank=1)
+    size, weights = crew(3, rank_with_fewer.train_with_coxless, *kills, restart=False).results[2]
+    assert size == 1
+    torch.testing.assert_close(weights, usual, rtol=0, atol=1e-12)

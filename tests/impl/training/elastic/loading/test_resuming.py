@@ -3,6 +3,7 @@
 import multiprocessing
 from functools import partial
 
+import numpy as np
 import pytest
 import torch
 from torch.utils.data import DataLoader, DistributedSampler, RandomSampler, WeightedRandomSampler, random_split
@@ -197,6 +198,22 @@ def test_a_sampler_that_cannot_be_repeated_is_reported():
     warnings, state = [], after(2, DataLoader(s.Plain(), 2, sampler=Unseeded()))
     assert len(list(s.cursor_of(DataLoader(s.Plain(), 2, sampler=Unseeded()), warnings=warnings).begin(state))) == 3
     assert len(warnings) == 1 and "some samples may come twice" in warnings[0]
+
+
+@pytest.mark.parametrize("kind", [list, np.array])
+def test_an_order_that_a_sampler_shuffles_in_place_is_named(kind):
+    class InPlace:
+        def __init__(self):
+            self.order, self.weights = kind(range(10)), torch.ones(10)
+
+        def __iter__(self):
+            np.random.shuffle(self.order)
+            return iter(self.order)
+
+    s.seed(0)
+    warnings, state = [], after(1, DataLoader(s.Plain(), 2, sampler=InPlace()))
+    s.cursor_of(DataLoader(s.Plain(), 2, sampler=InPlace()), warnings=warnings).load_state_dict(state)
+    assert len(warnings) == 1 and warnings[0].startswith("InPlace.order is changed in place")
 
 
 def test_another_split_than_before_the_fault_is_an_error():
