@@ -236,8 +236,8 @@ def _entries(path: str, value: Any, kind: Kind) -> _Found:
             yield f"{path}[{key!r}]" if _has_stable_repr(key) else f"{path}[#{number}]", item
         elif kind is not Kind.OPAQUE or callable(item) or not key.startswith("__" if isinstance(value, type) else "_"):
             yield f"{path}.{key}", item
-    if kind in (Kind.COLLECTION, Kind.MAPPING) and (attributes := getattr(value, "__dict__", None)):
-        yield f"{path}.__dict__", attributes
+    if kind in (Kind.COLLECTION, Kind.MAPPING) and type(value).__dictoffset__:
+        yield f"{path}.__dict__", vars(value)
 
 
 def _has_stable_repr(key: object) -> bool:

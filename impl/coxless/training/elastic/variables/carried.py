@@ -16,9 +16,9 @@ from coxless.training.elastic.variables.baseline import Baseline
 from coxless.training.elastic.variables.changes import apply, change_of
 from coxless.training.elastic.variables.decoding import Decoder
 from coxless.training.elastic.variables.encoding import Encoder
-from coxless.training.elastic.variables.iterators import describe, has_position, resumes
 from coxless.training.elastic.variables.kinds import ATOMS, Global, Kind, NotCarriedError, is_framework, kind_of
 from coxless.training.elastic.variables.liveness import Place, place_of
+from coxless.training.elastic.variables.uncarried import Untracked, describe, has_position, resumes
 from coxless.training.elastic.variables.watched import LARGE_BYTES, MISSING, Watched
 
 logger = logging.getLogger(__name__)
@@ -78,7 +78,6 @@ class Carried:
         self._undo: list[Watched] = []
         self._last: dict[str, Any] = {"variables": {}, "changes": {}, "rare": {}}
         baseline = Baseline(home, left_alone)
-        self._open: tuple[Baseline, Encoder] | None = baseline, Encoder(baseline)
         between = []
         for each in frames.stack():
             if each is frame:
@@ -89,6 +88,9 @@ class Carried:
             self._begin(each, f"{each.f_code.co_name}#{depth}:" if depth else "", baseline)
             for depth, each in enumerate([frame, *reversed(between)])
         ]
+        self._open: tuple[Baseline, Encoder, Untracked] | None
+        self._open = baseline, Encoder(baseline), Untracked(baseline.objects, left_alone)
+        self._savepoints = 0
         self._tell()
 
     def state_dict(self) -> dict[str, Any]:
@@ -100,7 +102,7 @@ class Carried:
         """
         if self._open is None:
             return self._last
-        baseline, encoder = self._open
+        baseline, encoder, untracked = self._open
         variables = {}
         for scope, frame in self._running():
             scope.last = self._variables(scope, frame, encoder)
@@ -115,6 +117,10 @@ class Carried:
                 self._refuse(watched.path, error)
             self._count(watched.path, encoder.copied - copied)
         self._last = {"variables": variables, "changes": changes, "rare": encoder.finish()}
+        self._savepoints += 1
+        if self._savepoints.bit_count() == 1:  # Ever more seldom, since it may wait for a GPU.
+            for path in untracked.changed():
+                self._refused.setdefault(path, "it changes, and is not tracked")
         self._tell()
         return self._last
 
@@ -129,7 +135,7 @@ class Carried:
         running = list(self._running())
         if self._open is None or not running:
             raise RuntimeError(f"the loop at {self._where} is not running, so its variables cannot be restored")
-        baseline, _ = self._open
+        baseline = self._open[0]
         decoder = Decoder(baseline, tree["rare"], reuse=self._loaded or running[-1][1].f_lasti != running[-1][0].offset)
         self._loaded = True
         for path, change in tree["changes"].items():

@@ -96,9 +96,11 @@ class Decoder:
             case ["object", _, cls, extra, runs, attributes]:
                 cls = self.value(cls)
                 value = present if self._take(present, cls) else _empty(cls, self.value(extra))
-                fill(value, self.items(runs, value))
-                if attributes is not None:
+                if attributes == "itself":  # A dictionary whose keys are its attributes.
+                    object.__setattr__(value, "__dict__", value)
+                elif attributes is not None:
                     vars(value).update(self.value(attributes))
+                fill(value, self.items(runs, value))
                 return value
             case ["module", _, path, name, modes, state]:
                 original = self._at(path).get_submodule(name)
@@ -108,7 +110,9 @@ class Decoder:
                     each.training = training
                 return module
         value = self.numeric(tree)
-        alike = all(getattr(present, name, None) == getattr(value, name, None) for name in ("shape", "dtype"))
+        alike = type(present) is type(value) and all(
+            getattr(present, name, None) == getattr(value, name, None) for name in ("shape", "dtype")
+        )
         if alike and not getattr(present, "requires_grad", False) and self._take(present, type(value)):
             overwrite(present, value)
             return present

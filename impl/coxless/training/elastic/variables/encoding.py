@@ -98,7 +98,7 @@ class Encoder:
                 if isinstance(value, defaultdict):
                     extra = self.value(value.default_factory, depth + 1)
                 attributes = None if kind is Kind.OBJECT else getattr(value, "__dict__", None)
-                more = self.value(attributes, depth + 1) if attributes and attributes is not value else None
+                more = "itself" if attributes is value else self.value(attributes, depth + 1) if attributes else None
                 return ["object", id(value), self._class(cls), extra, self.items(value, depth), more]
         if isinstance(value, type):
             return self._class(value)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, ValuesView
 from itertools import chain
 from operator import attrgetter, is_
 from typing import Any
@@ -38,7 +38,8 @@ def same(first: list[Any], second: list[Any]) -> bool:
 
 def is_readable(tensor: Tensor) -> bool:
     """Whether it is cheap to compare a tensor by value."""
-    return bool(tensor.is_cpu and not tensor.is_sparse and tensor.is_contiguous() and tensor.nbytes <= SMALL_BYTES)
+    small = tensor.is_cpu and tensor.nbytes <= SMALL_BYTES and tensor.is_contiguous()
+    return bool(small and tensor.data_ptr())  # FSDP frees the memory of tensors that stay.
 
 
 def hides_changes(value: Any) -> bool:
@@ -75,7 +76,7 @@ class Snapshot:
                 self._numeric.append(each)
             elif is_collection(each):
                 self._views.append(each)
-            elif kind is Kind.CELL or slots_of(type(each)):
+            elif kind is Kind.CELL or slots_of(type(each)) or not isinstance(fields(each).values(), ValuesView):
                 self._viewless.append(each)
             else:
                 self._views += [fields(each).keys(), fields(each).values()]

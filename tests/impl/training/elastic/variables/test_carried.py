@@ -9,6 +9,7 @@ import io
 import itertools
 import pathlib
 import random
+import re
 import sys
 import threading
 import types
@@ -124,6 +125,26 @@ def containers(entry):
         made += [Phase.HOT, pathlib.Path(f"{step}.pt"), b"\xff", 1j, range(step), torch.Size([step]), torch.int8]
         made += [frozenset([step]), torch.ones(2).max(0), float("nan"), -0.0, 10**30]
     return repr((window, counts, sorted(seen), groups, recent, made))
+
+
+class Attributes(dict):
+    def __init__(self, **entries):
+        super().__init__(entries)
+        self.__dict__ = self
+
+
+class Tagged(list):
+    tag = None
+
+
+def subclasses_of_containers(entry):
+    first, tagged = Attributes(steps=0), Tagged()
+    for step in entry.range(3):
+        first.steps += 1
+        tagged.tag = (tagged.tag, step)
+        last, other = Attributes(step=step), Tagged([step])
+        other.tag = step
+    return first, tagged.tag, last.step, other, other.tag
 
 
 def aliases(entry):
@@ -306,7 +327,7 @@ def copies_of_the_best_model(entry):
         *(aliases, a_default_that_is_replaced_stays_as_it_is, closure_with_nonlocal, method, method_of_a_module),
         *(class_within_the_function, generators_between, generator_that_is_one_batch_ahead, next_in_a_while_loop),
         *(next_in_the_condition, deleted_after_the_loop, sum_with_a_graph, evaluation_in_inference_mode),
-        *(write_that_leaves_the_version, copies_of_the_best_model),
+        *(write_that_leaves_the_version, copies_of_the_best_model, subclasses_of_containers),
     ],
 )
 def test_a_loop_that_is_resumed_gives_what_it_gives_undisturbed(function):
@@ -457,6 +478,21 @@ def test_what_cannot_be_carried_is_named_once_with_the_way_out(tmp_path):
     assert "cannot carry `log` (an open file), `numbers` (an iterator)." in first
     assert "cannot carry `lock` (a lock)." in second
     assert "coxless.track()" in first and "test_carried.py:" in first
+
+
+def test_a_module_that_changes_and_is_not_tracked_is_named():
+    def main(entry):
+        model = nn.Linear(2, 2)
+        average, teacher, wrapped = copy.deepcopy(model), copy.deepcopy(model), nn.Sequential(model)
+        scaler, disabled = torch.amp.GradScaler("cpu"), torch.amp.GradScaler("cpu", enabled=False)
+        entry.track(model)
+        for step in entry.range(3):
+            nn.init.constant_(model.weight, step)
+            average.weight.data.lerp_(model.weight.data, 0.5)
+        return teacher, wrapped, scaler, disabled
+
+    main(entry := Entry())
+    assert re.findall(r"`(\w+)` \(it changes, and is not tracked", " ".join(entry.warnings)) == ["scaler", "average"]
 
 
 def test_a_generator_that_reads_ahead_before_its_loop_is_named():

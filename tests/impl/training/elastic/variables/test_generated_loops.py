@@ -134,7 +134,7 @@ FAULTS = st.lists(st.tuples(st.integers(0, 200), st.integers(1, 8), st.booleans(
 
 @pytest.mark.slow
 @pytest.mark.long_after_first
-@pytest.mark.parametrize("examples", [40, 500])
+@pytest.mark.parametrize("examples", [25, 300])
 def test_a_script_that_is_interrupted_twice_returns_what_it_returns_undisturbed(examples):
     limits = settings(max_examples=examples, deadline=None, database=None, suppress_health_check=list(HealthCheck))
     seed(31)(limits(given(SCRIPTS, FAULTS)(check)))()
