@@ -115,6 +115,12 @@ class Savepoints:
                 stack.enter_context(replaced(plugin, "pre_backward", note_backward))
             yield
 
+    def close(self) -> None:
+        """End all loader workers. Left to the garbage collector, each would take five seconds."""
+        self.data.close()
+        if (loaders := self._trainer.fit_loop.epoch_loop.val_loop._combined_loader) is not None:
+            loaders.reset()
+
     # -- making them
 
     def stepped(self) -> None:

@@ -120,12 +120,13 @@ class Trainer(pl.Trainer):
             "fit() is called a second time in one elastic function, which can resume only one training: give each an "
             "elastic function of its own"
         )
+        support.check_fit(self)  # before the hooks of what is refused; and again once the optimizers are made
         resumed = self._entry.resumed
         if resumed is not None and resumed.shared["phase"] == Phase.BEGUN:
             resumed = None
         savepoints = self.fit_loop.savepoints = Savepoints(self, self._entry, self._identity, resumed)
         self._until_teardown.callback(setattr, self.fit_loop, "savepoints", None)
-        self._until_teardown.callback(savepoints.data.close)
+        self._until_teardown.callback(savepoints.close)
         if resumed is not None:
             early = replaced(
                 self._checkpoint_connector, "_restore_modules_and_callbacks", lambda *_: savepoints.restore_early()

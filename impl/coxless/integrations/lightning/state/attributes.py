@@ -98,6 +98,8 @@ class Attributes:
         for path in self.owners if thorough else list(self._active):
             for name, value in self._changed(path).items():
                 self._active[path] = None
+                if name == "forward":  # Lightning assigns it in each step
+                    continue
                 if isinstance(value, Tensor) and value.grad_fn is not None and value.nbytes > LARGE:
                     continue  # each forward pass computes it anew, as with weight_norm
                 if path in self._stateful and _holds_large(value):

@@ -200,7 +200,7 @@ class Weights:
             if name not in saved or name not in self.named or saved[name].shape != self.named[name].shape
         ):
             raise StateMismatchError(
-                f"the parameter {other[0]!r} is not as it was before the fault: make all parameters before training starts"
+                f"the parameter {other[0]!r} is not as it was before the fault: make them all before the training"
             )
         frozen, gradients = set(tree["frozen"]), tree.get("gradients", {})
         with torch.no_grad():

@@ -1,0 +1,382 @@
+"""Trainings for Lightning. Each takes the Trainer's class, so the same code runs with and without coxless."""
+
+import csv
+import logging
+import os
+import signal
+import time
+import warnings
+from pathlib import Path
+
+import lightning as L
+import torch
+import torch.distributed as dist
+import torchmetrics
+from lightning.pytorch.callbacks import EarlyStopping, EMAWeightAveraging, LearningRateMonitor, ModelCheckpoint
+from lightning.pytorch.loggers import CSVLogger
+from lightning.pytorch.plugins import MixedPrecision, TorchCheckpointIO
+from torch import nn
+from torch.nn import functional
+from torch.utils.data import DataLoader, Dataset, IterableDataset
+
+from coxless_traces.testkit import reached
+
+PRELOAD = ["lightning", "torchmetrics"]
+QUIET = {"enable_progress_bar": False, "enable_model_summary": False, "accelerator": "cpu"}
+
+
+class Points(Dataset):
+    def __init__(self, count, seed, noise=0.0):
+        self.x = torch.randn(count, 4, generator=torch.Generator().manual_seed(seed))
+        self.noise = noise
+
+    def __len__(self):
+        return len(self.x)
+
+    def __getitem__(self, index):
+        x = self.x[index]
+        return (x + self.noise * torch.randn(4) if self.noise else x), int(x[0] * x[1] > 0)
+
+
+class Stream(IterableDataset):
+    def __iter__(self):
+        points = Points(12, seed=dist.get_rank(), noise=0.1)
+        return (points[index] for index in range(len(points)))
+
+
+class Classifier(L.LightningModule):
+    def __init__(self, *, random=True):
+        super().__init__()
+        middle = [nn.BatchNorm1d(8), nn.Dropout(0.3)] if random else []
+        self.net = nn.Sequential(nn.Linear(4, 8), *middle, nn.Tanh(), nn.Linear(8, 2))
+        self.accuracy = torchmetrics.Accuracy("multiclass", num_classes=2)
+        self.losses, self.validated, self.history = [], [], []
+
+    def loss(self, batch):
+        return functional.cross_entropy(self.net(batch[0]), batch[1])
+
+    def training_step(self, batch, batch_idx):
+        reached("train", self.global_step)
+        scores = self.net(batch[0])
+        loss = functional.cross_entropy(scores, batch[1])
+        self.accuracy(scores, batch[1])
+        self.log("loss", loss, on_step=True, on_epoch=True)
+        self.log("accuracy", self.accuracy, on_step=False, on_epoch=True)
+        self.losses.append(loss.detach())
+        return loss
+
+    def on_train_epoch_end(self):
+        self.history.append(["epoch", self.current_epoch, float(torch.stack(self.losses).sum())])
+        self.losses.clear()
+
+    def validation_step(self, batch, batch_idx):
+        reached("validate", self.global_step)
+        self.validated.append(self.loss(batch))
+        self.log("val_loss", self.validated[-1], sync_dist=True)
+
+    def on_validation_epoch_end(self):
+        self.history.append(["validation", self.global_step, float(sum(self.validated))])
+        self.validated.clear()
+
+    def test_step(self, batch, batch_idx):
+        reached("test")
+        self.log("test_loss", self.loss(batch), sync_dist=True)
+
+    def configure_optimizers(self):
+        optimizer = torch.optim.Adam(self.parameters(), lr=0.05)
+        schedulers = torch.optim.lr_scheduler
+        # With this threshold no epoch counts as better, so each one that the scheduler misses shows.
+        plateau = schedulers.ReduceLROnPlateau(optimizer, factor=0.5, patience=0, threshold=0.9)
+        return [optimizer], [
+            {"scheduler": plateau, "monitor": "val_loss"},
+            {"scheduler": schedulers.ExponentialLR(optimizer, 0.97), "interval": "step"},
+            schedulers.ExponentialLR(optimizer, 0.9),
+        ]
+
+
+class Saving(TorchCheckpointIO):
+    """Names the place at which a file is complete, and no other rank knows."""
+
+    def save_checkpoint(self, checkpoint, path, storage_options=None):
+        super().save_checkpoint(checkpoint, path, storage_options)
+        reached("saved", checkpoint["global_step"])
+
+
+def outcome(trainer, **more):
+    """All that the user has after the training."""
+    result = {
+        "weights": {name: each.clone() for name, each in trainer.lightning_module.state_dict().items()},
+        "metrics": {name: float(each) for name, each in trainer.callback_metrics.items()},
+        "history": list(getattr(trainer.lightning_module, "history", [])),
+        "rates": [group["lr"] for optimizer in trainer.optimizers for group in optimizer.param_groups],
+        "place": [trainer.current_epoch, trainer.global_step],
+    }
+    if trainer.checkpoint_callback is not None:
+        result["best"] = Path(trainer.checkpoint_callback.best_model_path).name
+    return result | more
+
+
+def left_in(folder):
+    """The files that a job has left: checkpoints by their weights, and logs by their rows."""
+    files = {}
+    for path in sorted(each for each in folder.rglob("*") if each.is_file()):
+        if path.suffix == ".ckpt":
+            saved = torch.load(path, weights_only=True)
+            contents = [saved["state_dict"], saved.get("optimizer_states"), saved["loops"], saved["global_step"]]
+        else:
+            contents = list(csv.DictReader(path.read_text().splitlines())) if path.suffix == ".csv" else None
+        files[str(path.relative_to(folder))] = contents
+    return files
+
+
+def assert_same(found, wanted, place="result"):
+    """Bit for bit, with the place of the first difference."""
+    if isinstance(wanted, dict):
+        assert sorted(found) == sorted(wanted), place
+        for key in wanted:
+            assert_same(found[key], wanted[key], f"{place}[{key!r}]")
+    elif isinstance(wanted, list | tuple):
+        assert len(found) == len(wanted), (place, found, wanted)
+        for index, pair in enumerate(zip(found, wanted, strict=True)):
+            assert_same(*pair, f"{place}[{index}]")
+    else:
+        assert torch.equal(found, wanted) if isinstance(wanted, torch.Tensor) else found == wanted, (
+            place,
+            found,
+            wanted,
+        )
+
+
+def loaders(samples=24, **options):
+    return DataLoader(Points(samples, 0, noise=0.1), batch_size=4, **options), DataLoader(Points(8, 1), batch_size=4)
+
+
+def by_epochs(trainer_class, model=None):
+    """Validates and saves after each epoch, stops early, and tests the best model."""
+    model = model or Classifier()
+    trainer = trainer_class(
+        devices=2,
+        max_epochs=10,
+        accumulate_grad_batches=2,
+        gradient_clip_val=0.5,
+        log_every_n_steps=1,
+        logger=CSVLogger("logs"),
+        plugins=[Saving()],
+        callbacks=[
+            ModelCheckpoint(monitor="step", mode="max", save_last=True),
+            EarlyStopping("val_loss", min_delta=10.0, patience=2),
+            LearningRateMonitor(),
+        ],
+        **QUIET,
+    )
+    trainer.fit(model, *loaders())
+    fitted = outcome(trainer)
+    return fitted | {"test": trainer.test(ckpt_path="best", dataloaders=loaders()[1], verbose=False)}
+
+
+class Data(L.LightningDataModule):
+    def train_dataloader(self):
+        return DataLoader(Points(32, self.trainer.current_epoch, noise=0.1), batch_size=4)
+
+    def val_dataloader(self):
+        return DataLoader(Points(8, 100 + self.trainer.current_epoch), batch_size=4)
+
+
+def by_steps(trainer_class, ckpt_path=None, max_steps=7):
+    """Validates and saves within epochs, has new data in each, scales the loss, and ends within an epoch."""
+    trainer = trainer_class(
+        devices=2,
+        max_steps=max_steps,
+        val_check_interval=3,
+        reload_dataloaders_every_n_epochs=1,
+        log_every_n_steps=2,
+        logger=CSVLogger("logs"),
+        plugins=[MixedPrecision("16-mixed", "cpu", torch.amp.GradScaler("cpu", 2.0**10, growth_interval=2))],
+        callbacks=[
+            ModelCheckpoint(monitor="val_loss", save_top_k=2, save_last="link"),
+            ModelCheckpoint("steps", every_n_train_steps=2, save_top_k=-1),
+        ],
+        **QUIET,
+    )
+    trainer.fit(Classifier(), datamodule=Data(), ckpt_path=ckpt_path)
+    return outcome(trainer, scale=trainer.scaler.get_scale())
+
+
+class Teaching(Classifier):
+    """Writes into a teacher's weights in each step, where torch does not see it."""
+
+    def __init__(self):
+        super().__init__()
+        self.teacher = nn.Linear(4, 8).requires_grad_(False)
+        self.scores = torchmetrics.MetricCollection(
+            [torchmetrics.Precision("multiclass", num_classes=2), torchmetrics.Recall("multiclass", num_classes=2)]
+        )
+
+    def training_step(self, batch, batch_idx):
+        self.teacher.weight.data.lerp_(self.net[0].weight.data, 0.5)
+        self.scores.update(self.teacher(batch[0])[:, :2], batch[1])
+        self.log_dict(self.scores, on_step=False, on_epoch=True)
+        return (
+            super().training_step(batch, batch_idx) + (self.teacher(batch[0]) - self.net[0](batch[0])).square().mean()
+        )
+
+    def on_train_epoch_start(self):
+        self.net[2].p = 0.1 * (1 + self.current_epoch)
+
+    def train_dataloader(self):
+        return DataLoader(Stream(), batch_size=4)
+
+    def val_dataloader(self):
+        return loaders()[1]
+
+
+def with_a_teacher(trainer_class):
+    """A stream without a length, from the module's hook."""
+    trainer = trainer_class(devices=2, max_epochs=2, logger=False, enable_checkpointing=False, **QUIET)
+    trainer.fit(Teaching())
+    return outcome(trainer)
+
+
+def averaged(trainer_class):
+    """A callback swaps the weights for each validation. Two loaders, of which one cycles; persistent workers."""
+
+    class Paired(Classifier):
+        def training_step(self, batch, batch_idx):
+            return super().training_step(batch["long"], batch_idx) + self.net[0](batch["short"][0]).square().mean()
+
+    trainer = trainer_class(devices=2, max_epochs=2, logger=False, callbacks=[EMAWeightAveraging(decay=0.5)], **QUIET)
+    workers = {"num_workers": 1, "persistent_workers": True}
+    training = {"long": loaders(**workers)[0], "short": loaders(16)[0]}
+    trainer.fit(Paired(), training, DataLoader(Points(8, 1), batch_size=4, **workers))
+    return outcome(trainer)
+
+
+class Adversaries(L.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.automatic_optimization = False
+        self.maker, self.judge = nn.Linear(2, 4), nn.Linear(4, 1)
+
+    def training_step(self, batch, batch_idx):
+        making, judging = self.optimizers()
+        with self.toggled_optimizer(judging):
+            judging.zero_grad()
+            self.manual_backward((self.judge(self.maker(torch.randn(4, 2))) - self.judge(batch[0])).tanh().mean())
+            judging.step()
+        with self.toggled_optimizer(making):
+            self.manual_backward(-self.judge(self.maker(torch.randn(4, 2))).mean())
+            if batch_idx % 2:  # the gradients of the batch before are still there
+                making.step()
+                making.zero_grad()
+                self.lr_schedulers().step()
+
+    def configure_optimizers(self):
+        making, judging = (torch.optim.Adam(each.parameters(), lr=0.1) for each in (self.maker, self.judge))
+        return [making, judging], [torch.optim.lr_scheduler.ExponentialLR(making, 0.5)]
+
+
+def manual(trainer_class):
+    trainer = trainer_class(devices=2, strategy="ddp_find_unused_parameters_true", max_epochs=2, logger=False, **QUIET)
+    trainer.fit(Adversaries(), loaders()[0])
+    return outcome(trainer)
+
+
+def without_chance(trainer_class, devices=3):
+    """Nothing depends on which rank has which sample."""
+
+    class OneCycle(Classifier):
+        def configure_optimizers(self):
+            optimizer = torch.optim.SGD(self.parameters(), lr=0.1)
+            steps = self.trainer.estimated_stepping_batches
+            scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / steps)
+            return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
+
+    callbacks = [ModelCheckpoint(monitor="val_loss", save_top_k=2)]
+    trainer = trainer_class(devices=devices, max_epochs=3, logger=False, callbacks=callbacks, **QUIET)
+    trainer.fit(
+        OneCycle(random=False), DataLoader(Points(48, 0), batch_size=4), DataLoader(Points(12, 1), batch_size=2)
+    )
+    return outcome(trainer, size=trainer.world_size)
+
+
+def short(trainer_class):
+    """For a run with each of many faults."""
+    callbacks = [ModelCheckpoint(monitor="step", mode="max", save_last=True, save_weights_only=True)]
+    trainer = trainer_class(devices=2, max_epochs=2, logger=CSVLogger("logs"), callbacks=callbacks, **QUIET)
+    trainer.fit(Classifier(), *loaders(16))
+    return outcome(trainer)
+
+
+def coming_back(trainer_class):
+    """Trains until all ranks have been there for two epochs after one was away. Notes the samples of each update."""
+
+    class Noting(Classifier):
+        sizes = ()
+
+        def on_train_batch_start(self, batch, batch_idx):
+            time.sleep(0.05 * (self.trainer.world_size == 2))  # or thousands of updates pass until it is back
+
+        def training_step(self, batch, batch_idx):
+            with Path(f"samples-{os.getpid()}").open("a") as file:
+                print(self.global_step, self.trainer.world_size, *batch[0][:, 0].tolist(), file=file)
+            return super().training_step(batch, batch_idx)
+
+        def on_train_epoch_end(self):
+            super().on_train_epoch_end()
+            self.sizes += (self.trainer.world_size,)
+            stop = 2 in self.sizes and self.sizes[-2:] == (3, 3)
+            self.trainer.should_stop = self.trainer.strategy.broadcast(stop)
+
+    callbacks = [ModelCheckpoint(monitor="val_loss", save_top_k=2)]
+    trainer = trainer_class(devices=3, max_epochs=-1, logger=False, callbacks=callbacks, **QUIET)
+    trainer.fit(Noting(random=False), DataLoader(Points(24, 0), batch_size=4), DataLoader(Points(6, 1), batch_size=2))
+    return outcome(trainer)
+
+
+def terminated(trainer_class):
+    """Rank 0 gets SIGTERM in a validation, once."""
+
+    class Terminating(Classifier):
+        def on_validation_epoch_start(self):
+            if self.global_step == 2 and self.global_rank == 0 and os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
+                Path("../first process").write_text(str(os.getpid()))
+                if trainer_class is not L.Trainer:
+                    os.kill(os.getpid(), signal.SIGTERM)
+
+        def on_fit_end(self):
+            if self.global_rank == 0:
+                Path("../last process").write_text(str(os.getpid()))
+
+    trainer = trainer_class(devices=2, max_epochs=3, logger=False, **QUIET)
+    trainer.fit(Terminating(), *loaders(16))
+    return outcome(trainer)
+
+
+SAVEPOINTS = {by_epochs: 15, by_steps: 16, with_a_teacher: 13, manual: 11}
+"""How many votes a run without faults makes at least."""
+
+
+def _quietly(case, trainer_class, **options):
+    warnings.simplefilter("ignore")
+    logging.getLogger("lightning.pytorch").setLevel(logging.ERROR)
+    logging.getLogger("lightning.fabric").setLevel(logging.ERROR)
+    L.seed_everything(0, verbose=False)
+    return case(trainer_class, **options)
+
+
+def unmodified(case, **options):
+    return _quietly(case, L.Trainer, **options)
+
+
+def ported(case, *, elastic_options=None, outside=False, **options):
+    from coxless.integrations.lightning import Trainer, elastic
+
+    if outside:
+        L.seed_everything(0, verbose=False)
+        options["model"] = Classifier()
+    try:
+        return elastic(**{"max_attempts": 1000} | (elastic_options or {}))(_quietly)(case, Trainer, **options)
+    except SystemExit as ending:
+        if ending.code == 128 + signal.SIGTERM:  # the testkit restarts only a rank that was killed
+            os.kill(os.getpid(), signal.SIGKILL)
+        raise
