@@ -22,7 +22,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from datetime import timedelta
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import torch
 import torch.distributed as dist
@@ -352,6 +352,16 @@ def _park(pending: deque[_Pending], background: Background, sentinel: Sentinel |
             background.hold(*entry)
 
 
+class SpareConnections(Protocol):
+    """Clones of a store that outlive a meeting."""
+
+    def take(self, origin: Store) -> Store:
+        """As `fresh_clone`."""
+
+    def keep(self, origin: Store, clone: Store) -> bool:
+        """Says whether it has taken the clone back."""
+
+
 def open_group(
     store: Store,
     epoch: str,
@@ -364,13 +374,14 @@ def open_group(
     timeout: timedelta = timedelta(minutes=5),
     device: torch.device | None = None,
     lookout: Watch | None = None,
+    spares: SpareConnections | None = None,
 ) -> EpochGroup:
     """Makes the process group of `epoch` with the other participants, who meet under that name in `store`.
 
     The meeting blocks inside the backend until all have come, and, on a store that is stopped, until it resumes. It
     runs on a thread and a connection of its own, so that it can be left behind when `watch` gives a reason, or after
     `timeout`. A name is for one meeting: its keys lead to participants of then. `device` and `lookout`: see
-    `EpochGroup`.
+    `EpochGroup`. The connection comes from `spares`, and goes back there when Gloo has connected.
 
     A group of one needs no backend. One other than "gloo" is tried out all the same, and a failure is logged.
 
@@ -396,13 +407,15 @@ def open_group(
         try:
             make_current(own_device)
             with ExitStack() as opened:
-                own = fresh_clone(store)
+                own = fresh_clone(store) if spares is None else spares.take(store)
                 opened.callback(close_store, own)
                 waited_in.append(own)
                 if left.is_set():
                     interrupt_waits(own)
                 own.set_timeout(timeout)  # else a `get` of a deleted address waits for five minutes
                 new = leak_in_forks(make(NamedPrefix(prefix_of_meeting(epoch), own), index, size, timeout))
+                if spares is not None and backend == "gloo" and spares.keep(store, own):
+                    opened.pop_all()
                 # The backend may use its store as long as it lives. An EtcdStore does not close itself.
                 weakref.finalize(new, background.call, opened.pop_all().close).atexit = False
             options: dict[str, Any] = {"timeout": timeout, "device": own_device, "lookout": lookout, "name": epoch}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import atexit
 import os
 import sys
 from collections import Counter
@@ -17,21 +16,22 @@ import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
 from coxless.errors import CollectiveError
-from coxless.stores.blocking_calls import EXIT_LIMIT, leak_in_forks
+from coxless.stores.blocking_calls import leak_in_forks
 from coxless.training.elastic.guard import compiled, internals
 from coxless.training.elastic.guard.channel import Channel
 from coxless.training.elastic.guard.entry_store import EntryStore
 from coxless.training.elastic.guard.gloo import GlooChannel
+from coxless.training.elastic.guard.leftovers import leftovers
 from coxless.training.elastic.guard.nccl import NcclChannel, device_for
 from coxless.training.elastic.guard.process_group import GuardedGroup
 from coxless.training.elastic.guard.supervisor import Supervisor
-from coxless.training.group.current_group import Cleaner
 from coxless.training.group.epoch_group import BACKENDS, EpochGroup, Watch, make_gloo, open_group, prefix_of_meeting
 from coxless.training.group.nccl import prepare_environment
-from coxless.training.group.pending_work import Background
 
 LONGEST_TIMEOUT = timedelta(days=20)
 """Sockets count milliseconds in 31 bits, and Lightning asks for 10,000 days."""
+PATIENCE = 0.5
+"""Seconds for which a new default group waits until the backends before it are gone."""
 
 
 class Groups:
@@ -68,6 +68,7 @@ class Groups:
         self._supervisor = Supervisor(watch, lookout, on_collective)
         self._entry_store = EntryStore(store, f"{prefix_of_meeting(self._name)}/store/", self._supervisor)
         self._meetings: Counter[tuple[str, tuple[int, ...]]] = Counter()
+        self._background = leftovers().background
         self._inits = 0
         self._device: torch.device | None = None
         self._excepthook = sys.excepthook
@@ -95,7 +96,7 @@ class Groups:
             )
         internals.forget_groups()
         internals.forget_code_compiled_elsewhere(self._rank, self._size)
-        _background().start()
+        self._background.start()
         self._undo.enter_context(_environment(RANK=str(self._rank), WORLD_SIZE=str(self._size)))
         self._undo.enter_context(
             internals.replaced(
@@ -116,8 +117,8 @@ class Groups:
             if internals.is_torchs_excepthook(sys.excepthook):
                 sys.excepthook = self._excepthook
             if self._inits:
-                _background().call(self._entry_store.close)
-                _background().call(partial(_delete_keys, self._store, self._name))
+                self._background.call(self._entry_store.close)
+                leftovers().delete_keys(self._store, f"{prefix_of_meeting(self._name)}/")
             internals.forget_groups()
 
     def _rendezvous(
@@ -179,6 +180,7 @@ class Groups:
                 "from the environment inside the function"
             )
         self._inits += 1
+        self._background.flush(PATIENCE)  # or groups could be made faster than they are destroyed
         if not internals.is_torchs_excepthook(sys.excepthook):
             self._excepthook = sys.excepthook
 
@@ -187,13 +189,13 @@ class Groups:
             backend = leak_in_forks(make_gloo(dist.HashStore(), 0, 1, meeting.timeout))
         else:
             backend = self._meet(meeting, "gloo", None).backend
-        return GlooChannel(backend, devices, _background())
+        return GlooChannel(backend, devices, self._background)
 
     def _nccl(self, meeting: _Meeting, device: torch.device) -> Channel:
         if meeting.size == 1:
             prepare_environment(meeting.timeout)
             alone = leak_in_forks(BACKENDS["nccl"](dist.HashStore(), 0, 1, meeting.timeout))
-            met = EpochGroup(alone, 0, 1, watch=lambda: None, background=_background(), device=device)
+            met = EpochGroup(alone, 0, 1, watch=lambda: None, background=self._background, device=device)
         else:
             met = self._meet(meeting, "nccl", device)
         with ExitStack() as unless_complete:
@@ -210,10 +212,11 @@ class Groups:
                 meeting.rank,
                 meeting.size,
                 watch=self._supervisor.watch,
-                background=_background(),
+                background=self._background,
                 backend=kind,
                 timeout=meeting.timeout,
                 device=device,
+                spares=leftovers().spares,
             )
         except CollectiveError as error:
             self._supervisor.abandon(str(error))
@@ -231,32 +234,6 @@ def _announcing_batches(check: Callable[[Any], None], operations: Any) -> None:
     check(operations)
     if operations and isinstance(group := operations[0].group or dist.group.WORLD, GuardedGroup):
         group.expect_batch(operations[0].tensor.device, len(operations))
-
-
-_backgrounds: dict[int, Background] = {}
-
-
-def _background() -> Background:
-    """One for the process: what an entry leaves behind outlives it."""
-    if os.getpid() not in _backgrounds:
-        _backgrounds[os.getpid()] = Background()
-    return _backgrounds[os.getpid()]
-
-
-@atexit.register
-def _let_groups_end() -> None:
-    """A thread that comes back from torch while the interpreter ends aborts the process."""
-    if (background := _backgrounds.get(os.getpid())) is not None:
-        background.settle(EXIT_LIMIT)
-
-
-def _delete_keys(store: dist.Store, name: str) -> None:
-    """Each rank deletes the keys of all, since any of them may be dead."""
-    cleaner = Cleaner(store)
-    try:
-        cleaner.delete(name, [], backend="any")
-    finally:
-        cleaner.close()
 
 
 @contextmanager

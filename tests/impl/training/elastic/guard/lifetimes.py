@@ -2,7 +2,6 @@
 
 import os
 import sys
-import time
 from datetime import timedelta
 
 import torch
@@ -129,11 +128,13 @@ def many_entries(count):
                 kept.append(error)
             meet()
 
+    threads = resources()[1]
     enter(8)
-    time.sleep(0.2)
+    # One thread stays, for the backends of later entries.
+    eventually(lambda: resources()[1] <= threads + 1)
     first = resources()
     without_collector(lambda: [enter(number) for number in range(count)])
-    # The watchdog of the store's connections refers to the last one that it has looked at.
+    # A second spare connection to the store is made when a meeting needs one while keys are deleted.
     eventually(lambda: resources()[0] <= first[0] + 1 and resources()[1] <= first[1])
     meet()
     return first, resources(), eventually(lambda: not meeting_keys()), sum(isinstance(each, Reenter) for each in kept)

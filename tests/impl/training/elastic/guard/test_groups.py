@@ -7,6 +7,7 @@ import torch
 from torch.distributed import distributed_c10d as c10d
 
 from coxless.training.elastic.guard import Groups
+from coxless.training.elastic.guard.spares import Spares
 from tests.impl.training.elastic.guard import lifetimes, on_nccl, results, waits
 
 processes = pytest.mark.processes
@@ -134,3 +135,18 @@ def test_a_torch_without_what_the_guard_needs_is_refused_at_the_start(monkeypatc
     groups = Groups(torch.distributed.HashStore(), "entry", 0, 1, watch=lambda: None)
     with pytest.raises(RuntimeError, match=r"needs _register_pg_in_world.*install torch 2\.13"), groups:
         pass
+
+
+@pytest.mark.slow
+def test_a_meeting_takes_the_connection_of_the_one_before_unless_the_store_was_lost():
+    server = torch.distributed.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+    port, spares = server.port, Spares()
+    origin = torch.distributed.TCPStore("127.0.0.1", port)
+    first = spares.take(origin)
+    assert spares.keep(origin, first)
+    assert spares.take(origin) is first
+    spares.keep(origin, first)
+    del server
+    server = torch.distributed.TCPStore("127.0.0.1", port, is_master=True, wait_for_workers=False)
+    spares.take(origin).set("key", "value")
+    assert server.get("key") == b"value"
