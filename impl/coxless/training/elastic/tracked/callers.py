@@ -4,19 +4,29 @@ from __future__ import annotations
 
 import dis
 import gc
+import itertools
 import types
 from collections.abc import Iterator
 from types import FrameType
 from typing import Any
 
+from coxless.training.elastic.loading import counting
 from coxless.training.elastic.variables import frames
 
 _DEPTH = 6
+_IMMUTABLE_TYPE = 1 << 8
+"""A flag of types that are written in C. To ask any other for its module could run its code."""
 
 
 def caller() -> FrameType:
     """The innermost frame outside of coxless."""
     return next(frame for frame in frames.stack() if frames.package_of(frame.f_globals) != "coxless")
+
+
+def loops_at_once(frame: FrameType) -> bool:
+    """Whether the frame calls `iter` for a `for` statement, by itself or through the `enumerate` of a replay."""
+    ours = itertools.takewhile(lambda each: each is not frame, frames.stack())
+    return instruction(frame) == "GET_ITER" or any(each.f_globals is vars(counting) for each in ours)
 
 
 def instruction(frame: FrameType) -> str:
@@ -53,10 +63,6 @@ def counting_wrapper(iterator: object) -> str | None:
 
 def _may_count(kind: type) -> bool:
     return kind is zip or (kind.__flags__ & _IMMUTABLE_TYPE != 0 and kind.__module__ == "itertools")
-
-
-_IMMUTABLE_TYPE = 1 << 8
-"""A flag of types that are written in C. To ask any other for its module could run its code."""
 
 
 def _leads_to(wrapper: object, iterator: object, between: set[int]) -> bool:

@@ -22,7 +22,7 @@ from torch.utils.data import DataLoader, dataloader
 
 from coxless.training.elastic.loading import counting_from
 from coxless.training.elastic.tracked.callers import caller
-from coxless.training.elastic.tracked.iterators import Link, Pass
+from coxless.training.elastic.tracked.iterators import OTHER_THREAD, Link, Pass
 from coxless.training.elastic.tracked.loops import Loops
 from coxless.training.elastic.tracked.parts.things import Things
 
@@ -110,8 +110,10 @@ class Hooks:
             # A DataLoader reads its sampler and its dataset ahead of the script.
             if loops and feed and not caller().f_globals.get("__name__", "").startswith(("torch.utils.", "torchdata")):
                 return Pass(self._link, loops, feed)
+            if feed and self._link.is_open and self._link.get() is None:
+                self._warn(OTHER_THREAD)
             iterator = original(loader)
-            if kind is DataLoader and id(loader) not in self._loaders:
+            if kind is DataLoader and id(loader) not in self._loaders and hasattr(iterator, "_num_yielded"):
                 self._untracked[iterator] = 0, 0
             return iterator
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator, Sized
 from typing import Any, Generic, TypeVar
 
 from coxless.training.elastic.loading.counting import resumed_batch
-from coxless.training.elastic.tracked.callers import caller, counting_wrapper, instruction, is_for_statement
+from coxless.training.elastic.tracked.callers import caller, counting_wrapper, is_for_statement, loops_at_once
 from coxless.training.elastic.tracked.feeds import Feed
 from coxless.training.elastic.tracked.loops import RANGE, Loop, Loops
 from coxless.training.elastic.tracked.position import Replay
@@ -17,6 +17,10 @@ from coxless.training.elastic.variables import loop_frame
 from coxless.training.elastic.variables.frames import package_of
 
 T = TypeVar("T")
+OTHER_THREAD = (
+    "A tracked loader is read by another thread, so its place after a fault is not that of the training. Use the "
+    "DataLoader's own workers to load ahead."
+)
 
 
 class Link:
@@ -31,6 +35,11 @@ class Link:
     def get(self) -> Loops | None:
         """None after the entry, and in another thread or a loader's worker."""
         return self._loops if self._owner == (os.getpid(), threading.get_ident()) else None
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the entry lasts, and this is its process."""
+        return self._loops is not None and self._owner[0] == os.getpid()
 
     def cut(self) -> None:
         """The entry is over."""
@@ -151,7 +160,7 @@ class Pass:
         self._loop: Loop | None = None
         frame = caller()
         # A pass draws from the generators when it begins. If a `for` statement follows at once, nothing comes between.
-        self._opened = feed.open(frame, lazily=loops.replays and instruction(frame) == "GET_ITER")
+        self._opened = feed.open(frame, lazily=loops.replays and loops_at_once(frame))
         self._handed_on = self._opened.by_generator and package_of(frame.f_globals) != "tqdm"
         self._from_start = True
         self._savepoints: int | None = None
@@ -165,10 +174,8 @@ class Pass:
 
     def __next__(self) -> Any:
         if (loops := self._link.get()) is None:
-            self._warn(
-                "A tracked loader is read by another thread or after its call of the function. Batches that are "
-                "read ahead are lost in a fault: use the DataLoader's own workers."
-            )
+            if self._link.is_open:
+                self._warn(OTHER_THREAD)
             return self._feed.next(self._opened)
         if self._loop is not None and self._loop in loops.stack:
             loops.advance_pass(self._loop, (self._feed, self._opened), lambda: self._can_resume(loops))

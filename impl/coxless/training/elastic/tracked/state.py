@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import builtins
 import operator
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from typing import Any, TypeVar
 
 from torch.utils.data import DataLoader
 
-from coxless.training.elastic.entry import Entry, at_each_entry, current
+from coxless.training.elastic.entry import current
 from coxless.training.elastic.tracked.hooks import Hooks
 from coxless.training.elastic.tracked.iterators import Counted, Endless, Link
 from coxless.training.elastic.tracked.loops import Loops
@@ -107,7 +107,7 @@ def track(*things: Any, **named: Any) -> State:
     values._declare({name: each for name, each in named.items() if name not in objects})
     entry.claim("coxless.track()")
     savepoints = Savepoints(entry, tracked, values)
-    _at_exit(entry, lambda completed: savepoints.close(completed=completed))
+    entry.at_exit.append(lambda completed: savepoints.close(completed=completed))
     savepoints.load()
     loops = Loops(savepoints, tracked.given, entry.warn_once)
     link = Link(loops)
@@ -118,6 +118,11 @@ def track(*things: Any, **named: Any) -> State:
     def check_resumed() -> None:
         if loops.replays:
             raise loops.lost("it has returned without coming to that loop")
+        if savepoints.resized and savepoints.gradients.steps == 0 and savepoints.gradients.idle > 1:
+            entry.warn_once(
+                "The loops have made no update since the number of ranks changed. If the script skips batches that do "
+                "not fit into memory, it has skipped them all: let it wait for the missing ranks."
+            )
 
     def close(completed: bool) -> None:
         link.cut()
@@ -125,25 +130,10 @@ def track(*things: Any, **named: Any) -> State:
         loops.close(completed=completed)
 
     entry.before_return.append(check_resumed)
-    _at_exit(entry, close)
+    entry.at_exit.append(close)
     return state
 
 
 def _check_name(name: str) -> None:
     if hasattr(State, name) or hasattr(Values, name):
         raise ValueError(f"{name!r} cannot be the name of a tracked value: choose another one")
-
-
-_exits: list[Callable[[], object]] = []
-
-
-def _at_exit(entry: Entry, callback: Callable[[bool], object]) -> None:
-    returned: list[bool] = []
-    entry.before_return.append(lambda: returned.append(True))
-    _exits.append(lambda: callback(bool(returned)))
-    at_each_entry(_run_exits)
-
-
-def _run_exits() -> None:
-    while _exits:
-        _exits.pop()()

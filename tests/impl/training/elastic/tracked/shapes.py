@@ -1,6 +1,7 @@
 """Training loops of many shapes, in one process. `fault(...)` marks a place at which one attempt fails."""
 
 import copy
+import io
 import itertools
 import random
 
@@ -9,8 +10,9 @@ import torch
 from torch import nn
 from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader, DistributedSampler
+from tqdm import tqdm
 
-from .kit import loss_of, network, outcome, parts, samples, seed, update
+from tests.impl.training.elastic.tracked.kit import loss_of, network, outcome, parts, samples, seed, update
 
 
 def epochs_with_a_head_and_a_tail(track, fault):
@@ -188,7 +190,7 @@ def phases_that_unfreeze(track, fault):
 
 
 def _train_some(model, optimizer, loader, fault, epoch):
-    for number, batch in enumerate(loader):
+    for number, batch in enumerate(tqdm(loader, file=io.StringIO())):
         loss = update(model, optimizer, batch)
         if number == 0:
             loss_of(model, next(iter(loader)))
@@ -201,8 +203,8 @@ def _train_some(model, optimizer, loader, fault, epoch):
 def function_that_returns_in_mid_epoch(track, fault):
     model, optimizer, loader = parts(4)
     state, losses = track(model, optimizer, loader), []
-    for epoch in state.range(3):
-        losses.append(_train_some(model, optimizer, loader, fault, epoch))  # noqa: PERF401
+    for epoch in tqdm(state.range(3), file=io.StringIO()):
+        losses.append(_train_some(model, optimizer, loader, fault, epoch))
         fault(epoch)
     return outcome(model, losses=losses)
 

@@ -5,6 +5,7 @@ import gc
 import itertools
 import queue
 import weakref
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
@@ -16,8 +17,17 @@ import coxless
 from coxless.errors import StateLostError, StateMismatchError
 from coxless.training.elastic.tracked import hooks
 from coxless.training.elastic.tracked.parts import undo, weights
-
-from .kit import calm, disturbed, fail_once, loss_of, outcome, parts, samples, untracked, update
+from tests.impl.training.elastic.tracked.kit import (
+    calm,
+    disturbed,
+    fail_once,
+    loss_of,
+    outcome,
+    parts,
+    samples,
+    untracked,
+    update,
+)
 
 pytestmark = pytest.mark.usefixtures("warned")
 
@@ -207,6 +217,16 @@ def test_objects_from_outside_of_the_function_resume_also_before_the_first_savep
         return outcome(model)
 
     assert disturbed(script, *parts()) == script(untracked, calm, *parts())
+
+
+def test_a_thread_that_reads_a_tracked_loader_gets_its_batches_and_a_warning(warned):
+    def script():
+        coxless.track(loader := DataLoader(samples(), 8))
+        with ThreadPoolExecutor(1) as pool:
+            return len(pool.submit(list, loader).result())
+
+    assert alone(script) == 3
+    assert ["read by another thread" in each for each in warned()] == [True]
 
 
 def test_no_entry_leaves_its_model_or_a_hook_behind():

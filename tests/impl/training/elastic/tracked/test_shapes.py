@@ -4,9 +4,8 @@ import pytest
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from coxless.training.elastic.tracked.parts import weights
-
-from . import shapes
-from .kit import calm, disturbed, fail_once, untracked
+from tests.impl.training.elastic.tracked import shapes
+from tests.impl.training.elastic.tracked.kit import calm, disturbed, fail_once, untracked
 
 WARNED = {shapes.phases_that_unfreeze: "was completed before the fault", shapes.loader_behind_islice: "The loop at"}
 QUICK = (shapes.accumulation_across_epochs, shapes.iterator_drained_by_next, shapes.averages_and_clamping)

@@ -26,6 +26,8 @@ class Gradients:
         self._weights = weights
         self.steps = 0
         """Of all optimizers, in this entry."""
+        self.idle = 0
+        """The iterations of training loops that have ended without a step."""
         self._last_step = dict.fromkeys(optimizers, 0)
         self._used: dict[int, tuple[weakref.ref[Tensor], int]] = {}
         """By parameter: the gradient that a step has used, and its version then."""
@@ -53,6 +55,7 @@ class Gradients:
         self._several_steps = self.steps - steps_before > len(self._last_step) - len(idle)
         if self.steps == steps_before:
             self._accumulating = bool(idle)
+            self.idle += bool(idle)
         else:
             self._behind |= {optimizer for optimizer in idle if self._unused(parameters_of(optimizer))}
 
@@ -69,7 +72,8 @@ class Gradients:
 
     def present(self) -> list[str]:
         """The parameters that have a gradient. After `zero_grad(set_to_none=False)` an optimizer updates just those."""
-        return [name for name, each in self._weights.parameters.items() if each.grad is not None]
+        gradients = ((name, each.grad) for name, each in self._weights.parameters.items())
+        return [name for name, gradient in gradients if gradient is not None and not gradient.is_sparse]
 
     def load(self, present: Iterable[str], unused: Mapping[str, Tensor]) -> None:
         """Drop what a failed attempt has left, and restore `state_dict` and `present`."""

@@ -1,0 +1,88 @@
+"""Real processes and real kills. The reference is the unmodified script on plain torch.distributed."""
+
+from datetime import timedelta
+from functools import partial
+
+import pytest
+import torch
+
+from coxless_traces.testkit import fail_every_collective, kill_at
+from tests.impl.training.elastic.tracked.situations import (
+    caught,
+    elastic,
+    plain,
+    split_by_each_rank,
+    steps,
+    usual,
+    with_metrics,
+)
+
+pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("loopback")]
+
+
+def check_usual(crew, torchrun, folder, ranks, *faults):
+    (calm := folder / "calm").mkdir()
+    expected = torchrun(ranks, partial(plain, usual), cwd=calm).results
+    ended = crew(ranks, partial(elastic, usual, max_attempts=1000), *faults, cwd=folder)
+    assert (expected[0]["best"], expected[0]["epoch"], len(expected[0]["norms"])) == (90, 3, 12)
+    assert ended.results == expected
+    for name in ("best.pt", "final.pt"):
+        torch.testing.assert_close(torch.load(folder / name), torch.load(calm / name), rtol=0, atol=0)
+    assert "cannot carry" not in "".join(ended.output)
+    return ended
+
+
+def test_kills_in_training_evaluation_and_saving_leave_the_same_weights_scores_and_files(crew, torchrun, tmp_path):
+    places = [("stepped@1", 1), ("best@1", 0), ("trained@2", 1), ("evaluating@3", 0), ("final@0", 0)]
+    check_usual(crew, torchrun, tmp_path, 2, *(kill_at(f"place.{place}", rank) for place, rank in places))
+
+
+@pytest.mark.long
+def test_so_does_a_failure_of_each_collective_in_turn(crew, torchrun, tmp_path):
+    assert len(check_usual(crew, torchrun, tmp_path, 3, fail_every_collective()).failed) > 50
+
+
+@pytest.mark.long
+def test_each_ranks_metrics_outlive_it_and_an_accumulation_is_made_again_as_a_whole(crew, torchrun):
+    faults = kill_at("place.batch@2", 1), kill_at("place.batch@13", 0)
+    assert crew(2, partial(elastic, with_metrics), *faults).results == torchrun(2, partial(plain, with_metrics)).results
+
+
+@pytest.mark.long
+def test_a_rank_that_returns_to_others_who_went_on_takes_their_place_in_the_loops(crew, torchrun):
+    expected = torchrun(3, partial(plain, steps, 40, "fewer")).results[0]
+    for result in crew(3, partial(elastic, steps, 40, "fewer", wait=timedelta(0)), kill_at("place.step@5", 0)).results:
+        assert (result["made"], result["sizes"]) == (160, [3, 2, 3])
+        torch.testing.assert_close(result["weights"], expected["weights"], rtol=0, atol=1e-5)
+
+
+@pytest.mark.long
+def test_after_the_death_of_all_ranks_dropout_goes_on_from_the_checkpoint_to_the_bit(crew, torchrun, tmp_path):
+    script = partial(elastic, steps, 4, checkpoint=tmp_path / "saved", every=2)
+    expected = torchrun(2, partial(plain, steps, 4)).results
+    assert crew(2, script, kill_at("place.step@9", 0), kill_at("place.step@9", 1)).results == expected
+
+
+@pytest.mark.long
+def test_a_rank_that_hangs_in_a_step_is_ended_and_not_the_healthy_one(crew, torchrun, tmp_path, monkeypatch):
+    monkeypatch.setenv("COXLESS_HEARTBEAT_INTERVAL", "0.5")
+    monkeypatch.setenv("COXLESS_HEARTBEAT_TIMEOUT", "4")
+    ended = crew(2, partial(elastic, steps, 4, "hangs", timeout=timedelta(seconds=5)), cwd=tmp_path)
+    assert (tmp_path / "hung").exists()
+    assert ended.results == torchrun(2, partial(plain, steps, 4)).results
+
+
+@pytest.mark.long
+def test_a_nan_leaves_a_finite_checkpoint(crew, tmp_path):
+    told = crew(2, partial(caught, steps, 10, "nan", checkpoint=tmp_path, every=4)).results
+    print(told)
+    files = [torch.load(each)["model"]["0.weight"] for each in tmp_path.glob("position-*.pt")]
+    assert any(each.isfinite().all() for each in files)
+    assert any(told)
+
+
+@pytest.mark.long
+def test_a_split_that_differs_between_the_ranks_is_refused_before_any_step(crew, tmp_path):
+    for told in crew(2, partial(caught, split_by_each_rank, max_attempts=1), cwd=tmp_path).results:
+        assert "has other samples, or another order, on each rank" in told
+    assert not (tmp_path / "trained").exists()
