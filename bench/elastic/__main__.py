@@ -48,7 +48,9 @@ def _reentries(ranks: int, count: int) -> Iterator[str]:
     kills = [kill_at(f"place.step@{2 * number + 2}", rank=1) for number in range(RESTARTS - 1)]
     long = datetime.timedelta(minutes=30)
     with contextlib.closing(ForkServer()) as processes, contextlib.redirect_stdout(io.StringIO()):
-        failed = run_crew(processes, ranks, partial(reentries.train, count + 2), *reentries.failures(count), timeout=long)
+        failed = run_crew(
+            processes, ranks, partial(reentries.train, count + 2), *reentries.failures(count), timeout=long
+        )
         killed = run_crew(processes, ranks, partial(reentries.train, 2 * RESTARTS + 2), *kills)
     yield from _head("fault", "re-entries", "until the function is called, s (longest)", "until it trains, s (longest)")
     measured: list[Reentry]

@@ -19,7 +19,7 @@ from typing import NamedTuple
 import click
 
 import coxless
-from bench.elastic.workloads import WORKLOADS
+from bench.elastic.workloads import WORKLOADS, opaque
 
 LONGEST = 300.0
 """Seconds that a start or a block may take."""
@@ -147,7 +147,7 @@ def pairs(name: str, ranks: int, seconds: float, block: float, profiles: Path | 
 
 def _rank(name: str, way: str, address: str, profiles: str) -> None:
     profile = Path(profiles, f"{name}-{way}-{os.environ['RANK']}.prof") if profiles else None
-    pacer, script = _Pacer(Client(address), profile), WORKLOADS[name].script
+    pacer, script = opaque(_Pacer(Client(address), profile)), WORKLOADS[name].script
     (coxless.elastic(script) if way == "elastic" else script)(pacer, elastic=way == "elastic")
 
 

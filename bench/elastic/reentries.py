@@ -13,6 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 import coxless
+from bench.elastic.workloads import Stepped, opaque
 from coxless.runtime import fault_injection
 from coxless_traces.testkit import Fault, fail_at, reached
 
@@ -46,38 +47,45 @@ def failures(count: int) -> list[Fault]:
     return [fail_at(f"collective.vote#{2 * number + 2}", rank=1) for number in range(count)]
 
 
+class _Meter:
+    def __init__(self) -> None:
+        self.measured: list[Reentry] = []
+        self._last_collective = self._fault = self._called = 0.0
+
+    def observe(self, event: str, iteration: object, details: object) -> None:
+        if event == fault_injection.COLLECTIVE:
+            self._last_collective = time.monotonic()
+        elif event == "entered":
+            self._fault, self._called = self._last_collective, time.monotonic()
+
+    def in_loop(self) -> None:
+        if fault := self._fault:
+            self.measured.append(Reentry(self._called - fault, time.monotonic() - fault, *_held()))
+            self._fault = 0.0
+
+
 def train(steps: int) -> list[Reentry]:
     """What a rank does. Each step is the point `place.step@NUMBER`."""
-    measured: list[Reentry] = []
-    last_collective = [0.0]
+    meter = _Meter()
+    fault_injection.watching.append(meter.observe)
+    coxless.elastic(_script)(steps, opaque(meter.in_loop))
+    return meter.measured
 
-    def note(event: str, iteration: object, details: object) -> None:
-        if event == fault_injection.COLLECTIVE:
-            last_collective[0] = time.monotonic()
 
-    fault_injection.watching.append(note)
-
-    @coxless.elastic(max_attempts=1000)
-    def main() -> None:
-        called, fault = time.monotonic(), last_collective[0]
-        dist.init_process_group("gloo")
-        torch.manual_seed(0)
-        model = DistributedDataParallel(_Layer(WIDTH, WIDTH))
-        optimizer = torch.optim.AdamW(model.parameters())
-        data = TensorDataset(torch.randn(steps * dist.get_world_size(), WIDTH))
-        loader = DataLoader(data, sampler=DistributedSampler(data))
-        coxless.track(model, optimizer, loader)
-        for step, (batch,) in enumerate(loader):
-            if fault:
-                measured.append(Reentry(called - fault, time.monotonic() - fault, *_held()))
-                fault = 0.0
-            reached("step", step)
-            optimizer.zero_grad()
-            model(batch).square().mean().backward()
-            optimizer.step()
-
-    main()
-    return measured
+def _script(steps: int, in_loop: Stepped) -> None:
+    dist.init_process_group("gloo")
+    torch.manual_seed(0)
+    model = DistributedDataParallel(_Layer(WIDTH, WIDTH))
+    optimizer = torch.optim.AdamW(model.parameters())
+    data = TensorDataset(torch.randn(steps * dist.get_world_size(), WIDTH))
+    loader = DataLoader(data, sampler=DistributedSampler(data))
+    coxless.track(model, optimizer, loader)
+    for step, (batch,) in enumerate(loader):
+        in_loop()
+        reached("step", step)
+        optimizer.zero_grad()
+        model(batch).square().mean().backward()
+        optimizer.step()
 
 
 def _held() -> tuple[int, int, int, int, int]:

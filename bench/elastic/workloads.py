@@ -25,6 +25,11 @@ Stepped = Callable[[], None]
 """A script calls it after each step."""
 
 
+def opaque(function: Callable[[], None]) -> Stepped:
+    """The function, with its variables hidden: coxless would carry them as the script's, and set them back."""
+    return iter(function, NotImplemented).__next__
+
+
 class Shape(NamedTuple):
     """Of a model of square layers, and of its batches."""
 
