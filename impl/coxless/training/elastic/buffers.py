@@ -10,6 +10,8 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass
+from itertools import chain
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 import torch
@@ -23,6 +25,7 @@ from coxless.training.state.transfer import digest_of
 
 LARGE = 64 << 10
 """Bytes: a larger buffer is private only once it has changed."""
+_LOOK = attrgetter("dtype", "shape")
 _FIRST_PROBES, _PROBE_EVERY = 4, 256
 
 
@@ -67,8 +70,9 @@ class Buffers:
         self._modules: list[tuple[str, nn.Module]] = []
         self._constants: dict[str, _Constant] = {}
         self._changing: set[str] = set()
-        self._looks: list[tuple[str, torch.dtype, torch.Size]] | None = None
+        self._looks: list[tuple[str, tuple[torch.dtype, torch.Size]]] | None = None
         self._count = 0
+        self._found: tuple[list[Tensor | None], dict[str, Tensor], list[str]] | None = None
 
     def names(self) -> set[str]:
         """Every name of every buffer: what to leave out of a model's `state_dict` before ranks compare it."""
@@ -88,8 +92,9 @@ class Buffers:
         held, unset = self._held()
         if not held and not unset:
             return BufferSnapshot({}, {})
+        large = [name for name, buffer in held.items() if buffer.nbytes > LARGE]
         with torch.inference_mode(False), torch.no_grad():
-            constants = {name: self._constants[name] for name in held if self._is_constant(name, held[name], probe)}
+            constants = {name: self._constants[name] for name in large if self._is_constant(name, held[name], probe)}
             changing = {name: buffer for name, buffer in held.items() if name not in constants}
             private = self._flat(changing) | {"unset": unset}
         private["constants"] = {name: constant.digest for name, constant in constants.items()}
@@ -147,10 +152,20 @@ class Buffers:
 
     def _find_modules(self) -> None:
         seen: set[nn.Module] = set()
+        self._found = None
         self._modules = [each for name, root in self._roots.items() for each in root.named_modules(seen, name)]
 
     def _held(self) -> tuple[dict[str, Tensor], list[str]]:
         """Each dense buffer once, and the names of those that are None."""
+        places = list(chain.from_iterable(module._buffers.values() for _, module in self._modules))
+        if self._found is None or list(map(id, places)) != list(map(id, self._found[0])):
+            found = self._search()
+            plain = {type(each) for each in places} <= {Tensor, type(None)}  # others may change what lies behind them
+            self._found = (places, *found) if plain else None
+            return found
+        return self._found[1:]
+
+    def _search(self) -> tuple[dict[str, Tensor], list[str]]:
         held, unset, seen = {}, [], set()
         for prefix, module in self._modules:
             for own, buffer in module._buffers.items():
@@ -163,7 +178,7 @@ class Buffers:
         return held, unset
 
     def _is_constant(self, name: str, buffer: Tensor, probe: bool) -> bool:
-        if buffer.nbytes <= LARGE or name in self._changing:
+        if name in self._changing:
             return False
         known, mark = self._constants.get(name), _mark(buffer)
         if known is None:
@@ -179,10 +194,11 @@ class Buffers:
     def _flat(self, buffers: dict[str, Tensor]) -> dict[str, Any]:
         """All in one tensor: a ResNet has 160, and each would cost more to describe than to copy."""
         tensors = list(buffers.values())
-        looks = [(name, buffer.dtype, buffer.shape) for name, buffer in buffers.items()]
+        looks = list(zip(buffers, map(_LOOK, tensors), strict=True))
         if looks != self._looks:
             self._looks = looks
-            self._layout = json.dumps([[name, str(dtype).removeprefix("torch."), size] for name, dtype, size in looks])
+            layout = [[name, str(dtype).removeprefix("torch."), size] for name, (dtype, size) in looks]
+            self._layout = json.dumps(layout)
             self._room = Copies(tensors, tensors[0].device if tensors else torch.device("cpu"))
         self._room.fill(tensors)
         return {"layout": self._layout, "bytes": self._room.memory.clone()}

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from coxless.training.elastic.buffers import local, version_of
+from coxless.training.elastic.buffers import local
 from coxless.training.elastic.tracked.parts.trees import copied
 from coxless.training.elastic.tracked.parts.weights import Weights, parameters_of
 
@@ -88,16 +88,16 @@ class Gradients:
     def _note_used(self, parameters: Iterable[Tensor]) -> None:
         for parameter in parameters:
             if (gradient := parameter.grad) is not None:
-                self._used[id(parameter)] = weakref.ref(gradient), version_of(gradient)
+                self._used[id(parameter)] = weakref.ref(gradient), gradient._version
 
     def _unused(self, parameters: Iterable[Tensor]) -> list[Tensor]:
         changed = []
         for parameter in parameters:
-            if (gradient := parameter.grad) is not None and not gradient.is_sparse:
+            if (gradient := parameter.grad) is not None:
                 used = self._used.get(id(parameter))
-                if used is None or used[0]() is not gradient or used[1] != version_of(gradient):
+                if used is None or used[0]() is not gradient or used[1] != gradient._version:
                     changed.append(parameter)
-        if not changed:
+        if not (changed := [each for each in changed if not each.grad.is_sparse]):
             return []
         # `zero_grad(set_to_none=False)` changes them, too. A shard is zero by itself: no collective is made.
         filled = [local(each.grad).count_nonzero() for each in changed]

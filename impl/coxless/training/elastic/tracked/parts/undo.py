@@ -12,109 +12,81 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
+from itertools import compress
+from operator import attrgetter, ne
 
 import torch
 from torch import Tensor
 
-from coxless.training.elastic.buffers import local, version_of
+from coxless.training.elastic.buffers import local
 from coxless.training.group.agreement import bytes_of
 
+_VERSION = attrgetter("_version")
 _SAMPLED = 8
 """Elements. They show a write through `.data` that changes most of a tensor, as an average or a swap does."""
 
 
-class Watched:
-    """A tensor with the memory that it has now. Savepoints share this for as long as that stays."""
+class Plan:
+    """Which tensors a savepoint copies at once, and how it watches the others.
 
-    __slots__ = ("_sample", "address", "memory", "room", "tensor")
+    Savepoints share it for as long as the tensors keep their memory: a model has hundreds, and a line of Python for
+    each would cost more than the copying.
+    """
 
-    def __init__(self, tensor: Tensor) -> None:
-        self.tensor = tensor
-        self.memory = local(tensor).detach()
-        """It keeps the old values if the script assigns to `.data`."""
-        self.address = self.memory.data_ptr()
-        self.room: Tensor | None = None
-        """For its copy, if that memory is used again."""
-        self._sample: Tensor | None = None
-
-    def sample(self) -> Tensor:
-        """A view of a few elements from the middle of its memory."""
-        if self._sample is None:
-            memory = self.memory
-            span = 1 + sum((size - 1) * stride for size, stride in zip(memory.shape, memory.stride(), strict=True))
-            length = min(span, _SAMPLED)
-            self._sample = memory.as_strided((length,), (1,), memory.storage_offset() + (span - length) // 2)
-        return self._sample
-
-
-def watch(tensors: Iterable[Tensor], before: Mapping[int, Watched]) -> dict[int, Watched]:
-    """The tensors by their ids. What was known of them before is used again."""
-    return {
-        id(each): known
-        if (known := before.get(id(each))) and known.address == local(each).data_ptr()
-        else Watched(each)
-        for each in tensors
-    }
+    def __init__(self, tensors: Iterable[Tensor], at_once: set[int], suspects: Iterable[int]) -> None:
+        """at_once, suspects: ids. A suspect may be written through `.data`."""
+        self.tensors = {id(each): each for each in tensors}
+        with torch.inference_mode(False):
+            self.memory = {key: local(each).detach() for key, each in self.tensors.items()}
+            """It keeps the old values if the script assigns to `.data`."""
+            self.rooms = {key: torch.empty_like(self.memory[key]) for key in at_once}
+        self.sources = [self.memory[key] for key in self.rooms]
+        self.watched = self.tensors.keys() - at_once
+        self.counted = {key: self.tensors[key] for key in self.watched if not self.tensors[key].is_inference()}
+        """Those that have a version counter."""
+        groups: dict[object, dict[int, Tensor]] = defaultdict(dict)
+        for key in self.watched.intersection(suspects):
+            if type(memory := self.memory[key]) is Tensor and memory.numel():
+                sample = _sample(memory)
+                groups[sample.device, sample.dtype, sample.shape][key] = sample
+        self.samples = list(groups.values())
 
 
 class Undo:
-    """Some tensors, by their ids, as they were when this was made."""
+    """The tensors of a plan, by their ids, as they were when this was made. It voids the plan's last one."""
 
-    def __init__(self, watched: dict[int, Watched], suspects: Iterable[int], *, probe: bool) -> None:
-        """Note the tensors.
-
-        Args:
-            watched: All of them.
-            suspects: Those that the script may write through `.data`.
-            probe: Take checksums of the suspects.
-        """
-        self.watched = watched
-        self._versions = {key: version_of(each.tensor) for key, each in watched.items()}
-        """Of those for which no write is announced."""
-        self._copies: dict[int, Tensor] = {}
+    def __init__(self, plan: Plan, *, probe: bool) -> None:
+        """probe: take checksums of the suspects."""
+        self._plan, self._copies = plan, dict(plan.rooms)
+        if plan.rooms:
+            torch._foreach_copy_(list(plan.rooms.values()), plan.sources)
+        self._unannounced = set(plan.watched)
+        self._versions = list(map(_VERSION, plan.counted.values()))
         self._written: set[int] = set()
         self._torn: set[int] = set()
-        groups = defaultdict(list)
-        for key in suspects:
-            if type(memory := watched[key].memory) is Tensor and memory.numel():
-                groups[memory.device, memory.dtype, watched[key].sample().shape].append(key)
-        self._samples = [(keys, self._sampled(keys)) for keys in groups.values()]
-        self._sums = {key: _checksum(watched[key].memory) for keys in groups.values() for key in keys if probe}
+        self._samples = list(map(_gathered, plan.samples))
+        self._sums = {key: _checksum(plan.memory[key]) for group in plan.samples if probe for key in group}
 
-    def copy(self, keys: Iterable[int], *, to_host: bool = False, reuse: bool = False) -> None:
-        """Copy these tensors now, unless they are copied already. They are still watched.
-
-        Args:
-            keys: Their ids. Unknown ones are left out.
-            to_host: Spare the accelerator's memory.
-            reuse: Keep the memory of the copies for the next savepoint.
-        """
-        sources, rooms = [], []
-        with torch.inference_mode(False):
-            for key in keys:
-                if key in self._copies or (each := self.watched.get(key)) is None:
-                    continue
-                room = each.room
-                if room is None:
-                    room = torch.empty_like(each.memory, device="cpu" if to_host else None)
-                    each.room = room if reuse else None
-                self._copies[key] = room
-                sources.append(each.memory)
-                rooms.append(room)
-            if rooms:
+    def copy(self, keys: Iterable[int], *, to_host: bool = False) -> None:
+        """Copy these tensors now, unless they are copied or unknown. to_host: spare the accelerator's memory."""
+        new = list(self._unannounced.intersection(keys).difference(self._copies))
+        if sources := [self._plan.memory[key] for key in new]:
+            with torch.inference_mode(False):
+                rooms = [torch.empty_like(each, device="cpu" if to_host else None) for each in sources]
                 torch._foreach_copy_(rooms, sources)
+            self._copies.update(zip(new, rooms, strict=True))
 
-    def announce(self, keys: Iterable[int], *, to_host: bool = False, reuse: bool = False) -> None:
+    def announce(self, keys: Iterable[int], *, to_host: bool = False) -> None:
         """These tensors are about to be written: `copy` them, and watch them no longer."""
-        if new := [key for key in keys if key in self._versions]:
-            self._look(set(new))
-            self.copy(new, to_host=to_host, reuse=reuse)
-            for key in new:
-                del self._versions[key]
+        if self._unannounced and (new := self._unannounced.intersection(keys)):
+            self._look(new)
+            self.copy(new, to_host=to_host)
+            self._unannounced -= new
 
     def written(self) -> set[int]:
         """The tensors that were written without an announcement, or before it."""
-        self._look(set(self._versions))
+        if self._unannounced:
+            self._look(self._unannounced)
         return self._written
 
     def torn(self) -> set[int]:
@@ -124,22 +96,29 @@ class Undo:
 
     def value(self, tensor: Tensor) -> Tensor:
         """The old value of a tensor that is not torn. Of a DTensor, that of its local shard."""
-        return self._copies.get(id(tensor), self.watched[id(tensor)].memory)
+        return self._copies.get(id(tensor), self._plan.memory[id(tensor)])
 
     def _look(self, keys: set[int]) -> None:
-        found = {key for key in keys if version_of(self.watched[key].tensor) != self._versions[key]}
-        for group, then in self._samples:
+        plan = self._plan
+        found = set(compress(plan.counted, map(ne, map(_VERSION, plan.counted.values()), self._versions)))
+        for group, then in zip(plan.samples, self._samples, strict=True):
             if not keys.isdisjoint(group):
-                differ = (self._sampled(group) != then).any(dim=1).tolist()
-                found.update(key for key, differs in zip(group, differ, strict=True) if differs and key in keys)
-        for key in keys.intersection(self._sums):
-            if _checksum(self.watched[key].memory) != self._sums[key]:
-                found.add(key)
+                found.update(compress(group, (_gathered(group) != then).any(dim=1).tolist()))
+        found.update(key for key in keys.intersection(self._sums) if _checksum(plan.memory[key]) != self._sums[key])
+        found &= keys
         self._written |= found
         self._torn |= found.difference(self._copies)
 
-    def _sampled(self, keys: list[int]) -> Tensor:
-        return torch.cat([self.watched[key].sample() for key in keys]).view(torch.uint8).view(len(keys), -1)
+
+def _sample(memory: Tensor) -> Tensor:
+    """A view of a few elements from the middle."""
+    span = 1 + sum((size - 1) * stride for size, stride in zip(memory.shape, memory.stride(), strict=True))
+    length = min(span, _SAMPLED)
+    return memory.as_strided((length,), (1,), memory.storage_offset() + (span - length) // 2)
+
+
+def _gathered(samples: Mapping[int, Tensor]) -> Tensor:
+    return torch.cat(list(samples.values())).view(torch.uint8).view(len(samples), -1)
 
 
 def _checksum(memory: Tensor) -> Tensor:

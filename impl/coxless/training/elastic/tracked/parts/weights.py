@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import chain
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 import torch
@@ -14,7 +16,7 @@ from coxless.training.elastic.buffers import is_probe, local
 from coxless.training.elastic.sharded.shards import LOCAL, from_shards, is_dtensor, is_shard, to_shards
 from coxless.training.elastic.tracked.parts.things import Things
 from coxless.training.elastic.tracked.parts.trees import mapped
-from coxless.training.elastic.tracked.parts.undo import Undo, Watched, watch
+from coxless.training.elastic.tracked.parts.undo import Plan, Undo
 from coxless.training.elastic.unwinding import TornSavepointError
 from coxless.training.group.bucket import with_strides_of
 
@@ -22,18 +24,24 @@ SMALL = 64 << 20
 """Bytes of parameters. Up to here memory is no concern: they are copied at the savepoint, so nothing can tear it."""
 OBJECTS = "(objects)"
 """Among the parameters of the shared state: a digest of the large objects, so that the ranks compare those, too."""
+_TRAINS = attrgetter("requires_grad")
 _EARLY = 4
 """So many savepoints of an entry copy what may be written, because no write has been seen yet."""
 
 
-class Roles(NamedTuple):
-    """Parameters by their ids."""
+class Layout(NamedTuple):
+    """What savepoints share until a tensor or its role changes. The sets have ids."""
 
+    signature: object
+    held: list[Any]
+    """What the signature has the ids of, so that no other object gets one of them."""
+    parameters: dict[str, Tensor]
+    states: dict[str, dict[Any, Any]]
+    plan: Plan
     trained: set[int]
+    moments: set[int]
     exposed: set[int]
     """Not trained, but cheap to copy or likely to be written. The frozen part of a large model is not among them."""
-    small: bool
-    """Whether the trained ones are within `SMALL`."""
 
 
 class Weights:
@@ -45,7 +53,7 @@ class Weights:
         self.parameters: dict[str, Tensor] = {}
         self.written: set[str] = set()
         """The parameters that the script writes outside of the optimizer's step."""
-        self._watched: dict[int, Watched] = {}
+        self._layout: Layout | None = None
         self._count = 0
         self.find()
         to_shards(self.parameters, replica_size=replica_size)
@@ -63,7 +71,7 @@ class Weights:
                     owners.setdefault(prefix, set()).add(id(parameter))
         for name, parameter in self._things.parameters.items():
             found.setdefault(id(parameter), (name, parameter))
-        self._optimized = set()
+        self._optimized: set[int] = set()
         for name, optimizer in self._things.optimizers.items():
             for number, parameter in enumerate(parameters_of(optimizer)):
                 if not nn.parameter.is_lazy(parameter):
@@ -77,7 +85,7 @@ class Weights:
 
     def refresh(self, *, thoroughly: bool) -> None:
         """Call `find` if it may be needed."""
-        optimized = {id(each) for optimizer in self._things.optimizers.values() for each in parameters_of(optimizer)}
+        optimized = set(map(id, chain.from_iterable(map(parameters_of, self._things.optimizers.values()))))
         if thoroughly or is_probe(self._count) or optimized != self._optimized:
             self.find()
 
@@ -87,24 +95,48 @@ class Weights:
         Args:
             boundary: The code that follows is no training step, and may write anything.
         """
-        parameters, tensors = self.parameters, list(self.parameters.values())
-        states = {name: self._state_of(each, tensors.append) for name, each in self._things.optimizers.items()}
-        self._watched = watch(tensors, self._watched)
-        trained = {id(each) for each in parameters.values() if each.requires_grad} & self._optimized
-        small = self._size(trained) <= SMALL
-        copied = {id(parameters[name]) for name in self.written if name in parameters} | (trained if small else set())
-        suspects = [key for key in self.names if key not in copied]
-        undo = Undo(self._watched, suspects, probe=is_probe(self._count) and not boundary)
-        undo.announce(copied, reuse=True)
-        frozen = self.names.keys() - trained
-        exposed = frozen if self._size(frozen) <= SMALL else self._followers
+        signature, held = self._signature()
+        if self._layout is None or signature is None or signature != self._layout.signature:
+            self._layout = None  # its copies are freed first
+            self._layout = self._lay_out(signature, held)
+        undo = Undo(self._layout.plan, probe=is_probe(self._count) and not boundary)
         if self._count < _EARLY:
-            undo.copy(exposed, to_host=True)
+            undo.copy(self._layout.exposed, to_host=True)
         self._count += 1
-        kept = KeptWeights(parameters, states, undo, Roles(trained, exposed, small), self._replica_size)
+        kept = KeptWeights(self._layout, undo, self._replica_size)
         if boundary:
             kept.before_anything()
         return kept
+
+    def _signature(self) -> tuple[object, list[Any]]:
+        """None for a state with containers in it, which may change inside."""
+        parameters = list(self.parameters.values())
+        states = [getattr(each, "state", {}) for each in self._things.optimizers.values()]
+        entries = list(chain.from_iterable(state.values() for state in states))
+        if not set(map(type, entries)) <= {dict}:
+            return None, []
+        values = list(chain.from_iterable(map(dict.values, entries)))
+        kinds = set(map(type, values))
+        if not all(issubclass(kind, Tensor | int | float | None) for kind in kinds):
+            return None, []
+        tensors = parameters + (values if kinds <= {Tensor} else [each for each in values if isinstance(each, Tensor)])
+        if not set(map(type, tensors)) <= {Tensor, nn.Parameter}:
+            tensors = list(map(local, tensors))
+        held = [*parameters, *chain.from_iterable(states), *values]
+        roles = list(map(_TRAINS, parameters)), self._optimized, set(self.written), list(self.parameters)
+        return (list(map(id, held)), list(map(len, entries)), list(map(Tensor.data_ptr, tensors)), roles), held
+
+    def _lay_out(self, signature: object, held: list[Any]) -> Layout:
+        parameters, moments = self.parameters, list[Tensor]()
+        states = {name: self._state_of(each, moments.append) for name, each in self._things.optimizers.items()}
+        trained = {id(each) for each in parameters.values() if each.requires_grad} & self._optimized
+        frozen, of_moments = self.names.keys() - trained, set(map(id, moments))
+        at_once = {id(parameters[name]) for name in self.written if name in parameters}
+        if self._size(trained) <= SMALL:
+            at_once |= trained | of_moments
+        plan = Plan([*parameters.values(), *moments], at_once, self.names)
+        exposed = frozen if self._size(frozen) <= SMALL else self._followers
+        return Layout(signature, held, parameters, states, plan, trained, of_moments, exposed)
 
     def learn(self, kept: KeptWeights) -> None:
         """Copy from now on what the script has written since that savepoint, unless it was copied for that reason."""
@@ -165,23 +197,15 @@ class Weights:
 class KeptWeights:
     """Parameters and optimizer state at a savepoint."""
 
-    def __init__(
-        self,
-        parameters: dict[str, Tensor],
-        states: dict[str, dict[Any, Any]],
-        undo: Undo,
-        roles: Roles,
-        replica_size: int,
-    ) -> None:
-        self._parameters, self._states, self.undo = parameters, states, undo
-        self._roles, self._replica_size = roles, replica_size
+    def __init__(self, layout: Layout, undo: Undo, replica_size: int) -> None:
+        self._layout, self.undo, self._replica_size = layout, undo, replica_size
+        self._parameters, self._states = layout.parameters, layout.states
         self.past_boundary = False
-        self._moments = undo.watched.keys() - map(id, parameters.values())
 
     def before_step(self, optimizer: Optimizer) -> None:
         """Copy what the optimizer is about to write."""
-        own = [id(each) for each in parameters_of(optimizer) if each.requires_grad or each.grad is not None]
-        self.undo.announce([*own, *self._moments], reuse=self._roles.small)
+        own = (id(each) for each in parameters_of(optimizer) if each.requires_grad or each.grad is not None)
+        self.undo.announce(chain(own, self._layout.moments))
 
     def before_load(self, module: nn.Module) -> None:
         """Copy what `load_state_dict` is about to write."""
@@ -191,8 +215,8 @@ class KeptWeights:
     def before_anything(self) -> None:
         """Copy all that is trained. It goes to the host, because forward passes may follow."""
         self.past_boundary = True
-        self.undo.announce([*self._roles.trained, *self._moments], to_host=True)
-        self.undo.copy(self._roles.exposed, to_host=True)
+        self.undo.announce(self._layout.trained | self._layout.moments, to_host=True)
+        self.undo.copy(self._layout.exposed, to_host=True)
 
     def state_dict(self) -> dict[str, Any]:
         """Raises TornSavepointError if the script has overwritten something that was not copied."""
@@ -216,7 +240,7 @@ class KeptWeights:
 
 def parameters_of(optimizer: Optimizer) -> Iterator[Tensor]:
     """Those of all its groups."""
-    return (parameter for group in optimizer.param_groups for parameter in group["params"])
+    return chain.from_iterable(group["params"] for group in optimizer.param_groups)
 
 
 def _look(value: Any) -> str:
