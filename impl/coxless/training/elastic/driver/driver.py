@@ -9,9 +9,11 @@ import gc
 import logging
 import time
 import traceback
+import weakref
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from datetime import timedelta
+from functools import cached_property
 from typing import Any, NamedTuple
 
 from coxless.errors import AttemptsFailedError, CollectiveError, StateLostError, StateMismatchError
@@ -174,30 +176,35 @@ class ElasticDriver(Driver):
         iteration, state = self.crew.iteration, self.state
         rank, size = iteration.index, len(iteration.participants)
         self._tell_of_size(size)
-        with closing(self.lookout()) as lookout:
-            groups = Groups(
-                self.crew.store,
-                f"{iteration.epoch}:{iteration.number}",
-                rank,
-                size,
-                watch=self.watch,
-                lookout=lookout.trouble,
-                timeout=self._timeout,
-                on_collective=self._before_collective,
-            )
-            buckets = Buckets(state.buckets())
-            entry = Entry(self, rank, size, max(size, self.full_size), self.replica_size, state.resumed(rank))
-            exchange = Exchange(self.participants.group, private.NAMES)
-            self._live = _Connections(groups, buckets, private.Sender(), exchange, entry)
-            try:
-                with entered(entry), groups, buckets:
-                    self.tell("entered", position=self.position)
-                    yield self._live
-            finally:
-                self._live = None
-                while entry.at_exit:
-                    entry.at_exit.pop()(self._has_returned)
-                entry.before_return.clear()
+        groups = Groups(
+            self.crew.store,
+            f"{iteration.epoch}:{iteration.number}",
+            rank,
+            size,
+            watch=self.watch,
+            lookout=self._lookout.trouble,
+            timeout=self._timeout,
+            on_collective=self._before_collective,
+        )
+        buckets = Buckets(state.buckets())
+        entry = Entry(self, rank, size, max(size, self.full_size), self.replica_size, state.resumed(rank))
+        exchange = Exchange(self.participants.group, private.NAMES)
+        self._live = _Connections(groups, buckets, private.Sender(), exchange, entry)
+        try:
+            with entered(entry), groups, buckets:
+                self.tell("entered", position=self.position)
+                yield self._live
+        finally:
+            self._live = None
+            while entry.at_exit:
+                entry.at_exit.pop()(self._has_returned)
+            entry.before_return.clear()
+
+    @cached_property
+    def _lookout(self) -> Lookout:
+        lookout = self.lookout()
+        weakref.finalize(self, lookout.close).atexit = False
+        return lookout
 
     def lookout(self) -> Lookout:
         """Asks for trouble on behalf of the thread that aborts NCCL."""

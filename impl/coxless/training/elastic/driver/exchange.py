@@ -1,7 +1,11 @@
-"""The all-gather that comes with each vote. Every rank gets the private state of all, so none dies with its rank."""
+"""The all-gather that comes with each vote. Every rank gets the private state of all, so none dies with its rank.
+
+It runs in each step, so it works on bytes: each operation on a tensor would cost more than copying a message.
+"""
 
 from __future__ import annotations
 
+import ctypes
 import math
 import struct
 from collections.abc import Sequence
@@ -14,7 +18,7 @@ from coxless.training.group.agreement import bytes_of
 from coxless.training.group.epoch_group import EpochGroup
 from coxless.training.state.transfer import pack, tensors_of, unpack
 
-Parts = dict[str, Tensor]
+Parts = dict[str, bytes]
 """Trees by name, each as `encoded` gives it. They are decoded only when somebody resumes."""
 
 _LENGTH = struct.Struct("<q")
@@ -31,28 +35,29 @@ class Message(NamedTuple):
     parts: Parts
 
 
-def encoded(tree: object) -> Tensor:
-    """A copy of a tree, as bytes on the CPU. Raises TypeError for one that cannot be sent."""
+def encoded(tree: object) -> bytes:
+    """A copy of a tree. Raises TypeError for one that cannot be sent."""
     shape, tensors = pack(tree)
-    text = shape.encode()
-    pieces = [bytes_of(each) for each in tensors]
-    for device in {piece.device for piece in pieces if not piece.is_cpu}:  # each copy waits for its device
-        places = [at for at, piece in enumerate(pieces) if piece.device == device]
-        moved = torch.cat([pieces[at] for at in places]).cpu().split([len(pieces[at]) for at in places])
+    for device in {each.device for each in tensors if not each.is_cpu}:  # each copy waits for its device
+        places = [at for at, each in enumerate(tensors) if each.device == device]
+        moved = torch.cat([bytes_of(tensors[at]) for at in places]).cpu().split([tensors[at].nbytes for at in places])
         for at, piece in zip(places, moved, strict=True):
-            pieces[at] = piece
-    return torch.cat([_as_tensor(_LENGTH.pack(len(text)) + text), *pieces])
+            tensors[at] = piece
+    if odd := {type(each).__name__ for each in tensors if not each.data_ptr() and each.numel()}:
+        raise TypeError(f"a {min(odd)} cannot be a part of one rank's state: keep a plain tensor")
+    dense = [each if _is_dense(each) else bytes_of(each) for each in tensors]
+    text = shape.encode()
+    return b"".join([_LENGTH.pack(len(text)), text, *map(_memory, dense)])
 
 
-def decoded(blob: Tensor) -> Any:
+def decoded(blob: bytes) -> Any:
     """The tree that was encoded, in memory of its own."""
-    (length,) = _LENGTH.unpack(bytes(blob[: _LENGTH.size].tolist()))
-    start = _LENGTH.size + length
-    shape, tensors = bytes(blob[_LENGTH.size : start].tolist()).decode(), []
+    start = _LENGTH.size + _LENGTH.unpack_from(blob)[0]
+    shape, tensors = blob[_LENGTH.size : start].decode(), []
     for dtype, sizes in tensors_of(shape):
         end = start + math.prod(sizes) * dtype.itemsize
         tensors.append(tensor := torch.empty(sizes, dtype=dtype, device="cpu"))
-        bytes_of(tensor).copy_(blob[start:end])
+        _memory(tensor)[:] = memoryview(blob)[start:end]
         start = end
     return unpack(shape, tensors)
 
@@ -63,37 +68,54 @@ class Exchange:
     def __init__(self, group: EpochGroup, names: Sequence[str]) -> None:
         """names: of the parts that a message may have. The first one comes with each."""
         self._group, self._names = group, names
-        self._header = struct.Struct(f"<qQ{len(names)}q")
-        self._capacity = _FIRST_CAPACITY
+        self._header = struct.Struct(f"<?Q{len(names)}q")
+        self._allocate(_FIRST_CAPACITY)
+
+    def _allocate(self, capacity: int) -> None:
+        self._capacity, width = capacity, self._header.size + capacity
+        self._sent, self._came = _buffer(width), _buffer(self._group.size * width)
+        self._writable, self._readable = _memory(self._sent), _memory(self._came)
 
     def __call__(self, mine: Message) -> list[Message]:
         """The messages of all, by index. Raises CollectiveError."""
         group, header = self._group, self._header
         if group.size == 1:
             return [mine]
-        parts = [mine.parts[name] for name in self._names if name in mine.parts]
-        lengths = [len(mine.parts.get(name, ())) for name in self._names]
-        sent = torch.zeros(header.size + self._capacity, dtype=torch.uint8, device="cpu")
-        inline = [_as_tensor(header.pack(mine.returns, mine.digest, *lengths))]
-        inline += parts if sum(lengths) <= self._capacity else []
-        torch.cat(inline, out=sent[: sum(map(len, inline))])
-        came = sent.new_empty(group.size, len(sent))
-        group.all_gather(came.view(-1), sent)
+        parts = [mine.parts.get(name, b"") for name in self._names]
+        own = b"".join(parts)
+        inline = header.pack(mine.returns, mine.digest, *map(len, parts)) + own * (len(own) <= self._capacity)
+        self._writable[: len(inline)] = inline
+        group.all_gather(self._came, self._sent)
         messages, usual = [], 0
-        for index, row in enumerate(came[:, : header.size].tolist()):
-            returns, digest, *lengths = header.unpack(bytes(row))
-            if sum(lengths) <= self._capacity:
-                body = came[index, header.size : header.size + sum(lengths)]
-            else:
-                body = torch.cat(parts) if index == group.index else sent.new_empty(sum(lengths))
-                group.broadcast(body, index)
-            named = zip(self._names, body.split(lengths), strict=True)
-            messages.append(Message(bool(returns), digest, {name: part for name, part in named if len(part)}))
+        for index in range(group.size):
+            row = self._readable[index * len(self._writable) :]
+            returns, digest, *lengths = header.unpack_from(row)
+            body, start, came = row[header.size :], 0, {}
+            if sum(lengths) > self._capacity:
+                body = _memory(large := _buffer(sum(lengths)))
+                if index == group.index:
+                    body[:] = own
+                group.broadcast(large, index)
+            for name, length in zip(self._names, lengths, strict=True):
+                came[name], start = bytes(body[start : start + length]), start + length
+            messages.append(Message(returns, digest, {name: part for name, part in came.items() if part}))
             usual = max(usual, lengths[0])
-        if usual > self._capacity or usual < self._capacity // 2:
-            self._capacity = usual + usual // 8 + 1024
+        if usual > self._capacity or usual + 2048 < self._capacity // 2:
+            self._allocate(usual + usual // 8 + 1024)
         return messages
 
 
-def _as_tensor(data: bytes) -> Tensor:
-    return torch.frombuffer(bytearray(data), dtype=torch.uint8)
+def _buffer(size: int) -> Tensor:
+    with torch.inference_mode(False):  # it may be used again outside of that mode
+        return torch.zeros(size, dtype=torch.uint8, device="cpu")
+
+
+def _is_dense(tensor: Tensor) -> bool:
+    return bool(tensor.is_contiguous() and not tensor.is_conj() and not tensor.is_neg())
+
+
+def _memory(tensor: Tensor) -> memoryview:
+    """The bytes of a dense tensor on the CPU. They are valid only while the tensor lives."""
+    if not tensor.nbytes:
+        return memoryview(bytearray())
+    return memoryview((ctypes.c_char * tensor.nbytes).from_address(tensor.data_ptr())).cast("B")

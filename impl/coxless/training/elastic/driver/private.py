@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import json
+from collections.abc import Sequence
 from typing import Any
-
-import torch
-from torch import Tensor
 
 from coxless.training.elastic.driver.exchange import Parts, decoded, encoded
 
@@ -29,7 +27,8 @@ class Sender:
         parts = {USUAL: encoded(private | {RARE: {}} if has_rare else private)}
         new = {name: encoded(each) for name, each in rare.items() if name not in known or known[name] is not each}
         if new or self._rare is None or len(rare) != len(known):
-            parts[RARE] = encoded({name: new.get(name) for name in rare})
+            lengths = json.dumps({name: len(new.get(name, b"")) for name in rare})
+            parts[RARE] = b"".join([lengths.encode(), b"\n", *new.values()])
         if self._buckets != (buckets,):
             parts[BUCKETS] = encoded(buckets)
         self._rare, self._buckets = rare, (buckets,)
@@ -42,19 +41,20 @@ def merged(slots: Sequence[Parts], sent: Sequence[Parts]) -> list[Parts]:
     for index, parts in enumerate(sent):
         slot = (slots[index] if index < len(slots) else {}) | parts
         if RARE in slot:
-            rare = {_KEPT + name: blob for name, blob in decoded(slot.pop(RARE)).items()}
-            first = after[0] if after else {}
-            rare = {name: slot[name] if blob is None else _shared(name, blob, first) for name, blob in rare.items()}
-            slot = {name: slot[name] for name in (USUAL, BUCKETS)} | rare
-        if BUCKETS in parts:
-            slot[BUCKETS] = parts[BUCKETS].clone()  # a view would keep the whole message alive
+            slot = {name: slot[name] for name in (USUAL, BUCKETS)} | _rare(slot, after[0] if after else {})
         after.append(slot)
     return [*after, *slots[len(after) :]]
 
 
-def _shared(name: str, blob: Tensor, first: Mapping[str, Tensor]) -> Tensor:
-    """A copy of the best model is the same on all ranks, and is held once."""
-    return first[name] if name in first and torch.equal(first[name], blob) else blob
+def _rare(slot: Parts, first: Parts) -> Parts:
+    """A copy of the best model is the same on all ranks, so what equals the first rank's is held once."""
+    sent, rare = slot[RARE], {}
+    start = sent.index(b"\n") + 1
+    for key, length in json.loads(sent[:start]).items():
+        name = _KEPT + key
+        blob, start = sent[start : start + length] if length else slot[name], start + length
+        rare[name] = first[name] if length and first.get(name) == blob else blob
+    return rare
 
 
 def of_slot(slots: Sequence[Parts], slot: int) -> Any:

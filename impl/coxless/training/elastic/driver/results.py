@@ -49,7 +49,7 @@ class TrainedParameters:
             self._seen[id(parameter)] = parameter
 
 
-def as_sent(value: object) -> Tensor:
+def as_sent(value: object) -> bytes:
     """A return value for the last vote: in a list, which is empty if it is no small plain value."""
     with suppress(TypeError, RecursionError):
         check_types(value)
@@ -58,7 +58,7 @@ def as_sent(value: object) -> Tensor:
     return encoded([])
 
 
-def journal_entry(ranks: Sequence[int], sent: Sequence[Tensor], *, model_outlives: bool) -> dict[str, Any]:
+def journal_entry(ranks: Sequence[int], sent: Sequence[bytes], *, model_outlives: bool) -> dict[str, Any]:
     """What the journal keeps of a call."""
     values = [decoded(each) for each in sent]
     whole = all(values) and not model_outlives
