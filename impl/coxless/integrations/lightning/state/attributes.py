@@ -75,6 +75,7 @@ class Attributes:
             for name, value in each.items()
             if isinstance(value, _MUTABLE)
         }
+        self._trained = [(each, each.requires_grad) for each in owners["model"].parameters()]
         callbacks = {path: owner for path, owner in owners.items() if isinstance(owner, Callback)}
         self._stateful = {path for path, callback in callbacks.items() if _names_its_state(callback)}
         for path in callbacks.keys() - self._stateful:
@@ -127,6 +128,9 @@ class Attributes:
 
     def reset(self, *, everything: bool = False) -> None:
         """Undo the changes. What cannot be sent stays as it is, unless `everything` is set."""
+        if everything:  # the next DistributedDataParallel has to take the same parameters on all ranks
+            for parameter, trained in self._trained:
+                parameter.requires_grad = trained
         for path, owner in self.owners.items():
             for name, value in self._changed(path).items():
                 if not everything and not _can_be_sent(value):

@@ -264,6 +264,7 @@ class Adversaries(L.LightningModule):
             self.manual_backward((self.judge(self.maker(torch.randn(4, 2))) - self.judge(batch[0])).tanh().mean())
             judging.step()
         with self.toggled_optimizer(making):
+            reached("toggled", batch_idx)
             self.manual_backward(-self.judge(self.maker(torch.randn(4, 2))).mean())
             if batch_idx % 2:  # the gradients of the batch before are still there
                 making.step()
@@ -275,9 +276,9 @@ class Adversaries(L.LightningModule):
         return [making, judging], [torch.optim.lr_scheduler.ExponentialLR(making, 0.5)]
 
 
-def manual(trainer_class):
+def manual(trainer_class, model=None):
     trainer = trainer_class(devices=2, strategy="ddp_find_unused_parameters_true", max_epochs=2, logger=False, **QUIET)
-    trainer.fit(Adversaries(), loaders()[0])
+    trainer.fit(model or Adversaries(), loaders()[0])
     return outcome(trainer)
 
 
@@ -368,12 +369,12 @@ def unmodified(case, **options):
     return _quietly(case, L.Trainer, **options)
 
 
-def ported(case, *, elastic_options=None, outside=False, **options):
+def ported(case, *, elastic_options=None, outside=None, **options):
     from coxless.integrations.lightning import Trainer, elastic
 
     if outside:
         L.seed_everything(0, verbose=False)
-        options["model"] = Classifier()
+        options["model"] = outside()
     try:
         return elastic(**{"max_attempts": 1000} | (elastic_options or {}))(_quietly)(case, Trainer, **options)
     except SystemExit as ending:

@@ -49,11 +49,21 @@ def test_averaged_weights_a_cycling_loader_and_persistent_workers_survive_kills(
 
 
 @pytest.mark.long
-def test_a_model_that_is_made_outside_of_the_function_keeps_nothing_of_a_failed_attempt(crew, torchrun, tmp_path):
-    wanted = torchrun(2, partial(scripts.unmodified, scripts.by_epochs), cwd=tmp_path, preload=PRELOAD).results
-    faults = kills(("validate@0", 1), ("train@4", 1), ("validate@6", 1), ("test@0", 1))
-    found = crew(2, partial(scripts.ported, scripts.by_epochs, outside=True), *faults, cwd=tmp_path, preload=PRELOAD)
-    scripts.assert_same(found.results, wanted)
+@pytest.mark.parametrize(
+    ("case", "model", "places"),
+    [
+        (scripts.by_epochs, scripts.Classifier, ["validate@0", "train@3", "validate@6", "test@0"]),
+        (scripts.manual, scripts.Adversaries, ["toggled@1"]),
+    ],
+)
+def test_a_model_that_is_made_outside_of_the_function_keeps_nothing_of_a_failed_attempt(compare, case, model, places):
+    compare(case, *kills(*((place, 1) for place in places)), ported={"outside": model})
+
+
+@pytest.mark.long
+def test_after_the_death_of_all_ranks_an_older_savepoint_on_disk_leads_to_the_same_files(compare, tmp_path):
+    options = {"checkpoint": tmp_path / "savepoints", "every": 6}
+    compare(scripts.by_steps, *kills(("train@6", 0), ("train@6", 1)), ported={"elastic_options": options})
 
 
 @pytest.mark.long
