@@ -88,6 +88,7 @@ class Membership:
         self, hosts: frozenset[int], iteration: int, deadline: float, needless: Callable[[], bool]
     ) -> frozenset[int]:
         """The hosts that have not signed at this iteration's barrier by the deadline; none once it is `needless`."""
+        away = hosts
 
         def watch(connection: Connection) -> None:
             nonlocal away
@@ -98,7 +99,6 @@ class Membership:
                 time.sleep(_RETURN_POLL)
             away = frozenset()
 
-        away = hosts
         while away:
             try:
                 self.ask(watch)

@@ -168,7 +168,7 @@ def _read_item(index: MetadataIndex, tensor: Tensor) -> ReadItem:
     return ReadItem(LoadItemType.TENSOR, index, origin, index, origin, tensor.shape)
 
 
-class _Saving(DefaultSavePlanner):
+class _Saving(DefaultSavePlanner):  # type: ignore[misc]
     def __init__(self, pieces: dict[str, Piece]) -> None:
         super().__init__()
         self._pieces = pieces
@@ -181,7 +181,7 @@ class _Saving(DefaultSavePlanner):
         return tensor
 
 
-class _Loading(DefaultLoadPlanner):
+class _Loading(DefaultLoadPlanner):  # type: ignore[misc]
     def __init__(self, tensors: dict[str, Tensor]) -> None:
         super().__init__()
         self._tensors = tensors

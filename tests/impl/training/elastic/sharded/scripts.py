@@ -52,7 +52,7 @@ class Machine:
     def __init__(self, folder, *line):
         self._log = folder / f"launcher-{time.monotonic_ns()}.log"
         command = [sys.executable, "-m", "coxless", "run", "--sharded", "--backoff", "0", *map(str, line)]
-        environment = {**os.environ, "GLOO_SOCKET_IFNAME": "lo", "TMPDIR": str(folder)}
+        environment = {**os.environ, "GLOO_SOCKET_IFNAME": "lo"}
         environment.pop("COXLESS_RUN_ID", None)
         with self._log.open("w") as log:
             self.process = subprocess.Popen(command, cwd=folder, env=environment, stdout=log, stderr=log)

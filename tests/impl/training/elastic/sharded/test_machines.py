@@ -93,18 +93,19 @@ def test_nobody_waits_for_a_machine_that_has_given_up_and_sigterm_loses_nothing(
         "                print('at step 6', flush=True)\n"
         "                while not os.path.exists('stopped'):\n                    __import__('time').sleep(0.05)\n",
     )
-    script = [ported(tmp_path, changes=[dies]), "no-dropout"]
+    script = ["--checkpoint", "saved", ported(tmp_path, changes=[dies]), "no-dropout"]
     job = ["--restarts", 0, "--rejoin-timeout", 1000, "--grace", 120, *script]
     with line(0, *job) as first, line(1, *job) as second:
         assert second.end() == 1 and "will not all be started again" in second.output
         first.see("[rank 0] at step 6")
         first.see("[rank 1] at step 6")
         first.process.terminate()
-        first.see("stopping")
+        first.see("is being stopped")
         (tmp_path / "stopped").touch()
         assert first.end() == 143
-    (rescued,) = re.findall(r"add --checkpoint (\S+)", first.output)
-    with Machine(tmp_path, "--ranks", 2, "--checkpoint", rescued, *script) as again:
+    position = int(re.findall(r"leaves at position (\d+)", first.output)[0])
+    assert any(tmp_path.glob(f"saved/position-{position:09d}-*/.metadata"))
+    with Machine(tmp_path, "--ranks", 2, *script) as again:
         assert again.end() == 0
     assert_same(result_in(tmp_path), usual("no-dropout"), 1e-4)
 
