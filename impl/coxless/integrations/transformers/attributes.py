@@ -6,7 +6,7 @@ import io
 import logging
 import os
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Set
 from typing import Any
 
 import torch
@@ -17,7 +17,10 @@ from transformers.trainer_callback import ExportableState
 
 from coxless.integrations.transformers.requirements import assigned_by
 from coxless.integrations.transformers.trees import NotPlainError, from_tree, is_plain, to_tree
-from coxless.training.state.transfer import pack
+from coxless.training.state.transfer import digest_of, pack
+
+State = dict[str, dict[str, Any]]
+"""Trees, by owner and name."""
 
 LARGE = 1 << 20
 """Bytes. So much at each step is worth a warning."""
@@ -40,10 +43,10 @@ class Attributes:
         self._framework = frozenset(name for each in libraries for name in (*assigned_by(each), *vars(each)))
         self._count = 0
 
-    def state_dict(self) -> dict[str, dict[str, Any]]:
+    def state_dict(self) -> State:
         """Copies of them, by owner and name."""
         thorough, self._count = self._count % _MEASURE_EVERY < 2, self._count + 1
-        state: dict[str, dict[str, Any]] = {}
+        state: State = {}
         for key, owner in self._owners():
             state[key] = trees = {}
             for name, value in self._own(owner).items():
@@ -57,14 +60,14 @@ class Attributes:
                         self._tell(owner, name, "is large, and goes to all ranks at each step")
         return state
 
-    def load_state_dict(self, state: dict[str, dict[str, Any]]) -> None:
-        """Put them back. An open file or the like stays, whatever stood in its place."""
+    def load_state_dict(self, state: State, leave: Set[tuple[str, str]]) -> None:
+        """Put them back, but for those to leave. An open file or the like stays, whatever stood in its place."""
         for key, owner in self._owners():
             if key not in state:  # only some ranks have this callback
                 continue
             live = self._own(owner)
             for name, tree in state[key].items():
-                if is_plain(live.get(name)):
+                if (key, name) not in leave and is_plain(live.get(name)):
                     setattr(owner, name, from_tree(tree, self._trainer.args.device, live.get(name)))
             for name in live.keys() - state[key].keys():
                 if live[name] is not None and name in vars(owner) and is_plain(live[name]):
@@ -98,6 +101,16 @@ class Attributes:
         self._warn("%s %s. If it does not change in training, name it in the class's not_carried", attribute, what)
 
 
+def digests(state: State) -> dict[tuple[str, str], str]:
+    """Of each attribute in a `state_dict`, by owner and name."""
+    return {(key, name): digest_of(tree) for key, trees in state.items() for name, tree in trees.items()}
+
+
+def unchanged(state: State, at_start: dict[tuple[str, str], str]) -> set[tuple[str, str]]:
+    """The attributes that still have these `digests`."""
+    return {attribute for attribute, digest in digests(state).items() if at_start.get(attribute) == digest}
+
+
 def _bytes(tree: Any) -> int:
     shape, tensors = pack(tree)
-    return len(shape) + sum(each.nbytes for each in tensors)
+    return len(shape) + sum(int(each.nbytes) for each in tensors)

@@ -28,6 +28,8 @@ class Loop:
 
     started: float
     """The time of the first entry's train(), in seconds since 1970."""
+    first_size: int
+    """The number of ranks at that time."""
     checkpoint: str | None = None
     """The framework's checkpoint that the training began from, until its epoch is under way."""
     batches_in_checkpoint: int = 0

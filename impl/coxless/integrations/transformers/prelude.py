@@ -88,5 +88,9 @@ def prelude_of(entry: Entry) -> Prelude:
 
 def private_of(resumed: Resumed, rank: int) -> dict[str, Any]:
     """A rank's private tree. One that was missing at the savepoint takes rank 0's: a Trainer seeds all ranks alike."""
+    if "predictions" not in resumed.shared:
+        raise StateMismatchError(
+            "the state to resume is not that of a Trainer of transformers: start with an empty checkpoint folder"
+        )
     private: dict[str, Any] = resumed.private if rank < resumed.size else resumed.private_of(0)
     return private

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Sequence
 from typing import Any
 
 from coxless.integrations.transformers.requirements import COUNTERS
-from coxless.integrations.transformers.trees import NotPlainError, from_tree, to_tree
-from coxless.training.state.transfer import pack, unpack
+from coxless.integrations.transformers.trees import NotPlainError, from_tree, to_compact_tree, to_tree
 
 _OF_THIS_ENTRY = ("is_local_process_zero", "is_world_process_zero", "train_batch_size", "max_steps", "num_train_epochs")
 _CHUNK = 16
@@ -30,9 +28,9 @@ class Progress:
         try:
             self._pack_older(state.log_history)
             return {
-                "state": {name: to_tree(each) for name, each in vars(state).items() if name != "log_history"},
-                "newer_lines": to_tree(state.log_history[len(self.older_lines) * _CHUNK :]),
-                "control": dataclasses.asdict(trainer.control),
+                "state": to_compact_tree(vars(state) | {"log_history": None}),
+                "newer_lines": to_compact_tree(state.log_history[len(self.older_lines) * _CHUNK :]),
+                "control": to_compact_tree(vars(trainer.control)),
                 "counters": {name: to_tree(getattr(trainer, name)) for name in COUNTERS},
                 "loss": trainer._tr_loss,
             }
@@ -45,12 +43,12 @@ class Progress:
     def load_state_dict(self, tree: dict[str, Any], older_lines: Sequence[Any]) -> None:
         """Put it back, into the objects that the training loop holds."""
         trainer, device = self._trainer, self._trainer.args.device
-        for name, each in tree["state"].items():
+        for name, each in from_tree(tree["state"], device).items():
             if name not in _OF_THIS_ENTRY:
-                setattr(trainer.state, name, from_tree(each, device))
-        lines = [line for chunk in older_lines for line in unpack(*chunk)] + tree["newer_lines"]
-        trainer.state.log_history = from_tree(lines, device)
-        vars(trainer.control).update(tree["control"])
+                setattr(trainer.state, name, each)
+        chunks = [*older_lines, tree["newer_lines"]]
+        trainer.state.log_history = [line for chunk in chunks for line in from_tree(chunk, device)]
+        vars(trainer.control).update(from_tree(tree["control"]))
         for name, each in tree["counters"].items():
             setattr(trainer, name, from_tree(each, device))
         trainer._tr_loss.copy_(tree["loss"])
@@ -61,7 +59,7 @@ class Progress:
             self.older_lines, packed = [], 0
         ends = range(packed + _CHUNK, len(lines), _CHUNK)  # never the last line, which a callback may still add to
         if ends:
-            self.older_lines = [*self.older_lines, *(pack(to_tree(lines[end - _CHUNK : end])) for end in ends)]
+            self.older_lines = [*self.older_lines, *(to_compact_tree(lines[end - _CHUNK : end]) for end in ends)]
             self._last_packed = lines[ends[-1] - 1]
 
 

@@ -35,9 +35,11 @@ def shadowed(owner: object, **attributes: Any) -> Iterator[None]:
         vars(owner).update(before)
 
 
-class ResumingLoop(transformers.Trainer):
+class ResumingLoop(transformers.Trainer):  # type: ignore[misc]
     """The training loop of transformers, with savepoints. `Trainer.train` gives it its run."""
 
+    control: Any
+    is_in_train: bool
     _elastic_run: Run | None = None
     _is_reporting = False
 
@@ -62,14 +64,14 @@ class ResumingLoop(transformers.Trainer):
             run.loop.checkpoint = None if resume_from_checkpoint is None else str(resume_from_checkpoint)
             run.loop.epoch, run.loop.batches_in_checkpoint = epoch, batches
             return epoch, batches
-        return num_train_epochs if run.resumes_at(Place.FINISHED) else run.loop.epoch, 0
+        return (num_train_epochs if run.resumes_at(Place.FINISHED) else run.loop.epoch), 0
 
-    def _evaluate(self, trial: Any, ignore_keys_for_eval: Any, skip_scheduler: bool = False) -> dict[str, float]:
+    def _evaluate(self, trial: Any, ignore_keys_for_eval: Any, skip_scheduler: bool = False) -> Any:
         if self._elastic_run is not None and self._elastic_run.pending is not None:  # eval_on_start, long ago
             return {}
         return super()._evaluate(trial, ignore_keys_for_eval, skip_scheduler)
 
-    def _run_epoch(self, **named: Any) -> None:  # type: ignore[override]
+    def _run_epoch(self, **named: Any) -> None:
         run, epoch, length = self._running(), named["epoch"], named["steps_in_epoch"]
         loop, loader = run.loop, named["train_dataloader"]
         run.batches = batches = Batches(loader, epoch, self.get_resumed_dataloader)

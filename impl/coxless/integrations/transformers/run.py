@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
@@ -9,7 +10,7 @@ from typing import Any
 
 from transformers import TrainerCallback
 
-from coxless.integrations.transformers.attributes import Attributes, is_from_a_library
+from coxless.integrations.transformers.attributes import Attributes, digests, is_from_a_library, unchanged
 from coxless.integrations.transformers.batches import Batches, has_live_workers, start_workers
 from coxless.integrations.transformers.layout import Layout, batches_done
 from coxless.integrations.transformers.loop import Loop, Place
@@ -37,9 +38,10 @@ class Run:
         self._voted = False
         self.pending = None if entry.resumed is None else private_of(entry.resumed, entry.rank)
         """The private tree of the savepoint to resume at, until the loop has come there."""
-        self.loop = Loop(time.time())
+        self.loop = Loop(time.time(), entry.size)
         if self.pending is not None:
             self.loop = Loop(**from_tree(self.pending["loop"], trainer.args.device))
+        self._attributes_at_start = None if self.pending is None else self.pending["rare"]["attributes_at_start"]
         self.batches: Batches | None = None
         self.callbacks_running = 0
 
@@ -62,13 +64,13 @@ class Run:
         trainer, batches = self._trainer, self.batches
         if place is not Place.UPDATED or not self._parameters:
             self._parameters = dict(trainer.model.named_parameters())
-        buffers = self._model_buffers().snapshot()
+        buffers, attributes = self._model_buffers().snapshot(), self._attributes.state_dict()
         private = {
             "place": place.value,
             "layout": list(self._layout),
             "loop": to_tree(vars(self.loop)),
             "progress": self._progress.state_dict(),
-            "attributes": self._attributes.state_dict(),
+            "attributes": attributes,
             "generators": generators.capture(),
             "buffers": buffers.private,
             "batches": None if batches is None else batches.state_dict(),
@@ -78,7 +80,14 @@ class Run:
             ],
         }
         start = None if batches is None else batches.starting_point() if self.loop.epoch_ends else batches.start
-        rare = {"lines": self._progress.older_lines, "start": start, "prelude": self._prelude.calls}
+        if self._attributes_at_start is None:
+            self._attributes_at_start = digests(attributes)
+        rare = {
+            "lines": self._progress.older_lines,
+            "start": start,
+            "prelude": self._prelude.calls,
+            "attributes_at_start": self._attributes_at_start,
+        }
         self._entry.vote(private | {"rare": rare})
         self._shared_parts = {"buffers": buffers.shared, "predictions": self._prelude.predictions}
 
@@ -142,7 +151,7 @@ class Run:
             elif self.resumes_at(Place.BEGUN):
                 self.arrive()
             else:
-                self._attributes.load_state_dict(self.pending["attributes"])
+                self._load_attributes()
 
     def _script_listens_to(self, event: str) -> bool:
         default = getattr(TrainerCallback, event, None)
@@ -180,7 +189,11 @@ class Run:
         assert resumed is not None
         self._load_weights_and_progress()
         load_optimization(trainer, resumed.shared)
-        self._attributes.load_state_dict(private["attributes"])
+        self._load_attributes()
+        if (before := Layout(*private["layout"])) != self._layout and (done := self.loop.batches_in_checkpoint):
+            self.loop.batches_in_checkpoint = batches_done(
+                done, before=before, now=self._layout, whole=False, length=sys.maxsize
+            )
         for key in private["eval_workers"]:
             if key != "eval" or not isinstance(trainer.eval_dataset, dict | None):
                 start_workers(trainer.get_eval_dataloader(None if key == "eval" else key))
@@ -191,6 +204,19 @@ class Run:
         self.pending, place = None, Place(private["place"])
         self._entry.restored(self._note_shared_state(place))
         return place
+
+    def _load_attributes(self) -> None:
+        private, resumed = self.pending, self._entry.resumed
+        assert private is not None
+        assert resumed is not None
+        if resumed.size == self._entry.size:
+            self._attributes.load_state_dict(private["attributes"], set())
+            return
+        # One that has never changed may be the rank or the size, and those are others now.
+        constants = unchanged(private["attributes"], private["rare"]["attributes_at_start"])
+        self._attributes.load_state_dict(private["attributes"], constants)
+        now = digests(self._attributes.state_dict())
+        self._attributes_at_start = {attribute: now[attribute] for attribute in constants & now.keys()}
 
     def _load_weights_and_progress(self) -> None:
         private, resumed = self.pending, self._entry.resumed

@@ -146,11 +146,11 @@ def _storage(tensor: Tensor) -> int:
     return tensor.untyped_storage().data_ptr() if tensor.layout is torch.strided else 0
 
 
-class _BeforeWrites(TorchFunctionMode):
+class _BeforeWrites(TorchFunctionMode):  # type: ignore[misc]
     """Tells of each tensor that is about to be written. Unlike a version counter, it sees writes through `.data`."""
 
     def __init__(self, tell: Callable[[Tensor], None]) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]
+        super().__init__()
         self._tell = tell
 
     def __torch_function__(

@@ -7,6 +7,7 @@ import logging
 from typing import Any, ClassVar
 
 import transformers
+from torch.nn.parallel import DistributedDataParallel
 from transformers.trainer_utils import PredictionOutput, TrainOutput
 
 from coxless.integrations.transformers import checkpoints
@@ -15,6 +16,7 @@ from coxless.integrations.transformers.prelude import prelude_of
 from coxless.integrations.transformers.requirements import check_arguments, check_private_api, check_unsharded
 from coxless.integrations.transformers.resuming import ResumingLoop, shadowed
 from coxless.integrations.transformers.run import Run
+from coxless.integrations.transformers.trees import from_tree
 from coxless.training.elastic.entry import Entry, current, is_inside
 
 logger = logging.getLogger(__name__)
@@ -100,9 +102,9 @@ class Trainer(ResumingLoop):
             self._elastic_run,
             self._elastic_entry,
         )
-        if run is None or run.pending is None or entry.size == entry.full_size:
+        if run is None or run.pending is None or entry.size == entry.full_size == run.loop.first_size:
             return values
-        state = run.pending["progress"]["state"]
+        state = from_tree(run.pending["progress"]["state"])
         return state["num_train_epochs"], *values[1:-1], state["max_steps"]
 
     def _get_train_sampler(self, *arguments: Any, **named: Any) -> Any:
@@ -139,11 +141,13 @@ class Trainer(ResumingLoop):
     def _unprepare(self) -> None:
         """Take off the model what Accelerate has put on. A model that is marked as prepared gets no DDP."""
         model: Any = self.model
+        if isinstance(model, DistributedDataParallel):  # the script has prepared it
+            return
         self.accelerator.unwrap_model(model, keep_fp32_wrapper=False)
         vars(model).pop("_is_accelerate_prepared", None)
         self.model_wrapped = model
         self.accelerator._models.clear()
 
 
-class Seq2SeqTrainer(Trainer, transformers.Seq2SeqTrainer):
+class Seq2SeqTrainer(Trainer, transformers.Seq2SeqTrainer):  # type: ignore[misc]
     """`transformers.Seq2SeqTrainer`, which resumes in memory. See `Trainer`."""

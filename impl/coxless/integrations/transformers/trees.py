@@ -6,6 +6,8 @@ In a tree, a tuple is a kind and its contents.
 from __future__ import annotations
 
 import builtins
+import contextlib
+import json
 import random
 from collections import Counter, OrderedDict, defaultdict, deque
 from typing import Any
@@ -32,6 +34,14 @@ def to_tree(value: Any) -> Any:
         return _tree(value)
     except RecursionError:
         raise NotPlainError("a container that holds itself") from None
+
+
+def to_compact_tree(value: Any) -> Any:
+    """As `to_tree`, but one string where JSON gives an equal value back: that is many times faster to send."""
+    with contextlib.suppress(TypeError, ValueError):
+        if json.loads(text := json.dumps(value)) == value:
+            return "json", text
+    return to_tree(value)
 
 
 def is_plain(value: Any) -> bool:
@@ -87,6 +97,8 @@ def from_tree(tree: Any, device: torch.device | str = "cpu", live: Any = None) -
             return _mapping(kind, pairs, factory, device, live)
         case (str(kind), list(items)) if kind in _SEQUENCES:
             return _SEQUENCES[kind](from_tree(items, device))
+        case ("json", text):
+            return json.loads(text)
         case ("deque", items, longest):
             return deque(from_tree(items, device), longest)
         case ("tensor", tensor, on_cpu):
