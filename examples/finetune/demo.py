@@ -1,0 +1,99 @@
+"""Runs the job twice, kills ranks in the second one, and says whether the results are the same."""
+
+from __future__ import annotations
+
+import json
+import re
+import time
+from pathlib import Path
+from typing import NamedTuple
+
+from examples.finetune.history import History, Kill
+from examples.finetune.picture import draw
+from examples.text.job import Job
+
+EVALUATIONS = 6
+_LINE = re.compile(r"update (\d+): (loss|held-out loss) \S+")
+_TIMINGS = ("runtime", "per_second", "preparation_time")
+
+
+class Plan(NamedTuple):
+    """See the options of `python -m examples.finetune`."""
+
+    folder: Path
+    model: str
+    every: int
+    limit: int
+
+
+class JobFailedError(RuntimeError):
+    """A job did not come to its end."""
+
+
+def run(plan: Plan) -> bool:
+    """Returns whether all claims hold."""
+    kills = [
+        Kill(1, plan.every * 3 // 2, "loss", "training"),
+        Kill(0, plan.every * 3, "loss", "evaluation"),
+        Kill(0, plan.every * 5, "held-out loss", "saving"),
+    ]
+    try:
+        print(f"Two ranks fine-tune {plan.model} with LoRA, without faults:", flush=True)
+        usual = _train(plan, "usual", [])
+        print("\nThe same job, with SIGKILLs:", flush=True)
+        killed = _train(plan, "killed", kills)
+    except JobFailedError as error:
+        print(error)
+        return False
+    claims = compared(usual, killed, len(kills))
+    print()
+    for claim, holds in claims.items():
+        print(f"{'yes' if holds else 'NO ':3}  {claim}")
+    draw(usual, killed, plan.model, picture := plan.folder / "finetune.png")
+    print(f"\nThe picture is {picture}")
+    return all(claims.values())
+
+
+def compared(usual: History, killed: History, kills: int) -> dict[str, bool]:
+    """The claims, and whether each holds. kills: how many were planned."""
+    losses = killed.curve("eval_loss")[1]
+    return {
+        f"{kills} ranks were killed": len(killed.kills) == kills,
+        f"the held-out loss fell, from {losses[0]:.3f} to {min(losses):.3f}": min(losses) < losses[0],
+        f"the logs have the same {len(usual.log)} lines, with the same numbers": killed.log == usual.log,
+        f"both loaded {usual.best} as the best model": killed.best == usual.best,
+        "the final adapters are the same, bit for bit": killed.adapter == usual.adapter,
+    }
+
+
+def _train(plan: Plan, name: str, kills: list[Kill]) -> History:
+    folder, output, history = plan.folder / name, plan.folder / f"{name}.log", History()
+    script = [str(Path(__file__).with_name("train.py")), "--folder", str(folder), "--model", plan.model]
+    script += ["--updates", str(EVALUATIONS * plan.every), "--every", str(plan.every)]
+    # They never go on with one rank, however long the other takes to load the libraries again.
+    arguments = ["--ranks", "2", "--min-ranks", "2", *script]
+    began = time.monotonic()
+    with Job(arguments, recording=plan.folder / f"{name}-recording", limit=plan.limit) as job, output.open("w") as file:
+        for line in job.lines():
+            print(line, file=file, flush=True)
+            if (match := _LINE.search(line)) is None:
+                continue
+            update, now = int(match[1]), time.monotonic() - began
+            history.updates.setdefault(update, now)
+            if match[2] != "loss":
+                print(f"  {now:4.0f} s  {match[0]}", flush=True)
+            for kill in kills:
+                is_due = (kill.update, kill.after) == (update, match[2]) and kill not in history.kills
+                if is_due and job.kill_rank(kill.rank):
+                    history.kills[kill] = now
+                    print(f"  {now:4.0f} s  update {update}: rank {kill.rank} is killed in {kill.during}", flush=True)
+        if (code := job.wait()) != 0:
+            how = f"took more than {plan.limit} s" if job.given_up else f"ended with exit code {code}"
+            raise JobFailedError(f"The job {how}. Its output is in {output}")
+    state = json.loads((folder / "trainer_state.json").read_text(encoding="utf-8"))
+    history.log = [
+        {key: each for key, each in line.items() if not key.endswith(_TIMINGS)} for line in state["log_history"]
+    ]
+    history.best = Path(state["best_model_checkpoint"]).name
+    history.adapter = (folder / "adapter_model.safetensors").read_bytes()
+    return history

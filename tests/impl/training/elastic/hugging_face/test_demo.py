@@ -1,0 +1,33 @@
+"""What `python -m examples.finetune` claims and draws. The demo itself needs a download, and is not run here."""
+
+from dataclasses import replace
+
+import pytest
+from examples.finetune.demo import compared
+from examples.finetune.history import History, Kill
+from examples.finetune.picture import draw
+
+LOG = [{"step": 0, "eval_loss": 3.9}, {"step": 1, "loss": 4.0}, {"step": 2, "loss": 3.8}, {"step": 2, "eval_loss": 3.7}]
+USUAL = History({1: 1.0, 2: 2.0}, {}, LOG, "checkpoint-2", b"weights")
+KILLED = replace(USUAL, updates={1: 1.0, 2: 9.0}, kills={Kill(0, 1, "loss", "training"): 1.1})
+
+
+@pytest.mark.parametrize(
+    ("change", "denied"),
+    [
+        ({}, []),
+        ({"kills": {}}, ["1 ranks were killed"]),
+        ({"log": [*LOG, LOG[-1]]}, ["the logs have the same 4 lines, with the same numbers"]),
+        ({"best": "checkpoint-1"}, ["both loaded checkpoint-2 as the best model"]),
+        ({"adapter": b"others"}, ["the final adapters are the same, bit for bit"]),
+    ],
+)
+def test_each_difference_denies_its_claim(change, denied):
+    assert [claim for claim, holds in compared(USUAL, replace(KILLED, **change), 1).items() if not holds] == denied
+
+
+@pytest.mark.slow
+def test_the_picture_names_each_kill(tmp_path):
+    pytest.importorskip("matplotlib", reason="matplotlib is not installed")
+    draw(USUAL, KILLED, "a model", tmp_path / "picture.svg")
+    assert "rank 0 killed" in (tmp_path / "picture.svg").read_text()
