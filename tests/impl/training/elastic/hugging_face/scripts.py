@@ -8,6 +8,7 @@ import random
 import shutil
 import sys
 import time
+import weakref
 from datetime import timedelta
 from pathlib import Path
 
@@ -31,6 +32,7 @@ PRELOAD = [
 ]
 WORDS, LENGTH = 16, 6
 TIMINGS = ("runtime", "per_second", "preparation_time")
+_embeddings = weakref.WeakValueDictionary()
 
 
 def rows(count, seed):
@@ -116,7 +118,11 @@ class HoursApart(TrainerCallback):
 class WaitsForAll(TrainerCallback):
     """A rank that was killed is back after the second evaluation, however slow the machine is."""
 
+    def on_train_begin(self, args, state, control, **_):
+        self.place = args.process_index, args.world_size
+
     def on_step_end(self, args, state, control, **_):
+        assert self.place == (args.process_index, args.world_size)
         if state.global_step == 9 and args.world_size == 1:
             time.sleep(1)
             raise Reenter  # the crew takes in who has come
@@ -182,7 +188,10 @@ def finetune(
     **arguments,
 ):
     """18 samples are 5 batches for each of 2 ranks, so the last of an epoch's 3 updates is incomplete."""
-    model = model or tiny_gpt2(dropout, lora=lora)
+    if model is None:
+        print(f"{len(_embeddings)} earlier models live.")
+        model = tiny_gpt2(dropout, lora=lora)
+        _embeddings[id(model)] = model.get_input_embeddings().weight
     args = TrainingArguments("out", **ARGUMENTS | arguments)
     data, held_out = Stream(samples) if stream else rows(samples, 1), rows(6, 2)
     callbacks = [Places(), *(make() for make in callbacks)]
@@ -234,12 +243,12 @@ def fail_once_after(savepoints):
     fault_injection.watching.append(observe)
 
 
-def ported(*, outside=False, wait=None, back_to=(), **options):
+def ported(*, outside=False, wait=None, back_to=(), checkpoint=None, **options):
     logging.getLogger("coxless.integrations").addHandler(logging.StreamHandler(sys.stdout))
     fail_once_after(back_to)
     model = tiny_gpt2(lora=options.get("lora", False)) if outside else None
     wait = None if wait is None else timedelta(seconds=wait)
-    return elastic(max_attempts=30, wait=wait)(finetune)(Trainer, model, **options)
+    return elastic(max_attempts=30, wait=wait, checkpoint=checkpoint, every=2)(finetune)(Trainer, model, **options)
 
 
 def ported_with_places_in_saving(**options):

@@ -1,5 +1,6 @@
 """A Trainer with faults gives, bit for bit, what the unmodified script gives under torchrun."""
 
+import re
 import shutil
 from functools import partial
 
@@ -37,7 +38,8 @@ def test_a_half_deleted_checkpoint_does_not_stay_in_place_of_a_whole_one(same_as
 def test_a_fault_at_every_collective_changes_nothing(same_as_unmodified):
     ended = same_as_unmodified(BY_STEPS | BEST | {"greater_is_better": True}, fail_every_collective())
     assert len(ended.failed) >= 50
-    assert ended.results[0]["best"][0] == "out/checkpoint-2"
+    assert set(re.findall(r"(\d+) earlier models live", "".join(ended.output))) == {"0"}
+    assert ended.results[0]["best"][0] == "out/checkpoint-4"  # not the last one, so loading it changes the weights
 
 
 @pytest.mark.long
@@ -48,6 +50,12 @@ def test_an_early_stop_by_epochs_with_lora_and_a_model_from_outside(same_as_unmo
     back_to = (1, 3, 5, 8, 11, 12, 13, 14)
     ended = same_as_unmodified(options, kill_at("place.evaluating@4", rank=0), outside=True, back_to=back_to)
     assert ended.results[0]["output"][0] == 6
+
+
+@pytest.mark.long
+def test_after_the_death_of_all_ranks_it_goes_on_from_its_own_checkpoint(same_as_unmodified):
+    kills = [kill_at("place.stepping@5", rank=rank) for rank in (0, 1)]
+    same_as_unmodified(BY_STEPS | BEST | {"before": True}, *kills, checkpoint="savepoints")
 
 
 @pytest.mark.long
