@@ -1,7 +1,8 @@
-"""Two functional collectives that `torch.compile` writes. Torch's C++ does not hand them to a group in Python."""
+"""What `torch.compile` needs: it must not trace the guard, and two collectives that it writes must reach the guard."""
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -10,9 +11,21 @@ import torch
 import torch.distributed as dist
 
 
+def never_trace(*classes: type) -> None:
+    """Keeps `torch.compile` out of the methods, and of all that they call. Torch's C++ calls them within compiled code.
+
+    `torch.compiler.disable` would import the compiler into each script, and add to each collective.
+    """
+    frames = torch._C._dynamo.eval_frame
+    skip = frames._FrameExecStrategy(frames._FrameAction.SKIP, frames._FrameAction.SKIP)
+    for function in [each for owner in classes for each in vars(owner).values() if inspect.isfunction(each)]:
+        frames.set_code_exec_strategy(function.__code__, skip)
+        vars(function)["_torchdynamo_disable"] = True  # against inlining
+
+
 @contextmanager
 def rerouted() -> Iterator[None]:
-    """Within this they call the group's methods, as the other functional collectives do."""
+    """Within this the two call the group's methods. Torch's C++ hands only the others to a group in Python."""
     with torch.library._scoped_library("_c10d_functional", "IMPL") as library:
         for key in ("CPU", "CUDA"):  # torch's own kernels are for all devices, and yield to these
             library.impl("all_gather_into_tensor_out", _all_gather, key)

@@ -25,6 +25,7 @@ from coxless.training.elastic.guard.leftovers import leftovers
 from coxless.training.elastic.guard.nccl import NcclChannel, device_for
 from coxless.training.elastic.guard.process_group import GuardedGroup
 from coxless.training.elastic.guard.supervisor import Supervisor
+from coxless.training.elastic.guard.work import BatchWork, GuardedFuture, GuardedWork
 from coxless.training.group.epoch_group import BACKENDS, EpochGroup, Watch, make_gloo, open_group, prefix_of_meeting
 from coxless.training.group.nccl import prepare_environment
 
@@ -94,6 +95,7 @@ class Groups:
                 "init_process_group was called outside of the elastic function, and that group would not survive the "
                 "loss of a rank: move the call, or what makes it (TrainingArguments, Accelerator), into the function"
             )
+        compiled.never_trace(GuardedGroup, GuardedWork, BatchWork, GuardedFuture, EntryStore, Groups)
         internals.forget_groups()
         internals.forget_code_compiled_elsewhere(self._rank, self._size)
         self._background.start()

@@ -21,6 +21,7 @@ _NEEDED = (
     (dist.ProcessGroup, "all_gather_single reduce_scatter_single all_to_all_single _register_backend"),
     (torch._C, "_current_graph_task_id"),
     (torch._C._distributed_c10d, "_register_work _resolve_process_group"),
+    (torch._C._dynamo.eval_frame, "set_code_exec_strategy _FrameExecStrategy _FrameAction"),
     (torch.library, "_scoped_library"),
     (torch._C.Future, "_set_unwrap_func"),
 )

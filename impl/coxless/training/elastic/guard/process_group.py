@@ -6,7 +6,7 @@ import sys
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import timedelta
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
 import torch.distributed as dist
@@ -22,6 +22,12 @@ def _operation(name: str) -> Callable[..., GuardedWork]:
         return self._launch(name, arguments, named)
 
     return launch
+
+
+def _own_timeout(*arguments: object) -> float:
+    """The seconds that the script has given a barrier, or 0."""
+    given = [getattr(argument, "timeout", argument) for argument in arguments]
+    return max((each.total_seconds() for each in given if isinstance(each, timedelta)), default=0.0)
 
 
 class GuardedGroup(dist.ProcessGroup):  # type: ignore[misc]  # torch's types are not followed
@@ -97,6 +103,10 @@ class GuardedGroup(dist.ProcessGroup):  # type: ignore[misc]  # torch's types ar
     def get_group_store(self) -> dist.Store:
         """Keys that last for this entry."""
         return dist.distributed_c10d._get_process_group_store(self)
+
+    def split_group(self, *arguments: object, **named: object) -> NoReturn:
+        """Raises RuntimeError: the new group would have no guard."""
+        raise RuntimeError("split_group is not available in an elastic function: use new_group")
 
     def name(self) -> str:
         """The name of the backend."""
@@ -176,7 +186,8 @@ class GuardedGroup(dist.ProcessGroup):  # type: ignore[misc]  # torch's types ar
                 self._end_coalescing(tensor.device)
             raise
         device = tensor.device if tensor is not None and tensor.is_cuda else None
-        work = GuardedWork(supervisor, channel, transfer, self._timeout, device)
+        timeout = self._timeout if tensor is not None else max(self._timeout, _own_timeout(*arguments, *named.values()))
+        work = GuardedWork(supervisor, channel, transfer, timeout, device)
         if name in POINT_TO_POINT and not channel.stream_ordered:
             supervisor.post(work)
         else:

@@ -20,7 +20,7 @@ from coxless.training.group.sentinel import overdue
 
 LOOK_EVERY = 0.25
 """Seconds between two looks of the thread that stands in while the training thread does not wait in Python."""
-LAST_WRITES = 1.0
+LAST_WRITES = 0.5
 """Seconds for which the end of an entry waits until the operations that were cut off have noticed it."""
 
 
@@ -163,6 +163,9 @@ class Supervisor:
         self._wake.set()
         with self._lock:
             dying, self._dying = self._dying, []
+            late = {*list(self.pending), *self._posted}  # started while another thread closed their channel
+        for work in late:
+            work.give_up()
         # The next entry restores tensors that they may write to. One that takes longer is blocked, and writes no more.
         deadline = time.monotonic() + LAST_WRITES
         for transfer in dying:

@@ -35,7 +35,7 @@ class GuardedWork(dist.Work):  # type: ignore[misc]  # torch's types are not fol
         self._supervisor, self._timeout, self._device = supervisor, timeout, device
         self._outcome: tuple[Callable[[], Any], int] | None = None
         self._error: Exception | None = None
-        self._future: _Future | None = None
+        self._future: GuardedFuture | None = None
 
     def wait(self, timeout: timedelta | None = None) -> bool:
         """Waits for the result. After `timeout` it raises RuntimeError as torch does, and the operation goes on."""
@@ -81,7 +81,7 @@ class GuardedWork(dist.Work):  # type: ignore[misc]  # torch's types are not fol
         """A future of the tensors that are written."""
         if (future := self._future) is not None:
             return future
-        future = self._future = _Future(self, self._device)
+        future = self._future = GuardedFuture(self, self._device)
         if (transfer := self.transfer) is None:
             self._complete_future(self.result)
             return future
@@ -195,7 +195,7 @@ class BatchWork(dist.Work):  # type: ignore[misc]
         return all(work.is_completed() for work in self._works)
 
 
-class _Future(torch.futures.Future):  # type: ignore[misc]
+class GuardedFuture(torch.futures.Future):  # type: ignore[misc]
     """It can be failed while the backend's own future is still waiting for a rank that hangs."""
 
     def __init__(self, work: GuardedWork, device: torch.device | None) -> None:
@@ -203,15 +203,18 @@ class _Future(torch.futures.Future):  # type: ignore[misc]
         self.work: GuardedWork | None = work
 
     def wait(self) -> Any:
+        """As torch's. It ends as a wait for the work does."""
         if (work := self.work) is not None:
             work.wait()
         return super().wait()
 
     def then(self, callback: Callable[[Any], Any]) -> Any:
+        """As torch's."""
         self._keep_order()
         return super().then(callback)
 
     def add_done_callback(self, callback: Callable[[Any], None]) -> None:
+        """As torch's."""
         self._keep_order()
         super().add_done_callback(callback)
 
@@ -221,6 +224,7 @@ class _Future(torch.futures.Future):  # type: ignore[misc]
             work.wait()
 
     def fail(self, throw: Callable[[], NoReturn]) -> None:
+        """Has each reader call `throw`."""
         # `set_exception` works for readers in Python only. Torch's C++ would take the exception for the result.
         self._set_unwrap_func(lambda _: throw())
         self.set_result(_NoResult(throw))

@@ -60,7 +60,7 @@ def beginnings(folder):
     init_process_group("gloo")
     seen["outside"] = raised(entry().__enter__)
     seen["plain misuses"] = _misuses()
-    dist.barrier()
+    meet()  # Gloo's barrier may raise the error of the operation before it
     dist.destroy_process_group()
     sys.excepthook = hook
     explicit = {"rank": rank(), "world_size": size()}
@@ -113,7 +113,9 @@ def many_entries(count):
     kept = []
 
     def enter(number):
-        with entry(on_collective=failing(number % 9 if number % 2 == rank() else -1, [])):
+        fail = failing(number % 9 if number % 2 == rank() else -1, [])
+        # Now and then Gloo misses that a connection has closed, and keeps its threads until the timeout.
+        with entry(on_collective=fail, timeout=timedelta(seconds=10)):
             try:
                 init_process_group("gloo")
                 kept.append(dist.group.WORLD)

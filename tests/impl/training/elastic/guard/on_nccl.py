@@ -69,7 +69,7 @@ def _ones(factor=1):
 
 
 def _results():
-    dist.init_process_group("cpu:gloo,fakegpu:nccl")
+    dist.init_process_group("cpu:gloo,fakegpu:nccl", device_id=gpu())
     dist.all_reduce(total := _ones())
     dist.all_gather_object(gathered := [None] * size(), rank())
     group = dist.new_group(backend="fakegpu:nccl")
@@ -100,6 +100,15 @@ def _training(backend):
         weights = scripts.ddp(), scripts.ddp_with_hook()
         meet()
     return weights
+
+
+def _with_a_backend_of_torch():
+    """The real NCCL is called through torch's dispatcher, and the imitation is not."""
+    BACKENDS["nccl"] = BACKENDS["gloo"]
+    try:
+        return _training("cpu:nccl")
+    finally:
+        BACKENDS["nccl"] = Nccl
 
 
 def _aborted(prepare):
@@ -143,6 +152,7 @@ def everything():
         seen = _results() | {"failure": groups.failure}
         meet()
     seen["as with Gloo"] = scripts.same(_training("cpu:nccl"), _training("gloo"))
+    seen["as with Gloo"] &= scripts.same(_with_a_backend_of_torch(), _training("gloo"))
     seen["aborted"] = [_aborted(lambda: lambda: dist.all_reduce(torch.ones(2))), _aborted(_backward)]
     seen["stuck"] = _stuck_in_the_device()
     with Groups(dist.HashStore(), "alone", 0, 1, watch=lambda: None):

@@ -133,6 +133,15 @@ def ddp_variants():
     return out, model.state_dict()
 
 
+def compiled():
+    def asynchronous(tensor):
+        dist.all_reduce(total := tensor * 2, async_op=True).wait()
+        return total + 1
+
+    model = torch.compile(DistributedDataParallel(network()), backend="eager")
+    return train(model), torch.compile(asynchronous, backend="eager")(numbers(2))
+
+
 def functional_collectives():
     size, group, ops = dist.get_world_size(), dist.group.WORLD, torch.ops._c10d_functional
     results = [

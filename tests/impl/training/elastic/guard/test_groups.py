@@ -18,7 +18,7 @@ FURTHER = ["functional_collectives", "sharded"]
 
 @processes
 @pytest.mark.long_after_first
-@pytest.mark.parametrize("names", [BASIC, [*FURTHER, "ddp_variants", "metric"]], ids=["basic", "further"])
+@pytest.mark.parametrize("names", [BASIC, [*FURTHER, "ddp_variants", "metric", "compiled"]], ids=["basic", "further"])
 def test_results_have_the_bits_of_plain_gloo(torchrun, names):
     assert torchrun(3, partial(results.compared, names)).results == ({name: [True, True] for name in names},) * 3
 
@@ -60,6 +60,7 @@ def test_a_wait_for_a_rank_that_stands_still_ends_when_there_is_a_reason(torchru
 def test_a_wait_also_ends_at_the_timeout_and_when_the_script_destroys_its_group(torchrun):
     seen = torchrun(2, waits.other_ends).results[0]
     assert seen["timeout"][0] == seen["init in time"][0] == "Reenter"
+    assert seen["patient barrier"] is None
     assert seen["init"] == ("Reenter", f"while the group was made: {SILENT}")
     destroyed = "RuntimeError", "the process group was destroyed before this operation had completed"
     assert seen["destroyed"] == (destroyed, None), "the script's own error must not look like a failure"

@@ -81,9 +81,20 @@ def waits(names):
     return {name: _alone((WAITS | WAITS_ELSEWHERE)[name], "watch" if name in WAITS else "lookout") for name in names}
 
 
+def _patient_barrier():
+    with entry():
+        init_process_group("gloo")
+        dist.group.WORLD.set_timeout(timedelta(seconds=0.1))
+        time.sleep(0.6 * rank())
+        error = raised(dist.barrier, timeout=timedelta(minutes=1))
+        meet()
+    return error
+
+
 def other_ends():
     seen = {}
     seen["destroyed"] = destroyed_after_an_error()
+    seen["patient barrier"] = _patient_barrier()
     seen["timeout"] = _alone(_short_timeout, None)
     for name, options in (
         ("init", {"watch": lambda: "rank 1 is silent"}),
