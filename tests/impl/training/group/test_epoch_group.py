@@ -217,3 +217,15 @@ except CollectiveError as error:
     )
     assert (done.returncode, done.stdout) == (0, "enough\n"), done.stderr
     assert time.monotonic() - started < 25
+
+
+@pytest.mark.parametrize("size", [1, 3])
+def test_all_gather_puts_the_parts_in_the_order_of_the_participants(store: Any, size: int) -> None:
+    def body(group: EpochGroup) -> list[int]:
+        output, part = torch.empty(2 * size, dtype=torch.uint8), torch.arange(2, dtype=torch.uint8) + 2 * group.index
+        with pytest.raises(ValueError, match=f"{size} times as long"):
+            group.all_gather(output[1:], part)
+        group.all_gather(output, part)
+        return output.tolist()
+
+    assert with_groups(store, size, body) == [list(range(2 * size))] * size
