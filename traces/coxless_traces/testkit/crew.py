@@ -28,7 +28,7 @@ from coxless_traces.testkit import collectives
 from coxless_traces.testkit.faults import CrewFailed, Ended, EveryCollective, Fault
 from coxless_traces.testkit.fork_server import ForkServer
 from coxless_traces.testkit.machines import Machines, check_replicas
-from coxless_traces.testkit.rank import Function, Job, main
+from coxless_traces.testkit.rank import Function, Job, keep_groups, main
 
 RESTARTS = 10
 """A rank that is killed more often does not get to its end."""
@@ -116,7 +116,7 @@ def run_plain(
     """
     __tracebackhide__ = True
     check_crew(ranks, ())
-    job = Job(loadable(what), _path())
+    job = Job(loadable(what), _path(), prepare=keep_groups, ends_quickly=True)
     launch = Launch(0, cwd=cwd, plain=True, replica_size=replica_size)
     return _to_the_end(processes.preloading(preload), ranks, job, launch, timeout)
 

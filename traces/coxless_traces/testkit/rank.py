@@ -13,7 +13,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
+from functools import partial, wraps
 from importlib import import_module
 from importlib.machinery import SourceFileLoader
 from importlib.util import module_from_spec, spec_from_file_location
@@ -93,6 +93,25 @@ def main(folder: str) -> None:
     if job.ends_quickly and os.getpid() == process:
         _end_quickly(code)
     raise SystemExit(code)
+
+
+def keep_groups(folder: Path) -> None:
+    """Let no process group of plain torch be freed in this process.
+
+    If a DDP drops the last reference, Gloo joins its threads with the GIL held, and may deadlock (docs/start/faq.md).
+    """
+    import torch.distributed  # only after coxless, which sets variables for it
+    from torch.distributed import distributed_c10d
+
+    kept, destroy = [], distributed_c10d.destroy_process_group
+
+    @wraps(destroy)
+    def keep_and_destroy(*given: object, **named: object) -> None:
+        kept.append(distributed_c10d._world.pg_map.copy())
+        destroy(*given, **named)
+
+    for module in (torch.distributed, distributed_c10d):
+        vars(module)["destroy_process_group"] = keep_and_destroy
 
 
 def _run(job: Job, result_file: Path) -> None:
