@@ -67,7 +67,7 @@ def _reentries(ranks: int, count: int) -> Iterator[str]:
 @click.command(help=__doc__)
 @click.option("--ranks", type=click.IntRange(min=2), default=2, show_default=True)
 @click.option("--only", type=click.Choice([*WORKLOADS, "reentries"]), multiple=True, help="Measure only these.")
-@click.option("--seconds", default=20.0, show_default=True, help="How long each script is measured.")
+@click.option("--seconds", default=15.0, show_default=True, help="How long each script is measured.")
 @click.option("--block", default=0.25, show_default=True, help="How many seconds one block takes, about.")
 @click.option("--reentries", "count", type=click.IntRange(min=4 * SETTLED), default=200, show_default=True)
 @click.option("--profile", is_flag=True, help="Write profiles of the ranks' CPU time instead of the results.")

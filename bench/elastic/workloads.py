@@ -22,7 +22,7 @@ BATCH_SIZE = 8
 RATE = 1e-5
 
 Stepped = Callable[[], None]
-"""A script calls it after each step."""
+"""A script calls it once in each step."""
 
 
 def opaque(function: Callable[[], None]) -> Stepped:
@@ -110,7 +110,7 @@ def hugging_face(stepped: Stepped, *, elastic: bool) -> None:
     ).train()
 
 
-def pytorch_lightning(shape: Shape, stepped: Stepped, *, elastic: bool) -> None:
+def pytorch_lightning(shape: Shape, hook: str, stepped: Stepped, *, elastic: bool) -> None:
     import lightning
 
     from coxless.integrations.lightning import Trainer
@@ -124,12 +124,10 @@ def pytorch_lightning(shape: Shape, stepped: Stepped, *, elastic: bool) -> None:
             self.log("loss", loss := self.model(batch[0]).square().mean())
             return loss
 
-        def on_train_batch_end(self, *given: Any, **named: Any) -> None:
-            stepped()
-
         def configure_optimizers(self) -> Any:
             return torch.optim.AdamW(self.parameters(), lr=RATE)
 
+    setattr(Module, hook, lambda self, *given, **named: stepped())
     (Trainer if elastic else lightning.Trainer)(
         accelerator="cpu",
         strategy="ddp",
@@ -157,5 +155,11 @@ WORKLOADS = {
     "parameters": Workload("DDP, 8 million parameters, 32 rows", partial(ddp, Shape(1415, 4, 4))),
     "fsdp2": Workload("FSDP2, 1 million parameters, 1024 rows", partial(fsdp2, COMPUTE_HEAVY), sharded=True),
     "transformers": Workload("transformers, a GPT-2 of 0.7 million parameters, 512 tokens", hugging_face),
-    "lightning": Workload("Lightning, 1 million parameters, 1024 rows", partial(pytorch_lightning, COMPUTE_HEAVY)),
+    "lightning": Workload(
+        "Lightning, 1 million parameters, 1024 rows", partial(pytorch_lightning, COMPUTE_HEAVY, "on_train_batch_start")
+    ),
+    # This hook may write the weights, so the Trainer copies them.
+    "lightning-hook": Workload(
+        "the same with `on_train_batch_end`", partial(pytorch_lightning, COMPUTE_HEAVY, "on_train_batch_end")
+    ),
 }
