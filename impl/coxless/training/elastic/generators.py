@@ -5,6 +5,7 @@ It is taken at each savepoint, so tables of numbers become byte tensors: as list
 
 from __future__ import annotations
 
+import ctypes
 import importlib
 import random
 import sys
@@ -14,21 +15,28 @@ from typing import Any
 import torch
 from torch import Tensor
 
+_MERSENNE_BYTES = 625 * 4
+"""Of numpy's `mt19937_state`: 624 words and a position."""
+_last: dict[str, tuple[object, Any]] = {}
+"""By generator: a cheap copy of its state, and the tree that was made of it."""
+
 
 def capture(device: torch.device | None = None) -> dict[str, Any]:
-    """Return the state of the generators, as a tree of copies.
+    """Return the state of the generators, as a tree that nobody may change.
+
+    Its parts "python" and "numpy" are usually the same objects as last time if nothing has drawn from these.
 
     Args:
         device: The model's device. By default, the accelerator's current one. An accelerator that nothing has used
             yet is left alone.
     """
-    tree = {"torch": torch.default_generator.get_state(), "python": python_state(random)}
+    tree = {"torch": torch.default_generator.get_state(), "python": _of_python()}
     if (device := _accelerator(device)) is not None:
         module = torch.get_device_module(device)
         if getattr(module, "is_initialized", lambda: True)():
             tree["accelerator"] = module.get_rng_state(device)
     if numpy_random := sys.modules.get("numpy.random"):
-        tree["numpy"] = without_arrays(numpy_random.get_state(legacy=False))
+        tree["numpy"] = _of_numpy(numpy_random)
     return tree
 
 
@@ -39,7 +47,27 @@ def restore(tree: dict[str, Any], device: torch.device | None = None) -> None:
     if "accelerator" in tree and (device := _accelerator(device)) is not None:
         torch.get_device_module(device).set_rng_state(own_bytes(tree["accelerator"]), device)
     if "numpy" in tree:
+        _last.pop("numpy", None)
         importlib.import_module("numpy.random").set_state(with_arrays(tree["numpy"]))
+
+
+def _of_python() -> Any:
+    state = random.getstate()
+    if "python" not in _last or _last["python"][0] != state:
+        _last["python"] = state, python_state(random)
+    return _last["python"][1]
+
+
+def _of_numpy(module: Any) -> Any:
+    """`get_state` copies word by word, which takes longer than all else in `capture`."""
+    bits = module.get_bit_generator()
+    raw = ctypes.string_at(bits.ctypes.state_address, _MERSENNE_BYTES) if type(bits) is module.MT19937 else None
+    known, tree = _last.get("numpy", (None, None))
+    # The second of a pair of normal numbers is given out without a draw.
+    if raw is None or raw != known or tree["has_gauss"]:
+        tree = without_arrays(module.get_state(legacy=False))
+        _last["numpy"] = raw, tree
+    return tree
 
 
 def _accelerator(device: torch.device | None) -> torch.device | None:

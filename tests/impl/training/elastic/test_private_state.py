@@ -10,7 +10,7 @@ from torch import nn
 from coxless.errors import StateMismatchError
 from coxless.training.elastic import generators
 from coxless.training.elastic.buffers import Buffers
-from coxless.training.state.transfer import pack, unpack
+from coxless.training.state.transfer import digest_of, pack, unpack
 
 
 def sent(tree):
@@ -33,6 +33,16 @@ def test_generators_draw_the_same_numbers_again_even_half_way_through_a_pair_of_
     draws()
     generators.restore(tree)
     assert draws() == expected
+
+
+@pytest.mark.parametrize("draw", [random.random, np.random.rand, np.random.randn])
+def test_each_single_draw_shows_in_the_next_capture(draw):
+    for _ in range(700):  # beyond the 624 words of a Mersenne Twister
+        tree, expected = generators.capture(), draw()
+        generators.capture()
+    generators.restore(tree)
+    assert draw() == expected
+    assert len({digest_of(generators.capture()) for _ in range(4) if draw() is not None}) == 4
 
 
 def model():

@@ -17,14 +17,16 @@ from coxless.training.elastic.tracked.feeds import Feed, Opened
 from coxless.training.elastic.tracked.parts.gradients import Gradients
 from coxless.training.elastic.tracked.parts.objects import LARGE, Objects, refuse_unfit, size_of
 from coxless.training.elastic.tracked.parts.settings import Settings
-from coxless.training.elastic.tracked.parts.things import Things
+from coxless.training.elastic.tracked.parts.things import Things, steps_for_each_rank
 from coxless.training.elastic.tracked.parts.trees import copied, mapped
 from coxless.training.elastic.tracked.parts.weights import OBJECTS, KeptWeights, Weights
+from coxless.training.elastic.tracked.steady import Steady, lowered
 from coxless.training.group.agreement import weights_digest
 from coxless.training.state.placement import moved, paths_on_device
 from coxless.training.state.values import Values
 
 Tree = dict[str, Any]
+_STEADY_IN_A_CURSOR = (("layout",), ("pass", "start"))
 
 _unvoted: weakref.WeakKeyDictionary[Any, tuple[int, Tree, Tree]] = weakref.WeakKeyDictionary()
 """For a model or optimizer that outlives an entry which has failed before its first savepoint: position and state."""
@@ -79,6 +81,10 @@ class Savepoints:
         self._buffers = Buffers(things.modules)
         self.gradients = Gradients(things.optimizers.values(), self._weights)
         self.feeds = {id(loader): Feed(name, loader, entry) for name, loader in things.loaders.items()}
+        self._steady = Steady(
+            [("generators", "process", "python"), ("generators", "process", "numpy"), ("buffers", "layout")]
+            + [("loaders", name, "cursor", *path) for name in things.loaders for path in _STEADY_IN_A_CURSOR]
+        )
         self.kept: Kept | None = None
         self.count = 0
         """The savepoints of this entry."""
@@ -91,6 +97,11 @@ class Savepoints:
         """The private state to resume, until the script has come to that point."""
         for name, state in self._settings.state_dict()["schedulers"].items():
             refuse_unfit(name, state)
+        if entry.size != entry.full_size and any(map(steps_for_each_rank, things.schedulers.values())):
+            entry.warn_once(
+                "A scheduler that accelerate has prepared makes one step for each rank, so it now runs slower. Give "
+                "Accelerator step_scheduler_with_optimizer=False, or wait for the missing ranks."
+            )
 
     def load(self) -> None:
         """Load what the entry resumes, for the code that runs again before the resume point."""
@@ -109,7 +120,7 @@ class Savepoints:
             )
         # A slot that has rested has missed all that has happened since.
         self._foreign = resumed.private is None or self._entry.rank >= resumed.size
-        self.resumed = resumed.private_of(0) if self._foreign else resumed.private
+        self.resumed = lowered(resumed.private_of(0) if self._foreign else resumed.private)
         self._load_early(resumed.shared, self.resumed)
         for feed in self.feeds.values():
             if feed.name in self.resumed["loaders"]:
@@ -177,7 +188,7 @@ class Savepoints:
                 "of the weights in a tracked module, or in a file.",
                 8 if size < 100 * LARGE else 100,
             )
-        self._entry.vote(private)
+        self._entry.vote(self._steady.hoisted(private))
         self.count, self._before_any = self.count + 1, None
         self.kept = None  # its copies are freed before new ones are made
         self.kept = self._keep(moment, buffers.shared, boundary=boundary)

@@ -2,7 +2,9 @@
 
 import copy
 import io
+import os
 import time
+from datetime import timedelta
 from pathlib import Path
 
 import torch
@@ -156,3 +158,7 @@ def caught(script, *arguments, **options):
     except Exception as error:  # noqa: BLE001
         return f"{type(error).__name__}: {error}"
     return None
+
+
+if __name__ == "__main__":
+    torch.save(elastic(steps, 4, "hangs", timeout=timedelta(seconds=10)), f"result{os.environ['RANK']}.pt")

@@ -1,5 +1,8 @@
 """Real processes and real kills. The reference is the unmodified script on plain torch.distributed."""
 
+import os
+import subprocess
+import sys
 from datetime import timedelta
 from functools import partial
 
@@ -7,6 +10,7 @@ import pytest
 import torch
 
 from coxless_traces.testkit import fail_every_collective, kill_at
+from tests.impl.training.elastic.tracked import situations
 from tests.impl.training.elastic.tracked.situations import (
     caught,
     elastic,
@@ -64,21 +68,22 @@ def test_after_the_death_of_all_ranks_dropout_goes_on_from_the_checkpoint_to_the
 
 
 @pytest.mark.long
-def test_a_rank_that_hangs_in_a_step_is_ended_and_not_the_healthy_one(crew, torchrun, tmp_path, monkeypatch):
+def test_a_rank_that_hangs_in_a_step_is_ended_and_not_the_healthy_one(torchrun, tmp_path, monkeypatch, request):
     monkeypatch.setenv("COXLESS_HEARTBEAT_INTERVAL", "0.5")
-    monkeypatch.setenv("COXLESS_HEARTBEAT_TIMEOUT", "4")
-    ended = crew(2, partial(elastic, steps, 4, "hangs", timeout=timedelta(seconds=5)), cwd=tmp_path)
-    assert (tmp_path / "hung").exists()
-    assert ended.results == torchrun(2, partial(plain, steps, 4)).results
+    monkeypatch.setenv("PYTHONPATH", str(request.config.rootpath), prepend=os.pathsep)
+    line = [sys.executable, "-m", "coxless", "run", "--ranks", "2", "--min-ranks", "2", situations.__file__]
+    ended = subprocess.run(line, cwd=tmp_path, capture_output=True, text=True, timeout=200)
+    assert ended.returncode == 0, ended.stdout + ended.stderr
+    assert "rank 1 is evicted" in ended.stdout + ended.stderr
+    assert torch.load(tmp_path / "result1.pt") == torchrun(2, partial(plain, steps, 4)).results[1]
 
 
 @pytest.mark.long
 def test_a_nan_leaves_a_finite_checkpoint(crew, tmp_path):
     told = crew(2, partial(caught, steps, 10, "nan", checkpoint=tmp_path, every=4)).results
-    print(told)
-    files = [torch.load(each)["model"]["0.weight"] for each in tmp_path.glob("position-*.pt")]
-    assert any(each.isfinite().all() for each in files)
-    assert any(told)
+    files = [torch.load(each)["model"].get("0.weight") for each in tmp_path.glob("position-*.pt")]
+    assert any(each is not None and each.isfinite().all() for each in files)
+    assert any(told), told
 
 
 @pytest.mark.long

@@ -86,6 +86,10 @@ class Things:
             self.modules[(name or _free_name("module", self.modules)) if self.modules else ""] = module
 
     def _add_optimizer(self, optimizer: Optimizer, name: str | None) -> None:
+        if is_a(optimizer, "accelerate.optimizer", "AcceleratedOptimizer"):  # it only hands the calls on
+            self.add(optimizer.optimizer, name)
+            self.add(optimizer.scaler)
+            return
         if per_rank := [each.__name__ for each in type(optimizer).__mro__ if each.__name__ in _PER_RANK_OPTIMIZERS]:
             raise TypeError(
                 f"a {per_rank[0]} has state that only one rank holds, so it would be lost with that rank: use the "
@@ -126,6 +130,12 @@ def is_thing(value: Any) -> bool:
     if isinstance(value, dict | list | tuple):
         return any(map(is_thing, value.values() if isinstance(value, Mapping) else value))
     return isinstance(value, nn.Parameter) or _is_stateful(value) or _is_generator(value) or is_loader(value)
+
+
+def steps_for_each_rank(scheduler: Any) -> bool:
+    """Whether its schedule depends on the number of ranks."""
+    prepared = is_a(scheduler, "accelerate.scheduler", "AcceleratedScheduler")
+    return prepared and bool(scheduler.step_with_optimizer and not scheduler.split_batches)
 
 
 def is_a(value: object, module: str, name: str) -> bool:
