@@ -247,6 +247,11 @@ class Checkpoints:
             return saved if position > beyond else None
         if diverged:
             return diverged
+        if not failed and any(self.folder.glob("position-*/shard-*")):
+            raise StateMismatchError(
+                f"the checkpoints in {self.folder} are sharded: start the job with 'coxless run --sharded', or give "
+                "another folder"
+            )
         if failed and beyond < 0:
             raise CheckpointError(
                 f"no checkpoint in {self.folder} can be read: {failed}. To begin the training again, delete them or "

@@ -116,6 +116,12 @@ def test_the_newest_stay_and_so_does_the_last_finite_one(ranks, tmp_path):
     assert ranks[0].positions() == [7, 6, 4] and found(ranks) == [4, 4]
 
 
+def test_a_job_that_is_not_sharded_does_not_silently_begin_anew_beside_shards(ranks, tmp_path):
+    save(ranks, 5)
+    with pytest.raises(StateMismatchError, match="coxless run --sharded"):
+        Checkpoints(tmp_path).furthest({})
+
+
 def test_checkpoints_of_another_layout_or_version_are_refused(ranks, tmp_path):
     Checkpoints(tmp_path).write({"position": 3}, {})
     with pytest.raises(StateMismatchError, match="written without --sharded"):
