@@ -42,7 +42,7 @@ def make_driver(options: Options) -> ElasticDriver:
 @contextmanager
 def alone(options: Options) -> Iterator[ElasticDriver]:
     """A crew of one, for plain `python`. An error of the script is raised at once."""
-    missing = {name: value for name, value in _ALONE.items() if name not in os.environ}
+    missing = {name: value for name, value in _ALONE.items() if variable(name, os.environ) is None}
     with join(HashStore(), rank=0, world_size=1) as crew:
         os.environ.update(missing)
         try:
