@@ -10,7 +10,7 @@ from pathlib import Path
 import torch
 
 PLAIN = Path(__file__).with_name("plain.py")
-PRELOAD = ["torch.distributed.fsdp", "torch.distributed.checkpoint"]
+PRELOAD = ["torch.distributed.fsdp", "coxless.training.elastic.sharded.driver", "coxless.training.elastic.tracked"]
 _PORT = {
     "import torch\n": "from datetime import timedelta\n\nimport coxless\nimport torch\n",
     "def main():": "@coxless.elastic({options})\ndef main():",

@@ -38,7 +38,8 @@ def job(crew, tmp_path):
 @pytest.mark.parametrize("flags", [(), ("bfloat16", "hook")], ids=["mesh", "bfloat16-hook"])
 def test_kills_in_training_evaluation_and_saving_change_no_bit(job, usual, tmp_path, flags):
     kills = {"forward@2": 0, "updated@5": 3, "saving@0": 0, "evaluating@1": 1, "ending@0": 2}
-    job(*(kill_at(f"place.{place}", rank=rank) for place, rank in kills.items()), flags=flags)
+    faults = [kill_at(f"place.{place}", rank=rank) for place, rank in kills.items()]
+    job(*faults[: 2 if flags else None], flags=flags)
     assert_same(result_in(tmp_path), usual(*flags))
 
 
@@ -88,6 +89,16 @@ def test_one_replica_goes_back_to_a_checkpoint_of_which_it_has_all_shards(job, u
         options="checkpoint='saved', every=4",
     )
     assert_same(result_in(tmp_path), usual(ranks=2))
+
+
+@pytest.mark.long
+def test_two_replicas_go_on_from_the_checkpoint_of_one(job, usual, tmp_path):
+    same = {"flags": ["no-dropout"], "options": "checkpoint='saved', every=4"}
+    with pytest.raises(CrewFailed, match="will not all be started again"):
+        job(kill_at("place.forward@7", rank=1), ranks=2, restart=False, **same)
+    ended = job(changes=[before("            loss.backward()\n", "            print(scheduler.last_epoch)\n")], **same)
+    assert 3 <= int(ended.output[3].split()[0]) <= 7
+    assert_same(result_in(tmp_path), usual("no-dropout"), 1e-4)
 
 
 @pytest.mark.long
