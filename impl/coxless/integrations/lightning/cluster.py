@@ -17,7 +17,7 @@ def _number(name: str, default: int) -> int:
     return int(variable(name, os.environ) or default)
 
 
-class EntryEnvironment(ClusterEnvironment):
+class EntryEnvironment(ClusterEnvironment):  # type: ignore[misc]  # Lightning's types are not followed
     """Rank and size are those of the entry. The local rank names the device, so it stays what the launcher said."""
 
     def __init__(self, entry: Entry) -> None:

@@ -40,7 +40,7 @@ class _Feed:
             self._pass.close()
 
 
-class _Fed(_DataFetcher):
+class _Fed(_DataFetcher):  # type: ignore[misc]  # Lightning's types are not followed
     feeds: list[_Feed]
     behind: dict[str, Any] | None = None
     """The place before the batch that was fetched ahead. Lightning does that for a loader without a length."""
@@ -52,7 +52,7 @@ class _Fed(_DataFetcher):
             super().__iter__()
         place, self.place, self.behind = self.place, None, None
         if place is not None and place["cycled"]:
-            self.combined_loader._iterator._consumed = list(place["cycled"])  # type: ignore[union-attr]
+            self.combined_loader._iterator._consumed = list(place["cycled"])
         if place is not None and "generators" in place:
             generators.restore(place["generators"])
         return self
@@ -67,7 +67,7 @@ class _Fed(_DataFetcher):
         return {"cursors": [feed.cursor.state_dict() for feed in self.feeds], "cycled": cycled}
 
 
-class _Fetcher(_PrefetchDataFetcher, _Fed):
+class _Fetcher(_PrefetchDataFetcher, _Fed):  # type: ignore[misc]  # Lightning's types are not followed
     """Lightning's fetcher, on top of the feeds."""
 
 

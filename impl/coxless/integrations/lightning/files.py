@@ -45,7 +45,7 @@ class CheckpointFiles:
                 self._uncommitted.discard(filepath)
                 self._journal[filepath] = self._savepoints()
                 self._write_journal()
-        return trainer.strategy.reduce_boolean_decision(taken, all=False)
+        return bool(trainer.strategy.reduce_boolean_decision(taken, all=False))
 
     def note_saved(self, filepath: str) -> None:
         """Say that this file is written now."""

@@ -14,7 +14,7 @@ from lightning.pytorch.loggers.csv_logs import ExperimentWriter
 from coxless.integrations.lightning.files import replace_text
 
 
-class _Writer(ExperimentWriter):
+class _Writer(ExperimentWriter):  # type: ignore[misc]  # Lightning's types are not followed
     """Counts its rows, and continues a file that Lightning's writer would delete."""
 
     def __init__(self, log_dir: str, *, continuing: bool) -> None:
@@ -33,7 +33,8 @@ class _Writer(ExperimentWriter):
 
     def cut(self, rows: int) -> None:
         """Drop all rows but the first ones."""
-        self.metrics, self.rows = [], rows
+        self.metrics.clear()
+        self.rows = rows
         self.metrics_keys, found = self._read()
         if self.metrics_keys:
             self._write(self.metrics_keys, found[:rows])

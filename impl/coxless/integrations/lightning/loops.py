@@ -16,7 +16,7 @@ from coxless.integrations.lightning.patching import replaced
 from coxless.integrations.lightning.savepoints import Phase, Savepoints
 
 
-class FitLoop(_FitLoop):
+class FitLoop(_FitLoop):  # type: ignore[misc]  # Lightning's types are not followed
     """Has a savepoint before each epoch, and one at its end."""
 
     savepoints: Savepoints | None = None
@@ -72,7 +72,7 @@ class FitLoop(_FitLoop):
         if savepoints.phase is None:
             savepoints.make(Phase.EPOCH)
         elif savepoints.phase is not Phase.EPOCH:
-            for bar in trainer.callbacks:  # type: ignore[attr-defined]
+            for bar in trainer.callbacks:
                 if isinstance(bar, ProgressBar):
                     bar.on_train_epoch_start(trainer, trainer.lightning_module)
             return
@@ -90,13 +90,13 @@ class FitLoop(_FitLoop):
         super().on_advance_end()
 
 
-class _Optimization(_AutomaticOptimization):
+class _Optimization(_AutomaticOptimization):  # type: ignore[misc]  # Lightning's types are not followed
     def _optimizer_step(self, batch_idx: int, train_step_and_backward_closure: Callable[[], Any]) -> None:
         super()._optimizer_step(batch_idx, train_step_and_backward_closure)
-        self.trainer.fit_loop.savepoints.stepped()  # type: ignore[attr-defined]
+        self.trainer.fit_loop.savepoints.stepped()
 
 
-class EpochLoop(_TrainingEpochLoop):
+class EpochLoop(_TrainingEpochLoop):  # type: ignore[misc]  # Lightning's types are not followed
     """Has a savepoint at each update, and after each validation and checkpoint."""
 
     def __init__(self, *arguments: Any, **named: Any) -> None:
@@ -105,7 +105,7 @@ class EpochLoop(_TrainingEpochLoop):
 
     @property
     def _savepoints(self) -> Savepoints:
-        savepoints: Savepoints = self.trainer.fit_loop.savepoints  # type: ignore[attr-defined]
+        savepoints: Savepoints = self.trainer.fit_loop.savepoints
         return savepoints
 
     @property

@@ -169,8 +169,7 @@ class Savepoints:
             "logged": logged.capture(trainer, self._attributes.owners),
             "states": states,
             "rows": loggers.flushed_rows(trainer),
-            "identity": self._identity,
-            "rare": self.data.origin,
+            "rare": {"identity": self._identity, "origin": self.data.origin},
         }
         return private, {"buffers": buffers.shared, "large": large}
 
@@ -217,7 +216,7 @@ class Savepoints:
     def restore_loaders(self) -> None:
         """Have the script's hooks make the loaders as they last did, and set the counters."""
         assert self._resumed is not None
-        shared, loop, origin = self._resumed.shared, self._trainer.fit_loop, self._private["rare"]
+        shared, loop, origin = self._resumed.shared, self._trainer.fit_loop, self._private["rare"]["origin"]
         validation, epochs = loop.epoch_loop.val_loop, loop.epoch_progress.current
         if origin and self.data.origin.get("epoch") != origin["epoch"]:
             epochs.completed, loop._combined_loader = origin["epoch"], None
@@ -249,7 +248,7 @@ class Savepoints:
         if precision := decode(shared["precision"], device):
             trainer.precision_plugin.load_state_dict(precision)
         if shared["broadcasts buffers"] is not None:
-            trainer.model.require_forward_param_sync = shared["broadcasts buffers"]  # type: ignore[union-attr]
+            trainer.model.require_forward_param_sync = shared["broadcasts buffers"]
         self._progress.restore(shared["progress"])
         logged.restore(trainer, private["logged"], self._attributes.owners, own=own)
         loggers.cut(trainer, private["rows"])

@@ -66,7 +66,7 @@ def check_strategy(strategy: Any, entry: Entry) -> None:
 
 def check_fit(trainer: Trainer) -> None:
     """Raise ValueError if the set-up has a part that could not be resumed."""
-    for callback in trainer.callbacks:  # type: ignore[attr-defined]
+    for callback in trainer.callbacks:
         for kind, reason in _REFUSED_CALLBACKS.items():
             if isinstance(callback, kind):
                 raise ValueError(f"the callback {type(callback).__name__} is not supported: {reason}")
@@ -86,7 +86,7 @@ def check_fit(trainer: Trainer) -> None:
 
 def has_own(trainer: Trainer, hooks: Iterable[str]) -> bool:
     """Whether the module or a callback has one of these hooks, with code that we know nothing about."""
-    owners = [trainer.lightning_module, *trainer.callbacks]  # type: ignore[attr-defined]
+    owners = [trainer.lightning_module, *trainer.callbacks]
     found = (getattr(owner, hook, None) for hook in hooks for owner in owners)
     return any(hook is not None and not str(getattr(hook, "__module__", "")).startswith(_QUIET) for hook in found)
 

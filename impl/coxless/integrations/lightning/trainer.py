@@ -21,7 +21,7 @@ from coxless.integrations.lightning.state.attributes import Attributes, owners_i
 from coxless.training.elastic.entry import Entry, Reenter, current, is_inside
 
 
-class Trainer(pl.Trainer):
+class Trainer(pl.Trainer):  # type: ignore[misc]  # Lightning's types are not followed
     """Lightning's Trainer, with its arguments. After a fault, `fit` goes on from the last update, in memory.
 
     Make it inside of a function that is decorated with `coxless.elastic`. That function may call `fit` once, and
@@ -54,7 +54,7 @@ class Trainer(pl.Trainer):
         support.check_strategy(self.strategy, entry)
         if arguments.get("devices", "auto") != "auto":
             cluster.check_devices(entry, self.num_devices, self.num_nodes)
-        rank_zero_only.rank = entry.rank  # type: ignore[attr-defined]
+        rank_zero_only.rank = entry.rank
         loop = self.fit_loop
         self.fit_loop = FitLoop(self, min_epochs=loop.min_epochs, max_epochs=loop.max_epochs)
         self.fit_loop.epoch_loop = EpochLoop(self, min_steps=loop.min_steps, max_steps=loop.max_steps)
@@ -66,7 +66,7 @@ class Trainer(pl.Trainer):
     @property
     def distributed_sampler_kwargs(self) -> dict[str, Any] | None:
         """As Lightning's, but for the ranks that are here, not for `devices` times `num_nodes`."""
-        arguments = super().distributed_sampler_kwargs
+        arguments: dict[str, Any] | None = super().distributed_sampler_kwargs
         return arguments and arguments | {"num_replicas": self._sampler_replicas}
 
     def save_checkpoint(self, filepath: Any, *arguments: Any, **named: Any) -> None:
@@ -105,10 +105,10 @@ class Trainer(pl.Trainer):
         if (resumed := entry.resumed) is None:
             # Only rank 0 writes files, so the names that count are those in the private state of its slot.
             self._identity = {"run": uuid.uuid4().hex[:12], "versions": loggers.versions(self)}
-            entry.vote({"identity": self._identity})
+            entry.vote({"rare": {"identity": self._identity}})
             entry.keep(Kept({"phase": Phase.BEGUN.value}))
         else:
-            self._identity = resumed.private_of(0)["identity"]
+            self._identity = resumed.private_of(0)["rare"]["identity"]
         assert self._identity is not None
         continuing = resumed is not None and resumed.shared["phase"] != Phase.BEGUN
         loggers.pin(self, self._identity["versions"], continuing=continuing)
@@ -151,7 +151,7 @@ class Trainer(pl.Trainer):
 
     def _prepare_unwinding(self, error: BaseException) -> None:
         """Lightning now calls `on_exception`, and then `_teardown`. A change of the ranks is no exception for hooks."""
-        stack, callbacks = self._until_teardown, self.callbacks  # type: ignore[attr-defined]
+        stack, callbacks = self._until_teardown, self.callbacks
         if isinstance(error, Reenter):
             stack.enter_context(replaced(self, "callbacks", [c for c in callbacks if isinstance(c, ProgressBar)]))
             stack.enter_context(replaced(self, "datamodule", None))

@@ -31,7 +31,7 @@ _ABSENT = object()
 def owners_in(trainer: Trainer) -> dict[str, Any]:
     """The objects whose attributes are carried, by a name that is the same in each entry."""
     owners: dict[str, Any] = dict(trainer.lightning_module.named_modules(prefix="model"))
-    for index, callback in enumerate(trainer.callbacks):  # type: ignore[attr-defined]
+    for index, callback in enumerate(trainer.callbacks):
         if not type(callback).__module__.startswith("lightning.") and not isinstance(callback, ProgressBar):
             prefix = f"callbacks[{index}]"
             owners[prefix] = callback

@@ -52,12 +52,12 @@ def capture(trainer: Trainer, parameters: dict[str, Any], *, hooks: bool) -> tup
         except TypeError as error:
             raise TypeError(f"{origin}: {error}. Keep numbers, strings, tensors, and containers of these") from None
 
-    callbacks = trainer.callbacks  # type: ignore[attr-defined]
+    callbacks = trainer.callbacks
     tree: dict[str, Any] = {
         "callbacks": [encoded(each.state_dict(), f"{type(each).__name__}.state_dict()") for each in callbacks],
         "unsaved": [encode([getattr(each, name) for name in _UNSAVED]) for each in _savers(trainer)],
     }
-    if (datamodule := trainer.datamodule) is not None:  # type: ignore[attr-defined]
+    if (datamodule := trainer.datamodule) is not None:
         tree["datamodule"] = encoded(datamodule.state_dict(), f"{type(datamodule).__name__}.state_dict()")
     if hooks:
         checkpoint = trainer._checkpoint_connector.dump_checkpoint(weights_only=False)
@@ -82,7 +82,7 @@ def restore(trainer: Trainer, tree: dict[str, Any], large: list[Tensor], shared:
     state = decode(
         tree, trainer.strategy.root_device, lambda key: shared["model"][key] if isinstance(key, str) else large[key]
     )
-    callbacks = list(zip(trainer.callbacks, state["callbacks"], strict=True))  # type: ignore[attr-defined]
+    callbacks = list(zip(trainer.callbacks, state["callbacks"], strict=True))
     if "checkpoint" in state:
         checkpoint = state["checkpoint"] | {
             "callbacks": {callback.state_key: saved for callback, saved in callbacks if saved},
@@ -94,7 +94,7 @@ def restore(trainer: Trainer, tree: dict[str, Any], large: list[Tensor], shared:
         call._call_lightning_module_hook(trainer, "on_load_checkpoint", checkpoint)
         call._call_callbacks_on_load_checkpoint(trainer, checkpoint)
     if state.get("datamodule"):
-        trainer.datamodule.load_state_dict(state["datamodule"])  # type: ignore[attr-defined]
+        trainer.datamodule.load_state_dict(state["datamodule"])
     for callback, saved in callbacks:
         if saved:
             callback.load_state_dict(saved)

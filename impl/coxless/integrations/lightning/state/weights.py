@@ -6,7 +6,7 @@ writes. Then it is torn, and the following snapshots copy these tensors too.
 
 from __future__ import annotations
 
-from collections.abc import Container, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import torch
@@ -14,7 +14,6 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from coxless.errors import StateMismatchError
-from coxless.training.elastic.buffers import version_of
 from coxless.training.elastic.entry import TornSavepointError
 from coxless.training.state.optimizer_state import load_state, state_of
 
@@ -29,7 +28,6 @@ class _Parameters:
     def __init__(self, named: dict[str, nn.Parameter]) -> None:
         self.addresses = [each.data_ptr() for each in named.values()]
         self.aliases = {name: each.detach() for name, each in named.items()}
-        self.places: list[Place] = [("model", name) for name in named]
         device = next((each.device for each in named.values()), None)
         self.views = {
             name: each.view(-1)[:: -(-each.numel() // _SAMPLES)] if each.is_contiguous() else each.as_strided([1], [1])
@@ -48,86 +46,78 @@ class _Parameters:
         return {("model", owners[index]) for index in (now != sample).nonzero().flatten().tolist()}
 
 
+def _mapped(node: Any, function: Callable[[Place, Tensor], Tensor], place: Place = ()) -> Any:
+    """A copy of the containers of a tree, with a function applied to its tensors."""
+    if isinstance(node, Tensor):
+        return function(place, node)
+    if isinstance(node, dict):
+        return {key: _mapped(each, function, (*place, key)) for key, each in node.items()}
+    if isinstance(node, list):
+        return [_mapped(each, function, (*place, index)) for index, each in enumerate(node)]
+    return node
+
+
+class _Live:
+    """Where the live tensors belong in the tree. Snapshots share it while these stay the same objects."""
+
+    def __init__(self, parameters: _Parameters, others: dict[str, Any]) -> None:
+        self.parameters = parameters
+        self.tensors: dict[Place, Tensor] = {}
+        self.tree = _mapped({"model": parameters.aliases, **others}, self.tensors.setdefault)
+
+    def versions(self) -> list[int]:
+        return [each._version for each in self.tensors.values()]
+
+
 class Snapshot:
     """The large part of a savepoint."""
 
-    def __init__(self, parameters: _Parameters, others: dict[str, Any]) -> None:
-        self._parameters, self._sample = parameters, parameters.sample()
-        self._places, self._live = list(parameters.places), list(parameters.aliases.values())
-        self._tree = {"model": dict(parameters.aliases), **self._adopt(others, ())}
-        self._versions = [version_of(each) for each in self._live]
-        self._copied: set[Place] = set()
+    def __init__(self, live: _Live, settings: list[list[dict[str, Any]]], frozen: list[str]) -> None:
+        """settings: copies of each optimizer's hyperparameters, which schedulers write."""
+        self._live, self._settings, self._frozen = live, settings, frozen
+        self._sample, self._versions = live.parameters.sample(), live.versions()
+        self._copies: dict[Place, Tensor] = {}
         self._torn: set[Place] = set()
 
-    def _adopt(self, node: Any, place: Place) -> Any:
-        """A copy of the containers, with the same tensors."""
-        if isinstance(node, Tensor):
-            self._places.append(place)
-            self._live.append(node)
-            return node
-        if isinstance(node, dict):
-            return {key: self._adopt(each, (*place, key)) for key, each in node.items()}
-        if isinstance(node, list):
-            return [self._adopt(each, (*place, index)) for index, each in enumerate(node)]
-        return node
-
-    def copy(self, spared: Container[Place], room: dict[Place, Tensor]) -> None:
-        """Copy all tensors but some, into the memory of an earlier snapshot where it fits."""
-        sources, targets = [], []
-        for place, tensor in zip(self._places, self._live, strict=True):
-            if place in spared:
-                continue
+    def copy(self, places: Iterable[Place], room: dict[Place, Tensor]) -> None:
+        """Copy these tensors, into the memory of an earlier snapshot where it fits."""
+        sources = {place: tensor for place in places if (tensor := self._live.tensors.get(place)) is not None}
+        for place, tensor in sources.items():
             target = room.get(place)
             if target is None or target.shape != tensor.shape or target.dtype != tensor.dtype:
                 target = room[place] = torch.empty_like(tensor)
-            sources.append(tensor)
-            targets.append(target)
-            self._replace(place, target)
+            self._copies[place] = target
         if sources:
             with torch.no_grad():
-                torch._foreach_copy_(targets, sources)
+                torch._foreach_copy_([room[place] for place in sources], list(sources.values()))
 
     def protect(self) -> None:
         """Copy all that is not copied yet, to the CPU."""
-        if len(self._copied) == len(self._places):
-            return
-        self._torn = self.overwritten() - self._copied
-        for place, tensor in zip(self._places, self._live, strict=True):
-            if place not in self._copied:
-                self._replace(place, tensor.detach().to("cpu", copy=True))
-
-    def _replace(self, place: Place, tensor: Tensor) -> None:
-        node: Any = self._tree
-        for key in place[:-1]:
-            node = node[key]
-        node[place[-1]] = tensor
-        self._copied.add(place)
+        if rest := [place for place in self._live.tensors if place not in self._copies]:
+            self._torn = self.overwritten() - self._copies.keys()
+            self._copies |= {place: self._live.tensors[place].detach().to("cpu", copy=True) for place in rest}
 
     def overwritten(self) -> set[Place]:
         """The live tensors that have been written since the snapshot was taken."""
-        places = self._parameters.differing_from(self._sample)
-        if (versions := [version_of(each) for each in self._live]) != self._versions:
-            pairs = zip(self._places, versions, self._versions, strict=True)
+        places = self._live.parameters.differing_from(self._sample)
+        if (versions := self._live.versions()) != self._versions:
+            pairs = zip(self._live.tensors, versions, self._versions, strict=True)
             places |= {place for place, now, then in pairs if now != then}
         return places
 
     def state_dict(self) -> dict[str, Any]:
         """Return the tree. Raises TornSavepointError."""
-        if torn := self._torn | (self.overwritten() - self._copied):
+        if torn := self._torn | (self.overwritten() - self._copies.keys()):
             name = min(".".join(map(str, place)) for place in torn)
             raise TornSavepointError(
                 f"{name} was changed in place outside of the optimizer's step, for the first time, just before a "
                 "fault. Make such changes in on_train_batch_end, or in a hook of the epoch"
             )
-        return self._tree
-
-
-class _AllBut:
-    def __init__(self, places: set[Place]) -> None:
-        self._places = places
-
-    def __contains__(self, place: object) -> bool:
-        return place not in self._places
+        tree: dict[str, Any] = _mapped(self._live.tree, self._copies.get)
+        for state, settings in zip(tree["optimizer"], self._settings, strict=True):
+            for group, values in zip(state.get("param_groups", ()), settings, strict=False):
+                group.update(values)
+        return tree | {"frozen": self._frozen}
 
 
 class Weights:
@@ -162,6 +152,8 @@ class Weights:
         self._untrained: set[Place] = {("model", name) for name in self.named if name not in trained}
         self._row_major = all(each.is_contiguous() for each in self.named.values())
         self._parameters = _Parameters(self.named)
+        self._live: _Live | None = None
+        self._held: list[Any] = []
 
     def learn_from(self, snapshot: Snapshot) -> None:
         """From now on, copy what has been written since that snapshot."""
@@ -172,24 +164,27 @@ class Weights:
         if [len(each.param_groups) for each in self.optimizers] != [len(groups) for groups in self._groups]:
             self.look()
         elif [each.data_ptr() for each in self.named.values()] != self._parameters.addresses:
-            self._parameters = _Parameters(self.named)
+            self._parameters, self._live = _Parameters(self.named), None
+        # torch's optimizers update their state in place, so the tree is mostly that of the last step.
+        held = [] if self._copying else [v for each in self.optimizers for s in each.state.values() for v in s.values()]
+        if self._live is None or self._copying or list(map(id, held)) != list(map(id, self._held)):
+            self._live, self._held = _Live(self._parameters, self._others()), held
+        settings = [[_settings_of(group) for group in each.param_groups] for each in self.optimizers]
+        snapshot = Snapshot(self._live, settings, [name for name, each in self.named.items() if not each.requires_grad])
+        if self._copying:
+            snapshot.copy(self._live.tensors.keys() - (self._untrained - self._volatile), self._room)
+        elif self._volatile:
+            snapshot.copy(self._volatile, self._room)
+        return snapshot
+
+    def _others(self) -> dict[str, Any]:
         states = [each.state_dict() if self._row_major else state_of(each) for each in self.optimizers]
-        for state in states:  # schedulers write these
-            if "param_groups" in state:
-                state["param_groups"] = [
-                    {key: value.clone() if isinstance(value, Tensor) else value for key, value in group.items()}
-                    for group in state["param_groups"]
-                ]
-        frozen = [name for name, each in self.named.items() if not each.requires_grad]
-        others: dict[str, Any] = {"optimizer": states, "frozen": tuple(frozen), "groups": tuple(self._groups)}
+        for state in (state for state in states if "param_groups" in state):
+            state["param_groups"] = [{"params": group["params"]} for group in state["param_groups"]]
+        others: dict[str, Any] = {"optimizer": states, "groups": tuple(self._groups)}
         if self._gradients:
             others["gradients"] = {name: each.grad for name, each in self.named.items() if each.grad is not None}
-        snapshot = Snapshot(self._parameters, others)
-        if self._copying:
-            snapshot.copy(self._untrained - self._volatile, self._room)
-        elif self._volatile:
-            snapshot.copy(_AllBut(self._volatile), self._room)
-        return snapshot
+        return others
 
     def restore(self, tree: dict[str, Any]) -> None:
         """Load a snapshot's tree. Raises StateMismatchError if the script has made other parameters."""
@@ -213,3 +208,7 @@ class Weights:
                 optimizer.add_param_group({"params": [self.named[name] for name in group]})
             load_state(optimizer, state, keep_dtypes=True)
         self.look()
+
+
+def _settings_of(group: dict[str, Any]) -> dict[str, Any]:
+    return {key: each.clone() if isinstance(each, Tensor) else each for key, each in group.items() if key != "params"}

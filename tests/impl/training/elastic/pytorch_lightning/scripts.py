@@ -6,6 +6,7 @@ import os
 import signal
 import time
 import warnings
+import weakref
 from pathlib import Path
 
 import lightning as L
@@ -300,11 +301,16 @@ def without_chance(trainer_class, devices=3):
     return outcome(trainer, size=trainer.world_size)
 
 
+_models = weakref.WeakSet()
+
+
 def short(trainer_class):
     """For a run with each of many faults."""
+    assert not _models, "the model of an earlier entry is still there"
+    _models.add(model := Classifier())
     callbacks = [ModelCheckpoint(monitor="step", mode="max", save_last=True, save_weights_only=True)]
     trainer = trainer_class(devices=2, max_epochs=2, logger=CSVLogger("logs"), callbacks=callbacks, **QUIET)
-    trainer.fit(Classifier(), *loaders(16))
+    trainer.fit(model, *loaders(16))
     return outcome(trainer)
 
 
