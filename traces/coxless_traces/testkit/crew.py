@@ -92,7 +92,7 @@ def run_crew(
     in_turn = [fault for fault in faults if isinstance(fault, EveryCollective)]
     check_crew(ranks, at_points)
     collectives.check(in_turn, ranks)
-    job = Job(loadable(what), _path(), at_points, partial(collectives.prepare, *in_turn) if in_turn else None)
+    job = Job(loadable(what), _path(), at_points, partial(collectives.prepare, in_turn[0]) if in_turn else None)
     launch = Launch(RESTARTS if restart else 0, cwd=cwd, replica_size=replica_size)
     ended = _to_the_end(processes.preloading(preload), ranks, job, launch, timeout)
     if in_turn and not ended.failed:
