@@ -174,13 +174,13 @@ class _Followed:
         if (ddp := self._ddp()) is None:
             return
         ddp.reducer._remove_autograd_hooks()
+        ddp.register_forward_pre_hook(_refuse)
         for hook in getattr(ddp, "_accum_grad_hooks", ()):
             hook.remove()
         for parameter in ddp.module.parameters():  # `delay_all_reduce_named_params` keeps no handle of its hook
             for key, hook in list((parameter._backward_hooks or {}).items()):
                 if getattr(hook, "__self__", None) is ddp:
                     del parameter._backward_hooks[key]
-        ddp.register_forward_pre_hook(_refuse)
 
     def _came(self, index: int, *gradients: object) -> None:
         self._order.pop(index, None)

@@ -1,4 +1,4 @@
-"""In a rank on plain torch.distributed: a DDP that is made anew after some steps, in many configurations."""
+"""In a rank: a DDP that is made anew after some steps, in many configurations."""
 
 import contextlib
 import copy
@@ -10,6 +10,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
+import coxless
 from coxless.training.elastic.ddp_buckets import Buckets
 
 STEPS = 5
@@ -26,6 +27,7 @@ CASES = {
     "order that changes": {"ddp": SMALL, "swap": True},
     "evaluation": {"evaluate": True},
     "wrapped after the restore": {"evaluate": True, "wrap_last": True},
+    "more than the first bucket holds": {"rows": 20_000},
     "sparse": {"sparse": True},
 }
 
@@ -35,22 +37,24 @@ class Model(nn.Module):
         super().__init__()
         self.last, self.left, self.right = nn.Linear(17, 1), nn.Linear(17, 17), nn.Linear(17, 17)
         self.spare = nn.Linear(3, 3) if case.get("unused") else None
-        self.table = nn.Embedding(4, 17, sparse=case.get("sparse", False))
+        self.offset = nn.Parameter(torch.randn(17))
+        self.table = nn.Embedding(case.get("rows", 4), 17, sparse=case.get("sparse", False))
         self.norm = nn.BatchNorm1d(17)
 
     def forward(self, x, swap=False):
         first, second = (self.right, self.left) if swap else (self.left, self.right)
-        return self.last(second(self.norm(first(x + self.table(torch.arange(len(x)) % 4))).tanh()))
+        x, rows = x + self.offset, torch.arange(len(x)) % 4
+        return self.last(second(self.norm(first(self.table(rows) + x)).tanh()))
 
 
-def step(ddp, number, case):
+def step(ddp, optimizer, number, case):
     generator = torch.Generator().manual_seed(10 * number + dist.get_rank())
     ddp.train().zero_grad(case.get("set_to_none", True))
     if case.get("accumulate"):
         with ddp.no_sync():
             ddp(torch.randn(8, 17, generator=generator)).square().mean().backward()
     ddp(torch.randn(8, 17, generator=generator), case.get("swap", False) and number > 0).square().mean().backward()
-    torch.optim.SGD(ddp.parameters(), lr=0.1).step()
+    optimizer.step()
     if case.get("evaluate"):
         with torch.no_grad():
             ddp(torch.randn(8, 17, generator=generator))
@@ -70,11 +74,11 @@ def train(case, stops, *, follow=True):
                     buckets.restored()
             ddp = ddp or DistributedDataParallel(model, **case.get("ddp", {}))
             for number in range(start, stop):
-                step(ddp, number, case)
+                step(ddp, torch.optim.SGD(ddp.parameters(), lr=0.1), number, case)
                 weights = copy.deepcopy(model.state_dict())
-                history.append(torch.cat([each.flatten() for each in weights.values()]).tolist())
+                history.append(torch.cat([each.flatten() for each in weights.values()]))
                 learned = json.loads(json.dumps(buckets.state_dict())) if follow else None
-    return history
+    return torch.stack(history)
 
 
 def all_cases():
@@ -84,9 +88,29 @@ def all_cases():
     same = {}
     for name, case in CASES.items():
         plain = train(case, (), follow=False)
-        same[name] = {stops: train(case, stops) == plain for stops in [(), (1,), (2,), (1, 2, 3, 4)]}
-        same[name]["unaided"] = train(case, (2,), follow=False) == plain
+        same[name] = {stops: train(case, stops).equal(plain) for stops in [(), (1,), (2,), (1, 2, 3, 4)]}
+        same[name]["unaided"] = train(case, (2,), follow=False).equal(plain)
     return same, old_ddp()
+
+
+def script(case, *, elastic):
+    if not dist.is_initialized():
+        dist.init_process_group("gloo")
+    torch.manual_seed(0)
+    model = Model(case)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    ddp = None if case.get("wrap_last") else DistributedDataParallel(model, **case.get("ddp", {}))
+    steps = coxless.track(model, optimizer).range if elastic else range
+    ddp = ddp or DistributedDataParallel(model, **case.get("ddp", {}))
+    for number in steps(STEPS):
+        step(ddp, optimizer, number, case)
+    return {name: each.tolist() for name, each in model.state_dict().items()}
+
+
+def scripts(names, *, elastic):
+    """What a script leaves in each of these cases."""
+    function = coxless.elastic(max_attempts=100)(script) if elastic else script
+    return {name: function(CASES[name], elastic=elastic) for name in names}
 
 
 def old_ddp():
