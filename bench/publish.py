@@ -53,6 +53,11 @@ SECTIONS = (
         "`python -m bench.training` measures it. The memory is the peak of one rank.",
         ("training",),
     ),
+    Section(
+        "An elastic script beside the unmodified one",
+        "`python -m bench.elastic` measures it. [benchmarks.md](benchmarks.md#an-elastic-script) explains the tables.",
+        ("elastic",),
+    ),
     Section("Loading data beside a DataLoader", "`python -m bench.loading` measures it.", ("loading",)),
     Section(
         "Versions of torch and Python",

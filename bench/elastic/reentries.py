@@ -38,7 +38,7 @@ class Reentry(NamedTuple):
     """Of the large weight's size: it, its gradient, the moments of the optimizer, and whatever coxless keeps."""
 
 
-class _Layer(nn.Linear):
+class _Layer(nn.Linear):  # type: ignore[misc]
     """By its class, the models can be counted."""
 
 

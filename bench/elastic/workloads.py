@@ -84,7 +84,7 @@ def hugging_face(stepped: Stepped, *, elastic: bool) -> None:
 
     from coxless.integrations.transformers import Trainer
 
-    class Pacing(transformers.TrainerCallback):
+    class Pacing(transformers.TrainerCallback):  # type: ignore[misc]
         def on_step_end(self, *given: Any, **named: Any) -> None:
             stepped()
 
@@ -115,7 +115,7 @@ def pytorch_lightning(shape: Shape, hook: str, stepped: Stepped, *, elastic: boo
 
     from coxless.integrations.lightning import Trainer
 
-    class Module(lightning.LightningModule):
+    class Module(lightning.LightningModule):  # type: ignore[misc]
         def __init__(self) -> None:
             super().__init__()
             self.model = shape.model()
