@@ -84,7 +84,9 @@ class Batches:
         self.start, self.skipped, self.taken = start, place["skipped"], place["taken"]
         self._before_last = place["before_last"]
         self.return_to(start)
-        jumps = _has_indices(self._loader) and (self._in_this_process or not replay_workers)
+        # To jump takes another loader, and later passes need this one's persistent workers to be there.
+        replays = not self._in_this_process and (replay_workers or getattr(self._loader, "persistent_workers", False))
+        jumps = _has_indices(self._loader) and not replays
         replayed = min(self.taken, _REPLAYED) if jumps else self.taken
         self._iterator = self._open(self.position - replayed)
         for left in range(replayed, 0, -1):

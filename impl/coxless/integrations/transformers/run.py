@@ -180,7 +180,8 @@ class Run:
             whole = done >= self.loop.length
             taken = batches_done(done, before=before, now=self._layout, whole=whole, length=length)
             place = {"skipped": 0, "taken": taken, "before_last": None}
-        batches.resume(start, place, replay_workers=self._trainer.replay_workers)
+        has_more = place["skipped"] + place["taken"] < length
+        batches.resume(start, place, replay_workers=self._trainer.replay_workers and has_more)
 
     def arrive(self) -> Place:
         """The loop has come to the savepoint: put all state back, over what the callbacks have done on the way."""

@@ -34,9 +34,9 @@ class Trainer(ResumingLoop):
         ValueError: The arguments ask for something that cannot be resumed, such as DeepSpeed or FSDP.
     """
 
-    replay_workers: ClassVar[bool] = True
+    replay_workers: bool = True
     """After a fault, loader workers load the epoch's earlier batches again, so that their random numbers are as they
-    would have been. With False they skip them."""
+    would have been. With False they skip them, unless they are persistent."""
     not_carried: ClassVar[tuple[str, ...]] = ()
     """Attributes of a subclass that are not carried over a fault. A callback may have such a tuple, too."""
 

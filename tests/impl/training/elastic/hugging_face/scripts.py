@@ -153,6 +153,15 @@ def with_scaler(trainer):
     accelerator.native_amp, accelerator.state._mixed_precision = True, "fp16"
 
 
+def with_batch_norm(trainer):
+    """Its buffers differ between the ranks, and the evaluation reads them."""
+    trainer.model.transformer.ln_f = torch.nn.BatchNorm1d(LENGTH)
+
+
+def without_replay(trainer):
+    trainer.replay_workers = False
+
+
 ARGUMENTS = {
     "use_cpu": True,
     "num_train_epochs": 2,

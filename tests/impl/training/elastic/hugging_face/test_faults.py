@@ -67,17 +67,19 @@ def test_adapters_that_are_merged_after_the_training_are_merged_once(same_as_unm
 def test_callbacks_and_a_subclass_keep_their_state_and_write_weights_once(same_as_unmodified):
     options = {"callbacks": [scripts.Meddler], "subclass": scripts.counting, "logging_steps": 1, "max_steps": 11}
     options |= {"collator": scripts.noisy_collator, "samples": 26, "include_num_input_tokens_seen": "all"}
-    ended = same_as_unmodified(options, kill_at("place.training@10", rank=0), back_to=(2, 5, 6))
+    options |= {"prepare": scripts.with_batch_norm, "eval_strategy": "epoch"}
+    ended = same_as_unmodified(options, kill_at("place.training@10", rank=0), back_to=(2, 5, 6, 7))
     assert len(ended.results[0]["log"]) > len(ended.results[1]["log"])
 
 
+WORKER_THAT_SKIPS = {"dataloader_num_workers": 1, "prepare": scripts.without_replay}
 LOADERS = {
     "workers": {"dataloader_num_workers": 2, "collator": scripts.noisy_collator},
     "persistent workers": {"dataloader_num_workers": 1, "dataloader_persistent_workers": True} | BY_STEPS,
     "stream": {"stream": True, "max_steps": 7, "collator": scripts.noisy_collator},
     "stream on each rank": {"stream": True, "max_steps": 7, "accelerator_config": {"dispatch_batches": False}},
     "sampler that goes on": {"accelerator_config": {"use_seedable_sampler": False}} | BY_EPOCHS,
-    "by length": {"train_sampling_strategy": "group_by_length", "ignore_data_skip": True},
+    "by length": {"train_sampling_strategy": "group_by_length", "ignore_data_skip": True} | WORKER_THAT_SKIPS,
 }
 
 

@@ -45,6 +45,7 @@ def test_the_trainers_script_leaves_the_originals_files_with_a_fault_at_any_poin
     differential(2, script, kinds=["kill", "fail"], points=3, ignore=ignore, preload=PRELOAD)
 
 
+@pytest.mark.long
 def test_the_recipe_for_accelerate_gives_the_originals_weights_after_kills_and_failed_collectives(
     torchrun, crew, tmp_path
 ):
