@@ -157,7 +157,7 @@ class Hooks:
 
 def _with_parts(things: Iterable[Any]) -> set[int]:
     """The ids of objects, and of those that they wrap."""
-    found, layer = set(), list(things)
+    found, layer = set[int](), list(things)
     for _ in range(4):
         found.update(map(id, layer))
         held = [part for each in layer for part in getattr(each, "__dict__", {}).values()]

@@ -6,7 +6,7 @@ import itertools
 import os
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sized
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, TypeVar, cast
 
 from coxless.training.elastic.loading.counting import resumed_batch
 from coxless.training.elastic.tracked.callers import caller, counting_wrapper, is_for_statement, loops_at_once
@@ -170,7 +170,7 @@ class Pass:
         return self
 
     def __len__(self) -> int:
-        return len(self._feed.loader)
+        return len(cast(Sized, self._feed.loader))
 
     def __next__(self) -> Any:
         if (loops := self._link.get()) is None:

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from types import FrameType
 from typing import Any
 
-from coxless.errors import StateMismatchError
+from coxless.errors import NoProgressError, StateMismatchError
 from coxless.training.elastic.tracked.callers import site_of
 from coxless.training.elastic.tracked.feeds import Feed, Opened
 from coxless.training.elastic.tracked.position import Address, Body, Replay, replay_of, with_parts, without_parts
@@ -59,6 +59,8 @@ class Loops:
         self._function = Loop({}, (0, 0), "", False, 0, 0)
         self.stack: list[Loop] = []
         self.steps_at_savepoint = 0
+        self._resumed_training = False
+        """Whether the entry has resumed in a loop that had made updates."""
         self.before_savepoint: Callable[[], None] = lambda: None
         self.at_resume_point: Callable[[], None] = lambda: None
 
@@ -94,7 +96,7 @@ class Loops:
         address = outer.body.begin(f"{kind} at {site_of(frame)}", kind)
         where = f"{frame.f_code.co_filename}:{frame.f_lineno}"
         loop = Loop(address, (id(frame), frame.f_lasti), where, kind != RANGE, self._steps, self._steps)
-        resumed, depth, variables = self.savepoints.resumed, len(self.stack), None
+        resumed, depth = self.savepoints.resumed, len(self.stack)
         if resumed is not None:
             body = resumed["rare"][f"body {depth}"]
             loop.replay, variables = replay_of(address, body, resumed["loops"][depth]["address"])
@@ -142,7 +144,9 @@ class Loops:
         """The first `next` of a loop that was active at the savepoint."""
         resumed, depth = self.savepoints.resumed, len(self.stack)
         assert resumed is not None and loop.carried is not None
-        loop.steps_at_start, loop.iterations = -1, 1
+        loop.iterations = 1
+        if resumed["loops"][depth - 1]["trained"]:
+            loop.steps_at_start = -1
         if depth < len(resumed["loops"]):
             opening = resumed["rare"][f"body {depth}"]["opening"]
             opening |= {"variables": with_parts(opening["variables"], resumed["rare"])}
@@ -153,6 +157,7 @@ class Loops:
         loop.carried.load_state_dict(with_parts(resumed["variables"], resumed["rare"]))
         self.savepoints.resume(opened, boundary=resumed["boundary"])
         loop.steps_before = self.steps_at_savepoint = self._steps
+        self._resumed_training = self.has_trained(loop)
         self.at_resume_point()
         if not loop.is_pass:
             opening = opening_of(self.savepoints.moment(boundary=False)) | {"variables": loop.carried.state_dict()}
@@ -200,7 +205,10 @@ class Loops:
         for depth, outer in enumerate([self._function, *self.stack[:-1]]):
             rare |= {f"body {depth}": outer.body.state_dict()} | outer.body.parts() | outer.entered
         return {
-            "loops": [{"address": loop.address, "place": loop.place, "where": loop.where} for loop in self.stack],
+            "loops": [
+                {"address": loop.address, "place": loop.place, "where": loop.where, "trained": self.has_trained(loop)}
+                for loop in self.stack
+            ],
             "variables": without_parts(variables),
             "boundary": boundary,
             "rare": rare,
@@ -228,6 +236,23 @@ class Loops:
     def _leave_inner(self, loop: Loop) -> None:
         while self.stack[-1] is not loop:  # the script has left them, and holds their iterators
             self.end(self.stack[-1], exhausted=False)
+
+    def check_return(self) -> None:
+        """The function has returned.
+
+        Raises:
+            StateMismatchError: It has not come to the resume point.
+            NoProgressError: With fewer ranks it has skipped the rest of its training.
+        """
+        if self.replays:
+            raise self.lost("it has returned without coming to that loop")
+        gradients = self.savepoints.gradients
+        skipped = gradients.steps == 0 and gradients.idle > 1 and not gradients.state_dict()
+        if self.savepoints.resized and self._resumed_training and skipped:
+            raise NoProgressError(
+                "the loops have made no update since the number of ranks changed. A script that skips batches which "
+                "do not fit into memory has skipped them all: forbid fewer ranks with --min-ranks"
+            )
 
     def lost(self, reason: str) -> StateMismatchError:
         """The error for a replay that does not lead to the resume point."""

@@ -241,7 +241,7 @@ class Savepoints:
         if not dist.is_initialized() or (size := dist.get_world_size()) == 1:
             return
         samples = "".join(feed.cursor.divided_samples for feed in self.feeds.values())
-        device = self._device if self._device.type != "cpu" or "gloo" in dist.get_backend() else torch.device("cuda")
+        device = torch.device("cuda") if self._device.type == "cpu" and dist.get_backend() == "nccl" else self._device
         mine = torch.tensor([zlib.crc32(samples.encode())], device=device)
         dist.all_gather(gathered := [torch.empty_like(mine) for _ in range(size)], mine)
         if len({int(each) for each in gathered} - {0}) > 1:

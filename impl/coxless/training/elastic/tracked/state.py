@@ -115,21 +115,12 @@ def track(*things: Any, **named: Any) -> State:
     loops.left_alone.append(state)
     hooks = Hooks(tracked, loops, link)
 
-    def check_resumed() -> None:
-        if loops.replays:
-            raise loops.lost("it has returned without coming to that loop")
-        if savepoints.resized and savepoints.gradients.steps == 0 and savepoints.gradients.idle > 1:
-            entry.warn_once(
-                "The loops have made no update since the number of ranks changed. If the script skips batches that do "
-                "not fit into memory, it has skipped them all: let it wait for the missing ranks."
-            )
-
     def close(completed: bool) -> None:
         link.cut()
         hooks.close()
         loops.close(completed=completed)
 
-    entry.before_return.append(check_resumed)
+    entry.before_return.append(loops.check_return)
     entry.at_exit.append(close)
     return state
 

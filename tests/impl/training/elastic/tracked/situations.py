@@ -137,6 +137,8 @@ def steps(track, epochs, event=None):
                 y *= float("nan")
             if event == "fewer" and dist.get_world_size() < 3:
                 time.sleep(0.1)  # so that the rank is back before the end
+            if event == "skips" and len(x) > 3:  # stands for a lack of memory
+                continue
             update(model, optimizer, (x, y))
             made += 1
             state.sizes += [dist.get_world_size()] * (state.sizes[-1:] != [dist.get_world_size()])

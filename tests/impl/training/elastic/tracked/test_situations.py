@@ -49,7 +49,8 @@ def test_so_does_a_failure_of_each_collective_in_turn(crew, torchrun, tmp_path):
 @pytest.mark.long
 def test_each_ranks_metrics_outlive_it_and_an_accumulation_is_made_again_as_a_whole(crew, torchrun):
     faults = kill_at("place.batch@2", 1), kill_at("place.batch@13", 0)
-    assert crew(2, partial(elastic, with_metrics), *faults).results == torchrun(2, partial(plain, with_metrics)).results
+    expected = torchrun(2, partial(plain, with_metrics), preload=["torchmetrics"]).results
+    assert crew(2, partial(elastic, with_metrics), *faults, preload=["torchmetrics"]).results == expected
 
 
 @pytest.mark.long
@@ -79,11 +80,11 @@ def test_a_rank_that_hangs_in_a_step_is_ended_and_not_the_healthy_one(torchrun, 
 
 
 @pytest.mark.long
-def test_a_nan_leaves_a_finite_checkpoint(crew, tmp_path):
-    told = crew(2, partial(caught, steps, 10, "nan", checkpoint=tmp_path, every=4)).results
-    files = [torch.load(each)["model"].get("0.weight") for each in tmp_path.glob("position-*.pt")]
-    assert any(each is not None and each.isfinite().all() for each in files)
-    assert any(told), told
+def test_a_nan_spoils_no_checkpoint(crew, tmp_path):
+    crew(2, partial(caught, steps, 10, "nan", checkpoint=tmp_path, every=4))
+    models = [torch.load(each)["model"] for each in sorted(tmp_path.glob("position-*.pt"))]
+    assert "0.weight" in models[-1]
+    assert all(each.isfinite().all() for model in models for each in model.values())
 
 
 @pytest.mark.long
@@ -91,3 +92,10 @@ def test_a_split_that_differs_between_the_ranks_is_refused_before_any_step(crew,
     for told in crew(2, partial(caught, split_by_each_rank, max_attempts=1), cwd=tmp_path).results:
         assert "has other samples, or another order, on each rank" in told
     assert not (tmp_path / "trained").exists()
+
+
+@pytest.mark.long
+def test_a_survivor_that_skips_all_its_larger_batches_does_not_end_well(crew):
+    script = partial(caught, steps, 4, "skips", wait=timedelta(0), max_attempts=2)
+    told = crew(2, script, kill_at("place.step@5", 1), restart=False).results[0]
+    assert "NoProgressError: the loops have made no update" in told

@@ -95,7 +95,7 @@ class Gradients:
         for parameter in parameters:
             if (gradient := parameter.grad) is not None:
                 used = self._used.get(id(parameter))
-                if used is None or used[0]() is not gradient or used[1] != gradient._version:
+                if used is None or used[0]() is not gradient or used[1] != parameter.grad._version:
                     changed.append(parameter)
         if not (changed := [each for each in changed if not each.grad.is_sparse]):
             return []

@@ -126,10 +126,8 @@ class Objects:
 
 def refuse_unfit(name: str, state: Any) -> None:
     """Raises TypeError for the state of an object that could not be sent to another rank."""
-    sharded: list[bool] = []
     try:
-        pack(mapped(state, lambda tensor: sharded.append(is_dtensor(tensor)) or tensor))
-        if any(sharded):
+        if any(map(is_dtensor, pack(mapped(state, lambda tensor: tensor))[1])):
             raise TypeError("it has DTensors, which only the parameters of modules and plain optimizers may be")
     except TypeError as error:
         raise TypeError(f"coxless.track cannot keep the state of {name!r}: {error}") from None

@@ -231,7 +231,8 @@ class KeptWeights:
             name: {key: _layouts(entries, self._parameters[key]) for key, entries in state.items() if type(key) is str}
             for name, state in self._states.items()
         }
-        return mapped({"model": self._parameters, "optimizer": self._states}, self._old) | {"layouts": layouts}
+        model, states = mapped((self._parameters, self._states), self._old)
+        return {"model": model, "optimizer": states, "layouts": layouts}
 
     def _old(self, tensor: Tensor) -> Any:
         value = self.undo.value(tensor)
