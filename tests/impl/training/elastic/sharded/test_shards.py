@@ -38,6 +38,7 @@ def sent(tree, replica_size=2):
     return unpack(*pack(to_shards(tree, replica_size=replica_size)))
 
 
+@pytest.mark.slow
 def test_a_shard_fits_the_same_rank_of_a_job_with_fewer_replicas_and_no_other():
     with rank_in(3, 2, 2) as mesh:
         rows = divided(mesh, whole=WHOLE[:, :1])
