@@ -175,7 +175,30 @@ def by_epochs(trainer_class, model=None):
     return fitted | {"test": trainer.test(ckpt_path="best", dataloaders=loaders()[1], verbose=False)}
 
 
+class Summing(L.Callback):
+    """Has no `state_dict`."""
+
+    def __init__(self):
+        self.total, self.largest = 0.0, torchmetrics.MaxMetric()
+
+    def on_before_backward(self, trainer, module, loss):
+        self.total += loss.item()
+        self.largest.update(loss.detach())
+
+
 class Data(L.LightningDataModule):
+    transferred = 0
+
+    def on_before_batch_transfer(self, batch, dataloader_idx):
+        self.transferred += 1
+        return batch
+
+    def state_dict(self):
+        return {"transferred": self.transferred}
+
+    def load_state_dict(self, state):
+        self.transferred = state["transferred"]
+
     def train_dataloader(self):
         return DataLoader(Points(32, self.trainer.current_epoch, noise=0.1), batch_size=4)
 
@@ -196,11 +219,16 @@ def by_steps(trainer_class, ckpt_path=None, max_steps=7):
         callbacks=[
             ModelCheckpoint(monitor="val_loss", save_top_k=2, save_last="link"),
             ModelCheckpoint("steps", every_n_train_steps=2, save_top_k=-1),
+            summing := Summing(),
         ],
         **QUIET,
     )
     trainer.fit(Classifier(), datamodule=Data(), ckpt_path=ckpt_path)
-    return outcome(trainer, scale=trainer.scaler.get_scale())
+    return outcome(
+        trainer,
+        scale=trainer.scaler.get_scale(),
+        own=[summing.total, float(summing.largest.max_value), trainer.datamodule.transferred],
+    )
 
 
 class Teaching(Classifier):
@@ -223,6 +251,14 @@ class Teaching(Classifier):
 
     def on_train_epoch_start(self):
         self.net[2].p = 0.1 * (1 + self.current_epoch)
+        if self.current_epoch == 1:
+            self.optimizers().add_param_group({"params": self.net[4].parameters(), "lr": 0.01})
+
+    def configure_optimizers(self):
+        return torch.optim.Adam(self.net[:4].parameters(), lr=0.05)
+
+    def on_before_zero_grad(self, optimizer):
+        self.net[4].zero_grad()
 
     def train_dataloader(self):
         return DataLoader(Stream(), batch_size=4)
@@ -294,7 +330,9 @@ def without_chance(trainer_class, devices=3):
             return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
 
     callbacks = [ModelCheckpoint(monitor="val_loss", save_top_k=2)]
-    trainer = trainer_class(devices=devices, max_epochs=3, logger=False, callbacks=callbacks, **QUIET)
+    trainer = trainer_class(
+        devices=devices, max_epochs=3, reload_dataloaders_every_n_epochs=1, logger=False, callbacks=callbacks, **QUIET
+    )
     trainer.fit(
         OneCycle(random=False), DataLoader(Points(48, 0), batch_size=4), DataLoader(Points(12, 1), batch_size=2)
     )
@@ -321,7 +359,9 @@ def coming_back(trainer_class):
         sizes = ()
 
         def on_train_batch_start(self, batch, batch_idx):
-            time.sleep(0.05 * (self.trainer.world_size == 2))  # or thousands of updates pass until it is back
+            if self.global_step >= 5 and self.trainer.world_size == 2:
+                Path("come back").touch()
+                time.sleep(0.05)  # or thousands of updates pass until it is back
 
         def training_step(self, batch, batch_idx):
             with Path(f"samples-{os.getpid()}").open("a") as file:
@@ -338,6 +378,13 @@ def coming_back(trainer_class):
     trainer = trainer_class(devices=3, max_epochs=-1, logger=False, callbacks=callbacks, **QUIET)
     trainer.fit(Noting(random=False), DataLoader(Points(24, 0), batch_size=4), DataLoader(Points(6, 1), batch_size=2))
     return outcome(trainer)
+
+
+def late(job):
+    """A restarted rank stays away until the others have trained for some epochs."""
+    while os.environ["TORCHELASTIC_RESTART_COUNT"] != "0" and not Path("come back").exists():
+        time.sleep(0.01)
+    return job()
 
 
 def terminated(trainer_class):

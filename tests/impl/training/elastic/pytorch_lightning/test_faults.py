@@ -96,7 +96,7 @@ def test_without_rank_0_the_others_keep_the_global_batch_and_the_schedule(crew, 
 @pytest.mark.long
 def test_a_rank_that_comes_back_later_joins_in_and_each_epoch_has_each_sample_once(crew, tmp_path):
     job = partial(scripts.ported, scripts.coming_back, elastic_options=AT_ONCE)
-    results = crew(3, job, *kills(("train@1", 1)), cwd=tmp_path, preload=PRELOAD).results
+    results = crew(3, partial(scripts.late, job), *kills(("train@1", 1)), cwd=tmp_path, preload=PRELOAD).results
     assert len({result["best"] for result in results}) == 1
     tried = defaultdict(lambda: defaultdict(set))
     for line in (line for path in tmp_path.glob("samples-*") for line in path.read_text().splitlines()):
