@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import torch
 import torch.distributed as dist
 
-from coxless.errors import StateMismatchError
+from coxless.errors import NoProgressError, StateMismatchError
 from coxless.training.elastic.buffers import Buffers
 from coxless.training.elastic.entry import Entry, TornSavepointError
 from coxless.training.elastic.tracked.feeds import Feed, Opened
@@ -248,6 +248,14 @@ class Savepoints:
             raise StateMismatchError(
                 "a DistributedSampler divides a dataset that has other samples, or another order, on each rank. Give "
                 "random_split and the like a generator with a fixed seed, and sort lists of files"
+            )
+
+    def check_finite(self) -> None:
+        """Raises NoProgressError if the training has ended with NaN."""
+        if self._things.optimizers and (name := self._weights.not_a_number()) is not None:
+            raise NoProgressError(
+                f"the function has returned with NaN in the parameter {name!r}. Remove the cause, and go on from a "
+                "checkpoint that is older"
             )
 
     def close(self, *, completed: bool) -> None:

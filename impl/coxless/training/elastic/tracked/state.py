@@ -120,7 +120,7 @@ def track(*things: Any, **named: Any) -> State:
         hooks.close()
         loops.close(completed=completed)
 
-    entry.before_return.append(loops.check_return)
+    entry.before_return.extend([loops.check_return, savepoints.check_finite])
     entry.at_exit.append(close)
     return state
 

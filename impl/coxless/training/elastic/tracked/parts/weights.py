@@ -143,6 +143,11 @@ class Weights:
         keys = kept.undo.torn() if kept.past_boundary else kept.undo.written()
         self.written |= {self.names[key] for key in keys if key in self.names}
 
+    def not_a_number(self) -> str | None:
+        """The name of a trained parameter that has a NaN."""
+        trained = ((name, each) for name, each in self.parameters.items() if each.requires_grad and not each.is_meta)
+        return next((name for name, each in trained if local(each).isnan().any()), None)
+
     def _size(self, keys: Iterable[int]) -> int:
         return sum(map(self._sizes.__getitem__, keys))
 
