@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import inspect
 import os
+import sys
 from collections.abc import Callable
 from dataclasses import fields
 from datetime import timedelta
@@ -16,6 +17,7 @@ from coxless.errors import CoxlessError
 from coxless.training.elastic import entry, joining
 from coxless.training.elastic.driver.driver import ElasticDriver
 from coxless.training.elastic.driver.inputs import Inputs
+from coxless.training.elastic.driver.results import ends_script
 from coxless.training.elastic.options import Options
 
 P = ParamSpec("P")
@@ -97,7 +99,7 @@ def elastic(
                     exits.append(SystemExit(ending.code))  # the function has ended well, and has to do so on all ranks
                     return None
 
-            result: R = _call(enter, name, options)
+            result: R = _call(enter, name, options, is_last=ends_script(sys._getframe(1)))
             if exits:
                 raise exits[0]
             return result
@@ -111,7 +113,7 @@ _joined: list[ElasticDriver] = []
 """A launched process is one member of the crew, through all its calls."""
 
 
-def _call(function: Callable[[], Any], name: str, options: Options) -> Any:
+def _call(function: Callable[[], Any], name: str, options: Options, *, is_last: bool) -> Any:
     if entry.is_inside():
         raise RuntimeError(f"{name} is called inside of another elastic function: decorate only the outer one")
     if dist.is_initialized():
@@ -121,7 +123,7 @@ def _call(function: Callable[[], Any], name: str, options: Options) -> Any:
         )
     if not joining.is_launched():
         with joining.alone(options) as driver:
-            return driver.call(function, name)
+            return driver.call(function, name, is_last=True)  # no rank comes back
     if not _joined:
         _joined.append(joining.make_driver(options))
     driver = _joined[0]
@@ -134,7 +136,7 @@ def _call(function: Callable[[], Any], name: str, options: Options) -> Any:
                 "the same options"
             )
     try:
-        return driver.call(function, name)
+        return driver.call(function, name, is_last=is_last)
     except BaseException as error:
         crew: Any = driver.crew
         crew.__exit__(type(error), error, error.__traceback__)  # the script may catch it, and the others must not wait

@@ -16,7 +16,14 @@ from datetime import timedelta
 from functools import cached_property
 from typing import Any, NamedTuple
 
-from coxless.errors import AttemptsFailedError, CollectiveError, StateLostError, StateMismatchError
+from coxless.errors import (
+    AttemptsFailedError,
+    CollectiveError,
+    StateLostError,
+    StateMismatchError,
+    TrainingFinishedError,
+    UnfinishedJobError,
+)
 from coxless.protocol.notes import RAISED
 from coxless.protocol.text import encode_text
 from coxless.runtime.config import COLLECTIVE_TIMEOUT, REJOIN_TIMEOUT, Settings, duration_from_env
@@ -119,8 +126,11 @@ class ElasticDriver(Driver):
 
     # -- a call
 
-    def call(self, function: Callable[[], Any], name: str) -> Any:
-        """Enter the function until it has returned on all participants, and return what it has."""
+    def call(self, function: Callable[[], Any], name: str, *, is_last: bool = False) -> Any:
+        """Enter the function until it has returned on all participants, and return what it has.
+
+        is_last: nothing of the script follows, so a rank that comes back after the call misses nothing.
+        """
         self._begin_call()
         if self.machine.call and self.journal.entries[self.machine.call - 1].result["returned"] is None:
             self.warn_once(
@@ -133,20 +143,25 @@ class ElasticDriver(Driver):
             with _frozen_heap(), trained:
                 phase = self._run(machine.Called(Kind.LOOP, UNBOUNDED))
                 while phase is Phase.COMPUTE:
-                    if (outcome := self._enter(function)) is not None:
-                        self._complete(trained)
+                    if (outcome := self._enter(function, is_last)) is not None:
+                        self._complete(None if is_last else trained)
                         return outcome.value
                     phase = self._resume()
         except (AttemptsFailedError, StateLostError) as ending:
             if self._error is None:
                 raise
             self._error.add_note(f"coxless: {ending}")
+        except UnfinishedJobError:
+            if not is_last:
+                raise
+            logger.warning("the others have completed %s without this rank, which ends now", name)
+            raise TrainingFinishedError(f"{name} is complete") from None
         else:
             self.state.forget()
             return results.returned(self.result, self.machine.rank, name)
         raise self._error
 
-    def _enter(self, function: Callable[[], Any]) -> _Returned | None:
+    def _enter(self, function: Callable[[], Any], is_last: bool) -> _Returned | None:
         """Call the function once. Returns None if it has to be entered again."""
         self._error, self._has_returned = None, False
         with self._entry() as live:
@@ -154,7 +169,7 @@ class ElasticDriver(Driver):
                 outcome = _Returned(function())
                 for check in live.entry.before_return:
                     check()
-                self._vote({private.USUAL: results.as_sent(outcome.value)}, returns=True)
+                self._vote({private.USUAL: results.as_sent(None if is_last else outcome.value)}, returns=True)
             except Reenter:
                 self._message = CollectiveError(live.groups.failure or "the function was left")
             except Exception as error:  # noqa: BLE001  (logged, and raised after the last attempt)
@@ -234,7 +249,7 @@ class ElasticDriver(Driver):
             self._run(machine.Continued())
         return self._run(machine.Continued())
 
-    def _complete(self, trained: results.TrainedParameters) -> None:
+    def _complete(self, trained: results.TrainedParameters | None) -> None:
         """The function has returned on all. Its last savepoint stays only if a rank could miss what it has left."""
         state, ranks = self.state, [row.rank for row in self.participants.rows]
         sent = [message.parts[private.USUAL] for message in self._received]
@@ -243,7 +258,7 @@ class ElasticDriver(Driver):
         if state.savepoint is not None and may_save(self.machine):
             self.storage.save(self.checkpoint)
         gc.collect()
-        self.result = results.journal_entry(ranks, sent, model_outlives=trained.alive)
+        self.result = results.journal_entry(ranks, sent, model_outlives=trained is not None and trained.alive)
         if self.result["returned"] is not None:
             state.forget()
         self.keep_final()

@@ -6,10 +6,11 @@ the call has left behind.
 
 from __future__ import annotations
 
+import dis
 import weakref
 from collections.abc import Sequence
 from contextlib import suppress
-from types import TracebackType
+from types import FrameType, TracebackType
 from typing import Any
 
 from torch import Tensor
@@ -47,6 +48,21 @@ class TrainedParameters:
     def _note(self, optimizer: Optimizer, *_: object) -> None:
         for parameter in optimizer.param_groups[0]["params"][:1]:
             self._seen[id(parameter)] = parameter
+
+
+def ends_script(frame: FrameType | None) -> bool:
+    """Whether nothing of the script follows the call that this frame is in, as after `main()` on its last line."""
+    while frame is not None:
+        for instruction in dis.get_instructions(frame.f_code):
+            if instruction.offset <= frame.f_lasti or instruction.opname in ("POP_TOP", "LOAD_CONST", "NOP"):
+                continue
+            if instruction.opname in ("RETURN_VALUE", "RETURN_CONST"):
+                break
+            return False
+        if frame.f_code.co_name == "<module>":
+            return bool(frame.f_globals.get("__name__") == "__main__")
+        frame = frame.f_back
+    return False
 
 
 def as_sent(value: object) -> bytes:

@@ -3,6 +3,7 @@
 import os
 import signal
 import sys
+import threading
 import time
 from datetime import timedelta
 from pathlib import Path
@@ -87,6 +88,19 @@ def leaves_its_model():
         os.kill(os.getpid(), signal.SIGKILL)
 
 
+def ends_with_the_call():
+    """Rank 0 dies as the script ends, before it has left the crew."""
+
+    @coxless.elastic
+    def main():
+        train()
+        if os.environ["RANK"] == "0":
+            threading._register_atexit(os.kill, os.getpid(), signal.SIGKILL)
+        return object()
+
+    main()
+
+
 def a_bug_on_rank_1(step, _):
     if step == 3 and dist.get_rank() == 1:
         with Path("attempts").open("a") as attempts:
@@ -130,6 +144,7 @@ CASES = {
     "all killed": lambda: coxless.elastic(every=2)(train)(STEPS, a_signal(signal.SIGKILL)),
     "terminated": lambda: coxless.elastic(train)(STEPS, a_signal(signal.SIGTERM)),
     "leaves its model": leaves_its_model,
+    "ends with the call": ends_with_the_call,
     "exits": lambda: (coxless.elastic(exits_inside)(), Path("went on").touch()),
 }
 

@@ -12,6 +12,7 @@ import torch.distributed as dist
 
 import coxless
 from coxless.training.elastic import joining
+from coxless.training.elastic.driver.results import ends_script
 from coxless.training.elastic.entry import Reenter, current
 from tests.impl.training.elastic.driver import counter
 
@@ -125,3 +126,23 @@ def test_each_entry_finds_the_options_and_generators_that_the_first_one_found(mo
     monkeypatch.setattr(joining, "replace", lambda options, max_attempts: options)
     main(Namespace(batch_size=64), config={"lr": 0.5})
     assert seen == [(32, 1.0, 4, 20, 8, seen[0][-1])] * 3
+
+
+@pytest.mark.parametrize(
+    ("script", "is_last"),
+    [
+        ("main()", True),
+        ("if __name__ == '__main__':\n    main()", True),
+        ("def cli():\n    return main()\ncli()", True),
+        ("def cli():\n    main()\ncli()\nprint()", False),
+        ("model = main()", False),
+        ("print(main())", False),
+        ("for seed in (1,):\n    main()", False),
+        ("try:\n    main()\nfinally:\n    print()", False),
+        ("__name__ = 'imported'\nmain()", False),
+    ],
+)
+def test_only_a_call_that_nothing_follows_ends_the_script(script, is_last):
+    found = []
+    exec(script, {"__name__": "__main__", "main": lambda: found.append(ends_script(sys._getframe(1)))})
+    assert found == [is_last]

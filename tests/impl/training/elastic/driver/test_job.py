@@ -99,3 +99,9 @@ def test_a_rank_that_dies_after_the_call_does_not_go_on_with_an_untrained_model(
 def test_exit_0_inside_of_the_function_ends_the_script_well(run, tmp_path):
     run("exits", "--restarts", "0", code=0)
     assert result(tmp_path) == TOTAL and not (tmp_path / "went on").exists()
+
+
+@pytest.mark.long
+def test_a_rank_that_dies_after_the_last_statement_of_its_script_misses_nothing(run, tmp_path):
+    assert "rank 0 restarted" in run("ends with the call", code=0)
+    assert result(tmp_path) == TOTAL
