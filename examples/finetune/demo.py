@@ -84,6 +84,8 @@ def _train(plan: Plan, name: str, kills: list[Kill]) -> History:
                 print(f"  {now:4.0f} s  {match[0]}", flush=True)
             for kill in kills:
                 is_due = (kill.update, kill.after) == (update, match[2]) and kill not in history.kills
+                if is_due and kill.during == "saving":
+                    _wait_for(folder / f"checkpoint-{update}")
                 if is_due and job.kill_rank(kill.rank):
                     history.kills[kill] = now
                     print(f"  {now:4.0f} s  update {update}: rank {kill.rank} is killed in {kill.during}", flush=True)
@@ -97,3 +99,10 @@ def _train(plan: Plan, name: str, kills: list[Kill]) -> History:
     history.best = Path(state["best_model_checkpoint"]).name
     history.adapter = (folder / "adapter_model.safetensors").read_bytes()
     return history
+
+
+def _wait_for(checkpoint: Path) -> None:
+    """Until its writing has begun."""
+    deadline = time.monotonic() + 60
+    while not checkpoint.exists() and time.monotonic() < deadline:
+        time.sleep(0.001)

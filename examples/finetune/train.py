@@ -23,7 +23,7 @@ HELD_OUT = 8  # samples
 
 def read(model: str) -> tuple[list[dict[str, torch.Tensor]], list[dict[str, torch.Tensor]]]:
     """The text that Python's help() shows about the language, as samples to train on and to evaluate on."""
-    tokenizer = AutoTokenizer.from_pretrained(model)
+    tokenizer = AutoTokenizer.from_pretrained(model, model_max_length=10**6)  # the text is cut into samples below
     paragraphs = list(dict.fromkeys("\n\n".join(topics.values()).split("\n\n")))  # some topics contain others
     tokens = [
         token for each in tokenizer([" ".join(each.split()) + "\n" for each in paragraphs]).input_ids for token in each
