@@ -78,6 +78,7 @@ bench: $(STAMP)
 	$(BIN)/python -m bench.startup
 	$(BIN)/python -m bench.training
 	$(BIN)/python -m bench.loading
+	$(BIN)/python -m bench.elastic
 	$(BIN)/python -m bench.scale.service
 	$(BIN)/python -m bench.scale.calibration --costs out/bench/costs.md
 

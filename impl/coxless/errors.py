@@ -107,7 +107,7 @@ class PeerUnreachableError(CoxlessError, ConnectionError):
 
 
 class NoProgressError(CoxlessError):
-    """The weights are NaN, or `max_attempts` updates in a row had no finite gradient. The message says which."""
+    """The weights are NaN, or the training makes no update, as when no gradient is finite. The message says which."""
 
 
 class IncompleteSumError(CoxlessError):

@@ -153,12 +153,12 @@ FAULTS: tuple[Fault, ...] = (
         "OSError", "FileExistsError",
         "if a rank cannot be restarted, the whole run ends with a traceback",
         (f"{LAUNCHING}test_a_program_that_is_gone_when_its_rank_is_started_again_is_given_up",)),
-    # --- launcher.restarts and launcher.watch
-    Fault("launcher.restarts:Restarts.restarted",
+    # --- launcher.watch
+    Fault("launcher.watch.restarts:Restarts.restarted",
         "not self._excused", "True",
         "a healthy rank loses its restarts to the faults of others",
         (f"{WATCH}test_restarts.py::test_excused_failures_back_off_and_leave_the_restarts_for_the_ranks_own",)),
-    Fault("launcher.restarts:Restarts.failed",
+    Fault("launcher.watch.restarts:Restarts.failed",
         "int(len(recent) < MOST_SERIES)", "1",
         "a job that times out at the same place in each life is restarted for ever",
         (f"{WATCH}test_restarts.py::test_a_failure_that_recurs_after_progress_counts_in_the_end",)),

@@ -11,7 +11,7 @@ from typing import NamedTuple, Protocol
 from coxless.launcher.dead_marks import DeadMarker
 from coxless.launcher.events import NEVER_JOINED, Kind, RestartPolicy
 from coxless.launcher.rank_process import RankProcess
-from coxless.launcher.restarts import Restarts
+from coxless.launcher.watch.restarts import Restarts
 from coxless.runtime.crew.launchers import REPLACED, STACK_SIGNAL, Ending, read_ending
 
 _READ_FILES_EVERY = 0.5

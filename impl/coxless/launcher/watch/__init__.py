@@ -1,5 +1,5 @@
-"""What the supervisor learns from the store, in the thread of `watcher`.
+"""What the supervisor finds out about its ranks. `restarts` tells which of their failures count.
 
-`hangs` finds the processes that hang, `claims` keeps two launchers from running one rank, and `process_groups` restarts
-a script on plain torch.distributed as a whole.
+The rest comes from the store, in the thread of `watcher`: `hangs` finds the processes that hang, `claims` keeps two
+launchers from running one rank, and `process_groups` restarts a script on plain torch.distributed as a whole.
 """

@@ -9,8 +9,8 @@ from torch.distributed import HashStore
 
 import coxless
 from coxless import errors
-from coxless.launcher.restarts import MOST_SERIES, SERIES, Restarts
 from coxless.launcher.supervisor import Kind, backoff
+from coxless.launcher.watch.restarts import MOST_SERIES, SERIES, Restarts
 from coxless.runtime.crew import launchers as told
 from coxless.runtime.crew.launchers import OTHERS, OWN, REPLACED, Ending, cause_of, read_ending
 from tests.impl.launcher.watch.launchers import Launchers
@@ -108,7 +108,7 @@ WAYS_TO_END = {
 def test_a_rank_whose_peer_never_comes_ends_after_a_series(
     launchers: Launchers, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, way: str
 ) -> None:
-    monkeypatch.setattr("coxless.launcher.restarts.SERIES", 2)
+    monkeypatch.setattr("coxless.launcher.watch.restarts.SERIES", 2)
     options = {"store": f"file://{tmp_path}/store", "restart": backoff(1, first=timedelta(0))}
     launcher = launchers.start(WAYS_TO_END[way], ranks=1, world_size=2, **options)
     assert launchers.finish() == [1]
