@@ -138,15 +138,16 @@ class Hooks:
         roots, install = set(map(id, things.modules.values())), self._replay.enter_context
 
         def used(module: nn.Module, *_: object) -> None:
-            if id(module) in roots:
+            if id(module) in roots and self._savepoints.has_later_weights:
                 self._warn(
-                    "The script uses or saves its model before the loop that resumes. After a fault that code runs "
-                    "again on later weights, so what it prints or saves differs from the first time. Move it behind "
-                    "the training loop of the epoch."
+                    "The script uses, copies or saves its model before the loop that resumes. After a fault that code "
+                    "runs again on later weights, so its results differ from the first time. Move it to where the "
+                    "model is built, or behind the training loop of the epoch."
                 )
 
         install(register_module_forward_pre_hook(torch.compiler.disable(used)))
         install(_preceded(nn.Module, "state_dict", used))
+        install(_preceded(nn.Module, "__reduce_ex__", used))  # deepcopy
         install(counting_from(self))
         assert self._savepoints.resumed is not None
         kinds = self._savepoints.resumed["loops"][-1]["address"]

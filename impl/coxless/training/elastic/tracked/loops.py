@@ -102,11 +102,20 @@ class Loops:
             loop.replay, variables = replay_of(address, body, resumed["loops"][depth]["address"])
             if loop.replay is Replay.UNKNOWN and not loop.is_pass:
                 raise self.lost(f"the loop at {where} was not there before")
+            if loop.replay in (Replay.RESUME, Replay.SKIP):
+                self.savepoints.load_weights()
             if loop.replay is Replay.RESUME and outer.carried is not None:
                 entered = with_parts(resumed["rare"][f"entered {depth}"], resumed["rare"])
                 outer.carried.load_state_dict(entered, only_carried=self.savepoints.resized)
             if loop.replay is Replay.SKIP:
                 variables = with_parts(variables, resumed["rare"])
+        site = next(iter(address))
+        if loop.is_pass and not (depth or goes_on) and any(site in done for done, _ in outer.body.completed):
+            self.warn(
+                "The loop at %s trains again, and no tracked loop counts its epochs. After a fault, the code between "
+                "the passes would run again for each epoch, on later weights: use state.range() for the epochs.",
+                where,
+            )
         if outer.carried is not None:
             entered = outer.carried.state_dict()
             outer.entered = entered["rare"] | {f"entered {depth}": without_parts(entered)}
@@ -131,7 +140,7 @@ class Loops:
             self.warn(
                 "The loop at %s was completed before the fault, and is skipped. The code between it and the next "
                 "tracked loop runs again, on later weights: what it evaluates, copies or saves differs from the first "
-                "time. Move such code into the loop's last iteration. Count epochs with state.range().",
+                "time. Move such code into the loop's last iteration.",
                 loop.where,
             )
 

@@ -13,6 +13,7 @@ import torch.distributed as dist
 from coxless.errors import NoProgressError, StateMismatchError
 from coxless.training.elastic.buffers import Buffers
 from coxless.training.elastic.entry import Entry, TornSavepointError
+from coxless.training.elastic.sharded.shards import is_dtensor
 from coxless.training.elastic.tracked.feeds import Feed, Opened
 from coxless.training.elastic.tracked.parts.gradients import Gradients
 from coxless.training.elastic.tracked.parts.objects import LARGE, Objects, refuse_unfit, size_of
@@ -30,6 +31,8 @@ _STEADY_IN_A_CURSOR = (("layout",), ("pass", "start"))
 
 _unvoted: weakref.WeakKeyDictionary[Any, tuple[int, Tree, Tree]] = weakref.WeakKeyDictionary()
 """For a model or optimizer that outlives an entry which has failed before its first savepoint: position and state."""
+_seen: weakref.WeakSet[Any] = weakref.WeakSet()
+"""The first model or optimizer of each entry so far."""
 
 
 class Moment(NamedTuple):
@@ -67,11 +70,11 @@ class Savepoints:
     """All tracked objects of one entry."""
 
     def __init__(self, entry: Entry, things: Things, values: Values) -> None:
-        """Load the state that the entry resumes.
+        """Look at the objects.
 
         Raises:
             TypeError: An object has state that cannot be sent.
-            StateMismatchError: The state does not fit the objects.
+            StateMismatchError: No other replica could replace a shard.
         """
         self._entry, self._things = entry, things
         self._weights = Weights(things, entry.replica_size)
@@ -90,7 +93,7 @@ class Savepoints:
         """The savepoints of this entry."""
         self._before_any: Tree | None = None
         self._anchor = next(iter([*things.modules.values(), *things.optimizers.values()]), None)
-        self._foreign = False
+        self._foreign = self.has_later_weights = False
         self.resized = entry.resumed is not None and entry.resumed.size != entry.size
         """Whether the savepoint to resume had another number of ranks."""
         self.resumed: Tree | None = None
@@ -104,8 +107,11 @@ class Savepoints:
             )
 
     def load(self) -> None:
-        """Load what the entry resumes, for the code that runs again before the resume point."""
+        """Load the values and the loaders that the entry resumes, and the weights if they cannot wait."""
         resumed, unvoted = self._entry.resumed, None if self._anchor is None else _unvoted.pop(self._anchor, None)
+        outlives = self._anchor in _seen
+        if self._anchor is not None:
+            _seen.add(self._anchor)
         if resumed is None:
             if unvoted is not None and unvoted[0] == self._entry.position:
                 self._load_early(*unvoted[1:])
@@ -121,10 +127,20 @@ class Savepoints:
         # A slot that has rested has missed all that has happened since.
         self._foreign = resumed.private is None or self._entry.rank >= resumed.size
         self.resumed = lowered(resumed.private_of(0) if self._foreign else resumed.private)
-        self._load_early(resumed.shared, self.resumed)
+        self._objects.load(self.resumed["objects"])
+        # After a forward pass FSDP2 keeps unsharded weights, which a later load would not reach.
+        if outlives or any(map(is_dtensor, self._weights.parameters.values())):
+            self.load_weights()
         for feed in self.feeds.values():
             if feed.name in self.resumed["loaders"]:
                 feed.cursor.load_state_dict(self.resumed["loaders"][feed.name]["cursor"])
+
+    def load_weights(self) -> None:
+        """Load the large state, once. Until then a new model is as it was at first, for a teacher or a baseline."""
+        if not self.has_later_weights:
+            assert self._entry.resumed is not None and self.resumed is not None
+            self._load_early(self._entry.resumed.shared, self.resumed)
+            self.has_later_weights = True
 
     def _load_early(self, shared: Tree, private: Tree) -> None:
         self._weights.load_parameters(shared, strict=False)

@@ -81,8 +81,9 @@ class State:
 def track(*things: Any, **named: Any) -> State:
     """Name what an elastic function needs to resume. Call it once in the function, on all ranks, before the loops.
 
-    After a fault it loads the last savepoint into these objects. A savepoint is taken before each iteration of
-    `State.range`, and after each update in a loop over a tracked loader, unless gradients are being accumulated.
+    After a fault the values are restored at once, and all else by the time the first tracked loop begins. A savepoint
+    is taken before each iteration of `State.range`, and after each update in a loop over a tracked loader, unless
+    gradients are being accumulated.
 
     Args:
         things: Modules, optimizers, schedulers, a GradScaler, loaders, random generators, torchmetrics, anything with

@@ -135,7 +135,36 @@ def test_an_evaluation_that_runs_again_on_later_weights_is_told(warned):
         return outcome(model)
 
     assert disturbed(script) == script(untracked, calm)
-    assert ["uses or saves its model before the loop" in each for each in warned()] == [True]
+    assert ["uses, copies or saves its model before the loop" in each for each in warned()] == [True]
+
+
+def with_a_teacher(track, fault, built=None):
+    model, optimizer, _ = built or parts()
+    state, (x, y) = track(model, optimizer), samples()[:]
+    teacher, baseline = copy.deepcopy(model).eval(), model[0].weight.sum().item()
+    for step in state.range(3):
+        update(model, optimizer, (x, y + teacher(x).detach()))
+        fault(step)
+    return outcome(model, baseline=baseline)
+
+
+def test_code_before_the_first_loop_sees_the_first_weights_again_or_is_told(warned):
+    assert disturbed(with_a_teacher) == with_a_teacher(untracked, calm)
+    assert warned() == []
+    disturbed(with_a_teacher, parts())
+    assert ["copies or saves its model" in each for each in warned()] == [True]
+
+
+def test_epochs_that_no_tracked_loop_counts_are_told_before_any_fault(warned):
+    def script():
+        model, optimizer, loader = parts()
+        coxless.track(model, optimizer, loader)
+        for _ in range(3):
+            for batch in loader:
+                update(model, optimizer, batch)
+
+    alone(script)
+    assert ["no tracked loop counts its epochs" in each for each in warned()] == [True]
 
 
 def resumable(width=1, optimizer=True, loops=1, steps=2):
