@@ -45,7 +45,14 @@ LAYERS: dict[str, set[str]] = {
     "coxless.runtime": {"coxless", "coxless.protocol", "coxless.stores", "coxless.metrics", "coxless.runtime.peers"},
     "coxless.runtime.peers": {"coxless", "coxless.protocol", "coxless.stores", "coxless.runtime", "coxless.metrics"},
     "coxless.launcher.placement": {"coxless.protocol", "coxless.runtime", "coxless.stores"},
-    "coxless.launcher.watch": {"coxless", "coxless.launcher", "coxless.protocol", "coxless.runtime", "coxless.stores"},
+    "coxless.launcher.watch": {
+        "coxless",
+        "coxless.runtime.crew",
+        "coxless.launcher",
+        "coxless.protocol",
+        "coxless.runtime",
+        "coxless.stores",
+    },
     "coxless.launcher": {
         "coxless",
         "coxless.protocol",
@@ -188,6 +195,7 @@ LAYERS: dict[str, set[str]] = {
         "coxless",
         "coxless.training.elastic",
         "coxless.training.elastic.loading",
+        "coxless.training.elastic.sharded",
         "coxless.training.elastic.tracked.parts",
         "coxless.training.elastic.variables",
         "coxless.training.group",
