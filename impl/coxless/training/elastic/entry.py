@@ -76,7 +76,8 @@ class Entry:
         """Called when the function has returned. What they raise is an error of the script."""
         self.at_exit: list[Callable[[bool], object]] = []
         """Called when the entry is over, the last first, with whether its return was committed."""
-        self._owner: str | None = None
+        self.owner: str | None = None
+        """Who has claimed the state."""
 
     @property
     def position(self) -> int:
@@ -85,12 +86,12 @@ class Entry:
 
     def claim(self, owner: str) -> None:
         """Note who keeps the state of this function. Raises RuntimeError if somebody does already."""
-        if self._owner is not None:
+        if self.owner is not None:
             raise RuntimeError(
-                f"{owner} comes after {self._owner} in one elastic function, which can resume only one of them: name "
+                f"{owner} comes after {self.owner} in one elastic function, which can resume only one of them: name "
                 "all state in one call, or give each training an elastic function of its own"
             )
-        self._owner = owner
+        self.owner = owner
 
     def restored(self, savepoint: Savepoint) -> None:
         """Say that the script's objects hold what was resumed. That copy is freed."""

@@ -64,6 +64,8 @@ UNBOUNDED = 1 << 48
 _EARLY_COMPARISON = 2
 """After so many savepoints of a call a script has made its first update, and its weights are compared."""
 
+_TRACK = "call coxless.track(model, optimizer, ...) before the loop, or import Trainer from coxless.integrations"
+
 
 class _Returned(NamedTuple):
     value: Any
@@ -117,6 +119,8 @@ class ElasticDriver(Driver):
         self._message: Message | CollectiveError = CollectiveError("no attempt was made")
         self._received: list[Message] = []
         self._digest = self._began_at = self._size = 0
+        self._untracked = False
+        """An optimizer has stepped in this call before anybody claimed the state."""
         self._has_returned = False
         """On all ranks, in the present entry."""
         self._fatal: BaseException | None = None
@@ -138,7 +142,7 @@ class ElasticDriver(Driver):
                 "from now on cannot get that, and cannot rejoin: put both into one elastic function",
                 name,
             )
-        trained = results.TrainedParameters()
+        trained, self._untracked = results.TrainedParameters(self._note_step), False
         try:
             with _frozen_heap(), trained:
                 phase = self._run(machine.Called(Kind.LOOP, UNBOUNDED))
@@ -147,6 +151,10 @@ class ElasticDriver(Driver):
                         self._complete(None if is_last else trained)
                         return outcome.value
                     phase = self._resume()
+                    if self._untracked and self.state.savepoint is None and trained.alive:
+                        raise StateLostError(
+                            f"{name} has trained a model that outlives it, and cannot begin again on that: {_TRACK}"
+                        )
         except (AttemptsFailedError, StateLostError) as ending:
             if self._error is None:
                 raise
@@ -266,6 +274,11 @@ class ElasticDriver(Driver):
         self.broke = True
         self._run(machine.Left(by_error=False))
         self.broke = False
+
+    def _note_step(self) -> None:
+        if self._live is not None and self._live.entry.owner is None and self.machine.phase is Phase.COMPUTE:
+            self._untracked = True
+            self.warn_once("an optimizer steps, and no state is named, so a fault loses the training: %s", _TRACK)
 
     def _note_error(self, error: Exception) -> str:
         """Log an error of the script, and tell the others. Returns it in words."""

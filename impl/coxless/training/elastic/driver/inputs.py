@@ -10,11 +10,13 @@ import dis
 import inspect
 import logging
 from argparse import Namespace
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import is_dataclass
 from types import CellType, SimpleNamespace
 from typing import Any
+
+from torch import nn
 
 from coxless.training.elastic import generators
 
@@ -24,9 +26,9 @@ _PLAIN = (bool, int, float, str)
 
 
 class Inputs:
-    """The global generators, the options that a function is given, and the plain outer variables that it assigns."""
+    """The global generators, a function's options, the outer variables that it assigns, and which layers are frozen."""
 
-    def __init__(self, function: Callable[..., object], arguments: Iterable[object]) -> None:
+    def __init__(self, function: Callable[..., object], arguments: Sequence[object]) -> None:
         self._generators = generators.capture()
         function = inspect.unwrap(function)
         code = getattr(function, "__code__", None)
@@ -40,8 +42,10 @@ class Inputs:
         stored = {name: self._read(name) for operation, name in names if operation.startswith("STORE")}
         self._variables = {name: value for name, value in stored.items() if isinstance(value, _PLAIN)}
         # An outer dictionary is more often a cache than options.
-        options = [each for each in (self._read(name) for _, name in names) if isinstance(each, Namespace)]
-        fields = (_fields(each) for each in (*options, *arguments))
+        outer = [self._read(name) for name in dict.fromkeys(name for _, name in names)]
+        fields = (_fields(each) for each in (*(each for each in outer if isinstance(each, Namespace)), *arguments))
+        modules = (each for each in (*outer, *arguments) if isinstance(each, nn.Module))
+        self._trained = [(each, each.requires_grad) for module in modules for each in module.parameters()]
         self._options = [(each, dict(each)) for each in fields if each is not None]
         self._told: set[str] = set()
 
@@ -50,6 +54,8 @@ class Inputs:
         generators.restore(self._generators)
         for fields, first in self._options:
             fields.update(first)
+        for parameter, is_trained in self._trained:  # DDP refuses ranks that differ in it
+            parameter.requires_grad = is_trained
         for name, value in self._variables.items():
             if self._read(name) is not value and name not in self._told:
                 self._told.add(name)

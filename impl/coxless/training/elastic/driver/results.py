@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import dis
 import weakref
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from types import FrameType, TracebackType
 from typing import Any
@@ -29,7 +29,8 @@ LARGEST = 1 << 20
 class TrainedParameters:
     """Notes, within a `with` block, one parameter of each optimizer that steps."""
 
-    def __init__(self) -> None:
+    def __init__(self, on_step: Callable[[], object]) -> None:
+        self._on_step = on_step
         self._seen: weakref.WeakValueDictionary[int, Tensor] = weakref.WeakValueDictionary()
 
     @property
@@ -46,6 +47,7 @@ class TrainedParameters:
         self._hook.remove()
 
     def _note(self, optimizer: Optimizer, *_: object) -> None:
+        self._on_step()
         for parameter in optimizer.param_groups[0]["params"][:1]:
             self._seen[id(parameter)] = parameter
 

@@ -4,6 +4,7 @@ import os
 import subprocess
 import sys
 from argparse import Namespace
+from contextlib import nullcontext
 from datetime import timedelta
 
 import pytest
@@ -11,6 +12,7 @@ import torch
 import torch.distributed as dist
 
 import coxless
+from coxless.errors import StateLostError
 from coxless.training.elastic import joining
 from coxless.training.elastic.driver.results import ends_script
 from coxless.training.elastic.entry import Reenter, current
@@ -108,7 +110,7 @@ ACCUMULATION, OPTIONS = 40, Namespace(workers=8)
 def test_each_entry_finds_the_options_and_generators_that_the_first_one_found(monkeypatch):
     monkeypatch.setitem(globals(), "ACCUMULATION", 40)
     monkeypatch.setitem(globals(), "OPTIONS", Namespace(workers=8))
-    seen, seed = [], 7
+    seen, seed, model = [], 7, torch.nn.Linear(1, 1)
 
     @coxless.elastic
     def main(args, config):
@@ -119,6 +121,8 @@ def test_each_entry_finds_the_options_and_generators_that_the_first_one_found(mo
         OPTIONS.workers //= 2
         ACCUMULATION //= 2
         seed += 1
+        assert model.bias.requires_grad
+        model.bias.requires_grad_(False)
         seen.append((args.batch_size, config["lr"], OPTIONS.workers, ACCUMULATION, seed, torch.rand(()).item()))
         if len(seen) < 3:
             raise Reenter
@@ -146,3 +150,23 @@ def test_only_a_call_that_nothing_follows_ends_the_script(script, is_last):
     found = []
     exec(script, {"__name__": "__main__", "main": lambda: found.append(ends_script(sys._getframe(1)))})
     assert found == [is_last]
+
+
+@pytest.mark.parametrize("outside", [False, True])
+def test_a_forgotten_track_is_told_and_never_trains_twice_on_one_model(monkeypatch, caplog, outside):
+    monkeypatch.setattr(joining, "replace", lambda options, max_attempts: options)
+    entries, outer = [], torch.zeros((), requires_grad=True)
+
+    @coxless.elastic
+    def main():
+        weight = outer if outside else torch.zeros((), requires_grad=True)
+        weight.grad = torch.ones(())
+        torch.optim.SGD([weight], lr=1).step()
+        entries.append(weight.item())
+        if len(entries) == 1:
+            raise Reenter
+
+    with pytest.raises(StateLostError, match="outlives it") if outside else nullcontext():
+        main()
+    assert entries == [-1] * (1 if outside else 2)
+    assert caplog.text.count("no state is named") == 1
