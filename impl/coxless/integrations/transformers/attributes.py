@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import io
 import logging
 import os
@@ -75,6 +76,11 @@ class Attributes:
 
     def _owners(self) -> Iterator[tuple[str, Any]]:
         yield "trainer", self._trainer
+        for role in ("data_collator", "compute_metrics"):  # an evaluation draws from the one, and sums in the other
+            given = getattr(self._trainer, role)
+            owner = getattr(given, "__self__", given)
+            if owner is not self._trainer and hasattr(owner, "__dict__") and not inspect.isroutine(owner):
+                yield role, owner
         seen: Counter[str] = Counter()
         for callback in self._trainer.callback_handler.callbacks:
             # The framework's own callbacks hold bars and connections, which each entry makes anew.

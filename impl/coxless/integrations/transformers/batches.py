@@ -14,7 +14,7 @@ import torch
 from accelerate.data_loader import DataLoaderDispatcher
 from torch.utils.data import DataLoader, IterableDataset
 
-from coxless.integrations.transformers.trees import from_tree, to_tree
+from coxless.integrations.transformers.trees import GENERATORS, from_tree, to_tree
 from coxless.training.elastic import generators
 
 Skip = Callable[[Any, int], Any]
@@ -100,14 +100,15 @@ class Batches:
         return iter(_in_epoch(self._skip(loader, skipped), self._epoch) if skipped else loader)
 
     def _generators(self) -> dict[str, Any]:
-        own = getattr(self._collator(), "generator", None)  # that of a collator with a seed
-        return {"shared": generators.capture(), "collator": to_tree(own) if isinstance(own, torch.Generator) else None}
+        attributes = getattr(self._collator(), "__dict__", {})
+        own = {name: to_tree(each) for name, each in attributes.items() if type(each) in GENERATORS}
+        return {"shared": generators.capture(), "collator": own}
 
     def _restore(self, state: dict[str, Any]) -> None:
         generators.restore(state["shared"])
         collator = self._collator()
-        if state["collator"] is not None:
-            collator.generator = from_tree(state["collator"], live=collator.generator)
+        for name, tree in state["collator"].items():
+            setattr(collator, name, from_tree(tree, live=getattr(collator, name, None)))
 
     def _collator(self) -> Any:
         collator = getattr(self._loader, "collate_fn", None)

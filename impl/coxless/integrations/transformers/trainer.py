@@ -68,7 +68,11 @@ class Trainer(ResumingLoop):
         self._elastic_run = run = Run(self, entry, layout)
         events = functools.partial(run.call_event, self.callback_handler.call_event)
         try:
-            with shadowed(self.callback_handler, call_event=events), shadowed(self.args, **fitting):
+            with (
+                shadowed(self.callback_handler, call_event=events),
+                shadowed(self, **self._loss_for(layout)),
+                shadowed(self.args, **fitting),
+            ):
                 if fitting:
                     self._train_batch_size = self.args.train_batch_size
                 return super().train(resume_from_checkpoint, *arguments, **named)
@@ -137,6 +141,24 @@ class Trainer(ResumingLoop):
             "per_device_train_batch_size": layout.batch * (layout.size if is_split else 1),
             "gradient_accumulation_steps": layout.accumulation,
         }
+
+    def _loss_for(self, layout: Layout) -> dict[str, Any]:
+        """A `compute_loss` whose sum over more batches is what it was, if the Trainer does not divide it.
+
+        Whether a script's loss heeds `num_items_in_batch` cannot be known. If it does, the two factors cancel.
+        """
+        share, original = self.args.gradient_accumulation_steps / layout.accumulation, self.compute_loss
+
+        def compute_loss(model: Any, inputs: Any, *arguments: Any, **named: Any) -> Any:
+            items, undivided = named.get("num_items_in_batch"), getattr(self, "loss_is_scaled_for_ga", None)
+            if undivided is None:
+                undivided = self.compute_loss_func is not None or (self.model_accepts_loss_kwargs and items is not None)
+            if not undivided or not model.training or arguments or named.get("return_outputs"):
+                return original(model, inputs, *arguments, **named)
+            fewer = {} if items is None else {"num_items_in_batch": items * share}
+            return share * original(model, inputs, **named | fewer)
+
+        return {} if share == 1 else {"compute_loss": compute_loss}
 
     def _unprepare(self) -> None:
         """Take off the model what Accelerate has put on. A model that is marked as prepared gets no DDP."""

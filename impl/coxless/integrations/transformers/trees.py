@@ -21,6 +21,7 @@ from coxless.training.elastic import generators
 _SCALARS = frozenset({type(None), bool, int, float, str})
 _SEQUENCES: dict[str, Any] = {each.__name__: each for each in (tuple, set, frozenset)}
 _MAPPINGS: dict[str, Any] = {each.__name__: each for each in (dict, OrderedDict, Counter, defaultdict)}
+GENERATORS = (torch.Generator, np.random.Generator, random.Random)
 _FACTORIES = (int, float, list, dict, set)
 
 
@@ -73,6 +74,8 @@ def _tree(value: Any) -> Any:
         return "array" if isinstance(value, np.ndarray) else "number", torch.from_numpy(np.array(value, order="C"))
     if kind is torch.Generator:
         return "generator", value.get_state(), value.device.type
+    if kind is np.random.Generator:
+        return "numpy generator", generators.without_arrays(value.bit_generator.state)
     if kind is random.Random:
         return "random", generators.python_state(value)
     raise NotPlainError(f"a {kind.__name__}")
@@ -110,6 +113,11 @@ def from_tree(tree: Any, device: torch.device | str = "cpu", live: Any = None) -
         case ("generator", state, kind):
             generator = live if type(live) is torch.Generator else torch.Generator(kind)
             return generator.set_state(generators.own_bytes(state))
+        case ("numpy generator", state):
+            if type(live) is not np.random.Generator:
+                live = np.random.Generator(getattr(np.random, state["bit_generator"])())
+            live.bit_generator.state = generators.with_arrays(state)
+            return live
         case ("random", state):
             python = live if type(live) is random.Random else random.Random()
             generators.set_python_state(python, state)

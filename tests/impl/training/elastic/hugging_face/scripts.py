@@ -12,6 +12,7 @@ import weakref
 from datetime import timedelta
 from pathlib import Path
 
+import numpy as np
 import torch
 import transformers
 from safetensors.torch import load_file
@@ -144,6 +145,26 @@ def counting(base):
                 super().log({"tokens": self.tokens})
 
     return Counting
+
+
+def with_a_mean_as_loss(base):
+    class Mean(base):
+        def compute_loss(self, model, inputs, return_outputs=False, num_items_in_batch=None):
+            outputs = model(**inputs)
+            return (outputs.loss, outputs) if return_outputs else outputs.loss
+
+    return Mean
+
+
+class Masker:
+    """A collator with a generator of its own, which the evaluation draws from, too."""
+
+    def __init__(self):
+        self.random = np.random.default_rng(0)
+
+    def __call__(self, features):
+        batch = transformers.default_data_collator(features)
+        return batch | {"input_ids": batch["input_ids"].roll(int(self.random.integers(LENGTH)), 1)}
 
 
 def with_scaler(trainer):

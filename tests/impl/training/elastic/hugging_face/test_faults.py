@@ -76,6 +76,7 @@ WORKER_THAT_SKIPS = {"dataloader_num_workers": 1, "prepare": scripts.without_rep
 LOADERS = {
     "workers": {"dataloader_num_workers": 2, "collator": scripts.noisy_collator},
     "persistent workers": {"dataloader_num_workers": 1, "dataloader_persistent_workers": True} | BY_STEPS,
+    "collator with a generator": {"collator": scripts.Masker()} | BY_STEPS,
     "stream": {"stream": True, "max_steps": 7, "collator": scripts.noisy_collator},
     "stream on each rank": {"stream": True, "max_steps": 7, "accelerator_config": {"dispatch_batches": False}},
     "sampler that goes on": {"accelerator_config": {"use_seedable_sampler": False}} | BY_EPOCHS,

@@ -49,9 +49,10 @@ WITHOUT_NOISE = {"dropout": 0.0, "optim": "sgd", "gradient_accumulation_steps": 
 
 @pytest.mark.processes
 @pytest.mark.long
-def test_two_of_three_ranks_train_on_the_same_batches_and_log_the_same_means(both):
+@pytest.mark.parametrize("loss", [{}, {"subclass": scripts.with_a_mean_as_loss}], ids=["by tokens", "own mean"])
+def test_two_of_three_ranks_train_on_the_same_batches_and_log_the_same_means(both, loss):
     options = WITHOUT_NOISE | {"samples": 36, "per_device_train_batch_size": 4, "logging_steps": 3}
-    options |= {"train_sampling_strategy": "group_by_length"}
+    options |= {"train_sampling_strategy": "group_by_length"} | loss
     expected, ended = both(options, kill_at("place.stepping@2", rank=0), ranks=3, restart=False, wait=0)
     close_to(ended.results[1], expected[0])
     assert "the global batch stays 12 samples: each accumulates 2 batches of 3 instead of 1 of 4" in ended.output[1]
