@@ -18,6 +18,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from coxless.training.elastic.variables.assigned import assigned_attributes
 from coxless.training.elastic.variables.kinds import ATOMS, NUMERIC, Global, Kind, fields, is_script, kind_of
 from coxless.training.elastic.variables.liveness import names_in, stored_in
 from coxless.training.elastic.variables.snapshot import Snapshot, hides_changes
@@ -51,6 +52,7 @@ class Baseline:
         self._snapshots: list[Snapshot] = []
         self._visited: set[object] = set()
         self._left_alone: set[int] = set()
+        self._codes: set[types.CodeType] = set()
         for number, each in enumerate(left_alone):
             self._leave_alone(each)
             self.name(f"<tracked {number}>", each)
@@ -72,6 +74,13 @@ class Baseline:
         """Watches the globals that some code names, and those that the script's functions among them name."""
         for path, value in self._globals(code, namespace):
             self.add(path, value, outlives=True, written=path.rpartition(".")[2] in written)
+
+    def add_assigned_attributes(self) -> None:
+        """Watches what the code that was found so far assigns within the modules and loaders that were found."""
+        whole = {id(each.value) for each in self.watched.values()}
+        for path, part, keys in assigned_attributes(self.objects, self._codes, self._is_own):
+            if id(part) not in whole:
+                self.watched[path] = Watched(path, part, outlives=True, only=keys)
 
     def changes(self) -> Iterable[Watched]:
         """The objects that have changed at some time."""
@@ -211,6 +220,7 @@ class Baseline:
 
     def _globals(self, code: types.CodeType, namespace: dict[str, Any]) -> _Found:
         """The globals that the code names, also as attributes of the script's other modules."""
+        self._codes.add(code)
         namespaces = [namespace]
         for each in namespaces:
             for name in names_in(code):

@@ -88,6 +88,7 @@ class Carried:
             self._begin(each, f"{each.f_code.co_name}#{depth}:" if depth else "", baseline)
             for depth, each in enumerate([frame, *reversed(between)])
         ]
+        baseline.add_assigned_attributes()
         self._open: tuple[Baseline, Encoder, Untracked] | None
         self._open = baseline, Encoder(baseline), Untracked(baseline.objects, left_alone)
         self._savepoints = 0

@@ -37,11 +37,12 @@ class Watched:
         bulk: It is part of a large structure.
         keys: The fields that have changed at some time.
         whole: It is restored as a whole, not field by field.
+        only: If there are any, its other attributes are not watched.
     """
 
-    def __init__(self, path: str, value: Any, *, outlives: bool) -> None:
-        self.path, self.value, self.outlives = path, value, outlives
-        self.kind = kind_of(type(value))
+    def __init__(self, path: str, value: Any, *, outlives: bool, only: frozenset[str] = frozenset()) -> None:
+        self.path, self.value, self.outlives, self.only = path, value, outlives, only
+        self.kind = Kind.OPAQUE if only else kind_of(type(value))
         self.bulk = self.whole = False
         self.keys: set[Any] = set()
         self.before: Any = fingerprint(value) if self.kind in NUMERIC else list(contents(value))
@@ -57,7 +58,7 @@ class Watched:
         """Whether it holds something else now."""
         if self.kind in NUMERIC:
             return bool(fingerprint(self.value) != self.before)
-        return not same(contents(self.value), self.before)
+        return bool(self.changed_keys()) if self.only else not same(contents(self.value), self.before)
 
     def changed_keys(self) -> list[Any]:
         """The fields that are new, gone, or hold something else now."""
@@ -72,7 +73,7 @@ class Watched:
         return [
             key
             for key in keys
-            if not key.startswith("_" if module else "__")
+            if (key in self.only if self.only else not key.startswith("_" if module else "__"))
             and not (module and (key == "training" or not _is_number(now.get(key))))
         ]
 

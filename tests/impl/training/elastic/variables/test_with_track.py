@@ -7,8 +7,9 @@ import logging
 import pytest
 import torch
 from torch import nn
+from torch.utils.data import DataLoader, Dataset
 
-from tests.impl.training.elastic.tracked.kit import calm, disturbed, loss_of, outcome, parts, untracked, update
+from tests.impl.training.elastic.tracked.kit import calm, disturbed, loss_of, outcome, parts, samples, untracked, update
 
 steps = 0
 
@@ -50,3 +51,60 @@ def test_a_fault_in_each_step_and_after_each_epoch_changes_no_result(caplog):
     with caplog.at_level(logging.WARNING):
         assert disturbed(script) == expected
     assert "a fault at" in caplog.text and "cannot carry" not in caplog.text
+
+
+class Noisy(Dataset):
+    def __init__(self):
+        self.samples, self.noise, self.shifts = samples(), 0.0, [Shift()]
+        self.loaded = self.cache = None
+
+    def __len__(self):
+        return len(self.samples)
+
+    def __getitem__(self, index):
+        if self.loaded is None:  # Carried without its cache, this number would be wrong.
+            self.loaded, self.cache = 1, lambda index: self.samples[index]
+        x, y = self.cache(index)
+        return x + self.noise * torch.randn(4) + self.shifts[0].by, y
+
+    def harden(self):
+        self.shifts[0].by += 0.25
+
+
+class Shift:
+    by = 0.0
+
+
+def schedule_by_attributes(track, fault):
+    model, optimizer, _ = parts()
+    loader, criterion = DataLoader(Noisy(), 8), nn.HuberLoss()
+    for epoch in track(model, optimizer, loader).range(3):
+        if epoch == 1:
+            model[2].p, model[1].momentum, criterion.delta, loader.dataset.noise = 0.05, 0.01, 0.1, 0.5
+        for number, (x, y) in enumerate(loader):
+            optimizer.zero_grad()
+            criterion(model(x), y).backward()
+            optimizer.step()
+            model[2].p *= 0.9
+            fault(epoch, number)
+        loader.dataset.harden()
+        fault(epoch)
+    return outcome(model, p=model[2].p)
+
+
+def new_transform(track, _fault):
+    model, optimizer, _ = parts()
+    loader = DataLoader(Noisy(), 8)
+    for _ in track(model, optimizer, loader).range(2):
+        loader.dataset.cache = lambda index: samples()[index]
+
+
+@pytest.mark.slow
+def test_attributes_that_the_loop_assigns_to_layers_and_datasets_are_carried(caplog):
+    assert disturbed(schedule_by_attributes) == schedule_by_attributes(untracked, calm)
+    assert "a fault at" in caplog.text and "cannot carry" not in caplog.text and "other batches" not in caplog.text
+
+
+def test_a_function_that_the_loop_assigns_to_a_dataset_is_named_in_a_warning(caplog):
+    disturbed(new_transform)
+    assert ".dataset.cache` (a function)" in caplog.text
