@@ -17,6 +17,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
 
 from coxless.training.elastic.variables import numbers
 from coxless.training.elastic.variables.baseline import Baseline
@@ -109,6 +110,11 @@ class Decoder:
                 for each, training in zip(module.modules(), modes, strict=True):
                     each.training = training
                 return module
+            case ["ddp", _, inner, trained, has_device, options]:
+                inner = self.value(inner)
+                if self._take(present, DistributedDataParallel) and present.module is inner:
+                    return present
+                return _wrapped(inner, trained, has_device, options)
         value = self.numeric(tree)
         alike = type(present) is type(value) and all(
             getattr(present, name, None) == getattr(value, name, None) for name in ("shape", "dtype")
@@ -146,6 +152,19 @@ def _class(module: str, name: str) -> type:
     if kind_of(found) in (Kind.OPAQUE, Kind.REPORTER) or issubclass(found, nn.Module):
         raise NotCarriedError(f"the class {name}")
     return found
+
+
+def _wrapped(module: nn.Module, trained: list[bool], has_device: bool, options: Mapping[str, Any]) -> nn.Module:
+    """A DDP that averages the gradients of just these parameters. A collective."""
+    parameters = list(module.parameters())
+    before = [each.requires_grad for each in parameters]
+    for parameter, flag in zip(parameters, trained, strict=True):
+        parameter.requires_grad_(flag)
+    try:
+        return DistributedDataParallel(module, device_ids=[parameters[0].device] if has_device else None, **options)
+    finally:
+        for parameter, flag in zip(parameters, before, strict=True):
+            parameter.requires_grad_(flag)
 
 
 def _tuple(cls: Any, items: list[Any]) -> Any:

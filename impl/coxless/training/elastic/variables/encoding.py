@@ -16,7 +16,9 @@ from dataclasses import dataclass
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
 
 from coxless.training.elastic.variables import numbers
 from coxless.training.elastic.variables.baseline import Baseline
@@ -27,6 +29,11 @@ from coxless.training.state.transfer import digest_of, pack
 _LONG, _CHUNK = 32, 8
 """Of a container with as many entries as the first, fewer than the second are sent at each step."""
 _DEEPEST = 40
+_DDP_OPTIONS = (
+    *("dim", "forward_sync_buffers", "find_unused_parameters", "gradient_as_bucket_view", "static_graph"),
+    *("batched_grad_copy", "skip_all_reduce_unused_params"),
+)
+_DDP_EXTRAS = ("_comm_hooks", "mixed_precision", "_delay_all_reduce_params", "bucket_bytes_cap_list")
 
 _Slot = tuple[int, int, int]
 """The `id` of an object, and the range of its contents."""
@@ -208,16 +215,33 @@ class Encoder:
 
     def _module(self, module: nn.Module) -> list[Any]:
         """`best_model = copy.deepcopy(model)` is made again in that way, and given its numbers."""
+        roots = self._baseline.modules
+        known = [(path, name, each) for path, root in roots.items() for name, each in root.named_modules()]
+        for path, name, each in known:
+            if each is module:
+                return ["submodule", path, name]
+        if not set(map(id, module.parameters())).isdisjoint(
+            id(p) for root in roots.values() for p in root.parameters()
+        ):
+            return self._wrapper(module)  # A copy would cut the forward pass off from the optimizer.
         state = module.state_dict()
         shapes = _shapes(state)
-        for path, root in self._baseline.modules.items():
-            for name, each in root.named_modules():
-                if each is module:
-                    return ["submodule", path, name]
-                if type(each) is type(module) and _shapes(each.state_dict()) == shapes:
-                    modes = [each.training for each in module.modules()]
-                    return ["module", id(module), path, name, modes, [self.value(item) for item in state.values()]]
+        for path, name, each in known:
+            if type(each) is type(module) and _shapes(each.state_dict()) == shapes:
+                modes = [each.training for each in module.modules()]
+                return ["module", id(module), path, name, modes, [self.value(item) for item in state.values()]]
         raise NotCarriedError(f"a {type(module).__name__} that is no copy of a module from before the loop")
+
+    def _wrapper(self, ddp: nn.Module) -> list[Any]:
+        """A script that unfreezes layers wraps its model anew, so that their gradients are averaged too."""
+        plain = type(ddp) is DistributedDataParallel and ddp.process_group is dist.group.WORLD
+        if not plain or any(getattr(ddp, name, None) for name in _DDP_EXTRAS):
+            raise NotCarriedError(f"a new {type(ddp).__name__} around parameters from before the loop")
+        options = {name: getattr(ddp, name) for name in _DDP_OPTIONS if hasattr(ddp, name)}
+        options["bucket_cap_mb"] = None if ddp.bucket_bytes_cap_default else ddp.bucket_bytes_cap / 2**20
+        averaged = {id(each) for bucket in ddp.reducer._get_zeros_like_grad_buckets() for each in bucket.parameters()}
+        trained = [id(each) in averaged for each in ddp.parameters()]
+        return ["ddp", id(ddp), self.value(ddp.module), trained, bool(ddp.device_ids), options]
 
 
 def class_tree(cls: type) -> list[Any]:

@@ -6,7 +6,9 @@ import logging
 
 import pytest
 import torch
+import torch.distributed as dist
 from torch import nn
+from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, Dataset
 
 from tests.impl.training.elastic.tracked.kit import calm, disturbed, loss_of, outcome, parts, samples, untracked, update
@@ -108,3 +110,41 @@ def test_attributes_that_the_loop_assigns_to_layers_and_datasets_are_carried(cap
 def test_a_function_that_the_loop_assigns_to_a_dataset_is_named_in_a_warning(caplog):
     disturbed(new_transform)
     assert ".dataset.cache` (a function)" in caplog.text
+
+
+def wrapped_anew(track, fault):
+    dist.init_process_group("gloo", **{"store": dist.HashStore(), "rank": 0, "world_size": 1} if fault is calm else {})
+    net, _, loader = parts(12)
+    optimizer = torch.optim.Adam(net[1:].parameters(), 0.05)
+    net[0].requires_grad_(False)
+    model = DistributedDataParallel(net)
+    for epoch in track(model, optimizer, loader).range(3):
+        if epoch == 1:
+            optimizer.add_param_group({"params": net[0].requires_grad_().parameters()})
+            model = DistributedDataParallel(net, find_unused_parameters=True)
+        for number, batch in enumerate(loader):
+            update(model, optimizer, batch)
+            fault(epoch, number)
+    averaged = sum(len(bucket.parameters()) for bucket in model.reducer._get_zeros_like_grad_buckets())
+    dist.destroy_process_group()
+    return outcome(net, same=model.module is net, averaged=averaged, option=model.find_unused_parameters)
+
+
+def other_wrapper(track, _fault):
+    net, optimizer, loader = parts()
+    model = net
+    for epoch in track(net, optimizer, loader).range(2):
+        if epoch == 0:
+            model = nn.Sequential(*net)
+        update(model, optimizer, samples()[:])
+
+
+@pytest.mark.slow
+def test_a_ddp_that_the_loop_has_made_comes_back_around_the_tracked_parameters(caplog):
+    assert disturbed(wrapped_anew) == wrapped_anew(untracked, calm)
+    assert "a fault at" in caplog.text and "cannot carry" not in caplog.text
+
+
+def test_another_wrapper_is_not_taken_for_a_copy_but_named_in_a_warning(caplog):
+    disturbed(other_wrapper)
+    assert "`model` (a new Sequential around parameters from before the loop)" in caplog.text
