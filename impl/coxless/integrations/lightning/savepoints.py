@@ -23,8 +23,8 @@ from coxless.integrations.lightning.patching import replaced
 from coxless.integrations.lightning.state import logged, stateful
 from coxless.integrations.lightning.state.attributes import Attributes
 from coxless.integrations.lightning.state.progress import Progress
-from coxless.integrations.lightning.state.trees import decode, encode
 from coxless.integrations.lightning.state.weights import Snapshot, Weights
+from coxless.integrations.trees import decode, encode
 from coxless.training.elastic import generators
 from coxless.training.elastic.buffers import Buffers
 from coxless.training.elastic.entry import Entry, Resumed
@@ -150,6 +150,8 @@ class Savepoints:
             self.data.end_pass()
         if self._learning and self._snapshot is not None:
             self._weights.learn_from(self._snapshot)
+        if self._entry.full_size > 1:
+            self._attributes.check_frozen(self._trainer.optimizers)
         private, shared = self._capture()
         self._entry.vote(private)
         self._number += 1
@@ -229,7 +231,8 @@ class Savepoints:
             for loader, running in zip(_flattened(validation), made["workers"], strict=True):
                 if running:  # persistent workers draw their seed only once, from the generator that dropout uses
                     iter(loader)
-        self._progress.restore(shared["progress"])
+        # on_train_start comes next, where GradientAccumulationScheduler insists on the value that the script has given.
+        self._progress.restore(shared["progress"] | {"accumulate_grad_batches": self._trainer.accumulate_grad_batches})
 
     def restore(self) -> None:
         """Put all back. No hook of the script may run between this and the place of the savepoint."""
@@ -237,7 +240,8 @@ class Savepoints:
         assert self.phase is not None
         trainer, shared, private = self._trainer, self._resumed.shared, self._private
         device, own = trainer.strategy.root_device, private is self._own
-        self._attributes.restore(private["attributes"], device, metrics=own)
+        attributes = private["attributes"] if own else self._attributes.without_metrics(private["attributes"])
+        self._attributes.restore(attributes, device)
         self.restore_early()
         self._weights.restore(shared | {"optimizer": copy.deepcopy(shared["optimizer"])})
         self._buffers.restore(shared["buffers"], private["buffers"])

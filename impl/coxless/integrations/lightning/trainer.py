@@ -133,6 +133,9 @@ class Trainer(pl.Trainer):  # type: ignore[misc]  # Lightning's types are not fo
             )
             self._until_teardown.enter_context(early)
             self._until_teardown.enter_context(replaced(self, "_run_sanity_check", lambda: None))
+            for callback in self.checkpoint_callbacks:  # the files in its folder are those of this training
+                if hasattr(callback, warning := "_ModelCheckpoint__warn_if_dir_not_empty"):
+                    self._until_teardown.enter_context(replaced(callback, warning, lambda *_: None))
         saves = (each for each in self.checkpoint_callbacks if _saves_on_exception(each))
         if self._entry.full_size > 1 and (saver := next(saves, None)):
             self._entry.warn_once(

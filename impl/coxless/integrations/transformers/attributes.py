@@ -1,4 +1,4 @@
-"""The state that callbacks, and subclasses of Trainer, keep in their attributes. It belongs to one rank."""
+"""The state that callbacks, layers and subclasses of Trainer keep in their attributes. It belongs to one rank."""
 
 from __future__ import annotations
 
@@ -16,8 +16,9 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset
 from transformers.trainer_callback import ExportableState
 
+from coxless.integrations.changes import Changes
 from coxless.integrations.transformers.requirements import assigned_by
-from coxless.integrations.transformers.trees import NotPlainError, from_tree, is_plain, to_tree
+from coxless.integrations.trees import NotPlainError, decode, encode, is_plain
 from coxless.training.state.transfer import digest_of, pack
 
 State = dict[str, dict[str, Any]]
@@ -33,6 +34,25 @@ _HANDLES = (io.IOBase, os.PathLike, logging.Logger, torch.device, torch.dtype, D
 def is_from_a_library(kind: type) -> bool:
     """Whether a class is one of the framework's, and not the script's."""
     return kind.__module__.partition(".")[0] in _LIBRARIES
+
+
+class Layers(Changes):
+    """The attributes of a model's layers that change in training, such as a dropout's `p`."""
+
+    advice = "If results do not depend on it, name it in the class's not_carried"
+
+    def __init__(self, model: nn.Module, warn: Callable[..., None]) -> None:
+        # The Trainer sets the mode at each step, and puts the others on the model in each entry.
+        ignored = {*vars(nn.Module()), "forward", "_original_forward", "_is_accelerate_prepared", "neftune_noise_alpha"}
+        super().__init__(dict(model.named_modules(prefix="model")), ignored, warn)
+
+    def _changed(self, path: str) -> dict[str, Any]:
+        changed, kind = super()._changed(path), type(self.owners[path])
+        left_out = set(getattr(kind, "not_carried", ()))
+        if changed and any(map(is_from_a_library, kind.__mro__)):
+            # The framework notes in these what it has done to this very object, such as installing hooks.
+            left_out |= {name for name in changed if name.startswith("_") and name not in self._initial[path]}
+        return {name: each for name, each in changed.items() if name not in left_out}
 
 
 class Attributes:
@@ -52,10 +72,10 @@ class Attributes:
             state[key] = trees = {}
             for name, value in self._own(owner).items():
                 try:
-                    trees[name] = to_tree(value)
+                    trees[name] = encode(value)
                 except NotPlainError as error:
                     if thorough and not self._needs_no_carrying(value):
-                        self._tell(owner, name, f"is not carried over a fault: it is or holds {error}")
+                        self._tell(owner, name, f"is not carried over a fault: it is or holds {error.what}")
                 else:
                     if thorough and _bytes(trees[name]) > LARGE:
                         self._tell(owner, name, "is large, and goes to all ranks at each step")
@@ -69,7 +89,7 @@ class Attributes:
             live = self._own(owner)
             for name, tree in state[key].items():
                 if (key, name) not in leave and is_plain(live.get(name)):
-                    setattr(owner, name, from_tree(tree, self._trainer.args.device, live.get(name)))
+                    setattr(owner, name, decode(tree, self._trainer.args.device, live=live.get(name)))
             for name in live.keys() - state[key].keys():
                 if live[name] is not None and name in vars(owner) and is_plain(live[name]):
                     delattr(owner, name)  # the owner has outlived an entry, in which it went further

@@ -14,7 +14,7 @@ import torch
 from accelerate.data_loader import DataLoaderDispatcher
 from torch.utils.data import DataLoader, IterableDataset
 
-from coxless.integrations.transformers.trees import GENERATORS, from_tree, to_tree
+from coxless.integrations.trees import GENERATORS, decode, encode
 from coxless.training.elastic import generators
 
 Skip = Callable[[Any, int], Any]
@@ -101,14 +101,14 @@ class Batches:
 
     def _generators(self) -> dict[str, Any]:
         attributes = getattr(self._collator(), "__dict__", {})
-        own = {name: to_tree(each) for name, each in attributes.items() if type(each) in GENERATORS}
+        own = {name: encode(each) for name, each in attributes.items() if type(each) in GENERATORS}
         return {"shared": generators.capture(), "collator": own}
 
     def _restore(self, state: dict[str, Any]) -> None:
         generators.restore(state["shared"])
         collator = self._collator()
         for name, tree in state["collator"].items():
-            setattr(collator, name, from_tree(tree, live=getattr(collator, name, None)))
+            setattr(collator, name, decode(tree, live=getattr(collator, name, None)))
 
     def _collator(self) -> Any:
         collator = getattr(self._loader, "collate_fn", None)

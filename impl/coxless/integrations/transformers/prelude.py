@@ -12,7 +12,7 @@ from weakref import WeakKeyDictionary
 from transformers.trainer_utils import PredictionOutput
 
 from coxless.errors import StateMismatchError
-from coxless.integrations.transformers.trees import NotPlainError, from_tree, to_tree
+from coxless.integrations.trees import NotPlainError, decode, encode
 from coxless.training.elastic.entry import Entry, Resumed
 
 R = TypeVar("R")
@@ -55,9 +55,9 @@ class Prelude:
     def _record(self, method: str, result: Any) -> None:
         try:
             if isinstance(result, PredictionOutput):
-                call, arrays = [method, "prediction", to_tree(result.metrics)], to_tree(list(result[:2]))
+                call, arrays = [method, "prediction", encode(result.metrics)], encode(list(result[:2]))
             else:
-                call, arrays = [method, "plain", to_tree(result)], None
+                call, arrays = [method, "plain", encode(result)], None
         except NotPlainError:
             call, arrays = [method, "not at all", None], None
         self.calls.append(call)
@@ -71,9 +71,9 @@ class Prelude:
             )
         _, kept, tree = self.calls[index]
         if kept == "prediction":
-            predictions, labels = from_tree(self.predictions[index])
-            return cast("R", PredictionOutput(predictions, labels, from_tree(tree)))
-        return cast("R", from_tree(tree)) if kept == "plain" else function()
+            predictions, labels = decode(self.predictions[index])
+            return cast("R", PredictionOutput(predictions, labels, decode(tree)))
+        return cast("R", decode(tree)) if kept == "plain" else function()
 
 
 _preludes: WeakKeyDictionary[Entry, Prelude] = WeakKeyDictionary()

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from coxless.integrations.transformers.requirements import COUNTERS
-from coxless.integrations.transformers.trees import NotPlainError, from_tree, to_compact_tree, to_tree
+from coxless.integrations.trees import NotPlainError, decode, encode, encode_compactly
 
 _OF_THIS_ENTRY = ("is_local_process_zero", "is_world_process_zero", "train_batch_size", "max_steps", "num_train_epochs")
 _CHUNK = 16
@@ -28,29 +28,29 @@ class Progress:
         try:
             self._pack_older(state.log_history)
             return {
-                "state": to_compact_tree(vars(state) | {"log_history": None}),
-                "newer_lines": to_compact_tree(state.log_history[len(self.older_lines) * _CHUNK :]),
-                "control": to_compact_tree(vars(trainer.control)),
-                "counters": {name: to_tree(getattr(trainer, name)) for name in COUNTERS},
+                "state": encode_compactly(vars(state) | {"log_history": None}),
+                "newer_lines": encode_compactly(state.log_history[len(self.older_lines) * _CHUNK :]),
+                "control": encode_compactly(vars(trainer.control)),
+                "counters": {name: encode(getattr(trainer, name)) for name in COUNTERS},
                 "loss": trainer._tr_loss,
             }
         except NotPlainError as error:
             raise TypeError(
-                f"trainer.state or its log holds {error}, which cannot be sent to another rank: keep numbers, strings "
-                "and arrays there"
+                f"trainer.state or its log holds {error.what}, which cannot be sent to another rank: keep numbers, "
+                "strings and arrays there"
             ) from None
 
     def load_state_dict(self, tree: dict[str, Any], older_lines: Sequence[Any]) -> None:
         """Put it back, into the objects that the training loop holds."""
         trainer, device = self._trainer, self._trainer.args.device
-        for name, each in from_tree(tree["state"], device).items():
+        for name, each in decode(tree["state"], device).items():
             if name not in _OF_THIS_ENTRY:
                 setattr(trainer.state, name, each)
         chunks = [*older_lines, tree["newer_lines"]]
-        trainer.state.log_history = [line for chunk in chunks for line in from_tree(chunk, device)]
-        vars(trainer.control).update(from_tree(tree["control"]))
+        trainer.state.log_history = [line for chunk in chunks for line in decode(chunk, device)]
+        vars(trainer.control).update(decode(tree["control"]))
         for name, each in tree["counters"].items():
-            setattr(trainer, name, from_tree(each, device))
+            setattr(trainer, name, decode(each, device))
         trainer._tr_loss.copy_(tree["loss"])
 
     def _pack_older(self, lines: list[Any]) -> None:
@@ -59,7 +59,7 @@ class Progress:
             self.older_lines, packed = [], 0
         ends = range(packed + _CHUNK, len(lines), _CHUNK)  # never the last line, which a callback may still add to
         if ends:
-            self.older_lines = [*self.older_lines, *(to_compact_tree(lines[end - _CHUNK : end]) for end in ends)]
+            self.older_lines = [*self.older_lines, *(encode_compactly(lines[end - _CHUNK : end]) for end in ends)]
             self._last_packed = lines[ends[-1] - 1]
 
 

@@ -10,14 +10,14 @@ from typing import Any
 
 from transformers import TrainerCallback
 
-from coxless.integrations.transformers.attributes import Attributes, digests, is_from_a_library, unchanged
+from coxless.integrations.transformers.attributes import Attributes, Layers, digests, is_from_a_library, unchanged
 from coxless.integrations.transformers.batches import Batches, has_live_workers, start_workers
 from coxless.integrations.transformers.layout import Layout, batches_done
 from coxless.integrations.transformers.loop import Loop, Place
 from coxless.integrations.transformers.prelude import prelude_of, private_of
 from coxless.integrations.transformers.progress import Progress, pooled
 from coxless.integrations.transformers.savepoint import SharedState, load_optimization, load_weights
-from coxless.integrations.transformers.trees import from_tree, to_tree
+from coxless.integrations.trees import decode, encode
 from coxless.training.elastic import generators
 from coxless.training.elastic.buffers import Buffers
 from coxless.training.elastic.entry import Entry
@@ -33,6 +33,7 @@ class Run:
         self._progress, self._attributes = Progress(trainer), Attributes(trainer, entry.warn_once)
         self._parameters: dict[str, Any] = {}
         self._buffers: Buffers | None = None
+        self._layers: Layers | None = None
         self._kept: SharedState | None = None
         self._shared_parts: dict[str, Any] = {}
         self._voted = False
@@ -40,7 +41,7 @@ class Run:
         """The private tree of the savepoint to resume at, until the loop has come there."""
         self.loop = Loop(time.time(), entry.size)
         if self.pending is not None:
-            self.loop = Loop(**from_tree(self.pending["loop"], trainer.args.device))
+            self.loop = Loop(**decode(self.pending["loop"], trainer.args.device))
         self._attributes_at_start = None if self.pending is None else self.pending["rare"]["attributes_at_start"]
         self.batches: Batches | None = None
         self.callbacks_running = 0
@@ -48,6 +49,11 @@ class Run:
     def resumes_at(self, *places: Place) -> bool:
         """Whether the loop is on its way to one of these."""
         return self.pending is not None and self.pending["place"] in places
+
+    def unwind(self) -> None:
+        """Undo what the training has done to the attributes of the layers: the model may outlive the entry."""
+        if self._layers is not None:
+            self._layers.reset(everything=True)
 
     # -- savepoints
 
@@ -64,13 +70,17 @@ class Run:
         trainer, batches = self._trainer, self.batches
         if place is not Place.UPDATED or not self._parameters:
             self._parameters = dict(trainer.model.named_parameters())
+        assert self._layers is not None
+        if self._entry.full_size > 1:
+            self._layers.check_frozen([trainer.optimizer])
         buffers, attributes = self._model_buffers().snapshot(), self._attributes.state_dict()
         private = {
             "place": place.value,
             "layout": list(self._layout),
-            "loop": to_tree(vars(self.loop)),
+            "loop": encode(vars(self.loop)),
             "progress": self._progress.state_dict(),
             "attributes": attributes,
+            "layers": self._layers.capture(thorough=place is not Place.UPDATED),
             "generators": generators.capture(),
             "buffers": buffers.private,
             "batches": None if batches is None else batches.state_dict(),
@@ -112,8 +122,10 @@ class Run:
 
     def call_event(self, call: Callable[..., Any], event: str, args: Any, state: Any, control: Any, **more: Any) -> Any:
         """Stands in for `CallbackHandler.call_event`, so that no callback runs between a vote and its savepoint."""
-        if event == "on_train_begin" and self.resumes_at(Place.FINISHED):
-            return control
+        if event == "on_train_begin":
+            self._layers = Layers(self._trainer.model, self._entry.warn_once)
+            if self.resumes_at(Place.FINISHED):
+                return control
         self._before(event)
         self.callbacks_running += 1
         try:
@@ -210,6 +222,8 @@ class Run:
         private, resumed = self.pending, self._entry.resumed
         assert private is not None
         assert resumed is not None
+        assert self._layers is not None
+        self._layers.restore(private["layers"], self._trainer.args.device)
         if resumed.size == self._entry.size:
             self._attributes.load_state_dict(private["attributes"], set())
             return

@@ -15,7 +15,7 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 from coxless.errors import StateMismatchError
-from coxless.integrations.transformers.trees import NotPlainError, from_tree, to_tree
+from coxless.integrations.trees import NotPlainError, decode, encode
 from coxless.training.elastic.buffers import version_of
 from coxless.training.elastic.unwinding import TornSavepointError
 
@@ -123,17 +123,17 @@ def load_optimization(trainer: Any, shared: dict[str, Any]) -> None:
     """Load the optimizer, the scheduler and the gradient scaler. The optimizer may take over the tree's tensors."""
     trainer.optimizer.load_state_dict(shared["optimizer"])
     trainer.optimizer._is_overflow = shared["step_was_skipped"]
-    trainer.lr_scheduler.load_state_dict(from_tree(shared["scheduler"], trainer.args.device))
+    trainer.lr_scheduler.load_state_dict(decode(shared["scheduler"], trainer.args.device))
     if shared["scaler"] is not None:
         trainer.accelerator.scaler.load_state_dict(shared["scaler"])
 
 
 def _scheduler_tree(scheduler: Any) -> Any:
     try:
-        return to_tree(scheduler.state_dict())
+        return encode(scheduler.state_dict())
     except NotPlainError as error:
         raise TypeError(
-            f"the state_dict() of the scheduler {type(scheduler).__name__} holds {error}, which cannot be sent to "
+            f"the state_dict() of the scheduler {type(scheduler).__name__} holds {error.what}, which cannot be sent to "
             "another rank: let it return numbers, strings and tensors"
         ) from None
 

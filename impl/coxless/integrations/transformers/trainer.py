@@ -16,7 +16,7 @@ from coxless.integrations.transformers.prelude import prelude_of
 from coxless.integrations.transformers.requirements import check_arguments, check_private_api, check_unsharded
 from coxless.integrations.transformers.resuming import ResumingLoop, shadowed
 from coxless.integrations.transformers.run import Run
-from coxless.integrations.transformers.trees import from_tree
+from coxless.integrations.trees import decode
 from coxless.training.elastic.entry import Entry, current, is_inside
 
 logger = logging.getLogger(__name__)
@@ -77,6 +77,7 @@ class Trainer(ResumingLoop):
                     self._train_batch_size = self.args.train_batch_size
                 return super().train(resume_from_checkpoint, *arguments, **named)
         except BaseException:
+            run.unwind()
             self._leave_training()  # the model may outlive this entry
             self._unprepare()
             raise
@@ -108,7 +109,7 @@ class Trainer(ResumingLoop):
         )
         if run is None or run.pending is None or entry.size == entry.full_size == run.loop.first_size:
             return values
-        state = from_tree(run.pending["progress"]["state"])
+        state = decode(run.pending["progress"]["state"])
         return state["num_train_epochs"], *values[1:-1], state["max_steps"]
 
     def _get_train_sampler(self, *arguments: Any, **named: Any) -> Any:

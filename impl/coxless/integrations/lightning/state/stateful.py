@@ -13,7 +13,7 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.trainer import call
 from torch import Tensor
 
-from coxless.integrations.lightning.state.trees import decode, encode
+from coxless.integrations.trees import decode, encode
 from coxless.training.elastic.buffers import LARGE
 
 _UNSAVED = ("current_score", "_last_global_step_saved", "_last_checkpoint_saved", "_defer_save_until_validation")

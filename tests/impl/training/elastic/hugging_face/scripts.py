@@ -167,6 +167,32 @@ class Masker:
         return batch | {"input_ids": batch["input_ids"].roll(int(self.random.integers(LENGTH)), 1)}
 
 
+class Counted:
+    """A `compute_metrics` for `batch_eval_metrics`, which sums over the batches."""
+
+    rows = 0
+
+    def __call__(self, prediction, compute_result):
+        self.rows += len(prediction.label_ids)
+        reached("summed", self.rows)
+        return {"rows": vars(self).pop("rows")} if compute_result else None
+
+
+def with_summing_metrics(trainer, counted=Counted()):  # noqa: B008  # it outlives an entry
+    trainer.compute_metrics = counted
+
+
+class Schedule(TrainerCallback):
+    """Changes plain attributes of layers, each once: by assignment, and within a dictionary."""
+
+    def on_step_end(self, args, state, control, model, **_):
+        for layer in model.modules():
+            if state.global_step == 1 and isinstance(layer, torch.nn.Dropout):
+                layer.p += 0.2
+            if state.global_step == 2 and isinstance(getattr(layer, "scaling", None), dict):
+                layer.scaling["default"] *= 2
+
+
 def with_scaler(trainer):
     """Accelerate makes a scaler only for a GPU. The first updates overflow with this scale, and are skipped."""
     accelerator = trainer.accelerator

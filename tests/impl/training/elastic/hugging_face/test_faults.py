@@ -72,6 +72,14 @@ def test_callbacks_and_a_subclass_keep_their_state_and_write_weights_once(same_a
     assert len(ended.results[0]["log"]) > len(ended.results[1]["log"])
 
 
+@pytest.mark.long
+def test_attributes_of_layers_and_sums_of_metrics_survive_in_objects_from_outside(same_as_unmodified):
+    options = {"callbacks": [scripts.Schedule], "lora": True, "eval_strategy": "epoch", "per_device_eval_batch_size": 2}
+    options |= {"batch_eval_metrics": True, "prepare": scripts.with_summing_metrics}
+    log = same_as_unmodified(options, kill_at("place.summed@4", rank=1), outside=True, back_to=(2, 6)).results[0]["log"]
+    assert [line["eval_rows"] for line in log if "eval_rows" in line] == [6, 6, 6]
+
+
 WORKER_THAT_SKIPS = {"dataloader_num_workers": 1, "prepare": scripts.without_replay}
 LOADERS = {
     "workers": {"dataloader_num_workers": 2, "collator": scripts.noisy_collator},

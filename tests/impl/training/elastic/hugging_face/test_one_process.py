@@ -16,7 +16,7 @@ import transformers
 
 from coxless.integrations.transformers import Seq2SeqTrainer, Trainer, elastic
 from coxless.integrations.transformers.requirements import check_private_api
-from coxless.integrations.transformers.trees import from_tree, to_tree
+from coxless.integrations.trees import decode, encode
 from coxless.training.elastic.unwinding import TornSavepointError
 from coxless.training.state.transfer import pack, unpack
 from tests.impl.training.elastic.hugging_face import scripts
@@ -150,6 +150,6 @@ def test_what_callbacks_keep_comes_back_with_its_types_and_in_its_containers():
     kept, live = {"metrics": metrics(), "last": deque([np.float32(1.5)], 3), "seen": {(1, "a")}}, {"metrics": metrics()}
     kept["metrics"]["train"]["loss"].append(2.0)
     known = live["metrics"]
-    assert from_tree(unpack(*pack(to_tree(kept))), live=live) == kept
+    assert decode(unpack(*pack(encode(kept))), live=live) == kept
     assert (known["train"]["loss"], known["train"]["new"], known["eval"]["new"]) == ([2.0], [], [])
     assert (live["last"].maxlen, type(live["last"][0])) == (3, np.float32)

@@ -10,10 +10,17 @@ import weakref
 from pathlib import Path
 
 import lightning as L
+import pytest
 import torch
 import torch.distributed as dist
 import torchmetrics
-from lightning.pytorch.callbacks import EarlyStopping, EMAWeightAveraging, LearningRateMonitor, ModelCheckpoint
+from lightning.pytorch.callbacks import (
+    EarlyStopping,
+    EMAWeightAveraging,
+    GradientAccumulationScheduler,
+    LearningRateMonitor,
+    ModelCheckpoint,
+)
 from lightning.pytorch.loggers import CSVLogger
 from lightning.pytorch.plugins import MixedPrecision, TorchCheckpointIO
 from torch import nn
@@ -317,6 +324,40 @@ def manual(trainer_class, model=None):
     trainer = trainer_class(devices=2, strategy="ddp_find_unused_parameters_true", max_epochs=2, logger=False, **QUIET)
     trainer.fit(model or Adversaries(), loaders()[0])
     return outcome(trainer)
+
+
+def scheduled(trainer_class):
+    """A layer has a generator of its own and first changes within an epoch, and the second epoch accumulates."""
+
+    class Noise(nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.generator = torch.Generator().manual_seed(int(os.environ["RANK"]))
+
+        def forward(self, x):
+            return x + torch.randn(x.shape, generator=self.generator)
+
+    class Scheduled(Classifier):
+        def on_train_batch_start(self, batch, batch_idx):
+            if self.global_step == 1:
+                self.net[2].p = 0.6
+
+    (model := Scheduled()).net.append(Noise())
+    callbacks = [GradientAccumulationScheduler({1: 2})]
+    trainer = trainer_class(devices=2, max_epochs=2, logger=False, callbacks=callbacks, **QUIET)
+    trainer.fit(model, *loaders(32))
+    return outcome(trainer)
+
+
+def unfreezing(trainer_class):
+    class Unfreezing(Classifier):
+        def on_train_epoch_end(self):
+            self.unfreeze()
+
+    (model := Unfreezing()).net[0].requires_grad_(False)
+    with pytest.raises(ValueError, match=r"'net\.0\.weight' is unfrozen.*learning rate of 0"):
+        (trainer := trainer_class(devices=2, max_epochs=2, logger=False, **QUIET)).fit(model, *loaders())
+    return trainer.global_step
 
 
 def without_chance(trainer_class, devices=3):

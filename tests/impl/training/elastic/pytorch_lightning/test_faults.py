@@ -38,6 +38,16 @@ def test_a_resume_at_each_savepoint_changes_nothing(compare, case):
     compare(case, *at_each_savepoint(scripts.SAVEPOINTS[case]))
 
 
+@pytest.mark.long
+def test_schedules_of_a_layer_and_of_the_accumulation_survive_faults(compare):
+    compare(scripts.scheduled, fail_at("collective.vote#6", rank=0), *kills(("train@5", 1)))
+
+
+@pytest.mark.long
+def test_a_parameter_that_ddp_would_not_average_is_refused_before_its_first_update(crew, tmp_path):
+    assert crew(2, partial(scripts.ported, scripts.unfreezing), cwd=tmp_path, preload=PRELOAD).results == (3, 3)
+
+
 def at_each_savepoint(count):
     """Each vote fails once."""
     return [fail_at(f"collective.vote#{2 * number + 1}", rank=0) for number in range(count)]

@@ -20,8 +20,8 @@ from lightning.pytorch.strategies import DDPStrategy, FSDPStrategy
 
 from coxless.integrations.lightning import Trainer, cluster, elastic
 from coxless.integrations.lightning.requirements import check_private_api
-from coxless.integrations.lightning.state.trees import decode, encode
 from coxless.integrations.lightning.state.weights import Weights
+from coxless.integrations.trees import decode, encode
 from coxless.training.elastic.entry import TornSavepointError
 from coxless.training.state.transfer import pack, unpack
 from tests.impl.training.elastic.pytorch_lightning import scripts
