@@ -16,7 +16,7 @@ import hashlib
 import json
 import math
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 import torch
@@ -34,6 +34,9 @@ LARGEST_STATE = 1 << 42
 LONGEST_REASON = 2000
 """Bytes of the reason why a state cannot be sent."""
 _STATE, _REFUSED = 1, 2
+_ATOMS = frozenset({type(None), bool, int, float, str})
+_Place = tuple[Any, object] | None
+"""In a tree: the place of the container, and the key there."""
 _DTYPES = {
     str(dtype).removeprefix("torch."): dtype
     for dtype in (
@@ -60,13 +63,29 @@ def pack(tree: object) -> tuple[str, list[Tensor]]:
     Raises TypeError for anything else in it, and says where it is.
     """
     tensors: list[Tensor] = []
-    return json.dumps(_describe(tensors, tree, "")), tensors
+    return json.dumps(_describe(tensors, tree, None), check_circular=False), tensors
 
 
 # This and `_build` are no inner functions. One that calls itself is a reference cycle, and would keep the tensors of a
 # whole state until the garbage collector runs.
-def _describe(tensors: list[Tensor], node: object, place: str) -> object:
+def _describe(tensors: list[Tensor], node: object, place: _Place) -> object:
+    """It runs in each step of an elastic function, so the usual cases come first, and without a call."""
     match node:
+        case {}:  # any mapping
+            entries = [
+                [
+                    key if type(key) in _ATOMS else _describe(tensors, key, place),
+                    value if type(value) in _ATOMS else _describe(tensors, value, (place, key)),
+                ]
+                for key, value in node.items()
+            ]
+            return {"counter" if isinstance(node, Counter) else "dict": entries}
+        case list() | tuple():
+            items = [
+                item if type(item) in _ATOMS else _describe(tensors, item, (place, number))
+                for number, item in enumerate(node)
+            ]
+            return items if isinstance(node, list) else {"tuple": items}
         case None | bool() | int() | float() | str():
             return node
         case Tensor():
@@ -75,26 +94,18 @@ def _describe(tensors: list[Tensor], node: object, place: str) -> object:
                 raise TypeError(f"a {node.layout} tensor of {name} on {node.device} cannot be sent{_at(place)}")
             tensors.append(node.detach())
             return {"tensor": [name, *node.shape]}
-        case Mapping():
-            kind = "counter" if isinstance(node, Counter) else "dict"
-            return {
-                kind: [
-                    [_describe(tensors, key, place), _describe(tensors, value, f"{place}[{key!r}]")]
-                    for key, value in node.items()
-                ]
-            }
-        case tuple():
-            return {"tuple": [_describe(tensors, item, f"{place}[{number}]") for number, item in enumerate(node)]}
-        case list():
-            return [_describe(tensors, item, f"{place}[{number}]") for number, item in enumerate(node)]
     raise TypeError(
         f"a {type(node).__name__} cannot be sent{_at(place)}; state is made of dictionaries, lists, numbers, "
         "strings and tensors"
     )
 
 
-def _at(place: str) -> str:
-    return f" (at {place[:200]})" if place else ""
+def _at(place: _Place) -> str:
+    path = ""
+    while place is not None:
+        place, key = place
+        path = f"[{key!r}]{path}"
+    return f" (at {path[:200]})" if path else ""
 
 
 def unpack(shape: str, tensors: list[Tensor]) -> Any:
