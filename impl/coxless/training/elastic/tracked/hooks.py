@@ -141,8 +141,8 @@ class Hooks:
             if id(module) in roots and self._savepoints.has_later_weights:
                 self._warn(
                     "The script uses, copies or saves its model before the loop that resumes. After a fault that code "
-                    "runs again on later weights, so its results differ from the first time. Move it to where the "
-                    "model is built, or behind the training loop of the epoch."
+                    "runs again on later weights, so its results can differ from the first time. Move it to where "
+                    "the model is built, or behind the training loop of the epoch."
                 )
 
         install(register_module_forward_pre_hook(torch.compiler.disable(used)))

@@ -28,6 +28,11 @@ from coxless.training.state.values import Values
 
 Tree = dict[str, Any]
 _STEADY_IN_A_CURSOR = (("layout",), ("pass", "start"))
+_OTHER_HOOKS = (
+    "The model has %d hooks, and had %d before the fault, so results can differ: what an earlier iteration has "
+    "registered or removed is not restored. Register a hook once where the model is built, and let it read a variable "
+    "that the loop sets."
+)
 
 _unvoted: weakref.WeakKeyDictionary[Any, tuple[int, Tree, Tree]] = weakref.WeakKeyDictionary()
 """For a model or optimizer that outlives an entry which has failed before its first savepoint: position and state."""
@@ -191,6 +196,7 @@ class Savepoints:
             "objects": moment.objects,
             "generators": moment.generators,
             "buffers": buffers.private,
+            "hooks": self._settings.hooks(),
             "gradients": self.gradients.state_dict(),
             "loaders": {feed.name: feed.state_dict(_own(loop, feed)) for feed in self.feeds.values()},
         }
@@ -224,6 +230,8 @@ class Savepoints:
         self._load_private(shared, private, strict=True)
         if self._foreign:
             self._objects.reset_metrics()
+        elif (hooks := self._settings.hooks()) != private["hooks"]:
+            self._entry.warn_once(_OTHER_HOOKS, hooks, private["hooks"])
         self.gradients.load(shared["gradients"], private["gradients"])
         for feed in self.feeds.values():
             if feed.name in private["loaders"]:

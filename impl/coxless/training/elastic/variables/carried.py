@@ -28,7 +28,8 @@ _COSTLY_STEPS = 20
 _NOT_CARRIED = (
     "The loop at %s cannot carry %s. After a change of membership that begins anew, so results can differ. Keep such "
     "state in numbers, tensors and containers, or in an object with state_dict() and load_state_dict() that you pass "
-    "to coxless.track(). Pass a loader to track() too, and open a log file with mode 'a'."
+    "to coxless.track(). Pass a loader to track() too, and open a log file with mode 'a'. What the loop "
+    "makes once under `if epoch == k:` can be made in every epoch from then on, under `if epoch >= k:`."
 )
 _COSTLY = (
     "The loop at %s sends %.1f MB of `%s` to all ranks at each step, because a later step or the code after the loop "

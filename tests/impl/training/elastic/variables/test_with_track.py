@@ -148,3 +148,34 @@ def test_a_ddp_that_the_loop_has_made_comes_back_around_the_tracked_parameters(c
 def test_another_wrapper_is_not_taken_for_a_copy_but_named_in_a_warning(caplog):
     disturbed(other_wrapper)
     assert "`model` (a new Sequential around parameters from before the loop)" in caplog.text
+
+
+def hook_in_the_loop(track, fault):
+    model, optimizer, _ = parts()
+    for step in track(model, optimizer).range(4):
+        if step == 1:
+            model[0].weight.register_hook(torch.zeros_like)
+        update(model, optimizer, samples()[:])
+        if step == 2:
+            fault()
+
+
+def hook_that_reads_a_variable(track, fault):
+    model, optimizer, _ = parts()
+    factor = 1.0
+    model[0].weight.register_hook(lambda gradient: gradient * factor)
+    for step in track(model, optimizer).range(4):
+        if step == 1:
+            factor = 0.0
+        update(model, optimizer, samples()[:])
+        if step == 2:
+            fault()
+    return outcome(model)
+
+
+@pytest.mark.slow
+def test_a_hook_that_is_lost_gets_a_warning_whose_advice_works(caplog):
+    assert disturbed(hook_that_reads_a_variable) == hook_that_reads_a_variable(untracked, calm)
+    assert "a fault at" in caplog.text and "hooks" not in caplog.text
+    disturbed(hook_in_the_loop)
+    assert "The model has 0 hooks, and had 1 before the fault" in caplog.text

@@ -9,6 +9,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from coxless.errors import StateMismatchError
+from coxless.training.elastic.tracked.parts.script_hooks import ScriptHooks
 from coxless.training.elastic.tracked.parts.things import Things
 from coxless.training.elastic.tracked.parts.trees import copied
 from coxless.training.elastic.tracked.parts.weights import Weights
@@ -21,6 +22,7 @@ class Settings:
     def __init__(self, things: Things, weights: Weights) -> None:
         self._things, self._weights = things, weights
         self.modules: dict[str, nn.Module] = {}
+        self._hooks = ScriptHooks()
         self.find()
         self._built_groups = [(each, len(each.param_groups)) for each in things.optimizers.values()]
         self._built_trained = [(each, each.requires_grad) for each in weights.parameters.values()]
@@ -39,6 +41,10 @@ class Settings:
             "evaluating": [name for name, module in self.modules.items() if not module.training],
             "frozen": [name for name, each in self._weights.parameters.items() if not each.requires_grad],
         }
+
+    def hooks(self) -> int:
+        """How many hooks the modules and parameters of this rank have."""
+        return self._hooks.count(self.modules.values(), self._weights.parameters.values())
 
     def _group(self, group: dict[str, Any]) -> dict[str, Any]:
         names = self._weights.names

@@ -1,0 +1,28 @@
+"""Counts the hooks on the tracked modules and parameters. They are code, so a savepoint cannot bring them back."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sized
+
+from torch import Tensor, nn
+from torch.utils.hooks import RemovableHandle
+
+_OF_A_MODULE = ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
+_OF_A_TENSOR = ("_backward_hooks", "_post_accumulate_grad_hooks")
+
+
+class ScriptHooks:
+    """It searches only after a hook has been registered somewhere in the process."""
+
+    def __init__(self) -> None:
+        self._next_id: int | None = None
+        self._tables: list[Sized] = []
+
+    def count(self, modules: Iterable[nn.Module], parameters: Iterable[Tensor]) -> int:
+        """How many there are now."""
+        if self._next_id != RemovableHandle.next_id:
+            self._next_id = RemovableHandle.next_id
+            tables = [getattr(each, name, None) for each in modules for name in _OF_A_MODULE]
+            tables += [getattr(each, name, None) for each in parameters for name in _OF_A_TENSOR]
+            self._tables = [each for each in tables if each]
+        return sum(map(len, self._tables))
