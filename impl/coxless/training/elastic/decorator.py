@@ -36,6 +36,7 @@ def elastic(
     every: int = ...,
     keep: int = ...,
     compare_every: int = ...,
+    start_over: bool = ...,
 ) -> Callable[[Callable[P, R]], Callable[P, R]]: ...
 def elastic(
     function: Callable[..., Any] | None = None,
@@ -48,6 +49,7 @@ def elastic(
     every: int = Options.every,
     keep: int = Options.keep,
     compare_every: int = Options.compare_every,
+    start_over: bool = False,
 ) -> Any:
     """Makes a training function survive the loss of ranks.
 
@@ -67,12 +69,14 @@ def elastic(
         every: After the death of all ranks, at most so many savepoints are lost.
         keep: The number of checkpoints that stay.
         compare_every: After so many savepoints the ranks compare their weights, and raise DivergedError if they differ.
+        start_over: When all ranks have died and there is no checkpoint, call the function from its start instead of
+            raising StateLostError. This is for a script that resumes from files of its own.
 
     Raises:
         TypeError: An argument has a wrong type, or the function is a generator or a coroutine.
         ValueError: A number is out of range.
     """
-    options = Options(wait, timeout, max_attempts, checkpoint, every, keep, compare_every)
+    options = Options(wait, timeout, max_attempts, checkpoint, every, keep, compare_every, start_over)
 
     def decorate(function: Callable[P, R]) -> Callable[P, R]:
         lazy = (inspect.isgeneratorfunction, inspect.iscoroutinefunction, inspect.isasyncgenfunction)

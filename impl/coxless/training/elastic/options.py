@@ -18,6 +18,7 @@ class Options:
     every: int = 100
     keep: int = 3
     compare_every: int = 100
+    start_over: bool = False
 
     def __post_init__(self) -> None:
         for name in ("max_attempts", "every", "keep", "compare_every"):

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import gc
 import logging
+import math
 import time
 import traceback
 import weakref
@@ -86,6 +87,10 @@ class ElasticDriver(Driver):
 
     state: CommittedState
     carries_variables = True
+    way_out_of_a_loss = (
+        "Start the job with a checkpoint folder (coxless run --checkpoint). If the script resumes from files of its "
+        "own, start it again, and give @coxless.elastic(start_over=True) so that this happens by itself"
+    )
     replica_size = 1
     """How many ranks hold one copy of the model together."""
 
@@ -96,7 +101,8 @@ class ElasticDriver(Driver):
         folder, saver = Settings().checkpoint() or options.checkpoint, None
         if folder is not None:
             saver = Saver(Checkpoints(folder, keep=options.keep), options.every, patience=timeout.total_seconds() / 2)
-        until = _EARLY_COMPARISON - 1 if saver is None else options.every
+        # Nothing is lost at the first savepoint, and with a folder the first checkpoint may still be due.
+        until = math.inf if options.start_over else 1 if saver is None else options.every
         policy = Policy(options.max_attempts, options.compare_every, until, "retry", False, False, keeps_ranks=True)
         observer = all_observers(RecoveryTimes(), recorded, *observers_of_training())
         transport = Transport("gloo", timeout, BUCKET_BYTES, None)
@@ -158,7 +164,8 @@ class ElasticDriver(Driver):
         except (AttemptsFailedError, StateLostError) as ending:
             if self._error is None:
                 raise
-            self._error.add_note(f"coxless: {ending}")
+            if self.policy.max_attempts > 1:
+                self._error.add_note(f"coxless: {ending}")
         except UnfinishedJobError:
             if not is_last:
                 raise

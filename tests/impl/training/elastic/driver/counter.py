@@ -121,13 +121,17 @@ def a_step_of_its_own(step, weight):
 def a_signal(number):
     def strike(step, _):
         if step == 5 and not Path("resumes").exists():
-            dist.barrier()
             os.kill(os.getpid(), number)
         if Path("resumes").exists() and dist.get_rank() == 0:
             with Path("resumes").open("a") as steps:
                 steps.write(f"{step} ")
 
     return strike
+
+
+def all_killed_once(step, _):
+    if step == 5 and os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
+        os.kill(os.getpid(), signal.SIGKILL)
 
 
 def exits_inside():
@@ -142,6 +146,7 @@ CASES = {
     "diverges": lambda: coxless.elastic(train)(STEPS, a_step_of_its_own),
     "uneven": lambda: coxless.elastic(lambda: current().rank and current().vote(None))(),
     "all killed": lambda: coxless.elastic(every=2)(train)(STEPS, a_signal(signal.SIGKILL)),
+    "starts over": lambda: coxless.elastic(start_over=True)(train)(STEPS, all_killed_once),
     "terminated": lambda: coxless.elastic(train)(STEPS, a_signal(signal.SIGTERM)),
     "leaves its model": leaves_its_model,
     "ends with the call": ends_with_the_call,

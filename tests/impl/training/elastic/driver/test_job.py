@@ -85,8 +85,10 @@ def test_a_job_whose_ranks_all_end_goes_on_from_its_checkpoint(run, tmp_path, ca
 
 
 @pytest.mark.long
-def test_without_a_checkpoint_such_a_job_does_not_begin_again(run):
-    assert "StateLostError" in run("all killed", "--restarts", "1", code=1)
+def test_without_a_checkpoint_such_a_job_does_not_begin_again_unless_it_is_told_to(run, tmp_path):
+    assert re.search(r"StateLostError: .*elastic\(start_over=True\)", run("all killed", "--restarts", "1", code=1))
+    run("starts over", code=0)
+    assert result(tmp_path) == TOTAL
 
 
 @pytest.mark.long
