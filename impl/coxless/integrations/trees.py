@@ -84,7 +84,7 @@ def _encode(value: Any, elsewhere: Callable[[Tensor], Any] | None) -> Any:
     if kind is dict and all(isinstance(key, str) for key in value):
         return {key: _encode(each, elsewhere) for key, each in value.items()}
     if _MAPPINGS.get(kind.__name__) is kind:
-        factory = getattr(value, "default_factory", None)
+        factory: Any = getattr(value, "default_factory", None)
         pairs = [[_encode(key, None), _encode(each, elsewhere)] for key, each in value.items()]
         return kind.__name__, pairs, factory.__name__ if factory in _FACTORIES.values() else None
     if _SEQUENCES.get(kind.__name__) is kind:
