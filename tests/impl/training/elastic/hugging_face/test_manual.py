@@ -72,6 +72,24 @@ def test_the_recipe_for_accelerate_keeps_its_batches_and_its_schedule_with_fewer
 
 
 @pytest.mark.long
+def test_accelerates_numbered_checkpoints_keep_their_numbers_and_an_interrupted_one_is_written_again(crew, tmp_path):
+    project = 'ProjectConfiguration(".", automatic_checkpoint_naming=True, total_limit=2)'
+    numbered = (
+        WITH_ACCELERATE.replace("import set_seed", "import ProjectConfiguration, set_seed")
+        .replace("cpu=True", f"cpu=True, project_config={project}")
+        .replace("@coxless.elastic", "@coxless.elastic(max_attempts=30)")
+        .replace("state.range(2)", "state.range(3)")
+        .replace("36, ", "8, ")
+        .replace("    accelerator.save(", "        accelerator.save_state()\n    accelerator.save(")
+    )
+    where, script = written(tmp_path / "job", numbered)
+    assert len(crew(2, script, fail_every_collective(), **where).failed) >= 10
+    saved = sorted((tmp_path / "job/checkpoints").iterdir())
+    assert [each.name for each in saved] == ["checkpoint_1", "checkpoint_2"]
+    assert [torch.load(each / "scheduler.bin")["last_epoch"] for each in saved] == [2, 3]
+
+
+@pytest.mark.long
 def test_arguments_from_outside_of_the_function_are_refused_under_a_launcher(crew, tmp_path):
     outside = WITH_TRAINER.replace("@elastic", 'TrainingArguments("out", use_cpu=True)\n@elastic')
     where, script = written(tmp_path / "job", outside)

@@ -16,6 +16,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from coxless.training.elastic.loading import is_loader
+from coxless.training.elastic.tracked.parts.accelerator import CheckpointNumbers
 
 _PER_RANK_OPTIMIZERS = ("ZeroRedundancyOptimizer", "PostLocalSGDOptimizer", "DistributedOptimizer")
 
@@ -56,6 +57,10 @@ class Things:
             self._add_module(thing, name)
         elif isinstance(thing, Optimizer):
             self._add_optimizer(thing, name)
+        elif is_a(thing, "accelerate", "Accelerator"):
+            self.add(thing.scaler)
+            if thing.project_configuration.automatic_checkpoint_naming:
+                self.others[name or _free_name("accelerator", self.others)] = CheckpointNumbers(thing)
         elif (found := self._kind_of(thing)) is not None:
             kind, word = found
             kind[name or _free_name(word, kind)] = thing
@@ -129,6 +134,8 @@ def is_thing(value: Any) -> bool:
     """Whether a keyword of `track` names objects, and no plain value."""
     if isinstance(value, dict | list | tuple):
         return any(map(is_thing, value.values() if isinstance(value, Mapping) else value))
+    if is_a(value, "accelerate", "Accelerator"):
+        return True
     return isinstance(value, nn.Parameter) or _is_stateful(value) or _is_generator(value) or is_loader(value)
 
 
