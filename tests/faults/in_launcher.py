@@ -132,7 +132,7 @@ FAULTS: tuple[Fault, ...] = (
         "uuid.uuid4().hex[:8] if self.world_size == ranks else ''", "uuid.uuid4().hex[:8]",
         "ranks that several launchers have started refuse each other as members of another run",
         (f"{LAUNCHING}test_ranks_of_several_launchers_are_of_one_run_and_those_of_one_launcher_of_a_new_one",)),
-    Fault("launcher.supervisor:Supervisor._launch",
+    Fault("launcher.supervisor:Supervisor._place_of",
         "rank - self._first_rank", "rank",
         "the ranks of the second machine look for GPUs that it does not have",
         (f"{LAUNCHING}test_each_rank_is_told_which_it_is_of_all_and_here",)),

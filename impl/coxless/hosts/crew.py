@@ -221,7 +221,7 @@ class CrewOfHosts:
         if not isinstance(timeout, timedelta) or timeout < timedelta(0):
             raise ValueError(f"timeout must be a datetime.timedelta of zero or more, not {timeout!r}")
         if self._left or self.iteration is None:
-            raise CoxlessError(f"rank {self.rank} is in no iteration: call await_return between two advances")
+            return frozenset(ranks) - {self.rank}  # there is no iteration to come back to
         wanted, began = frozenset(ranks), time.monotonic()
         hosts = frozenset(rank // self._size for rank in wanted) - {self._membership.hosts.rank}
         try:

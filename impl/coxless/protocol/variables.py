@@ -5,7 +5,8 @@ value, such as the carriage return of a file from Windows, is not part of it. On
 """
 
 import re
-from collections.abc import Mapping, MutableMapping
+from collections.abc import Iterator, Mapping, MutableMapping
+from contextlib import contextmanager
 from fractions import Fraction
 
 _SIZE = re.compile(r"([0-9]{1,18}(?:\.[0-9]{1,9})?) *(?:([kmgt])(?:i?b|i)?|b)?", re.ASCII | re.IGNORECASE)
@@ -41,6 +42,19 @@ def set_default(environ: MutableMapping[str, str], name: str, value: str) -> Non
     """Set the variable, unless it is set."""
     if variable(name, environ) is None:
         environ[name] = value
+
+
+@contextmanager
+def set_within(environ: MutableMapping[str, str], values: Mapping[str, str]) -> Iterator[None]:
+    """Set these variables for the time of a `with` block."""
+    before = {name: environ[name] for name in values if name in environ}
+    environ.update(values)
+    try:
+        yield
+    finally:
+        for name in values:
+            environ.pop(name, None)
+        environ.update(before)
 
 
 def bad_value(name: str, text: str, wanted: str, way_out: str) -> ValueError:

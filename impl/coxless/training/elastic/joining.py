@@ -10,7 +10,7 @@ from dataclasses import replace
 from torch.distributed import HashStore
 
 from coxless import hosts
-from coxless.protocol.variables import variable
+from coxless.protocol.variables import set_within, variable
 from coxless.runtime.crew import join, join_from_env
 from coxless.runtime.crew.launchers import JOB_STORE
 from coxless.training.elastic.driver.driver import ElasticDriver
@@ -43,10 +43,5 @@ def make_driver(options: Options) -> ElasticDriver:
 def alone(options: Options) -> Iterator[ElasticDriver]:
     """A crew of one, for plain `python`. An error of the script is raised at once."""
     missing = {name: value for name, value in _ALONE.items() if variable(name, os.environ) is None}
-    with join(HashStore(), rank=0, world_size=1) as crew:
-        os.environ.update(missing)
-        try:
-            yield ElasticDriver(crew, replace(options, max_attempts=1), 1)
-        finally:
-            for name in missing:
-                os.environ.pop(name, None)
+    with join(HashStore(), rank=0, world_size=1) as crew, set_within(os.environ, missing):
+        yield ElasticDriver(crew, replace(options, max_attempts=1), 1)

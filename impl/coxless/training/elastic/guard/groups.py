@@ -6,7 +6,7 @@ import os
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from datetime import timedelta
 from functools import partial
 from typing import Any, NamedTuple
@@ -16,6 +16,7 @@ import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
 from coxless.errors import CollectiveError
+from coxless.protocol.variables import set_within
 from coxless.stores.blocking_calls import leak_in_forks
 from coxless.training.elastic.guard import compiled, internals
 from coxless.training.elastic.guard.channel import Channel
@@ -99,7 +100,7 @@ class Groups:
         internals.forget_groups()
         internals.forget_code_compiled_elsewhere(self._rank, self._size)
         self._background.start()
-        self._undo.enter_context(_environment(RANK=str(self._rank), WORLD_SIZE=str(self._size)))
+        self._undo.enter_context(set_within(os.environ, {"RANK": str(self._rank), "WORLD_SIZE": str(self._size)}))
         self._undo.enter_context(
             internals.replaced(
                 rendezvous=self._rendezvous,
@@ -236,15 +237,3 @@ def _announcing_batches(check: Callable[[Any], None], operations: Any) -> None:
     check(operations)
     if operations and isinstance(group := operations[0].group or dist.group.WORLD, GuardedGroup):
         group.expect_batch(operations[0].tensor.device, len(operations))
-
-
-@contextmanager
-def _environment(**values: str) -> Iterator[None]:
-    before = {name: os.environ[name] for name in values.keys() & os.environ.keys()}
-    os.environ.update(values)
-    try:
-        yield
-    finally:
-        for name in values:
-            os.environ.pop(name, None)
-        os.environ.update(before)
