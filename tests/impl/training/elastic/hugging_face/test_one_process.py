@@ -27,6 +27,7 @@ pytestmark = pytest.mark.slow
 @pytest.fixture(autouse=True)
 def in_an_empty_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("OMP_NUM_THREADS", "1")  # else accelerate changes the number of threads, and so the rounding
 
 
 def arguments(kind=transformers.TrainingArguments, **more):
