@@ -208,7 +208,8 @@ def test_a_bad_argument_is_refused_before_anything_runs(differential, script, op
 
 @pytest.mark.long
 def test_the_example_of_the_page_runs(pytester):
-    code = re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL)[1]
+    section = PAGE.read_text().partition("## A fault at every point")[2]
+    code = re.findall(r"```python\n(.*?)```", section, re.DOTALL)[0]
     pytester.makepyfile(code)
     (pytester.path / "train.py").write_text(ALONE + "pathlib.Path('model.pt').write_text(sys.argv[2])\n")
     pytester.runpytest_subprocess("-p", "coxless_traces.testkit.plugin").assert_outcomes(passed=4)
