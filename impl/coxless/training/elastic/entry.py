@@ -9,7 +9,7 @@ from typing import Any, NamedTuple, Protocol
 
 from coxless.training.elastic.unwinding import Reenter, TornSavepointError
 
-__all__ = ["Entry", "Reenter", "Resumed", "Savepoint", "TornSavepointError", "at_each_entry", "current"]
+__all__ = ["Entry", "Reenter", "Resumed", "Savepoint", "TornSavepointError", "current"]
 
 
 class Savepoint(Protocol):
@@ -133,7 +133,6 @@ class Entry:
 
 
 _current: list[Entry] = []
-_callbacks: dict[Callable[[], object], None] = {}
 
 
 def current() -> Entry:
@@ -148,25 +147,20 @@ def is_inside() -> bool:
     return bool(_current)
 
 
-def at_each_entry(callback: Callable[[], object]) -> None:
-    """Have a library's caches of rank, size or groups cleared: after each entry, and before the next one."""
-    _callbacks[callback] = None
-
-
 @contextmanager
 def entered(entry: Entry) -> Iterator[None]:
     """Make an entry the current one."""
-    _clear_caches()
+    _reset_accelerate()
     _current.append(entry)
     try:
         yield
     finally:
         _current.clear()
         entry.resumed = None
-        _clear_caches()
+        _reset_accelerate()
 
 
-def _clear_caches() -> None:
+def _reset_accelerate() -> None:
     # A script may use Accelerate without any integration of ours. It keeps rank and size in class attributes.
     if (accelerate := sys.modules.get("accelerate.state")) is not None:
         try:
@@ -174,5 +168,3 @@ def _clear_caches() -> None:
             accelerate.GradientState._reset_state()
         except (AttributeError, TypeError) as error:
             raise RuntimeError(f"the state of this accelerate cannot be reset ({error}): 1.16 is tested") from error
-    for callback in list(_callbacks):
-        callback()

@@ -14,14 +14,10 @@ from coxless.protocol.variables import set_within, variable
 from coxless.runtime.crew import join, join_from_env
 from coxless.runtime.crew.launchers import JOB_STORE
 from coxless.training.elastic.driver.driver import ElasticDriver
-from coxless.training.elastic.entry import at_each_entry
 from coxless.training.elastic.options import Options
-from coxless.training.elastic.sharded.caches import clear_dtensor_caches
 
 _ALONE = {"LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "29500"}
 """What a script reads of its launcher. Nothing listens at that port."""
-
-at_each_entry(clear_dtensor_caches)
 
 
 def is_launched() -> bool:

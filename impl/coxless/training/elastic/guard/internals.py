@@ -12,6 +12,8 @@ import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
+from coxless.training.elastic.guard.caches import clear_dtensor_caches
+
 TESTED = "2.13"
 
 _HELPER = ["group_size", "group_rank", "global_ranks_in_group", "backend", "store", "group_name"]
@@ -24,12 +26,6 @@ _NEEDED = (
     (torch._C._dynamo.eval_frame, "set_code_exec_strategy _FrameExecStrategy _FrameAction"),
     (torch.library, "_scoped_library"),
     (torch._C.Future, "_set_unwrap_func"),
-)
-_DTENSOR_CACHES = (
-    ("torch.distributed.tensor._api", "DTensor._op_dispatcher.sharding_propagator.propagate_op_sharding.cache_clear"),
-    ("torch.distributed.tensor._api", "torch._C._clear_DTensor_sharding_propagator_cache"),
-    ("torch.distributed.tensor._redistribute", "_gen_transform_infos.cache_clear"),
-    ("torch.distributed.tensor._redistribute", "clear_redistribute_planner_cache"),
 )
 _place: list[int] = []
 """The rank and the size of the entry before."""
@@ -93,7 +89,7 @@ def forget_groups() -> None:
     c10d._unregister_all_process_groups()
     world.group_count = 0  # it names the groups, which a rank that comes back has to name alike
     c10d._backend = c10d._default_pg_init_method = None
-    _clear_dtensor_caches()
+    clear_dtensor_caches()
 
 
 def forget_code_compiled_elsewhere(rank: int, size: int) -> None:
@@ -103,13 +99,3 @@ def forget_code_compiled_elsewhere(rank: int, size: int) -> None:
             raise _untested("torch._dynamo.reset_code_caches")
         dynamo.reset_code_caches()
     _place[:] = rank, size
-
-
-def _clear_dtensor_caches() -> None:
-    """They take a new mesh for an old one of the same shape, with the groups and the rank of then."""
-    for module, path in _DTENSOR_CACHES:
-        if (clear := sys.modules.get(module)) is not None:
-            for name in path.split("."):
-                if (clear := getattr(clear, name, None)) is None:
-                    raise _untested(path)
-            clear()  # type: ignore[operator]

@@ -12,7 +12,7 @@ from torch.distributed.tensor import Replicate, Shard, _redistribute, distribute
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
 from coxless.errors import CoxlessError, StateMismatchError
-from coxless.training.elastic.sharded.caches import clear_dtensor_caches
+from coxless.training.elastic.guard.caches import clear_dtensor_caches
 from coxless.training.elastic.sharded.shards import from_shards, offsets, to_shards
 from coxless.training.state.transfer import pack, unpack
 
