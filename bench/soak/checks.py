@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator
-from itertools import pairwise
+from itertools import pairwise, takewhile
 
-from bench.soak.history import History
+from bench.soak.history import History, Life
 
 STAND_STILL = 60.0
 """Seconds without a decision after which the crew counts as stuck.
@@ -52,12 +52,13 @@ def no_gap(history: History) -> Iterator[str]:
 
 
 def barrier(history: History) -> Iterator[str]:
-    """S3: participants had joined. A member that is left out had been silent, had ended or was replaced."""
+    """S3: participants had joined. A member that is left out had been silent, had ended, was replaced or evicted."""
     records, tried = (
         history.records(),
         {(line["me"], line["iteration"]) for life in history.lives for line in _attempts(life.lines)},
     )
     owners = {line["me"]: life for life in history.lives for line in life.of("decided")}
+    evictions = history.evictions()
     for number, line in records.items():
         before = records.get(number - 1)
         if before is None:
@@ -71,8 +72,22 @@ def barrier(history: History) -> Iterator[str]:
                 continue  # it ended before it could write down that it takes part; or its end explains it
             silent = any(begin <= line["t"] <= end + SLACK for begin, end in life.silences)
             lost = any(begin <= line["t"] <= end + SLACK for begin, end in history.store_losses)
-            if not silent and not lost:
+            if silent or lost:
+                continue
+            if (member, number - 1) not in evictions:
                 yield f"iteration {number}: {member} is left out and was alive and not silent"
+            elif not _kept_failing(history, life, number - 1):
+                yield f"iteration {number}: {member} is evicted, but no cut transfer had made it fail twice in a row"
+
+
+def _kept_failing(history: History, life: Life, iteration: int) -> bool:
+    """Whether this attempt and the one before it failed for a process, and the soak had a part in that streak.
+
+    No loop hangs in the soak and no link between ranks stays down, so nothing else justifies an eviction.
+    """
+    failed = {line["iteration"] for line in life.of("failed")}
+    streak = list(takewhile(failed.__contains__, range(iteration, 0, -1)))
+    return len(streak) > 1 and any(line["iteration"] in streak for each in history.lives for line in each.of("struck"))
 
 
 def _attempts(lines: tuple[dict[str, object], ...]) -> list[dict[str, object]]:
@@ -146,6 +161,14 @@ def commit(history: History) -> Iterator[str]:
                 yield f"iteration {number - 1} counts, and it had not worked for {member}"
 
 
+def last_holder(history: History) -> Iterator[str]:
+    """S9: an eviction never removes the last holder of the state."""
+    records = history.records()
+    for member, number in sorted(history.evictions()):
+        if number + 1 in records and any(records[number]["holders"]) and not any(records[number + 1]["holders"]):
+            yield f"iteration {number}: {member} is evicted, and nobody holds the state afterwards"
+
+
 def progress(history: History) -> Iterator[str]:
     """L1: the crew continues after every fault."""
     longest, at = stand_still(history)
@@ -216,6 +239,7 @@ CHECKS: dict[str, Callable[[History], Iterator[str]]] = {
     "S6 one incarnation": one_incarnation,
     "S7 state": state,
     "S8 commit": commit,
+    "S9 last holder": last_holder,
     "L1 progress": progress,
     "L2 rejoin": rejoin,
     "L3 bounded store": bounded_store,

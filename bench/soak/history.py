@@ -71,9 +71,21 @@ class History:
         numbers = (number - 1 for number, line in self.records().items() if line["record"] and number > 1)
         return [number for number in numbers if number not in closing]
 
+    def evictions(self) -> set[tuple[str, int]]:
+        """The members that another rank has reported as evicted, each with the iteration that it was evicted from."""
+        records = self.records()
+        return {
+            (member, line["iteration"])
+            for life in self.lives
+            for line in life.of("evicted")
+            if line["iteration"] in records
+            for member in records[line["iteration"]]["participants"]
+            if member.partition(".")[0] == str(line["suspect"])
+        }
+
 
 def lines_of(path: Path) -> tuple[Line, ...]:
-    """Whether the last line is incomplete."""
+    """The lines of a log, without an incomplete last one."""
     return (
         tuple(json.loads(line) for line in path.read_text(encoding="utf-8").split("\n")[:-1]) if path.exists() else ()
     )

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any
 
 import coxless  # before torch
+from coxless import events
 from coxless.training import CollectiveError, DataParallel, EpochGroup, batch_at, shard
 from coxless.training.state import transfer
 from coxless.training.trainer import IterationLike
@@ -41,9 +42,12 @@ class Log:
 
     def __init__(self, path: Path) -> None:
         self._descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
+        self.iteration = 0
+        """The last one that this rank has entered."""
 
     def write(self, event: str, **details: object) -> None:
-        os.write(self._descriptor, json.dumps({"t": time.monotonic(), "event": event, **details}).encode() + b"\n")
+        line = {"t": time.monotonic(), "event": event, "iteration": self.iteration, **details}
+        os.write(self._descriptor, json.dumps(line).encode() + b"\n")
 
 
 class Model(nn.Module):  # type: ignore[misc]  # torch's types are not followed
@@ -133,13 +137,14 @@ def alone(updates: list[tuple[int, int, list[str]]]) -> str:
 class TransferFaults:
     """Faults in the middle of a state transfer: this process dies while it receives, or a connection is cut.
 
+    A process that draws "keep cutting" cuts every transfer to it until it is evicted.
     They are a function of the seed, the rank and the number of its restarts. A process that sends does not die here.
     The schedule kills such processes too, and makes sure that another holder of the state stays alive.
     """
 
     def __init__(self, name: str) -> None:
         self._random = random.Random(name)
-        self._receives = self._random.choice(("die", "cut", "", "", ""))
+        self._receives = self._random.choice(("die", "cut", "keep cutting", "", ""))
         self._after = 0
         self.receiving = False
         transfer.CHUNK_BYTES = 300  # a state in many pieces
@@ -147,6 +152,10 @@ class TransferFaults:
     def begins(self, *, receiving: bool) -> None:
         """Called when a transfer begins. Decides whether it gets a fault."""
         self.receiving, self._after = receiving, self._random.randrange(1, 6)
+
+    def quarantined(self) -> None:
+        """Called when this rank has been evicted."""
+        self._receives = ""
 
     def install(self, log: Log) -> None:
         """Make the fault happen from now on."""
@@ -158,7 +167,8 @@ class TransferFaults:
                 return
             self._after -= 1
             if self._after == 0 and self.receiving and self._receives:
-                what, self._receives = self._receives, ""
+                what = self._receives
+                self._receives = what if what == "keep cutting" else ""
                 log.write("struck", what=what)
                 if what == "die":
                     os.kill(os.getpid(), signal.SIGKILL)
@@ -195,6 +205,7 @@ def main() -> None:
             **details,
         }
         if name == "decided":
+            log.iteration = iteration.number
             faults.begins(receiving=not iteration.holders[iteration.index])
             what["epoch"] = iteration.epoch
             what["participants"] = [str(member) for member in iteration.participants]
@@ -205,6 +216,13 @@ def main() -> None:
         if name == "opened" and closing:
             log.write("closing", **what)
 
+    def listen(event: str, details: Mapping[str, Any]) -> None:
+        if event == "evicted":
+            log.write(event, suspect=details["suspect"], cause=details["cause"])
+        elif event == "quarantined":
+            faults.quarantined()
+
+    events.listeners.append(listen)
     crew = coxless.join_from_env(
         heartbeat_interval=timedelta(seconds=0.4),
         heartbeat_timeout=timedelta(seconds=float(os.environ["SOAK_HEARTBEAT_TIMEOUT"])),

@@ -91,6 +91,26 @@ def ends(history: History, index: int, **new: Any) -> None:
     )
 
 
+def logs(history, index, *lines):
+    ends(history, index, lines=(*history.lives[index].lines, *({"t": 3.4, **line} for line in lines)))
+
+
+EVICTION = {
+    "the first failure": (0, {"event": "failed", "iteration": 2, "me": B}),
+    "the second failure": (0, {"event": "failed", "iteration": 3, "me": B}),
+    "the cut": (1, {"event": "struck", "iteration": 2, "what": "cut"}),
+    "the report": (1, {"event": "evicted", "iteration": 3, "suspect": 1, "cause": "failing"}),
+}
+
+
+def evict(history, spoiled=None, **new):
+    """Rank 1 does not die in iteration 3, but is evicted from it. One line of that can be changed."""
+    ends(history, 0, ended=20.0)
+    for name, (index, line) in EVICTION.items():
+        logs(history, index, {**line, **new} if name == spoiled else line)
+    return history
+
+
 BAD: dict[str, tuple[str, Callable[[History], object]]] = {
     "two records of one iteration": ("S1 agreement", lambda h: change(h, "decided", 3, B, winner=B)),
     "two lists of one iteration": ("S1 agreement", lambda h: change(h, "decided", 2, A, participants=[A])),
@@ -99,6 +119,11 @@ BAD: dict[str, tuple[str, Callable[[History], object]]] = {
     "two positions in one iteration": ("S2 no gap, no double", lambda h: change(h, "step", 2, B, position=0)),
     "a participant that had not come": ("S3 barrier", lambda h: change(h, "averaged", 2, B, gone=True)),
     "a member that was alive is left out": ("S3 barrier", lambda h: ends(h, 0, ended=20.0)),
+    "an eviction after one failure": ("S3 barrier", lambda h: evict(h, "the first failure", iteration=1)),
+    "an eviction from an attempt that worked": ("S3 barrier", lambda h: evict(h, "the second failure", iteration=1)),
+    "an eviction for failures that no fault explains": ("S3 barrier", lambda h: evict(h, "the cut", iteration=1)),
+    "another rank was evicted": ("S3 barrier", lambda h: evict(h, "the report", suspect=0)),
+    "it was evicted from another iteration": ("S3 barrier", lambda h: evict(h, "the report", iteration=2)),
     "a rank that does not take part trains": (
         "S4 membership",
         lambda h: change(h, "step", 4, A, me=B),
@@ -116,6 +141,7 @@ BAD: dict[str, tuple[str, Callable[[History], object]]] = {
         "S8 commit",
         lambda h: change(h, "decided", 3, None, participants=["2.1-dd"]),
     ),
+    "the last holder is evicted": ("S9 last holder", lambda h: change(evict(h), "decided", 4, A, holders=[False])),
     "nothing happens for minutes": ("L1 progress", lambda h: change(h, "decided", 6, None, t=600.0)),
     "a process lives and never takes part": (
         "L2 rejoin",
@@ -154,6 +180,12 @@ def test_a_silence_a_store_loss_and_an_end_excuse_who_is_left_out() -> None:
     ends(history, 0, ended=20.0)
     history.store_losses = ((3.2, 3.9),)
     assert "S3 barrier" not in violations(history)
+
+
+def test_a_member_that_cut_transfers_made_fail_twice_may_be_evicted():
+    history = evict(good())
+    assert history.evictions() == {(B, 3)}
+    assert violations(history) == {}
 
 
 def test_other_participants_lead_to_other_weights() -> None:
