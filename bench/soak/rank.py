@@ -137,9 +137,9 @@ def alone(updates: list[tuple[int, int, list[str]]]) -> str:
 class TransferFaults:
     """Faults in the middle of a state transfer: this process dies while it receives, or a connection is cut.
 
-    A process that draws "keep cutting" cuts every transfer to it until it is evicted.
     They are a function of the seed, the rank and the number of its restarts. A process that sends does not die here.
     The schedule kills such processes too, and makes sure that another holder of the state stays alive.
+    A process that draws "keep cutting" cuts every transfer to it until it is evicted.
     """
 
     def __init__(self, name: str) -> None:
