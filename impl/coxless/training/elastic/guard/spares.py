@@ -19,15 +19,15 @@ PATIENCE = 1.0
 
 
 class Spares:
-    """Idle clones of stores. They are closed when their origin is gone. Any thread may use this."""
+    """At most one idle clone of each store, closed when its origin is gone. Any thread may use this."""
 
     def __init__(self) -> None:
-        self._idle: weakref.WeakKeyDictionary[dist.Store, list[dist.Store]] = weakref.WeakKeyDictionary()
+        self._idle: weakref.WeakKeyDictionary[dist.Store, dist.Store] = weakref.WeakKeyDictionary()
 
     def take(self, origin: dist.Store) -> dist.Store:
         """As `fresh_clone`."""
         try:
-            clone = self._idle[origin].pop()
+            clone = self._idle.pop(origin)
             probe = Attempt(partial(clone.check, [keys.REGISTER]))
             if probe.ended(PATIENCE):
                 probe.result()
@@ -37,8 +37,5 @@ class Spares:
         return fresh_clone(origin)
 
     def keep(self, origin: dist.Store, clone: dist.Store) -> bool:
-        """Says whether it has taken the clone back. It takes none of a store that has to be closed by a call."""
-        if type(base_of(clone)) is not dist.TCPStore:
-            return False
-        self._idle.setdefault(origin, []).append(clone)
-        return True
+        """Says whether it has taken the clone back. It takes no second one, and none that a call has to close."""
+        return type(base_of(clone)) is dist.TCPStore and self._idle.setdefault(origin, clone) is clone

@@ -136,7 +136,6 @@ def many_entries(count):
     eventually(lambda: resources()[1] <= threads + 1)
     first = resources()
     without_collector(lambda: [enter(number) for number in range(count)])
-    # A second spare connection to the store is made when a meeting needs one while keys are deleted.
-    eventually(lambda: resources()[0] <= first[0] + 1 and resources()[1] <= first[1])
+    eventually(lambda: resources()[0] <= first[0] and resources()[1] <= first[1])
     meet()
     return first, resources(), eventually(lambda: not meeting_keys()), sum(isinstance(each, Reenter) for each in kept)

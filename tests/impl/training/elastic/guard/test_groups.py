@@ -107,7 +107,7 @@ def test_a_script_makes_and_ends_its_groups_in_any_way_and_keeps_its_own_errors(
 def test_descriptors_threads_and_keys_stay_level_while_old_models_are_kept(torchrun, count):
     for first, last, no_keys, failures in torchrun(2, partial(lifetimes.many_entries, count)).results:
         assert failures > count / 2
-        assert last[0] <= first[0] + 1
+        assert last[0] <= first[0]
         assert last[1] <= first[1]
         assert no_keys
 
@@ -151,3 +151,12 @@ def test_a_meeting_takes_the_connection_of_the_one_before_unless_the_store_was_l
     server = torch.distributed.TCPStore("127.0.0.1", port, is_master=True, wait_for_workers=False)
     spares.take(origin).set("key", "value")
     assert server.get("key") == b"value"
+
+
+@pytest.mark.slow
+def test_connections_that_were_in_use_at_the_same_time_leave_one_spare():
+    origin, spares = torch.distributed.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False), Spares()
+    clones = [spares.take(origin) for _ in range(3)]
+    assert [spares.keep(origin, clone) for clone in clones] == [True, False, False]
+    assert spares.take(origin) is clones[0]
+    assert spares.take(origin) not in clones
