@@ -108,6 +108,7 @@ with coxless.join_from_env() as crew:
 @pytest.mark.processes
 @pytest.mark.usefixtures("quick_processes")
 @pytest.mark.parametrize("store", ["tcp", "etcd"])
+@pytest.mark.long_after_first
 def test_ranks_that_fork_in_a_step_repeat_no_step_and_their_children_end(tmp_path, request, store):
     where = ["--store", request.getfixturevalue("new_run")()] if store == "etcd" else []
     told = run(tmp_path, FORKING_RANK, "-m", "coxless", "run", "--ranks=2", "--restarts=0", *where)

@@ -62,6 +62,7 @@ def events(caplog, name):
 
 
 @pytest.mark.parametrize("hung", [0, 2])
+@pytest.mark.long_after_first
 def test_a_hung_loop_is_named_and_evicted_and_returns_when_it_wakes(caplog, hung):
     gone_on, back = threading.Event(), threading.Event()
 
@@ -160,6 +161,7 @@ def broken_while(sick):
 
 
 @pytest.mark.parametrize("sick", [0, 2])
+@pytest.mark.long_after_first
 def test_only_the_rank_that_cannot_connect_fails(sick):
     failed = threading.Event()
 

@@ -26,6 +26,7 @@ def at(script, rank, code, execution=1):
     ],
     ids=["by_calls", "by_first", "phases"],
 )
+@pytest.mark.long_after_first
 def test_a_kill_at_a_delicate_place_changes_nothing(differential, script, places):
     differential(2, SCRIPTS / script, points=[at(script, *place) for place in places], **OPTIONS)
 

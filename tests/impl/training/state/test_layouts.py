@@ -125,7 +125,10 @@ def through_a_rejoin_and_a_restart(name, kernel, layouts, dtype, **options):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "kernel"),  # on a CPU, the foreach kernels are loops over the plain ones
-    [pytest.param(*each, marks=[pytest.mark.long] * (each[1] == "foreach")) for each in OPTIMIZERS],
+    [
+        pytest.param(name, kernel, marks=[pytest.mark.long] * (kernel == "foreach" or name not in ("SGD", "AdamW")))
+        for name, kernel in OPTIMIZERS
+    ],
 )
 @settings(max_examples=3)
 @given(
