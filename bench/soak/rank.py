@@ -139,7 +139,7 @@ class TransferFaults:
 
     They are a function of the seed, the rank and the number of its restarts. A process that sends does not die here.
     The schedule kills such processes too, and makes sure that another holder of the state stays alive.
-    A process that draws "keep cutting" cuts every transfer to it until it is evicted.
+    A process that draws "keep cutting" goes on cutting the transfers to it until it is evicted.
     """
 
     def __init__(self, name: str) -> None:
