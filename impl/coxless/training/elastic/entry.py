@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from coxless.training.elastic.unwinding import Reenter, TornSavepointError
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 __all__ = ["Entry", "Reenter", "Resumed", "Savepoint", "TornSavepointError", "current"]
 
@@ -92,6 +95,13 @@ class Entry:
                 "all state in one call, or give each training an elastic function of its own"
             )
         self.owner = owner
+
+    def receive(self, into: Mapping[str, Tensor]) -> None:
+        """Complete `resumed.shared["model"]`, in place. All ranks call it before they read a value there.
+
+        Args:
+            into: The live parameters, by their names there.
+        """
 
     def restored(self, savepoint: Savepoint) -> None:
         """Say that the script's objects hold what was resumed. That copy is freed."""
