@@ -75,7 +75,7 @@ bench: $(STAMP)
 	$(BIN)/python -m bench.advance
 	$(BIN)/python -m bench.recording
 	$(BIN)/python -m bench.recovery
-	$(BIN)/python -m bench.startup
+	$(BIN)/python -m bench.barriers.startup
 	$(BIN)/python -m bench.training
 	$(BIN)/python -m bench.loading
 	$(BIN)/python -m bench.elastic
