@@ -15,6 +15,8 @@ REACHED = "training_position"
 """Now and then, the position of a crew that trains."""
 SLOW = "training_slow"
 """The last rank whose loop body took longer than the timeout of a collective."""
+TRANSFER = "training_transfer"
+"""While a transfer of the state lasts: its iteration, and a number that grows."""
 RAISED = "training_error"
 """The last error in a loop body, by `encode_text`."""
 

@@ -6,6 +6,7 @@
     verdict.py     what a rank does after a failed attempt, as pure functions
     quarantine.py  the time that a culprit stays out
     monitor.py     the driver of these
+    keep_alive.py  tells the watchdogs that a transfer makes progress
     lookout.py     asks the store while the training thread is stuck in a wait for its GPU
 
 docs/reference/sick-hosts.md explains it.

@@ -1,7 +1,7 @@
 """What the store says about the health of the ranks. Every read raises StoreUnreachableError within a few seconds."""
 
 from coxless.protocol import keys
-from coxless.protocol.notes import Eviction, HealthReport, encode_note, health_of, parse_as
+from coxless.protocol.notes import TRANSFER, Eviction, HealthReport, encode_note, health_of, parse_as
 from coxless.protocol.values import Listed, Member, parse_members, parse_record, parse_signatures
 from coxless.runtime.crew import Crew, driver_of
 from coxless.runtime.iteration import Iteration
@@ -62,6 +62,11 @@ class Evidence:
         if any(member.replaces(participants.get(member.rank, member)) for member, _ in signatures):
             return True
         return self._driver.ask(lambda _: any(peers.suspects(m) for m in participants.values() if m != self.me))
+
+    def transfer(self) -> str | None:
+        """How far a transfer has come in the iteration whose end this rank waits for; None if it has no long one."""
+        number, _, progress = (self._read(keys.published(TRANSFER)) or "").partition(" ")
+        return f"{number} {progress}" if number == str(self._driver.state.record.iteration) else None
 
     def living(self) -> list[Listed] | None:
         """The members of the crew's present list whose heartbeats go on; None while that list is being replaced."""

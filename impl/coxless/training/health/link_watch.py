@@ -91,7 +91,7 @@ class LinkWatch:
 
     def calibrate(self, members: Iterable[Member]) -> None:
         """A process group with these members works: find out which probes do. Raises StoreUnreachableError."""
-        self._end_outage()
+        self.end_outage()
         addresses = self._addresses(member for member in members if not self._reachable.get(member))
         # A firewall must not cost the whole timeout at every rendezvous.
         timeout = self._timeout if addresses.keys() - self._reachable.keys() else self._timeout / 10
@@ -105,7 +105,7 @@ class LinkWatch:
         began = time.monotonic()
         failed = links.unreachable({member.rank: address for member, address in addresses.items()}, self._timeout)
         if not failed:
-            self._end_outage()
+            self.end_outage()
             return
         before, rank = self.failed, self._evidence.me.rank
         self.failed = {each.rank: self._told(each, failed[each.rank]) for each in addresses if each.rank in failed}
@@ -114,7 +114,8 @@ class LinkWatch:
             self._since = began - max(0.0, seconds - (began - ended) / _FORGIVING)
             happened("link_down", logger, logging.WARNING, "rank %d: %s", rank, self.reason, rank=rank, peers=[*failed])
 
-    def _end_outage(self) -> None:
+    def end_outage(self) -> None:
+        """All links work."""
         if self.failed:
             self._last_outage, self.failed = (min(self.cut_for, self._memory), time.monotonic()), {}
             logger.warning("rank %d reaches the others again", self._evidence.me.rank)

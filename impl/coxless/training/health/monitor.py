@@ -110,6 +110,11 @@ class Monitor:
             with suppress(StoreUnreachableError):
                 self._watch.calibrate(self._iteration.participants)
 
+    def links_work(self) -> None:
+        """A collective has completed: a probe that has failed says nothing, and the next wait is a new one."""
+        self._asked = (0, 0.0)
+        self._watch.end_outage()
+
     def trouble(self) -> str | None:
         """As `Crew.trouble`, and a link that is cut for good. A wait that lasts has the links probed."""
         told = self._crew.trouble() or self._cut()
@@ -261,13 +266,15 @@ class Monitor:
         """Vote, and evict the members whose loops keep this rank waiting for longer than `timeout`.
 
         Args:
-            vote: Advances the crew. After a timeout it is called again, if a member can be evicted.
+            vote: Advances the crew. After a timeout it is called again, if a member can be evicted, or if
+                the members are in a transfer that has made progress.
             in_loop: The others are in a training loop. Between two calls they also have the time of an advance.
         """
         evictions, patient = self._evictions, self._evictions.policy
         # After an error in its own loop body this rank is early, and the others are not late.
         hung_after = self._timeout if in_loop and not self._own_errors else math.inf
         overdue = max(self._timeout, self._crew.timing.timeout.total_seconds() / 2)
+        transfer = None
         try:
             while True:
                 evictions.policy = patient._replace(hung_after=hung_after)
@@ -275,6 +282,9 @@ class Monitor:
                     iteration = vote()
                     break
                 except IterationTimeoutError:
+                    before, transfer = transfer, self._evidence.transfer()
+                    if transfer not in (None, before):
+                        continue
                     if max(evictions.quiet.values(), default=0) < overdue:
                         raise
                     hung_after, evictions.quiet = self._timeout, {}
