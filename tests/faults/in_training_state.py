@@ -198,7 +198,7 @@ FAULTS: tuple[Fault, ...] = (
         "self._buffers = None", "pass",
         "buffers that one rank alone has loaded in the loop body stay its own",
         (f"{REPLACED}test_buffers_that_one_rank_has_loaded_in_the_loop_body_are_not_its_own_alone",)),
-    Fault("training.state.training_state:TrainingState.weights_digest",
+    Fault("training.state.training_state:TrainingState.weights",
         "[*self.model.parameters(), *buffers, *loose]", "[*self.model.parameters(), *loose]",
         "a difference between buffers is not noticed",
         (f"{TRAINING_STATE}test_weights_that_are_compared_are_all_that_training_changes",)),

@@ -15,7 +15,8 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from coxless.errors import StateMismatchError
-from coxless.training.group.agreement import weights_digest
+from coxless.training.divergence.digests import sampled_digest, weights_digest
+from coxless.training.divergence.schedule import Schedule
 from coxless.training.state.buffers import Snapshot, all_owners, named_owners, not_persistent, put_buffers
 from coxless.training.state.contents import Contents
 from coxless.training.state.optimizer_state import load_state, state_of
@@ -70,6 +71,8 @@ class TrainingState:
         self._checked: object = None
         self.contents = Contents(model)
         self._buffers: Snapshot | None = None
+        self.schedule = Schedule()
+        """Of the comparisons of the weights."""
 
     def parameters(self) -> list[nn.Parameter]:
         """What the optimizer trains, in its order; frozen ones as well."""
@@ -260,11 +263,19 @@ class TrainingState:
             self._structure = (key, structure, structure.digests())
         return self._structure
 
-    def weights_digest(self) -> int:
-        """64 bits of parameters and buffers."""
+    def weights(self) -> list[Tensor]:
+        """What the ranks compare: parameters and buffers."""
         loose = loose_parameters(self.model, self.optimizer).values()
         buffers = [module._buffers[own] for _, module, own in named_owners(self.model)]
-        return weights_digest([*self.model.parameters(), *buffers, *loose])
+        return [*self.model.parameters(), *buffers, *loose]
+
+    def weights_digest(self) -> int:
+        """64 bits of all of the weights."""
+        return weights_digest(self.weights(), by_torch=self.schedule.by_torch)
+
+    def sampled_digest(self) -> int:
+        """`weights_digest` of a small model. Of a large one, 64 bits of a few MiB, with some of each tensor."""
+        return sampled_digest(self.weights(), by_torch=self.schedule.by_torch)
 
     def first_nan(self) -> str | None:
         """Returns the name of a trained parameter that has a NaN. Infinity can be meant, as in a mask."""

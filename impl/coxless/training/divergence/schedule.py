@@ -1,0 +1,56 @@
+"""Which slices of the weights a rank compares in an attempt.
+
+A small model is compared whole every `compare_every` positions. A large one is compared in slices that are spread over
+those positions, so that no step waits for all of it. It is compared whole where a checkpoint depends on that.
+
+The ranks do not negotiate. Nearly always they come to the same slices, since those follow from the position. Where they
+do not, all see that by the kinds of their digests, and all compare the whole in the next step. That happens when only
+one rank knows of a checkpoint, or when a rank has joined and does not know the position before.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import NamedTuple
+
+from coxless.training.divergence.digests import SLICES, WHOLE, is_by_torch, kind_of
+
+
+class Schedule(NamedTuple):
+    """What a rank remembers of its comparisons."""
+
+    previous: int = -1
+    """The position of the step before. An update may move the position by more than one."""
+    position: int = -1
+    owed: bool = False
+    """A comparison could not be made. Until the whole is compared, no checkpoint is written."""
+    by_torch: bool = False
+    """Some rank has its weights on a device, so all make their digests as a device does."""
+
+    def at(self, position: int) -> Schedule:
+        """An attempt begins. One that is repeated has the same slices."""
+        if position == self.position:
+            return self
+        return self._replace(previous=min(self.position, position - 1), position=position)
+
+    def loaded(self, position: int) -> Schedule:
+        """The state was replaced by one of this position."""
+        return self._replace(previous=position - 1, position=position)
+
+    def passes(self, period: int, offset: int = 0) -> bool:
+        """Whether the last update has come to `offset` plus a multiple of `period`, or gone over that."""
+        return (self.position - offset) // period > (self.previous - offset) // period
+
+    def slices(self, every: int, *, small: bool, whole: bool = False) -> int:
+        """The slices to compare now. whole: all of a large model are wanted."""
+        if self.owed or (self.passes(every) if small else whole):
+            return WHOLE
+        return 0 if small else sum(self.passes(every, number * every // SLICES) << number for number in range(SLICES))
+
+    def seen(self, digests: Collection[int]) -> Schedule:
+        """The replicas have sent these digests, and those of one kind were equal."""
+        kinds = set(map(kind_of, digests))
+        if kinds == {0}:
+            return self
+        owed = len(kinds) > 1 or (self.owed and kinds.pop() & WHOLE != WHOLE)
+        return self._replace(owed=owed, by_torch=self.by_torch or any(map(is_by_torch, digests)))
