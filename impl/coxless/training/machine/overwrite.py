@@ -1,0 +1,22 @@
+"""Whether a transfer may write into a replica before all of the state has come."""
+
+from collections.abc import Sequence
+
+from coxless.training.machine.state import Replica, State, Status
+
+
+def may_overwrite(state: State, rows: Sequence[Status], start_over_until: float) -> bool:
+    """Whether this rank receives in place. If the source dies half-way, its replica is then torn.
+
+    Args:
+        state: Of the receiver, after the rendezvous.
+        rows: What all participants have said there.
+        start_over_until: Up to this position a job without a holder begins again, from a fresh replica.
+    """
+    assert state.plan is not None
+    if state.holds:
+        return False
+    holders = sum(row.replica == Replica.CURRENT for row in rows)
+    if state.replica is Replica.TORN or holders > 1:
+        return True
+    return holders == 1 and state.plan.source.position > start_over_until
