@@ -185,7 +185,7 @@ FAULTS: tuple[Fault, ...] = (
         "AttemptsFailedError does not say which rank was too slow",
         (f"{END}test_an_evaluation_that_takes_longer_than_the_others_wait_is_not_repeated_for_ever",)),
     Fault("training.driver.step_effects:begin",
-        "state.position % rank.policy.compare_every == 0", "False",
+        "due_digest(rank)", "0",
         "a difference between weights is noticed only at the end",
         (f"{WHAT_IS_TRAINED}test_weights_that_differ_are_an_error_that_names_the_ranks",)),
     Fault("training.driver.attempt:Attempt._average",

@@ -34,7 +34,10 @@ _ROUNDS = ((30, 0xBF58476D1CE4E5B9 - (1 << 64)), (27, 0x94D049BB133111EB - (1 <<
 
 
 def weights_digest(tensors: Sequence[Tensor], slices: int = WHOLE, *, by_torch: bool = False) -> int:
-    """64 bits of these slices of each tensor. by_torch: make it as another device does, also on the CPU."""
+    """64 bits of these slices of each tensor. by_torch: make it as another device does, also on the CPU.
+
+    Returns 0, which is no digest, if a tensor has no values yet.
+    """
     views = (view for tensor in tensors for view in slices_of(tensor, slices))
     return _digest(tensors, views, slices, by_torch=by_torch)
 
@@ -104,6 +107,8 @@ def _views(tensor: Tensor, start: int, stop: int) -> Iterator[Tensor]:
 
 
 def _digest(tensors: Sequence[Tensor], views: Iterable[Tensor], slices: int, *, by_torch: bool) -> int:
+    if any(each.is_meta for each in tensors):
+        return 0
     hasher = xxhash.xxh3_64(array("q", [each.nbytes for each in tensors]).tobytes())
     elsewhere = next((each.device for each in tensors if not each.is_cpu), None)
     if by_torch or elsewhere is not None or any(map(_is_wrapper, tensors)):

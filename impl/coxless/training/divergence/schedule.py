@@ -22,8 +22,10 @@ class Schedule(NamedTuple):
     previous: int = -1
     """The position of the step before. An update may move the position by more than one."""
     position: int = -1
+    small: bool | None = None
+    """Whether the model was small when this rank last looked."""
     owed: bool = False
-    """A comparison could not be made. Until the whole is compared, no checkpoint is written."""
+    """The whole has to be compared. Until then no checkpoint is written."""
     by_torch: bool = False
     """Some rank has its weights on a device, so all make their digests as a device does."""
 
@@ -31,21 +33,33 @@ class Schedule(NamedTuple):
         """An attempt begins. One that is repeated has the same slices."""
         if position == self.position:
             return self
-        return self._replace(previous=min(self.position, position - 1), position=position)
+        return self._replace(
+            previous=self.position if 0 <= self.position < position else position - 1, position=position
+        )
 
-    def loaded(self, position: int) -> Schedule:
-        """The state was replaced by one of this position."""
-        return self._replace(previous=position - 1, position=position)
+    def sized(self, *, small: bool, whole: bool) -> Schedule:
+        """The rank has looked at its model. whole: all of a large one is wanted."""
+        return self._replace(small=small, owed=self.owed or self.small == (not small) or (whole and not small))
 
-    def passes(self, period: int, offset: int = 0) -> bool:
-        """Whether the last update has come to `offset` plus a multiple of `period`, or gone over that."""
-        return (self.position - offset) // period > (self.previous - offset) // period
+    def owing(self) -> Schedule:
+        """The next comparison is of the whole, whatever its size."""
+        return self._replace(owed=True)
 
-    def slices(self, every: int, *, small: bool, whole: bool = False) -> int:
-        """The slices to compare now. whole: all of a large model are wanted."""
-        if self.owed or (self.passes(every) if small else whole):
+    def slices(self, every: int) -> int:
+        """The slices to compare now."""
+        if self.owed:
             return WHOLE
-        return 0 if small else sum(self.passes(every, number * every // SLICES) << number for number in range(SLICES))
+        if self.small:
+            return WHOLE if self._passes(every) else 0
+        return sum(self._passes(every, number * every // SLICES) << number for number in range(SLICES))
+
+    def guards_checkpoint(self, every: int, interval: int) -> bool:
+        """Whether a checkpoint is due now that is the first since a multiple of `every`, with one each `interval`.
+
+        A difference stays unseen for up to `every` positions. Without this, it could get into all that are kept.
+        """
+        due = self.position // interval * interval
+        return due > 0 and self._passes(interval) and due // every > self.previous // interval * interval // every
 
     def seen(self, digests: Collection[int]) -> Schedule:
         """The replicas have sent these digests, and those of one kind were equal."""
@@ -54,3 +68,7 @@ class Schedule(NamedTuple):
             return self
         owed = len(kinds) > 1 or (self.owed and kinds.pop() & WHOLE != WHOLE)
         return self._replace(owed=owed, by_torch=self.by_torch or any(map(is_by_torch, digests)))
+
+    def _passes(self, period: int, offset: int = 0) -> bool:
+        """Whether the last update has come to `offset` plus a multiple of `period`, or gone over that."""
+        return (self.position - offset) // period > (self.previous - offset) // period

@@ -11,6 +11,7 @@ from coxless.errors import (
     NoProgressError,
 )
 from coxless.protocol.variables import variable
+from coxless.training.divergence.digests import WHOLE, kind_of
 from coxless.training.driver.attempt import Attempt
 from coxless.training.driver.context import FLUSH, Context
 from coxless.training.driver.journal import Entry, scalars
@@ -36,18 +37,27 @@ def begin(rank: Context) -> Event:
         rank.spend()
     drop_gradients(state.optimizer)
     rank.snapshot.snapshot()
-    digest = None
-    if state.position % rank.policy.compare_every == 0:  # now: the forward pass changes the buffers
-        digest = state.weights_digest()
-        _check_weights(rank)
+    if digest := due_digest(rank):  # now: the forward pass changes the buffers
+        _check_weights(rank, kind_of(digest) & WHOLE)
     rank.versions = state.versions() if saver is not None and may_save(rank.machine) else []
     if saver is not None and saver.due(state.position, first=may_save(rank.machine)):
         saver.copy(state.position, rank.checkpoint, state.structure().fixed)
     rank.seed()
     parcel, rank.parcel = rank.parcel, None
-    rank.attempt = Attempt(rank, digest, rank.policy.on_error, parcel)
+    rank.attempt = Attempt(rank, digest or None, rank.policy.on_error, parcel)
     rank.since = time.monotonic()
     return machine.Began(frozenset(rank.attempt.roster))
+
+
+def due_digest(rank: Context) -> int:
+    """The digest that the attempt which begins now compares, or 0. Call it before the saver is asked."""
+    state, saver, every = rank.state, rank.storage.saver, rank.policy.compare_every
+    state.schedule = state.schedule.at(state.position)
+    whole = saver is not None and (
+        state.schedule.guards_checkpoint(every, saver.interval)
+        or saver.takes_over(state.position, first=may_save(rank.machine))
+    )
+    return state.due_digest(every, whole=whole)
 
 
 def reduce(rank: Context) -> Event:
@@ -163,8 +173,8 @@ def complete(rank: Context) -> Event:
     return machine.Done()
 
 
-def _check_weights(rank: Context) -> None:
-    if name := rank.state.first_nan():
+def _check_weights(rank: Context, slices: int = WHOLE) -> None:
+    if name := rank.state.first_nan(slices):
         told = f"position {rank.state.position}: parameter {name!r} has values that are NaN, on all ranks"
         if rank.policy.check_finite:
             raise NoProgressError(f"{told}. Go on from the last finite checkpoint, with a lower learning rate")

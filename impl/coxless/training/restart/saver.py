@@ -73,7 +73,8 @@ class Saver:
         """Called a few times a second while the training waits for the disk."""
         self._folder = printable(str(checkpoints.folder))
         self._every = every
-        self._interval = max(1, every // 2)
+        self.interval = max(1, every // 2)
+        """The number of positions from one checkpoint to the next."""
         self._patience = patience
         self._copy: _Copy | None = None
         self._writing: threading.Thread | None = None
@@ -149,6 +150,10 @@ class Saver:
         """Note that the checkpoint of this position is there already."""
         self._saved = self._written = position
 
+    def takes_over(self, position: int, *, first: bool) -> bool:
+        """Whether `due` is about to ask for a checkpoint because this rank has become the first one."""
+        return first and not self._first and position not in (0, self._saved)
+
     def due(self, position: int, *, first: bool) -> bool:
         """Whether this rank has to copy the state, now that a step begins.
 
@@ -163,7 +168,7 @@ class Saver:
         if first and not was_first:
             self._whole = 0
             self._in_passing(partial(self._find_last_whole, position))
-        again = position // self._interval > self._seen // self._interval  # an update may count as several
+        again = position // self.interval > self._seen // self.interval  # an update may count as several
         self._seen = position
         self._due = first and position not in (0, self._saved) and (self._due or again or not was_first)
         self._report()

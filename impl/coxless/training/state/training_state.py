@@ -15,7 +15,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from coxless.errors import StateMismatchError
-from coxless.training.divergence.digests import sampled_digest, weights_digest
+from coxless.training.divergence.digests import WHOLE, is_small, sampled_digest, slices_of, weights_digest
 from coxless.training.divergence.schedule import Schedule
 from coxless.training.state.buffers import Snapshot, all_owners, named_owners, not_persistent, put_buffers
 from coxless.training.state.contents import Contents
@@ -277,13 +277,24 @@ class TrainingState:
         """`weights_digest` of a small model. Of a large one, 64 bits of a few MiB, with some of each tensor."""
         return sampled_digest(self.weights(), by_torch=self.schedule.by_torch)
 
-    def first_nan(self) -> str | None:
-        """Returns the name of a trained parameter that has a NaN. Infinity can be meant, as in a mask."""
-        names = parameter_names(self.model, self.optimizer)
+    def due_digest(self, every: int, *, whole: bool = False) -> int:
+        """The digest of the slices that the schedule has now, or 0. whole: of all of a large model."""
+        if not (whole or self.schedule.slices(every)):
+            return 0
+        weights = self.weights()
+        self.schedule = self.schedule.sized(small=is_small(weights), whole=whole)
+        slices = self.schedule.slices(every)
+        return weights_digest(weights, slices, by_torch=self.schedule.by_torch) if slices else 0
+
+    def first_nan(self, slices: int = WHOLE) -> str | None:
+        """Returns the name of a trained parameter with a NaN in these slices. Infinity can be meant, as in a mask."""
         trained = [parameter for parameter in self.parameters() if parameter.requires_grad]
         # `isnan` needs a byte for each element. A sum needs none, and is finite only if all values are.
-        trained = [parameter for parameter in trained if not cmath.isfinite(parameter.detach().sum().item())]
-        return next((names[id(each)] for each in trained if each.isnan().any()), None)
+        sums = [(each, view, view.sum()) for each in trained for view in slices_of(each, slices)]
+        found = next(
+            (each for each, view, total in sums if not cmath.isfinite(total.item()) and view.isnan().any()), None
+        )
+        return None if found is None else parameter_names(self.model, self.optimizer)[id(found)]
 
     def check(self) -> None:
         """Raise TypeError for a state that cannot be sent.

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 import torch
 
+from coxless.training.divergence.digests import alike
 from coxless.training.group.agreement import halves, odd_ones
 from coxless.training.group.crew_interface import IterationLike
 from coxless.training.group.epoch_group import EpochGroup
@@ -74,11 +75,30 @@ class Consistency:
         ):
             refuse_other_samples(self._group, step.iteration, words, said, advice, device=self._device)
         self._state.takes(step.samples)
+        self.check_weights(step, rows)
+
+    def check_weights(self, step: Step, rows: Sequence[Row]) -> None:
+        """Raises DivergedError on all participants if their digests differ."""
+        digests = [int(row.digest_high) << 32 | int(row.digest_low) for row in rows]
+        compare_digests(self._state, step.iteration, digests)
+
+
+def compare_digests(state: TrainingState, iteration: IterationLike, digests: Sequence[int], shards: int = 1) -> None:
+    """Raises DivergedError on all if digests of a step differ. Else notes in the schedule what is still to be compared.
+
+    shards: so many participants in a row hold one replica.
+    """
+    if not any(digests):
+        return
+    states = [(state.position, halves(digest)) for digest in digests]
+    for shard in range(shards):
+        for indices in alike(range(shard, len(digests), shards), digests):
+            compare(iteration, indices, states)
+    state.schedule = state.schedule.seen(digests[iteration.index % shards :: shards])
 
 
 def check_weights(iteration: IterationLike, position: int, rows: Sequence[Row]) -> None:
-    """Raises DivergedError on all participants if their digests differ."""
-    compare(iteration, range(len(rows)), [(position, (int(row.digest_high), int(row.digest_low))) for row in rows])
+    """See `Consistency.check_weights`."""
 
 
 def lead_to_the_vote(rows: Sequence[Row]) -> bool:
