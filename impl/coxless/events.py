@@ -55,6 +55,8 @@ EVENTS = {
     "store_died": "The store server has ended.",
     "store_restarted": "The store server runs again, empty.",
     "store_lost": "The store server cannot be restarted, and the run ends.",
+    "standby_ready": "The standby of `coxless run` has done its imports: restarts are warm.",
+    "standby_lost": "The standby has ended or is of no use: restarts are cold, until another one is ready.",
     "run_regrouping": "A script on plain torch.distributed has lost a rank, and all ranks are restarted.",
     "run_stopping": "`coxless run` ends its ranks, because it was told to.",
 }

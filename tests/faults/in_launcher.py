@@ -122,8 +122,8 @@ FAULTS: tuple[Fault, ...] = (
         "handlers.items()}",
         "after the run, a program that has used a Supervisor cannot be interrupted as before",
         (f"{SUPERVISOR_SIGNALS}test_sigterm_reaches_a_rank_and_not_its_workers",)),
-    # --- launcher.store_server
-    Fault("launcher.store_server:SupervisedServer.check",
+    # --- launcher.watch.store_server
+    Fault("launcher.watch.store_server:SupervisedServer.check",
         "self._restarter.start()", "pass",
         "when the store dies, it is not restarted, and the job waits for it",
         (f"{SUPERVISOR}test_a_store_of_its_own_is_started_again_on_the_same_port_when_it_dies",)),

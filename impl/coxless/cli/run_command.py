@@ -24,6 +24,9 @@ if TYPE_CHECKING:
     from coxless.launcher.placement import Placement
 
 
+_STABLE = timedelta(seconds=5)
+"""A process that has run for so long is not in a loop of crashes."""
+
 _EXIT_CODES = """\b
 Exit code:
   0    every rank ended with 0
@@ -66,6 +69,16 @@ Exit code:
     default=0.5,
     show_default=True,
     help="Seconds before the first restart in a window; doubles with each further one, up to 30.",
+)
+@click.option(
+    "--standby",
+    is_flag=True,
+    help="Restart ranks from a process that has done their imports. Unless --backoff is given, a rank that has run for "
+    "5 seconds is restarted at once.",
+)
+@click.option("--standby-import", metavar="MODULE", multiple=True, help="The standby imports this module as well.")
+@click.option(
+    "--standby-exclude", metavar="MODULE", multiple=True, help="The standby does not import this module or package."
 )
 @click.option(
     "--grace",
@@ -118,6 +131,9 @@ def run(
     restarts: int,
     restart_window: timedelta,
     backoff: timedelta,
+    standby: bool,
+    standby_import: tuple[str, ...],
+    standby_exclude: tuple[str, ...],
     grace: timedelta,
     events: Path | None,
     metrics_port: int | None,
@@ -152,6 +168,10 @@ def run(
         raise click.UsageError(f"there is no file {script!r}; to run a module, add -m")
     if not no_python and not module and script.endswith(".py"):
         _refuse_bad_syntax(Path(script))
+    if (standby_import or standby_exclude) and not standby:
+        raise click.UsageError("--standby-import and --standby-exclude have no effect without --standby: add it")
+    if standby and no_python:
+        raise click.UsageError("--standby needs a Python script or module: leave out --no-python, or --standby")
     if sharded:
         _refuse_no_replica(placement)
     if events is not None:
@@ -176,7 +196,10 @@ def run(
     inherited = {name for name in placement.defaults if variable(name, os.environ)}
     defaults = {name: text for name, text in placement.defaults.items() if name not in inherited}
     restarts = restarts if placement.restarts is None else placement.restarts
+    own_backoff = click.get_current_context().get_parameter_source("backoff") is not click.core.ParameterSource.DEFAULT
+    stable = _STABLE if standby and not own_backoff else None
     try:
+        warm = supervisor.Standby(standby_import, standby_exclude) if standby else None
         with contextlib.ExitStack() as served:
             environment: dict[str, str] = {}
             if metrics_port is not None:
@@ -186,7 +209,8 @@ def run(
             place = served.enter_context(placed(placement, chosen, quiet=quiet))
             crew = (place.replica_supervisor if sharded else place.supervisor)(
                 command,
-                restart=supervisor.backoff(restarts, first=backoff, window=restart_window),
+                restart=supervisor.backoff(restarts, first=backoff, window=restart_window, stable=stable),
+                standby=warm,
                 environment=environment | defaults | chosen,
                 on_event=None if quiet else _report,
                 grace=grace if placement.grace is None else placement.grace,

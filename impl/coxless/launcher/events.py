@@ -26,10 +26,14 @@ class Kind(StrEnum):
     STORE_LOST = "store_lost"
     STOPPING = "stopping"
     REGROUPING = "regrouping"
+    STANDBY_READY = "standby_ready"
+    STANDBY_LOST = "standby_lost"
 
 
 NEVER_JOINED = "it never joined the crew"
 """The `detail` of an event about the end of a process that was never a member."""
+WARM, COLD = "from the standby", "cold, no standby is ready"
+"""The `detail` of a restart in a run with a standby."""
 
 
 @dataclass(frozen=True)
@@ -52,20 +56,21 @@ class Event:
     @property
     def name(self) -> str:
         """Its name among all events of a crew (`coxless.events`)."""
-        if self.kind.startswith("store"):
+        if self.kind.startswith(_HELPERS):
             return str(self.kind)
         return f"run_{self.kind}" if self.rank is None or self.kind is Kind.REGROUPING else f"rank_{self.kind}"
 
     def __str__(self) -> str:
         subject = "the run" if self.rank is None else f"rank {self.rank}"
-        if self.kind.startswith("store"):
-            subject = "the store"
+        if self.kind.startswith(_HELPERS):
+            subject = f"the {self.kind.partition('_')[0]}"
         how = ""
         if self.kind is Kind.EXITED:
             how = f" by {_signal_name(self.signal)}" if self.signal is not None else f" with code {self.code}"
         return f"{subject} {_TEXTS[self.kind]}{how}" + (f": {printable(self.detail)}" if self.detail else "")
 
 
+_HELPERS = ("store", "standby")
 _TEXTS = {
     Kind.STARTED: "started",
     Kind.HUNG: "hangs, and is killed",
@@ -81,6 +86,8 @@ _TEXTS = {
     Kind.STORE_LOST: "cannot be restarted",
     Kind.STOPPING: "is being stopped",
     Kind.REGROUPING: "restarts all ranks",
+    Kind.STANDBY_READY: "is ready",
+    Kind.STANDBY_LOST: "is lost",
 }
 
 
@@ -128,6 +135,7 @@ def backoff(
     first: timedelta = timedelta(seconds=0.5),
     longest: timedelta = timedelta(seconds=30),
     window: timedelta = timedelta(hours=1),
+    stable: timedelta | None = None,
 ) -> RestartPolicy:
     """A policy with exponential backoff: the n-th restart comes after first * 2**(n-1), but at most `longest`.
 
@@ -140,6 +148,8 @@ def backoff(
         first: the delay of the first restart.
         longest: the longest delay.
         window: how long a restart counts.
+        stable: a process that has run for so long is restarted at once, unless others caused its failure. It still
+            counts for the limit. None: every restart has its delay.
 
     Raises:
         ValueError: `restarts` is negative.
@@ -153,6 +163,8 @@ def backoff(
             recent = exited.excused - 1
         elif recent >= restarts:
             return None
+        elif stable is not None and exited.ran >= stable:
+            return timedelta(0)
         delay: timedelta = first * 2 ** min(recent, 30)
         return min(longest, delay)
 

@@ -81,7 +81,10 @@ class Rank:
             self._end_file.unlink()
         self._signals, self._regroups = None, False
         self.process = start(self._end_file)
-        self._report(Kind.RESTARTED if self.restarts.count else Kind.STARTED, self.number, pid=self.process.pid)
+        if self.restarts.count:
+            self._report(Kind.RESTARTED, self.number, pid=self.process.pid, detail=self.process.origin)
+        else:
+            self._report(Kind.STARTED, self.number, pid=self.process.pid)
 
     def check(self, grace: float) -> None:
         """Do what is due, except for a restart. `grace`: seconds between SIGTERM and SIGKILL."""

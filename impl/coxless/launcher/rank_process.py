@@ -12,13 +12,15 @@ import threading
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import IO, Protocol
 
+from coxless.launcher.events import COLD, WARM
 from coxless.launcher.output import OutputForwarder
 from coxless.launcher.torch_environment import quiet_torch
 from coxless.protocol.values import parse_member
 from coxless.protocol.variables import set_default, variable
 from coxless.runtime.config import REJOIN_TIMEOUT
-from coxless.runtime.crew.launchers import JOB_STORE
+from coxless.runtime.crew.launchers import JOB_STORE, MEMBER_FILE
 from coxless.runtime.run_identity import without_run
 from coxless.stores.address import TcpAddress, is_local, parse
 
@@ -100,6 +102,35 @@ def with_parent_death_signal(command: Sequence[str]) -> list[str]:
     return [sys.executable, "-I", "-S", "-c", _SET_PARENT_DEATH_SIGNAL, str(os.getpid()), *command]
 
 
+def whole_environment(environment: Mapping[str, str]) -> dict[str, str]:
+    """The variables of a rank that gets these in addition to those of this process."""
+    full = {**os.environ, "PYTHONUNBUFFERED": "1", **environment}
+    quiet_torch(full)
+    store = variable(JOB_STORE, full) or variable("COXLESS_STORE", full)
+    if sys.platform.startswith("linux") and is_local(store or ""):
+        # All ranks are on this machine. Gloo would look for an interface by the host name, which often has no
+        # address.
+        set_default(full, "GLOO_SOCKET_IFNAME", "lo")
+    return full
+
+
+class Child(Protocol):
+    """A child of this process, as a Popen."""
+
+    pid: int
+    stdout: IO[bytes] | None
+    stderr: IO[bytes] | None
+
+    def wait(self) -> int:
+        """Reap it, and return its exit code, or minus the signal."""
+
+
+class _Standby(Protocol):
+    def fork(self, environment: Mapping[str, str]) -> Child | None: ...
+
+    def observed(self, environment: Mapping[str, str]) -> Mapping[str, str]: ...
+
+
 class RankProcess:
     """A process in a session of its own, so that the processes that it starts can be ended with it.
 
@@ -115,6 +146,7 @@ class RankProcess:
         environment: Mapping[str, str],
         forwarder: OutputForwarder,
         folder: Path,
+        standby: _Standby | None = None,
     ) -> None:
         """Start the process.
 
@@ -125,6 +157,7 @@ class RankProcess:
             forwarder: reads its output.
             folder: where it gets its member file (COXLESS_MEMBER_FILE). It writes the name of each member that it is
                 there.
+            standby: forks the process, if it is ready.
 
         Raises:
             OSError: the command cannot be executed.
@@ -142,17 +175,14 @@ class RankProcess:
         self._members = open(handle, "rb", buffering=0)  # noqa: SIM115  (closed by `forget`)
         self._group_terminated = False
         self._complained = False
-        full = {**os.environ, "PYTHONUNBUFFERED": "1", **environment, "COXLESS_MEMBER_FILE": name}
-        quiet_torch(full)
-        store = variable(JOB_STORE, full) or variable("COXLESS_STORE", full)
-        if sys.platform.startswith("linux") and is_local(store or ""):
-            # All ranks are on this machine. Gloo would look for an interface by the host name, which often has no
-            # address.
-            set_default(full, "GLOO_SOCKET_IFNAME", "lo")
+        full = whole_environment({**environment, MEMBER_FILE: name})
         try:
-            self._process = subprocess.Popen(
+            fork = standby.fork(full) if standby else None
+            self.origin = "" if standby is None else WARM if fork else COLD
+            """Whether it came from the standby, where there is one."""
+            self._process: Child = fork or subprocess.Popen(
                 with_parent_death_signal(command),
-                env=full,
+                env=standby.observed(full) if standby else full,
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.PIPE,
@@ -186,7 +216,7 @@ class RankProcess:
             return self.returncode
 
     def _has_ended(self) -> bool:
-        if not hasattr(os, "waitid"):  # macOS before Python 3.13
+        if not hasattr(os, "waitid") and isinstance(self._process, subprocess.Popen):  # macOS before Python 3.13
             return self._process.poll() is not None
         return os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
 

@@ -22,7 +22,7 @@ from coxless.launcher.events import Event, Kind
 from coxless.launcher.placement import Placement, Rendezvous, nodes
 from coxless.launcher.replica import Replica, ReplicaSupervisor
 from coxless.launcher.signals import STOPPING, handling
-from coxless.launcher.store_server import SupervisedServer
+from coxless.launcher.watch.store_server import SupervisedServer
 from coxless.protocol.operations import ConnectionBroken
 from coxless.runtime.config import Settings
 from coxless.runtime.run_identity import prefix_of, wanted_run

@@ -19,9 +19,9 @@ from coxless.launcher.dead_marks import DeadMarker, connection_to, expect_ranks
 from coxless.launcher.events import Event, Kind
 from coxless.launcher.output import OnLine, print_line
 from coxless.launcher.rank import Hang, Rank
-from coxless.launcher.store_server import SupervisedServer
 from coxless.launcher.supervisor import Supervisor
 from coxless.launcher.watch.hangs import Hangs
+from coxless.launcher.watch.store_server import SupervisedServer
 from coxless.protocol import keys
 from coxless.protocol.notes import ProcessNote, parse_as
 from coxless.protocol.operations import ConnectionBroken

@@ -25,19 +25,20 @@ from coxless.launcher.dead_marks import DeadMarker, expect_ranks, mark_dead
 from coxless.launcher.events import Event, Exited, Kind, RestartPolicy, backoff
 from coxless.launcher.output import OnLine, OutputForwarder, print_line
 from coxless.launcher.rank import Rank
-from coxless.launcher.rank_process import RankProcess, rank_environment
+from coxless.launcher.rank_process import RankProcess, rank_environment, whole_environment
 from coxless.launcher.signals import handling
-from coxless.launcher.store_server import SupervisedServer
+from coxless.launcher.standby.keeper import Keeper, Standby, check_command
+from coxless.launcher.watch.store_server import SupervisedServer
 from coxless.launcher.watch.watcher import Watcher
 from coxless.protocol.variables import variable
 from coxless.runtime.config import JOIN_TIMEOUT, RESCUE, Settings
-from coxless.runtime.crew.launchers import END_FILE
+from coxless.runtime.crew.launchers import END_FILE, MEMBER_FILE
 from coxless.runtime.recording import Recorder, recorder_from_env
 from coxless.runtime.run_identity import wanted_run, without_run
 from coxless.stores.address import normalized, parse
 from coxless_deprecated.signatures import with_max_restarts
 
-__all__ = ["INTERRUPTED", "Event", "Exited", "Kind", "RestartPolicy", "Supervisor", "backoff", "mark_dead"]
+__all__ = ["INTERRUPTED", "Event", "Exited", "Kind", "RestartPolicy", "Standby", "Supervisor", "backoff", "mark_dead"]
 
 logger = logging.getLogger(__name__)
 
@@ -49,6 +50,8 @@ KILLED = 137
 
 _TICK = 0.02
 _RESCUE_FOLDER = "rescue"
+_STANDBY_FOLDER = "standby"
+_PER_PROCESS = ("TORCHELASTIC_RESTART_COUNT", MEMBER_FILE, END_FILE)
 _JOIN_TIMEOUT = timedelta(minutes=5)  # as that of `join`
 
 
@@ -79,6 +82,7 @@ class Supervisor:
         environment: Mapping[str, str] | None = None,
         grace: timedelta = timedelta(seconds=10),
         run_id: str | None = None,
+        standby: Standby | None = None,
     ) -> None:
         """Nothing is started yet.
 
@@ -98,9 +102,12 @@ class Supervisor:
             grace: the time between SIGTERM and SIGKILL when the run is stopped.
             run_id: the name of the run, as in `join`. None: the name from the environment. If there is none, a new name
                 is made up where all ranks run here; otherwise the ranks agree on one.
+            standby: restart ranks from a process that has done their imports. It needs Linux, and a command that begins
+                with sys.executable. None: each restart is a new Python.
 
         Raises:
-            ValueError: an argument is out of its range, or `store` is not the address of a store.
+            ValueError: an argument is out of its range, `store` is not the address of a store, or a standby cannot run
+                the command.
         """
         if not command:
             raise ValueError("command is empty: give a program to run, such as [sys.executable, 'train.py']")
@@ -111,6 +118,8 @@ class Supervisor:
         if store is not None:
             store = normalized(store)
             parse(store)
+        if standby is not None:
+            check_command(command)
         self.world_size = world_size if world_size is not None else first_rank + ranks
         if self.world_size < first_rank + ranks:
             raise ValueError(
@@ -137,6 +146,8 @@ class Supervisor:
         self._ranks = {rank: Rank(rank, self._restart, self._report) for rank in range(first_rank, first_rank + ranks)}
         self._folder: Path | None = None
         self._server: SupervisedServer | None = None
+        self._standby = standby
+        self._keeper: Keeper | None = None
         self._marker: DeadMarker | None = None
         self._watcher: Watcher | None = None
         self._forwarder: OutputForwarder | None = None
@@ -172,6 +183,9 @@ class Supervisor:
                 expect_ranks(self._given_store, self.run_id, self._ranks)
             self._forwarder = OutputForwarder(self._on_line)
             self._folder = Path(tempfile.mkdtemp(prefix="coxless-run-"))
+            if self._standby is not None:
+                folder = self._folder / _STANDBY_FOLDER
+                self._keeper = Keeper(self._standby, self.command, folder, self._sample_environments, self._report)
             for rank in self._ranks:
                 if self._stop_code is None:  # a signal may have stopped the run meanwhile
                     self._launch(rank)
@@ -192,6 +206,9 @@ class Supervisor:
             self._server.check()
         if self._watcher is None:
             return False
+        if self._keeper is not None and not self._closed:
+            self._keeper.check()
+        held = self._keeper is not None and self._keeper.worth_waiting
         groups, grace = self._watcher.groups, self._grace.total_seconds()
         if groups.end_ranks(grace):
             self._report(Kind.REGROUPING, detail="a process group of torch.distributed has lost a rank")
@@ -200,7 +217,7 @@ class Supervisor:
             state.check(grace)
             if not waited and groups.undecided(state):
                 self._watcher.hurry()
-            elif waited and groups.may_restart(state, now := time.monotonic()):
+            elif waited and not held and groups.may_restart(state, now := time.monotonic()):
                 state.restart_at = None
                 state.restarts.restarted(now)
                 try:
@@ -303,6 +320,8 @@ class Supervisor:
                     state.process.signal(number)
 
     def _close(self) -> None:
+        if self._keeper is not None:
+            self._keeper.close()
         if self._marker is not None:
             # Nobody reads marks in a store server that is about to end. But a mark that is being written needs it
             # until then.
@@ -400,19 +419,31 @@ class Supervisor:
             run_id=self.run_id,
         )
 
-    def _launch(self, rank: int) -> None:
-        assert self._forwarder is not None and self._folder is not None
-        state, environment = self._ranks[rank], self._place_of(rank)
+    def _environment_of(self, rank: int) -> dict[str, str]:
+        assert self._folder is not None
+        environment = self._place_of(rank)
         environment[RESCUE] = str(self._folder / _RESCUE_FOLDER)
         if len(self._ranks) > 1 and variable("OMP_NUM_THREADS", os.environ) is None:
             environment["OMP_NUM_THREADS"] = "1"  # as torchrun does; otherwise each rank uses all cores
+        return environment | self._environment
+
+    def _sample_environments(self) -> list[dict[str, str]]:
+        """Two processes of each rank: they differ in every variable in which any two processes may."""
+        return [
+            whole_environment(self._environment_of(rank) | dict.fromkeys(_PER_PROCESS, life))
+            for rank in self._ranks
+            for life in ("0", "1")
+        ]
+
+    def _launch(self, rank: int) -> None:
+        assert self._forwarder is not None and self._folder is not None
         forwarder, folder = self._forwarder, self._folder
 
         def start(end_file: Path) -> RankProcess:
-            environment[END_FILE] = str(end_file)
-            return RankProcess(rank, self.command, {**environment, **self._environment}, forwarder, folder)
+            environment = {END_FILE: str(end_file), **self._environment_of(rank)}
+            return RankProcess(rank, self.command, environment, forwarder, folder, self._keeper)
 
-        state.launch(folder, start)
+        self._ranks[rank].launch(folder, start)
 
     def _marked(self, rank: int, tokens: tuple[str, ...]) -> None:
         self._report(Kind.MARKED_DEAD, rank, detail=", ".join(map(without_run, tokens)))

@@ -17,7 +17,10 @@ from coxless_traces.recordings.ranks import FOREVER, Item, Recording
 
 STARTED = ("started", "restarted")
 OF_A_RANK = (*STARTED, "hung", "replaced", "exited", "marked_dead", "gave_up", "finished")
-OF_THE_RUN = ("store_started", "store_died", "store_restarted", "store_lost", "stopping", "regrouping")
+OF_THE_RUN = (
+    *("store_started", "store_died", "store_restarted", "store_lost"),
+    *("stopping", "regrouping", "standby_ready", "standby_lost"),
+)
 
 
 @dataclass

@@ -1,0 +1,10 @@
+"""`coxless run --standby`: a fork server that has done the imports of a rank, so that a restart need not.
+
+The standby is started with the very command line of a rank, and is held in `sitecustomize`, before Python turns to the
+script. A fork returns from there. So Python itself runs the script, and arguments, flags, `__main__`, tracebacks and
+exit codes are those of any other start.
+
+`keeper` is the supervisor's side; start there. `startup` is where a process begins: a rank that starts cold writes a
+`journal` of its imports, the standby repeats them (`preload`) and forks (`server`), and a fork checks that the script
+imports under the same variables (`gate`).
+"""

@@ -1,0 +1,97 @@
+"""The imports of a rank in their order, each with the variables and the search path that it found.
+
+A journal is a file with a line of JSON for each import: [name], or [name, variables, path] where those have changed.
+"""
+
+import contextlib
+import json
+import os
+import sys
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+Changes = Mapping[str, str | None]
+"""Variables with their new values; None: removed."""
+
+
+class Import(NamedTuple):
+    """A line of a journal."""
+
+    name: str
+    variables: Changes
+    """Those that differ from the start of the process."""
+    path: Sequence[str]
+
+
+def changes(before: Mapping[str, str], after: Mapping[str, str]) -> dict[str, str | None]:
+    """What makes `after` of `before`."""
+    return {name: after.get(name) for name in before.keys() | after.keys() if before.get(name) != after.get(name)}
+
+
+def changed(before: Mapping[str, str], by: Changes) -> dict[str, str]:
+    """The reverse of `changes`."""
+    return {name: value for name, value in {**before, **by}.items() if value is not None}
+
+
+def set_environment(wanted: Mapping[str, str]) -> None:
+    """Make these the variables of this process."""
+    for name, value in changes(dict(os.environ), wanted).items():
+        if value is None:
+            del os.environ[name]
+        else:
+            os.environ[name] = value
+
+
+def is_import() -> bool:
+    """Whether the calling finder is asked for an import, and not only whether a module exists."""
+    with contextlib.suppress(ValueError):  # the stack is not that deep
+        return sys._getframe(3).f_code.co_name == "_find_and_load_unlocked"
+    return False
+
+
+class Journalist:
+    """A finder for `sys.meta_path` that finds nothing, and writes down what it is asked for."""
+
+    def __init__(self, file: str) -> None:
+        self._file = file
+        self._pid = os.getpid()
+        self._at_start = dict(os.environ)
+        self._last: object = None
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> None:
+        """Add a line to the journal."""
+        if os.getpid() != self._pid or not is_import():
+            return
+        line: list[object] = [name]
+        # Decoding all variables for each of thousands of imports would take half a second.
+        now = dict(getattr(os.environ, "_data", os.environ)), [each for each in sys.path if isinstance(each, str)]
+        if now != self._last:
+            self._last = now
+            line += [changes(self._at_start, dict(os.environ)), now[1]]
+        with contextlib.suppress(OSError):  # then the standby imports less
+            descriptor = os.open(self._file, os.O_WRONLY | os.O_APPEND)
+            try:
+                os.write(descriptor, json.dumps(line).encode() + b"\n")
+            finally:
+                os.close(descriptor)
+
+
+def read(file: Path) -> list[Import]:
+    """The imports so far, up to the first line that is incomplete."""
+    imports: list[Import] = []
+    with contextlib.suppress(OSError, ValueError, IndexError):
+        for line in file.read_bytes().splitlines():
+            name, *state = json.loads(line)
+            imports.append(Import(name, *(state or imports[-1][1:])))
+    return imports
+
+
+def disputed(journals: Iterable[Sequence[Import]]) -> set[str]:
+    """The variables that were not the same in all ranks when they imported the same module."""
+    first: dict[str, Changes] = {}
+    names: set[str] = set()
+    for journal in journals:
+        for name, variables in {each.name: each.variables for each in reversed(journal)}.items():
+            names |= {variable for variable, _ in first.setdefault(name, variables).items() ^ variables.items()}
+    return names

@@ -1,0 +1,220 @@
+"""Keeps a standby for the supervisor: starts it, has it follow the imports of the ranks, and replaces or drops it."""
+
+import contextlib
+import math
+import os
+import re
+import shutil
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Protocol
+
+from coxless.launcher.events import Kind
+from coxless.launcher.standby.process import Fork, StandbyProcess
+from coxless.launcher.standby.server import COMPLAINT, JOURNALS
+from coxless.launcher.standby.startup import hooked
+
+_LOOK_EVERY = 0.1
+"""Seconds between two looks at the journals."""
+_SETTLED = 0.5
+"""Seconds without a new import in any rank, after which the standby follows. Until then the ranks need the CPU."""
+_WORTH_WAITING = 2.0
+"""Seconds for which a restart waits while a standby that has been ready adds some imports."""
+_MOST_STARTS = 8
+"""Of standby processes in one run."""
+_MOST_DEATHS = 3
+_NO_HOOK = re.compile(r"-[bBdiOPqRsuvx]*[EIS]")
+"""The options with which Python does not import `sitecustomize` from PYTHONPATH."""
+
+
+@dataclass(frozen=True)
+class Standby:
+    """Restart ranks as forks of a process that has imported the installed modules which the ranks have imported.
+
+    Raises:
+        ValueError: a name is not that of a module, or is both imported and excluded.
+    """
+
+    imports: Sequence[str] = ()
+    """Modules to import as well. They may be the user's own."""
+    exclude: Sequence[str] = ()
+    """Modules and packages not to import. Those that import them are left out too."""
+
+    def __post_init__(self) -> None:
+        for names in (self.imports, self.exclude):
+            if isinstance(names, str):
+                raise ValueError(f"the standby takes a list of modules: give [{names!r}]")
+            for name in names:
+                if not all(part.isidentifier() for part in name.split(".")):
+                    raise ValueError(f"{name!r} is not the name of a module: give one such as torch._dynamo")
+        for name in self.imports:
+            if any(f"{name}.".startswith(f"{excluded}.") for excluded in self.exclude):
+                raise ValueError(f"the standby is to import {name!r} and to exclude it: give only one of the two")
+
+
+def check_command(command: Sequence[str]) -> None:
+    """Raise ValueError unless a standby can run the command."""
+    if not sys.platform.startswith("linux"):
+        raise ValueError(f"a standby needs Linux, and this is {sys.platform}: run without one")
+    program = Path(shutil.which(command[0]) or command[0]).absolute()
+    if not (
+        program.exists() and program.samefile(sys.executable) and program.parent.samefile(Path(sys.executable).parent)
+    ):
+        raise ValueError(f"a standby needs a command that begins with {sys.executable}, not {command[0]!r}")
+    words = iter(command[1:])
+    for word in words:
+        if not word.startswith("-") or word.startswith(("-m", "-c")):
+            break
+        if _NO_HOOK.match(word):
+            raise ValueError(f"a standby cannot start with Python's option {word}: run without one of the two")
+        if word in ("-W", "-X"):
+            next(words, None)
+
+
+class _Report(Protocol):
+    def __call__(self, kind: Kind, *, pid: int | None = None, detail: str = "") -> None: ...
+
+
+class Keeper:
+    """Its methods must be called by the supervisor's thread. None of them raises for a fault of the standby."""
+
+    def __init__(
+        self,
+        wanted: Standby,
+        command: Sequence[str],
+        folder: Path,
+        environments: Callable[[], Sequence[Mapping[str, str]]],
+        report: _Report,
+    ) -> None:
+        """environments: gives variables with which ranks start. The standby gets those that are the same in all."""
+        self._wanted, self._command, self._folder = wanted, command, folder
+        self._environments, self._report = environments, report
+        self._process: StandbyProcess | None = None
+        self._unfit: dict[str, str] = {}
+        self._starts = self._deaths = 0
+        self._dropped = False
+        self._written = self._learned = 0
+        """Bytes in the journals: now, and when the standby was last told to read them."""
+        self._looked_at = self._grew_at = -math.inf
+        self._asked_at: float | None = None
+        """While the standby imports."""
+        self._answer: dict[str, Any] | None = None
+        self._announced = False
+
+    def check(self) -> None:
+        """Do what is due. Does not block."""
+        if self._dropped:
+            return
+        try:
+            if self._process is not None and (answer := self._process.answer()) is not None:
+                self._take(answer)
+            if (now := time.monotonic()) - self._looked_at >= _LOOK_EVERY:
+                self._looked_at = now
+                self._follow_ranks(now)
+        except OSError as error:
+            self._lose(error)
+
+    def _take(self, answer: dict[str, Any]) -> None:
+        self._asked_at, self._answer, self._unfit = None, answer, answer["unfit"]
+        if answer["spoiled"]:
+            self.close()
+
+    def _follow_ranks(self, now: float) -> None:
+        with contextlib.suppress(FileNotFoundError):
+            if complaint := (self._folder / COMPLAINT).read_text(encoding="utf-8", errors="replace"):
+                self._drop(complaint)
+                return
+        if (written := sum(file.stat().st_size for file in self._folder.glob(JOURNALS))) != self._written:
+            self._written, self._grew_at = written, now
+        if self._asked_at is not None:
+            return
+        if written > self._learned and now - self._grew_at >= _SETTLED:
+            if self._process is None and self._starts >= _MOST_STARTS:
+                self._drop(f"it had to be started {self._starts} times")
+                return
+            self._process = self._process or self._start()
+            self._process.learn()
+            self._learned, self._asked_at = written, now
+        elif (
+            self._process is not None and self._answer is not None and not self._announced and written <= self._learned
+        ):
+            self._announced = True
+            detail = f"{self._answer['modules']} modules{_left_out(self._unfit)}"
+            self._report(Kind.STANDBY_READY, pid=self._process.pid, detail=detail)
+
+    def _start(self) -> StandbyProcess:
+        self._starts += 1
+        environments = self._environments()
+        common = dict(set.intersection(*(set(each.items()) for each in environments)))
+        return StandbyProcess(
+            self._command,
+            common,
+            self._folder,
+            imports=list(self._wanted.imports),
+            exclude=list(self._wanted.exclude),
+            varying=sorted({name for each in environments for name in each} - common.keys()),
+            unfit=self._unfit,
+        )
+
+    @property
+    def worth_waiting(self) -> bool:
+        """Whether a restart should wait for a moment."""
+        asked = self._asked_at
+        return self._answer is not None and asked is not None and time.monotonic() - asked < _WORTH_WAITING
+
+    def fork(self, environment: Mapping[str, str]) -> Fork | None:
+        """Start a rank from the standby; None if that is not ready."""
+        if self._process is None or self._answer is None or self._asked_at is not None:
+            return None
+        try:
+            return self._process.fork(environment)
+        except OSError as error:
+            self._lose(error)
+            return None
+
+    def observed(self, environment: Mapping[str, str]) -> Mapping[str, str]:
+        """The variables for a rank that starts cold: with them it writes a journal."""
+        if not self._dropped:
+            with contextlib.suppress(OSError):
+                self._folder.mkdir(mode=0o700, exist_ok=True)
+                descriptor, journal = tempfile.mkstemp(suffix=JOURNALS.lstrip("*"), dir=self._folder)
+                os.close(descriptor)
+                return hooked(environment, self._folder, {"journal": journal})
+        return environment
+
+    def _lose(self, error: OSError) -> None:
+        """Replace a standby that has been ready. One that dies in its imports would do so again."""
+        process, was_ready = self._process, self._answer is not None and self._asked_at is None
+        why = "it does not answer" if isinstance(error, TimeoutError) else str(error)
+        if (code := self.close()) is not None and isinstance(error, ConnectionError):
+            why = f"it ended by signal {-code}" if code < 0 else f"it ended with code {code}"
+            why += "" if was_ready else " in its imports"
+            why += f" ({process.last_line[:200]})" if process and process.last_line and code > 0 else ""
+        self._deaths += 1
+        if was_ready and self._deaths < _MOST_DEATHS:
+            self._report(Kind.STANDBY_LOST, detail=f"{why}; another one is started")
+        else:
+            self._drop(why)
+
+    def _drop(self, why: str) -> None:
+        self._dropped = True
+        self.close()
+        self._report(Kind.STANDBY_LOST, detail=f"{why}; restarts are cold from now on")
+
+    def close(self) -> int | None:
+        """End the standby process, and return its exit code if there is one."""
+        process, self._process = self._process, None
+        self._asked_at, self._answer, self._learned, self._announced = None, None, 0, False
+        return None if process is None else process.close()
+
+
+def _left_out(unfit: Mapping[str, str]) -> str:
+    """Names, for each reason, the outermost module."""
+    outermost: dict[str, str] = {}
+    for name in sorted(unfit, key=lambda name: (name.count("."), name)):
+        outermost.setdefault(unfit[name], name)
+    return "".join(f"; without {name} ({why})" for why, name in outermost.items())

@@ -1,0 +1,128 @@
+"""The standby process. It answers the supervisor on a socket, one JSON object in each message."""
+
+import builtins
+import ctypes
+import gc
+import json
+import os
+import signal
+import socket
+import sys
+import threading
+import time
+import traceback
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from coxless.launcher.standby import journal
+from coxless.launcher.standby.gate import Gate
+from coxless.launcher.standby.preload import Preloader
+
+LONGEST_MESSAGE = 1 << 20
+JOURNALS = "*.imports"
+COMPLAINT = "complaint"
+"""Files in the standby's folder."""
+
+_PR_SET_PDEATHSIG = 1
+_NAME = Path("/proc/self/comm")
+
+
+def serve(
+    channel: int,
+    folder: str,
+    imports: Sequence[str],
+    exclude: Sequence[str],
+    varying: Sequence[str],
+    unfit: Mapping[str, str],
+) -> None:
+    """Import and fork as the supervisor asks. Returns only in a fork, which is a rank then.
+
+    Args:
+        channel: the descriptor of the socket.
+        folder: where the journals are.
+        imports: modules to import after those of the journals.
+        exclude: modules not to import.
+        varying: the variables that the supervisor does not give to each process alike. This one lacks them.
+        unfit: what an earlier standby has found out.
+    """
+    try:
+        supervisor, name, at_start = os.getppid(), _NAME.read_bytes().rstrip(b"\n"), dict(os.environ)
+        _NAME.write_bytes(b"coxless-standby")
+        preloader = Preloader(imports, exclude, unfit)
+        with socket.socket(fileno=channel) as connection:
+            connection.set_inheritable(False)
+            while True:
+                message, descriptors, _, _ = socket.recv_fds(connection, LONGEST_MESSAGE, 3)
+                if not message:
+                    os._exit(0)
+                if not descriptors:
+                    connection.send(json.dumps(_learn(preloader, Path(folder), imports, set(varying))).encode())
+                elif _fork_orphan():
+                    break
+                for descriptor in descriptors:
+                    os.close(descriptor)
+        _NAME.write_bytes(name)
+        _become_child(supervisor, *descriptors)
+        launched = journal.changed(at_start, json.loads(message))
+        own = {key: value for key, value in launched.items() if key in varying}
+        journal.set_environment(journal.changed(launched, preloader.exported))
+        sys.path += preloader.added_paths
+        _renew()
+        expected = {package: under | own for package, under in preloader.imported_under.items()}
+        builtins.__import__ = Gate(expected, preloader.exported, launched, Path(folder, COMPLAINT))
+    except BaseException:  # noqa: BLE001  (`site` would print the error and go on to the script)
+        try:
+            traceback.print_exc()
+        finally:
+            os._exit(1)
+
+
+def _learn(preloader: Preloader, folder: Path, named: Sequence[str], varying: set[str]) -> dict[str, Any]:
+    journals = [journal.read(file) for file in sorted(folder.glob(JOURNALS))]
+    imports = max(journals, key=len, default=[])
+    if imports:
+        imports += [imports[-1]._replace(name=name) for name in named]
+    preloader.load(imports, varying | journal.disputed(journals))
+    sys.stdout.flush()
+    sys.stderr.flush()
+    gc.freeze()  # or a fork would copy the pages of all these objects when it looks for garbage
+    missing = {name: "there is no such module" for name in named if name not in sys.modules}
+    return {"spoiled": preloader.spoiled, "unfit": missing | preloader.unfit, "modules": len(sys.modules)}
+
+
+def _fork_orphan() -> bool:
+    """Fork twice, so that the supervisor adopts the new process. Returns whether this is that process."""
+    if (between := os.fork()) != 0:
+        os.waitpid(between, 0)
+        return False
+    between = os.getpid()
+    if os.fork() != 0:
+        os._exit(0)
+    while os.getppid() == between:
+        time.sleep(0.0005)
+    return True
+
+
+def _become_child(supervisor: int, handshake: int, stdout: int, stderr: int) -> None:
+    """Become what the supervisor starts otherwise. End, unless it takes this process: it may have given up waiting."""
+    os.setsid()
+    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    if os.getppid() != supervisor:
+        os._exit(1)
+    for descriptor, standard in ((stdout, 1), (stderr, 2)):
+        os.dup2(descriptor, standard)
+        os.close(descriptor)
+    with socket.socket(fileno=handshake) as connection:
+        connection.send(str(os.getpid()).encode())
+        if not connection.recv(1):
+            os._exit(1)
+
+
+def _renew() -> None:
+    """Replace what a new process would not share with another. `random` sees to that itself."""
+    if (numpy_random := sys.modules.get("numpy.random")) is not None:
+        numpy_random.seed()
+    if (torch := sys.modules.get("torch")) is not None:
+        torch.default_generator.seed()
+    threading.main_thread()._set_native_id()  # type: ignore[attr-defined]
