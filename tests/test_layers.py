@@ -116,6 +116,7 @@ LAYERS: dict[str, set[str]] = {
         "coxless.stores.etcd",
     },
     "coxless.training.driver": {
+        "coxless.training.state.delta",
         "coxless",
         "coxless.stores",
         "coxless.protocol",
@@ -132,6 +133,7 @@ LAYERS: dict[str, set[str]] = {
         "coxless.runtime.crew",
     },
     "coxless.training.update": {
+        "coxless.training.state.delta",
         "coxless",
         "coxless.training",
         "coxless.training.divergence",
@@ -141,7 +143,9 @@ LAYERS: dict[str, set[str]] = {
     "coxless.training.divergence": {"coxless.training.group"},
     "coxless.training.data": {"coxless"},
     "coxless.training.group": {"coxless", "coxless.protocol", "coxless.stores"},
+    "coxless.training.state.delta": {"coxless", "coxless.protocol", "coxless.training.group", "coxless.training.state"},
     "coxless.training.state": {
+        "coxless.training.state.delta",
         "coxless",
         "coxless.protocol",
         "coxless.stores",
@@ -171,6 +175,7 @@ LAYERS: dict[str, set[str]] = {
         "coxless.training.state",
     },
     "coxless.training.elastic.driver": {
+        "coxless.training.state.delta",
         "coxless",
         "coxless.protocol",
         "coxless.runtime",
@@ -195,6 +200,7 @@ LAYERS: dict[str, set[str]] = {
     },
     "coxless.training.elastic.loading": {"coxless", "coxless.training.data", "coxless.training.state"},
     "coxless.training.elastic.sharded": {
+        "coxless.training.state.delta",
         "coxless",
         "coxless.hosts",
         "coxless.runtime",

@@ -17,6 +17,8 @@ SLOW = "training_slow"
 """The last rank whose loop body took longer than the timeout of a collective."""
 TRANSFER = "training_transfer"
 """While a transfer of the state lasts: its iteration, and a number that grows."""
+OPTIMIZER_SIZES = "training_optimizer_sizes"
+"""The large tensors of the optimizer's state, as `BYTESxCOUNT` with spaces between them."""
 RAISED = "training_error"
 """The last error in a loop body, by `encode_text`."""
 

@@ -31,14 +31,18 @@ from coxless.training.driver.recorded_events import RecordedEvents
 from coxless.training.driver.retry_budget import RetryBudget
 from coxless.training.driver.storage import Storage
 from coxless.training.group.crew_interface import CrewLike, IterationLike
+from coxless.training.health.keep_alive import KeepAlive
 from coxless.training.health.monitor import Monitor
 from coxless.training.health.quarantine import SumCadence
 from coxless.training.machine import state as machine
-from coxless.training.machine.state import Event, Kind, Need, Plan, Replica, Waiting
+from coxless.training.machine.overwrite import may_overwrite
+from coxless.training.machine.state import Event, Kind, Need, Phase, Plan, Replica, Waiting
 from coxless.training.machine.steps import may_save, transition
 from coxless.training.recorded_steps import RecordedSteps
 from coxless.training.requirements import OwnSteps
 from coxless.training.restart.termination import Terminated, Termination
+from coxless.training.state.delta import Base
+from coxless.training.state.delta.replica import SizeHints, base_of
 from coxless.training.state.rollback import StepSnapshot
 from coxless.training.state.training_state import TrainingState
 from coxless.training.state.values import Values
@@ -52,6 +56,7 @@ REJOIN_PATIENCE = timedelta(minutes=1)
 FLUSH = 1.0
 """How long (s) the end of a call waits for keys to be deleted, should the store not answer."""
 _ENDS_ALL = (AttemptsFailedError, CrewEndedError, IncompleteSumError, IterationTimeoutError, StoreUnreachableError)
+_JOINING = (Phase.VOTE, Phase.RESTORE, Phase.RENDEZVOUS, Phase.WAIT, Phase.CATCH_UP, Phase.SYNC)
 CALLS = {
     Kind.LOOP: "a training loop",
     Kind.EVALUATE: "evaluate()",
@@ -107,6 +112,11 @@ class Context(ABC):
         self.watch = self.termination.or_trouble((self.health or crew).trouble)
         """Says why a collective cannot complete, or None."""
         self.participants = Participants(crew, state, transport, observer, self.watch)
+        links_work = self.health.links_work if self.health else lambda: None
+        self.keep_alive = KeepAlive(crew, self.termination.or_trouble(lambda: None), links_work)
+        self.size_hints = SizeHints(crew)
+        self.prepared: Base | None = None
+        """The replica, hashed before this rank was admitted. Void once anything may have written into it."""
         self.snapshot = StepSnapshot(state)
         self.journal = Journal()
         self.attempt: Attempt | None = None
@@ -158,6 +168,13 @@ class Context(ABC):
         if self.machine.dirty:
             self.snapshot.snapshot()
 
+    def base(self) -> Base:
+        """What this rank has of the state that it is about to receive."""
+        base, self.prepared = self.prepared or base_of(self.state), None
+        if may_overwrite(self.machine, self.participants.rows, self.policy.start_over_until):
+            base.before_write = partial(self.feed, machine.Loading())
+        return base
+
     def seed(self, *place: int | str) -> None:
         """Seed the global generators by the position and a place within it."""
         if self.generators is not None:
@@ -189,13 +206,15 @@ class Context(ABC):
     def averaged(self, seconds: float) -> None:
         """Note that the gradients are averaged."""
         self.tell("averaged", seconds=seconds)
-        if self.storage.saver is not None:
+        if self.storage.saver is not None and not self.state.schedule.owed:
             self.storage.saver.write()  # only now: the ranks may just have found that their weights differ
 
     def feed(self, event: Event) -> None:
         """Let the machine take an event."""
         before = self.machine
         self.machine = transition(before, event)
+        if self.prepared is not None and (isinstance(event, machine.Loading) or self.machine.phase not in _JOINING):
+            self.prepared = None
         if self.recorded_events is not None and not self.recorded_events.take(self, before, event):
             self.recorded_events = None
 

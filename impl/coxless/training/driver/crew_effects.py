@@ -19,6 +19,7 @@ from coxless.training.machine import rendezvous
 from coxless.training.machine import state as machine
 from coxless.training.machine.state import Ballot, Event, Kind, Replica
 from coxless.training.machine.steps import counts
+from coxless.training.state.delta.replica import prepared
 
 logger = logging.getLogger(__name__)
 
@@ -30,6 +31,8 @@ def vote(rank: Context) -> Event:
     """Advance the crew."""
     now, before = rank.machine, rank.iteration
     iteration = rank.crew.iteration
+    if iteration is None and not now.holds:
+        rank.prepared = prepared(rank.state, rank.size_hints)
     if iteration is None or iteration.number == now.number:  # else an interrupted call has the decision already
         try:
             iteration = _advance(rank)
@@ -62,6 +65,8 @@ def vote(rank: Context) -> Event:
 
 def _advance(rank: Context) -> IterationLike:
     now, saver = rank.machine, rank.storage.saver
+    if now.holds and now.first:
+        rank.size_hints.publish(rank.state)
     with rank.termination:
         if now.ballot is Ballot.UPDATE and saver is not None:
             assert rank.update is not None
@@ -103,6 +108,7 @@ def meet(rank: Context) -> Event:
     if rank.health is not None:
         rank.health.meets(_stake(now))
     rows = rank.participants.rendezvous(rank.crew.iteration, rendezvous.status(now), compares=compares)
+    rank.participants.group.progressed = rank.keep_alive
     if rank.health is not None:
         rank.health.connected()
     source = rendezvous.plan(rows).source
@@ -133,9 +139,13 @@ def sync(rank: Context) -> Event:
     if now.kind is not Kind.SUM:
         rank.journal.final = None
     _tell_of_losses(rank)
-    rank.participants.sync(rank.crew.iteration, plan, rank.state_dict, rank.load)
+    rank.participants.sync(rank.crew.iteration, plan, rank.state_dict, rank.load, rank.base)
     if plan.source.suspended:
-        rank.parcel = rank.participants.broadcast(lambda: rank.attempt and rank.attempt.parcel(), plan.source.rank)
+        source = rank.participants.index_of(plan.source.rank)
+        others = [index for index in range(len(rank.participants.rows)) if index != source]
+        own = rank.attempt.parcel() if rank.attempt is not None and now.rank == plan.source.rank else None
+        rank.parcel = rank.participants.send(lambda: own, [source], others) or own
+        rank.since = time.monotonic()
         if now.need is not None and rank.attempt is not None and rank.parcel is not None:
             rank.attempt.resume(rank.parcel)
             rank.parcel = None

@@ -5,19 +5,23 @@ from __future__ import annotations
 import logging
 import time
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import timedelta
 from typing import Any, NamedTuple
 
 import torch
 
-from coxless.errors import CollectiveError, StateTransferError
+from coxless.errors import CollectiveError, CorruptStateError, StateTransferError
+from coxless.training.divergence.digests import is_small
 from coxless.training.group.agreement import exchange_rows, halves, odd_ones
 from coxless.training.group.crew_interface import CrewLike, IterationLike
 from coxless.training.group.current_group import CurrentGroup
 from coxless.training.group.epoch_group import EpochGroup, MakeBackend, Watch
 from coxless.training.health.lookout import Lookout
 from coxless.training.machine.state import Plan, Replica, Status
+from coxless.training.state.delta import Base, synchronize
+from coxless.training.state.delta.manifest import Path
+from coxless.training.state.delta.replica import replicated_in
 from coxless.training.state.handover import compare, hand_over, refuse_odd_ones
 from coxless.training.state.training_state import TrainingState
 from coxless.training.state.transfer import broadcast_state
@@ -40,6 +44,7 @@ class _Digests(NamedTuple):
     fixed: tuple[int, int]
     carried: tuple[int, int]
     weights: tuple[int, int]
+    is_sample: tuple[int, int]
 
 
 class Participants:
@@ -110,7 +115,8 @@ class Participants:
         self.part(iteration)
         group = self._current.meet(iteration, self.device)
         self._state.look_again()
-        digests = (*self._state.fingerprints(), self._state.weights_digest() if compares else 0)
+        weights = (self._state.sampled_digest(), not is_small(self._state.weights())) if compares else (0, False)
+        digests = (*self._state.fingerprints(), *weights)
         table, _ = exchange_rows(group, [*mine, *(n for each in digests for n in halves(each))], device=self.device)
         rows = [list(map(int, row)) for row in table]
         self.rows = tuple(Status._make(row[: len(mine)]) for row in rows)
@@ -128,14 +134,52 @@ class Participants:
         sent = tree() if source == self.group.index else None
         return broadcast_state(self.group, sent, source, device=self.device, home=self._state.device)
 
+    def send(
+        self, tree: Callable[[], object], sources: Sequence[int], receivers: Sequence[int], base: Base | None = None
+    ) -> Any:
+        """As `broadcast` for a large tree, between indices: see `synchronize`. A failure ends no holder."""
+        group, device = self.group, self.device
+        try:
+            return synchronize(
+                group,
+                tree,
+                sources=sources,
+                receivers=receivers,
+                base=base,
+                replicated=self.replicated(),
+                device=device,
+                home=self._state.device,
+            )
+        except (StateTransferError, CorruptStateError) as error:
+            group.close()
+            if group.index in receivers and self.rows[group.index].replica != Replica.CURRENT:
+                raise
+            raise CollectiveError(str(error)) from None
+
+    def replicated(self) -> Callable[[Path], bool]:
+        """Says which tensors of the state any holder can send."""
+        return replicated_in(self._state)
+
+    def weights(self, plan: Plan) -> list[tuple[int, tuple[int, int]]]:
+        """Position and digest of each participant. Within a loop a sample has to do, since all wait meanwhile."""
+        digests = [each.weights for each in self._digests]
+        holders = [index for index, each in enumerate(self._digests) if any(each.is_sample)]
+        within = not (plan.gap or plan.overwrite or any(plan.source.position >= row.total for row in self.rows))
+        if len(holders) > 1 and not within:
+            own = self._state.weights_digest() if self.group.index in holders else 0
+            table, _ = exchange_rows(self.group, halves(own), device=self.device)
+            digests = [(int(high), int(low)) for high, low in table]
+        return [(row.position, digest) for row, digest in zip(self.rows, digests, strict=True)]
+
     def sync(
         self,
         iteration: IterationLike,
         plan: Plan,
         give: Callable[[], dict[str, Any]],
         load: Callable[[dict[str, Any]], None],
+        base: Callable[[], Base] = Base,
     ) -> None:
-        """Bring all to the state of the plan's source.
+        """Bring all to the state of the plan's source. base: returns what this rank has, if it lacks the state.
 
         Raises StateMismatchError on the ranks that train something else than most holders, DivergedError on all when
         holders hold different states, and what `hand_over` does.
@@ -147,7 +191,7 @@ class Participants:
         lacking = [index for index in range(len(rows)) if index not in holders]
         odd += [index for index in lacking if digests[index].fixed != digests[reference].fixed]
         refuse_odd_ones(self.group, self._state, iteration, reference, odd, device=self.device)
-        states = [(row.position, each.weights) for row, each in zip(rows, digests, strict=True)]
+        states = self.weights(plan)
         if plan.overwrite and not plan.source.suspended:
             lacking += [index for index in holders if states[index] != states[source]]
         elif not any(row.suspended for row in rows):  # their forward passes have changed the buffers
@@ -168,7 +212,20 @@ class Participants:
             return self._state.state_dict()
 
         takes = iteration.index in lacking
-        hand_over(self.group, iteration, source, give=give, take=take if takes else None, device=self.device)
+        devices = {parameter.device for parameter in self._state.model.parameters()}
+        hand_over(
+            self.group,
+            iteration,
+            source,
+            give=give,
+            take=take if takes else None,
+            device=self.device,
+            receivers=[index for index in lacking if index != source],
+            holders=() if plan.overwrite else holders,
+            base=base() if takes and iteration.index != source else None,
+            replicated=self.replicated(),
+            home=devices.pop() if len(devices) == 1 else None,
+        )
         if takes:
             details = {"seconds": time.monotonic() - started, "source": source, "position": self._state.position}
             self._observer("received", iteration, details)

@@ -95,13 +95,22 @@ def catch_up(rank: Context) -> Event:
     """Send the journal from the source to those whose script is at an earlier call."""
     rank.budget.excuse()
     now, source = rank.machine, rank.plan.source
+    participants, rows = rank.participants, rank.participants.rows
 
     def parcel() -> dict[str, Any]:
         shown = {"model": rank.state.model.state_dict(), "values": rank.state.values.state_dict()}
         state = rank.journal.at_last_call() or rank.journal.beside(shown)
         return state | {"owner": now.owner, "roster": sorted(now.roster), "closing": now.kind is Kind.CLOSE}
 
-    came = rank.participants.broadcast(parcel, source.rank)
+    is_final = participants.broadcast(lambda: rank.journal.at_last_call() is not None, source.rank)
+    sources = [participants.index_of(source.rank)]
+    if not (is_final or rank.plan.overwrite):
+        peers = (row for row in rows if row.replica == Replica.CURRENT and row.call == source.call and row != source)
+        sources += [participants.index_of(row.rank) for row in peers]
+    base = rank.base() if now.call < source.call else None
+    if base is not None and is_final:  # the script runs on this replica until it has come to the last call
+        base.writable = lambda path: False
+    came = participants.send(parcel, sources, [at for at, row in enumerate(rows) if row.call < source.call], base)
     if hasattr(rank.crew, "expect_no_update"):
         rank.crew.expect_no_update()
     if now.call >= source.call:

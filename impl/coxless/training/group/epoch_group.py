@@ -105,6 +105,8 @@ class EpochGroup:
         self.size = size
         self.waited = 0.0
         """For how long (s) `finish` has waited so far."""
+        self.progressed: Callable[[], object] = lambda: None
+        """A transfer calls it between its collectives, for those who watch this rank."""
         self._backend = backend  # None when closed, or when there is nobody to talk to
         self._watch = watch
         self._timeout, self._device, self._name = timeout.total_seconds(), device, name
@@ -127,6 +129,16 @@ class EpochGroup:
     def may_be_stale(self) -> bool:
         """Whether a collective can complete with wrong numbers when a peer has given up: with any backend but Gloo."""
         return self._sentinel is not None
+
+    @property
+    def has_all_to_all(self) -> bool:
+        """Whether `start_all_to_all` works: with Gloo. Other backends need not have it."""
+        return self._sentinel is None
+
+    @property
+    def timeout(self) -> float:
+        """How long (s) a collective may take."""
+        return self._timeout
 
     @property
     def backend(self) -> Any:
@@ -157,6 +169,12 @@ class EpochGroup:
         direct.fill()
         came, rows = direct.came, direct.rows
         self._start(lambda backend: backend.alltoall_base(came, direct.sent, rows, rows), came, direct.add)
+
+    def start_all_to_all(
+        self, output: torch.Tensor, input: torch.Tensor, incoming: list[int], outgoing: list[int]
+    ) -> None:
+        """Sends so many elements of the flat `input` to each participant, and receives so many from each."""
+        self._start(lambda backend: backend.alltoall_base(output, input, incoming, outgoing), output)
 
     def broadcast(self, tensor: torch.Tensor, source: int) -> None:
         """Replaces `tensor` by that of participant `source`."""

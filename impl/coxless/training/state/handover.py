@@ -15,18 +15,22 @@ import torch
 from coxless.errors import (
     CollectiveError,
     CorruptStateError,
-    DamagedStateError,
     DivergedError,
     StateMismatchError,
     StateTransferError,
 )
+from coxless.training.divergence.digests import alike
 from coxless.training.group.agreement import exchange_rows, odd_ones
 from coxless.training.group.crew_interface import IterationLike
 from coxless.training.group.epoch_group import EpochGroup
+from coxless.training.state.delta.base import Base
+from coxless.training.state.delta.loaded import Received
+from coxless.training.state.delta.manifest import Path
+from coxless.training.state.delta.transfer import UnreceivedStateError, UnsendableStateError, synchronize
 from coxless.training.state.placement import ON_DEVICE
 from coxless.training.state.structure import Words, differences
 from coxless.training.state.training_state import TrainingState
-from coxless.training.state.transfer import broadcast_state, digest_of, refuse_state
+from coxless.training.state.transfer import broadcast_state
 
 logger = logging.getLogger(__name__)
 
@@ -94,6 +98,13 @@ def refuse_other_samples(
 
 def compare(iteration: IterationLike, indices: Sequence[int], states: Sequence[tuple[int, tuple[int, int]]]) -> None:
     """Raise DivergedError unless these participants are at the same position with the same weights."""
+    for comparable in alike(indices, [high << 32 | low for _, (high, low) in states]):
+        _compare_alike(iteration, comparable, states)
+
+
+def _compare_alike(
+    iteration: IterationLike, indices: Sequence[int], states: Sequence[tuple[int, tuple[int, int]]]
+) -> None:
     held: dict[tuple[int, tuple[int, int]], list[int]] = {}
     for index in indices:
         held.setdefault(states[index], []).append(index)
@@ -116,6 +127,11 @@ def hand_over(
     give: Callable[[], dict[str, Any]],
     take: Callable[[dict[str, Any]], dict[str, Any]] | None,
     device: torch.device,
+    receivers: Sequence[int] | None = None,
+    holders: Sequence[int] = (),
+    base: Base | None = None,
+    replicated: Callable[[Path], bool] = lambda path: False,
+    home: torch.device | None = None,
 ) -> None:
     """Brings the state of participant `source` to all that take it. When it returns, they have it.
 
@@ -123,31 +139,45 @@ def hand_over(
         group: The participants.
         iteration: Theirs.
         source: Who sends, by index.
-        give: Returns the state, on the source.
+        give: Returns the state, on the source and the holders.
         take: Loads a state and returns the own one after that; None if this rank does not need it.
         device: Where tensors must lie to be sent.
+        receivers: Who takes it, by index. By default all but the source.
+        holders: Who may help to send it.
+        base: See `synchronize`.
+        replicated: See `synchronize`.
+        home: See `synchronize`.
 
     Raises:
         StateTransferError: On a rank that could not take it over, which must not go on.
         CollectiveError: On all others then.
     """
-    failure: Exception | None = None
-    if group.index == source:
-        _give(group, give, source, device)
+    me, given = rank_of(iteration, group.index), f"the state of rank {rank_of(iteration, source)}"
+    failure: BaseException | None = None
+    try:
+        came = synchronize(
+            group,
+            give,
+            sources=[source, *(index for index in holders if index != source)],
+            receivers=[index for index in range(group.size) if index != source] if receivers is None else receivers,
+            base=base,
+            replicated=replicated,
+            device=device,
+            home=home,
+        )
+    except UnsendableStateError as error:
+        logger.error("this rank holds the state and cannot send it, so no rank can join: %s", error)
+        raise CollectiveError(f"this rank cannot send the state: {error}") from None
+    except UnreceivedStateError as error:
+        failure = error.__cause__
+    except (StateTransferError, CorruptStateError) as error:
+        group.close()  # of something that is no state it is not known how much of it is still to come
+        if take is None:
+            raise CollectiveError(f"{given}: {error}") from None
+        raise StateTransferError(f"rank {me} cannot join: {given}: {error}") from None
     else:
-        me, given = rank_of(iteration, group.index), f"the state of rank {rank_of(iteration, source)}"
-        try:
-            came = broadcast_state(group, None, source, device=device, keep=take is not None)
-        except DamagedStateError as error:
-            failure = error
-        except (StateTransferError, CorruptStateError) as error:
-            group.close()  # of something that is no state it is not known how much of it is still to come
-            if take is None:
-                raise CollectiveError(f"{given}: {error}") from None
-            raise StateTransferError(f"rank {me} cannot join: {given}: {error}") from None
-        else:
-            if take is not None:
-                failure = _take(take, came)
+        if take is not None and group.index != source:
+            failure = _take(take, came)
     try:
         rows, _ = exchange_rows(group, [float(failure is not None)], device=device)
     except CollectiveError:
@@ -163,31 +193,14 @@ def hand_over(
         raise CollectiveError(f"{ranks_of(iteration, failed)} could not take over the state")
 
 
-def _give(group: EpochGroup, give: Callable[[], dict[str, Any]], source: int, device: torch.device) -> None:
-    """Sends the state. What cannot be sent is told, and is no reason for this rank to end."""
-    try:
-        state = give()
-        digests = {part: digest_of(value) for part, value in state.items() if part != ON_DEVICE}
-        tree = {"state": state, "digests": digests}
-    except Exception as error:  # noqa: BLE001  (of the user's own state_dict, too: told, here and on the rank that joins)
-        reason = f"{type(error).__name__}: {error}"
-        logger.error("this rank holds the state and cannot send it, so no rank can join: %s", reason)
-        refuse_state(group, reason, source, device=device)
-        group.close()
-        raise CollectiveError(f"this rank cannot send the state: {reason}") from None
-    broadcast_state(group, tree, source, device=device)
-
-
 def _take(take: Callable[[dict[str, Any]], dict[str, Any]], came: object) -> Exception | None:
     """Takes over what came, and looks whether it is now what was sent. Returns what went wrong."""
-    match came:
-        case {"state": dict(tree), "digests": dict(digests)}:
-            pass
-        case _:
-            return CorruptStateError("what came is not the state of a training")
+    if not isinstance(came, dict):
+        return CorruptStateError("what came is not the state of a training")
     try:
-        own = take(tree)
-        other = [part for part in digests if digest_of(own.get(part)) != digests[part]]
+        sent = {part: Received(value) for part, value in came.items() if part != ON_DEVICE}
+        own = take(came)
+        other = [part for part in sent if not sent[part].equals(own.get(part))]
     except Exception as error:  # noqa: BLE001  (raised by the caller, once the others know)
         return error
     told = f"what was loaded is not what was sent, in {', '.join(other)}: does its load_state_dict change it?"

@@ -199,13 +199,10 @@ def broadcast_state(
             refuse_state(group, str(error), source, device=device)
             raise
         header = json.dumps({"digest": digest, "cpu": [t.device.type == "cpu" for t in tensors], "shape": shape})
-        _broadcast_text(group, _STATE, header.encode(), source, device)
+        broadcast_header(group, header.encode(), source, device)
         _broadcast_bytes(group, tensors, source, device, sum(map(_size, tensors)))
         return tree
-    kind, text = _broadcast_text(group, 0, b"", source, device)
-    if kind == _REFUSED:
-        raise StateTransferError(f"the state cannot be sent: {text}")
-    digest, on_cpu, shape = _header(text)
+    digest, on_cpu, shape = _header(broadcast_header(group, b"", source, device))
     described = list(tensors_of(shape))
     if len(on_cpu) != len(described):
         raise CorruptStateError(
@@ -224,6 +221,14 @@ def broadcast_state(
     if digest_of(state) != digest:
         raise DamagedStateError("the state did not arrive as it was sent: its digest is another one")
     return state
+
+
+def broadcast_header(group: EpochGroup, header: bytes, source: int, device: torch.device | str) -> str:
+    """The text with which `source` announces a state. Raises StateTransferError if it has called `refuse_state`."""
+    kind, text = _broadcast_text(group, _STATE, header, source, device)
+    if kind == _REFUSED:
+        raise StateTransferError(f"the state cannot be sent: {text}")
+    return text
 
 
 def refuse_state(group: EpochGroup, reason: str, source: int, *, device: torch.device | str = "cpu") -> None:

@@ -16,6 +16,7 @@ from coxless.training.group.crew_interface import IterationLike
 from coxless.training.group.current_group import CurrentGroup
 from coxless.training.group.epoch_group import Watch
 from coxless.training.machine.state import Plan, Replica, Status
+from coxless.training.state.delta import Base
 from coxless.training.state.handover import compare, hand_over
 from coxless.training.state.training_state import TrainingState
 from coxless.training.step import Observer
@@ -58,6 +59,7 @@ class ShardedParticipants(Participants):
         plan: Plan,
         give: Callable[[], dict[str, Any]],
         load: Callable[[dict[str, Any]], None],
+        base: Callable[[], Base] = Base,
     ) -> None:
         """Bring each rank to its shard of the furthest savepoint. All shards travel at once, in a group each.
 

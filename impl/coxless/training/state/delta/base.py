@@ -1,0 +1,147 @@
+"""The receiver's side: what it has already, and the state that is put together from that and from what comes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from coxless.errors import DamagedStateError
+from coxless.training.state.delta import pieces
+from coxless.training.state.delta.manifest import Manifest, Path, tensors_by_path
+from coxless.training.state.delta.memory import Reserve
+from coxless.training.state.delta.pieces import Piece, checksum, cut, identity
+from coxless.training.state.transfer import unpack
+
+STAGED_BYTES = 32 << 20
+"""A state up to this size is never written in place, so a transfer that fails leaves the receiver as it was."""
+
+
+class Base:
+    """The state that a receiver has. Nothing else may write into it while this lives."""
+
+    def __init__(
+        self,
+        tree: object = None,
+        writable: Callable[[Path], bool] = lambda path: False,
+        before_write: Callable[[], object] | None = None,
+    ) -> None:
+        """Raises TypeError for a tree that cannot be sent.
+
+        Args:
+            tree: A tensor is compared with the one at the same path of the source's tree.
+            writable: Says which tensors may become part of the result. The others are copied.
+            before_write: Called once, before the first of them is written in place. None: none is; each is copied at
+                its first write.
+        """
+        self.tensors = tensors_by_path(tree)
+        self.writable, self.before_write = writable, before_write
+        self.reserve = Reserve()
+        self._checksums: dict[tuple[Path, int], int] = {}
+
+    def hash_ahead(self) -> None:
+        """Compute now what the transfer would compute while the others wait."""
+        first: dict[object, Path] = {}
+        for path, tensor in self.tensors.items():
+            if first.setdefault(identity(tensor), path) == path:
+                for piece in cut(0, tensor.dtype, tensor.shape, pieces.PIECE_BYTES):
+                    self.checksum(path, piece)
+
+    def checksum(self, path: Path, piece: Piece) -> int:
+        """Of a piece, as it was before the transfer."""
+        if (key := (path, piece.number)) not in self._checksums:
+            self._checksums[key] = checksum(self.tensors[path][piece.place])
+        return self._checksums[key]
+
+
+class Assembly:
+    """The state of a manifest, as it comes to be on a receiver."""
+
+    def __init__(self, manifest: Manifest, base: Base, home: torch.device | str) -> None:
+        """home: where new tensors lie, unless the source has them on the CPU."""
+        self._manifest, self._base, self._home = manifest, base, home
+        sent = manifest.sent()
+        own = {at: base.tensors[entry.path] for at, entry in sent.items() if entry.fits(base.tensors.get(entry.path))}
+        shared = _overlapping(own)  # a write into one would change the other
+        self._own = {at: tensor for at, tensor in own.items() if at not in shared}
+        self._writable = {at for at, tensor in self._own.items() if base.writable(sent[at].path) and _is_dense(tensor)}
+        self._in_place = base.before_write is not None and manifest.nbytes > STAGED_BYTES
+        self._is_torn = False
+        self._targets: dict[int, Tensor] = {}
+        self.received = 0
+        """Bytes."""
+
+    def new_sizes(self) -> Iterable[int]:
+        """The bytes of each tensor that may need memory of its own."""
+        in_place = self._writable if self._in_place else ()
+        return (entry.nbytes for at, entry in self._manifest.sent().items() if at not in in_place)
+
+    def own_checksum(self, piece: Piece) -> int | None:
+        """None if the receiver has no such tensor."""
+        path = self._manifest.entries[piece.tensor].path
+        return self._base.checksum(path, piece) if piece.tensor in self._own else None
+
+    def put(self, piece: Piece, came: Tensor, expected: int) -> None:
+        """Take over the bytes of a piece. Raises DamagedStateError if they do not have that checksum."""
+        if checksum(came) != expected:
+            raise DamagedStateError("the state did not arrive as it was sent: its digest is another one")
+        view = self._target(piece.tensor, whole=not piece.place)[piece.place]
+        view.copy_(came.view(view.dtype).view(view.shape))
+        self.received += piece.nbytes
+
+    def tree(self) -> Any:
+        """The state, once all pieces are there."""
+        whole = {
+            at: self._own[at] if at in self._writable and at not in self._targets else self._target(at, whole=False)
+            for at in self._manifest.sent()
+        }
+        return unpack(self._manifest.shape, [whole[entry.same_as] for entry in self._manifest.entries])
+
+    def _target(self, at: int, *, whole: bool) -> Tensor:
+        """whole: all of it is about to be written."""
+        if at in self._targets:
+            return self._targets[at]
+        if self._in_place and at in self._writable:
+            if not self._is_torn and self._base.before_write is not None:
+                self._base.before_write()
+            self._is_torn, target = True, self._own[at]
+        else:
+            entry = self._manifest.entries[at]
+            target = self._base.reserve.take(entry.shape, entry.dtype, "cpu" if entry.on_cpu else self._home)
+            if at in self._own and not whole:
+                target.copy_(self._own[at])
+        self._targets[at] = target
+        return target
+
+
+def _span(tensor: Tensor) -> int:
+    """Elements of memory from its first to its last."""
+    return 1 + sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
+
+
+def _is_dense(tensor: Tensor) -> bool:
+    """Whether each element has memory of its own, which may be written."""
+    room = 1
+    for stride, size in sorted(zip(tensor.stride(), tensor.shape, strict=True)):
+        if size > 1 and stride < room:
+            return False
+        room = max(room, stride * size)
+    return not tensor.is_inference()
+
+
+def _overlapping(tensors: Mapping[int, Tensor]) -> set[int]:
+    """The keys of those whose memory may be that of another one, too."""
+    spans = sorted(
+        (str(each.device), each.data_ptr(), each.data_ptr() + _span(each) * each.element_size(), key)
+        for key, each in tensors.items()
+        if each.numel()
+    )
+    found: set[int] = set()
+    furthest = ("", 0, 0)
+    for device, first, end, key in spans:
+        if device == furthest[0] and first < furthest[1]:
+            found |= {key, furthest[2]}
+        furthest = max(furthest, (device, end, key))
+    return found

@@ -1,0 +1,106 @@
+"""The replica of a training as a base: which tensors are written in place, and what is done before admission."""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+from collections import Counter
+from collections.abc import Callable
+from contextlib import suppress
+
+from torch import nn
+
+from coxless.errors import CoxlessError
+from coxless.protocol.notes import OPTIMIZER_SIZES
+from coxless.training.group.crew_interface import CrewLike
+from coxless.training.state.delta import base as bases
+from coxless.training.state.delta import schedule
+from coxless.training.state.delta.base import Base
+from coxless.training.state.delta.manifest import Path
+from coxless.training.state.delta.memory import HUGE_PAGE, Reserve
+from coxless.training.state.delta.wire import BUFFERS
+from coxless.training.state.training_state import TrainingState
+
+logger = logging.getLogger(__name__)
+
+_MOST_SIZES = 64
+_SIZE = re.compile(r"(\d{1,15})x(\d{1,6})")
+
+
+def base_of(state: TrainingState) -> Base:
+    """What this rank has. Writable is what `load_state_dict` would overwrite or drop anyway."""
+    modules = {name for name, thing in state.registered.items() if isinstance(thing, nn.Module)}
+
+    def writable(path: Path) -> bool:
+        if path[0] == "registered":
+            return len(path) == 3 and path[1] in modules
+        return (path[0] in ("model", "parameters") and len(path) == 2) or _is_moment(path)
+
+    try:
+        return Base(state.state_dict(), writable)
+    except Exception as error:  # noqa: BLE001  (of the user's own state_dict, which may need a first step)
+        logger.debug("all of the state has to be sent to this rank: %s", error)
+        return Base()
+
+
+def replicated_in(state: TrainingState) -> Callable[[Path], bool]:
+    """Says which tensors are the same on all holders. Buffers and registered objects need not be."""
+    names: set[str] = set()
+
+    def replicated(path: Path) -> bool:
+        if path[0] == "model" and not names:
+            names.update(name for name, _ in state.model.named_parameters(remove_duplicate=False))
+        return _is_moment(path) or (path[0] == "model" and len(path) == 2 and path[1] in names)
+
+    return replicated
+
+
+def _is_moment(path: Path) -> bool:
+    return path[0] == "optimizer" and "param_groups" not in path[1:3]
+
+
+def _optimizer_sizes(base: Base) -> Counter[int]:
+    tensors = (tensor for path, tensor in base.tensors.items() if _is_moment(path) and tensor.is_cpu)
+    return Counter(tensor.nbytes for tensor in tensors if tensor.nbytes >= HUGE_PAGE)
+
+
+class SizeHints:
+    """Publishes the sizes of the optimizer's large tensors, which a rank that is restarted has not made yet."""
+
+    def __init__(self, crew: CrewLike) -> None:
+        self._crew, self._told, self._due = crew, "", 1
+
+    def publish(self, state: TrainingState) -> None:
+        """Look at the state whenever the position has doubled."""
+        if state.position < self._due:
+            return
+        self._due = 2 * state.position
+        with suppress(Exception):  # a state that cannot be sent is reported elsewhere
+            sizes = _optimizer_sizes(Base({"optimizer": state.state_dict().get("optimizer")}))
+            largest = sorted(sizes.items(), key=lambda each: -each[0] * each[1])[:_MOST_SIZES]
+            if (text := " ".join(f"{size}x{count}" for size, count in largest)) != self._told:
+                self._crew.publish(OPTIMIZER_SIZES, text)
+                self._told = text
+
+    def read(self) -> Counter[int]:
+        """Nothing if that would take more than half of the machine's memory: it is only a hint."""
+        try:
+            text = self._crew.published(OPTIMIZER_SIZES) or ""
+        except CoxlessError:
+            return Counter()
+        sizes = Counter({int(size): int(count) for size, count in _SIZE.findall(text) if int(size) >= HUGE_PAGE})
+        memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+        return sizes if sum(size * count for size, count in sizes.items()) <= memory // 2 else Counter()
+
+
+def prepared(state: TrainingState, hints: SizeHints) -> Base | None:
+    """The base of a rank that is about to join, hashed and with memory for what it lacks. None if it is small."""
+    base, expected = base_of(state), hints.read()
+    if not expected and sum(tensor.nbytes for tensor in base.tensors.values()) <= bases.STAGED_BYTES:
+        return None
+    base.hash_ahead()
+    lacking = expected - _optimizer_sizes(base)
+    with suppress(RuntimeError):  # out of memory, which the transfer reports if it lasts
+        base.reserve = Reserve([*lacking.elements(), *[schedule.LARGEST_QUANTUM] * BUFFERS])
+    return base

@@ -1,0 +1,176 @@
+"""The collective that brings receivers to the state of their sources."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from coxless.errors import CollectiveError, StateTransferError
+from coxless.training.group.epoch_group import EpochGroup
+from coxless.training.state.delta import base as bases
+from coxless.training.state.delta import pieces, schedule
+from coxless.training.state.delta.base import Assembly, Base
+from coxless.training.state.delta.manifest import Manifest, Path, announcement, read, tensors_by_path
+from coxless.training.state.delta.memory import Reserve
+from coxless.training.state.delta.pieces import Piece, checksum
+from coxless.training.state.delta.schedule import EVERYBODY, Message, aligned
+from coxless.training.state.delta.wire import BUFFERS, Wire
+from coxless.training.state.transfer import broadcast_header, refuse_state
+
+
+class UnsendableStateError(CollectiveError):
+    """This rank is the first source, and has told the others why it cannot send. The message is that reason."""
+
+
+class UnreceivedStateError(StateTransferError):
+    """This rank could not take what came, as its cause says. The group is intact."""
+
+
+def synchronize(
+    group: EpochGroup,
+    give: Callable[[], object],
+    *,
+    sources: Sequence[int],
+    receivers: Sequence[int],
+    base: Base | None = None,
+    replicated: Callable[[Path], bool] = lambda path: True,
+    device: torch.device | str = "cpu",
+    home: torch.device | None = None,
+) -> Any:
+    """Sends each receiver the pieces of a state that it lacks. All participants call it.
+
+    Args:
+        group: The participants.
+        give: Returns the state, on a source.
+        sources: Indices. The first one's state counts. For a large state the others share its work.
+        receivers: Indices.
+        base: What this receiver has.
+        replicated: Says which tensors are the same on all sources.
+        device: Where tensors must lie to be sent.
+        home: Where new tensors lie, unless the source has them on the CPU. By default on `device`.
+
+    Returns:
+        The state on a receiver, else None. Its tensors may be the writable ones of `base`.
+
+    Raises:
+        CollectiveError: A collective has failed. UnsendableStateError is one.
+        StateTransferError: The first source cannot send; or UnreceivedStateError.
+        CorruptStateError: What was announced is no state.
+    """
+    manifest, tensors = _announce(group, give, sources[0], replicated, device)
+    if manifest.nbytes > bases.STAGED_BYTES and len(sources) > 1:
+        sources, own = _recruit(group, give, manifest, sources[: schedule.MOST_SOURCES], device)
+        tensors = tensors or own
+    else:
+        sources = sources[:1]
+    receiver = _Receiver(manifest, base or Base(), home or device) if group.index in receivers else None
+    everything = list(manifest.pieces()) if receivers else []
+    room = min(schedule.LARGEST_QUANTUM, sum(aligned(piece.nbytes) for piece in everything))
+    wire = Wire(group, device, manifest.quantum, room, Reserve() if receiver is None else receiver.reserve(room))
+    is_replicated = [entry.replicated for entry in manifest.entries]
+    for run in schedule.batches((piece.nbytes for piece in everything), schedule.WINDOW_BYTES):
+        window = everything[run]
+        dealt = schedule.deal(window, sources, is_replicated)
+        own_sums = [] if receiver is None else receiver.checksums(window)
+        mine = zip(window, dealt, strict=True)
+        sums = _sum(group, [checksum(tensors[p.tensor][p.place]) if by == group.index else 0 for p, by in mine], device)
+        lacks = [own != theirs for own, theirs in zip(own_sums, sums, strict=False)] or [False] * len(window)
+        wanted = _ask(group, lacks, receivers, device)
+        deliver = (lambda *_: None) if receiver is None else receiver.deliver
+        wire.carry(schedule.messages(window, dealt, sums, wanted, pieces.PIECE_BYTES), tensors, deliver)
+        group.progressed()
+    return None if receiver is None else receiver.tree()
+
+
+def _announce(
+    group: EpochGroup,
+    give: Callable[[], object],
+    source: int,
+    replicated: Callable[[Path], bool],
+    device: torch.device | str,
+) -> tuple[Manifest, Mapping[int, Tensor]]:
+    text, tensors = b"", list[Tensor]()
+    if group.index == source:
+        try:
+            text, tensors = announcement(give(), replicated, schedule.first_quantum(group.timeout))
+        except Exception as error:  # noqa: BLE001  (of the user's own state_dict, too: told to all)
+            reason = f"{type(error).__name__}: {error}"
+            with suppress(CollectiveError):
+                refuse_state(group, reason, source, device=device)
+            group.close()
+            raise UnsendableStateError(reason) from None
+    return read(broadcast_header(group, text, source, device)), dict(enumerate(tensors))
+
+
+def _recruit(
+    group: EpochGroup,
+    give: Callable[[], object],
+    manifest: Manifest,
+    sources: Sequence[int],
+    device: torch.device | str,
+) -> tuple[list[int], Mapping[int, Tensor]]:
+    """The sources that have all replicated tensors, and those of this one."""
+    tensors: dict[int, Tensor] = {}
+    able = group.index == sources[0]
+    if group.index in sources[1:]:
+        with suppress(Exception):  # the first source can do without this one
+            own = tensors_by_path(give())
+            tensors = {at: own[entry.path] for at, entry in manifest.sent().items() if entry.replicated}
+            able = all(manifest.entries[at].fits(tensor) for at, tensor in tensors.items())
+    said = _sum(group, [able and group.index == source for source in sources], device)
+    return [source for source, is_able in zip(sources, said, strict=True) if is_able], tensors
+
+
+def _ask(
+    group: EpochGroup, lacks: Sequence[bool], receivers: Sequence[int], device: torch.device | str
+) -> list[list[int]]:
+    """The receivers of each piece."""
+    if len(receivers) > schedule.MOST_RECEIVERS or not group.has_all_to_all:
+        return [[EVERYBODY] if count else [] for count in _sum(group, lacks, device)]
+    bits = {receiver: 1 << at for at, receiver in enumerate(receivers)}
+    masks = _sum(group, [bits[group.index] if each else 0 for each in lacks], device)
+    return [[receiver for receiver, bit in bits.items() if mask & bit] for mask in masks]
+
+
+def _sum(group: EpochGroup, numbers: Sequence[int], device: torch.device | str) -> list[int]:
+    total = torch.tensor(numbers, dtype=torch.int64).to(device)
+    group.all_reduce(total)
+    return total.tolist()
+
+
+class _Receiver:
+    """Keeps in step with the others after an error of its own, such as a lack of memory, and raises it at the end."""
+
+    def __init__(self, manifest: Manifest, base: Base, home: torch.device | str) -> None:
+        self._base, self._assembly = base, Assembly(manifest, base, home)
+        self._failure: Exception | None = None
+
+    def reserve(self, room: int) -> Reserve:
+        self._base.reserve.keep_only([*self._assembly.new_sizes(), *[room] * BUFFERS])
+        return self._base.reserve
+
+    def checksums(self, window: Sequence[Piece]) -> list[int | None]:
+        """Empty after an error: it wants nothing more."""
+        return [] if self._failure is not None else [self._assembly.own_checksum(piece) for piece in window]
+
+    def deliver(self, message: Message, body: Tensor) -> None:
+        first = 0
+        for piece, expected in zip(message.pieces, message.checksums, strict=True):
+            came, first = body[first : first + piece.nbytes], first + aligned(piece.nbytes)
+            if self._failure is None and self._assembly.own_checksum(piece) != expected:  # else it is for another one
+                try:
+                    self._assembly.put(piece, came, expected)
+                except Exception as error:  # noqa: BLE001  (raised by `tree`)
+                    self._failure = error
+
+    def tree(self) -> Any:
+        try:
+            if self._failure is not None:
+                raise self._failure
+            return self._assembly.tree()
+        except Exception as error:
+            raise UnreceivedStateError(f"{type(error).__name__}: {error}") from error
