@@ -239,10 +239,7 @@ FAULTS: tuple[Fault, ...] = (
         "a rank that has skipped its samples makes the update smaller",
         (f"{BUFFERS}test_a_rank_that_skips_its_samples_does_not_count",)),
     Fault("training.update.averager:Averager.average",
-        """
-            if self._digest is not None:
-                check_weights(step.iteration, step.position, rows)
-        """, "pass",
+        "self._consistency.check_weights(step, rows)", "pass",
         "a difference between weights is noticed only at the end",
         (f"{WHAT_IS_TRAINED}test_weights_that_differ_are_an_error_that_names_the_ranks",)),
     Fault("training.update.consistency:Consistency.look",

@@ -65,9 +65,9 @@ class DataParallel:
     A rank that joins gets the whole state from one that holds it: the model with all its buffers, optimizer, scheduler,
     position, and what is registered.
 
-    Ranks compare what they train before they exchange anything. Every `compare_every` updates, and at the end, they
-    compare a digest of their weights. A rank that trains something else gets StateMismatchError. Ranks whose weights
-    differ get DivergedError.
+    Ranks compare what they train before they exchange anything. Within `compare_every` updates, and at the end,
+    they compare all their weights by digests. A rank that trains something else gets StateMismatchError. Ranks whose
+    weights differ get DivergedError.
 
     Buffers are those of the lowest rank with samples, as in torch's DistributedDataParallel. The global random
     generators are seeded by the position, so a repeated step is the same step. The weights depend only on the
@@ -124,7 +124,8 @@ class DataParallel:
                 float32 gradients take half the bytes. With torch.float32, bfloat16 gradients lose nothing in the sum.
             max_attempts: After so many failed attempts at one position with the same participants, `steps` raises
                 AttemptsFailedError.
-            compare_every: After so many updates the ranks compare their weights.
+            compare_every: Within so many updates the ranks compare each bit of their weights. Above 16 MiB they compare
+                an eighth at a time, and all of it before the first checkpoint after each multiple of this number.
             start_over: Begin again from nothing when every rank that held the state is gone, instead of raising
                 StateLostError.
             on_error: What follows an error inside of `with step:`. "retry": the attempt fails on all ranks, and is made

@@ -117,7 +117,8 @@ def _digest(tensors: Sequence[Tensor], views: Iterable[Tensor], slices: int, *, 
         hasher.update(array("q", _sums(_blocks(bytes_of(view).to(device) for view in views))).tobytes())
     else:
         for view in views:
-            dense = view.resolve_conj().resolve_neg().contiguous()
+            # A transposition is several times as fast from a copy, which lies in the cache.
+            dense = (view if view.is_contiguous() else view.clone()).resolve_conj().resolve_neg().contiguous()
             # Torch gives out bytes only by way of numpy, which need not be there.
             hasher.update((ctypes.c_char * dense.nbytes).from_address(dense.data_ptr()))
     return slices << _HASH_BITS | hasher.intdigest() >> (64 - _HASH_BITS)

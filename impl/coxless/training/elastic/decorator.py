@@ -68,7 +68,8 @@ def elastic(
         checkpoint: A folder, for the case that all ranks die at once. `coxless run --checkpoint` wins over it.
         every: After the death of all ranks, at most so many savepoints are lost.
         keep: The number of checkpoints that stay.
-        compare_every: After so many savepoints the ranks compare their weights, and raise DivergedError if they differ.
+        compare_every: Within so many savepoints the ranks compare each bit of their weights, and raise DivergedError
+            if they differ. Above 16 MiB they compare an eighth at a time.
         start_over: When all ranks have died and there is no checkpoint, call the function from its start instead of
             raising StateLostError. This is for a script that resumes from files of its own.
 

@@ -75,7 +75,6 @@ class Consistency:
         ):
             refuse_other_samples(self._group, step.iteration, words, said, advice, device=self._device)
         self._state.takes(step.samples)
-        self.check_weights(step, rows)
 
     def check_weights(self, step: Step, rows: Sequence[Row]) -> None:
         """Raises DivergedError on all participants if their digests differ."""
@@ -95,10 +94,6 @@ def compare_digests(state: TrainingState, iteration: IterationLike, digests: Seq
         for indices in alike(range(shard, len(digests), shards), digests):
             compare(iteration, indices, states)
     state.schedule = state.schedule.seen(digests[iteration.index % shards :: shards])
-
-
-def check_weights(iteration: IterationLike, position: int, rows: Sequence[Row]) -> None:
-    """See `Consistency.check_weights`."""
 
 
 def lead_to_the_vote(rows: Sequence[Row]) -> bool:
