@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import operator
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import compress
 
@@ -29,7 +29,13 @@ class Bucket:
     """
 
     def __init__(
-        self, parameters: Sequence[Tensor], *, like: Tensor, dtype: torch.dtype | None = None, extra: int = 0
+        self,
+        parameters: Sequence[Tensor],
+        *,
+        like: Tensor,
+        dtype: torch.dtype | None = None,
+        extra: int = 0,
+        lend: Callable[[int, torch.dtype, torch.device], Tensor] | None = None,
     ) -> None:
         """Make the room.
 
@@ -38,14 +44,16 @@ class Bucket:
             like: Whose type and device the room has.
             dtype: Another type for the room, unless the numbers are complex.
             extra: How many more numbers there is room for.
+            lend: Returns a flat tensor of this length, type and device, with any content. None: a new one is made.
         """
         self.parameters = list(parameters)
         sizes = [parameter.numel() for parameter in parameters]
-        dtype = dtype if dtype is not None and like.is_floating_point() else like.dtype
-        self._room = like.detach().new_zeros(sum(sizes) + extra, dtype=dtype)
+        dtype, length = room_dtype(like, dtype), sum(sizes) + extra
+        self._room = like.detach().new_empty(length, dtype=dtype) if lend is None else lend(length, dtype, like.device)
         self._dtype = like.dtype
         self._wider = dtype.itemsize > like.dtype.itemsize
         self._sums, self.extra = torch.split(self._room, [sum(sizes), extra])
+        self.extra.zero_()  # the rest is written whenever the bucket is sent
         parts = torch.split(self._sums, sizes)
         self._small = sum(sizes) < _SMALL * len(sizes) and dtype.itemsize >= like.dtype.itemsize
         self._views = [part.view(p.shape) for part, p in zip(parts, parameters, strict=True)]
@@ -158,6 +166,11 @@ class Bucket:
     def scale(self, assumed: float, total: float) -> None:
         """Corrects the sums, where the weights come to another total than was assumed."""
         self._room.mul_(assumed / total)
+
+
+def room_dtype(like: Tensor, dtype: torch.dtype | None) -> torch.dtype:
+    """The type in which gradients such as this tensor are sent, where `dtype` is asked for."""
+    return dtype if dtype is not None and like.is_floating_point() else like.dtype
 
 
 def _watched(gradient: Tensor) -> int:

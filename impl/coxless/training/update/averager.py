@@ -20,8 +20,9 @@ from coxless.training.state.buffers import Snapshot
 from coxless.training.state.training_state import TrainingState
 from coxless.training.step import Step
 from coxless.training.update.buffer_sync import BufferSync
-from coxless.training.update.consistency import Consistency, Row, check_weights, samples_of
+from coxless.training.update.consistency import Consistency, Row, samples_of
 from coxless.training.update.reducer import Options, Reducer
+from coxless.training.update.rooms import Rooms
 
 
 class Update(NamedTuple):
@@ -59,6 +60,7 @@ class Averager:
         reduce_dtype: torch.dtype | None = None,
         on_bucket: Callable[[int], None] = lambda number: None,
         overlap: bool = True,
+        rooms: Rooms | None = None,
     ) -> None:
         """Begin with participants that train and hold the same.
 
@@ -70,9 +72,10 @@ class Averager:
             reduce_dtype: The type in which gradients are sent, if it is not their own.
             on_bucket: Called with a number before each bucket is sent.
             overlap: Whether gradients are sent during the backward pass.
+            rooms: The memory of earlier buckets.
         """
         self._group, self._state, self._device = group, state, device
-        self._options = Options(device, bucket_bytes, reduce_dtype, on_bucket, overlap)
+        self._options = Options(device, bucket_bytes, reduce_dtype, on_bucket, overlap, rooms or Rooms())
         self._step: Step | None = None
         self._flags: list[bool] = []  # which of the trained parameters have a mean
         self._in_buckets = False  # whether the gradients were last put there
@@ -119,8 +122,7 @@ class Averager:
             row = row._replace(has_metric=1.0, metric=float(step.metric))
         rows, flags = self._exchange(step.iteration, row, self._before, same=same)
         self._consistency.check_samples(step, rows)
-        if self._digest is not None:
-            check_weights(step.iteration, step.position, rows)
+        self._consistency.check_weights(step, rows)
         # Whoever has no gradient at all, while others have, has skipped its samples (out of memory, say).
         some = any(row.has_gradient for row in rows)
         weights = [row.weight if row.has_gradient or not some else 0.0 for row in rows]
@@ -132,7 +134,7 @@ class Averager:
         return Update(total, mean, step.positions, early, total > 0 and not some, agreed)
 
     def means(self) -> list[Tensor | None]:
-        """The untouched means of an early `average`, for each of `state.parameters()`; also after `close`.
+        """The untouched means of an early `average`, for each of `state.parameters()`. They outlive `close`.
 
         They lie in the buckets, so they are valid until the next `average`, or a backward pass after the next `begin`.
         A participant that is alone gets its live gradients.

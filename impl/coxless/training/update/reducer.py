@@ -19,6 +19,7 @@ from coxless.training.group.bucket import Bucket, buckets
 from coxless.training.group.epoch_group import EpochGroup
 from coxless.training.step import Step
 from coxless.training.update.consistency import Consistency, Row, lead_to_the_vote
+from coxless.training.update.rooms import Rooms
 
 logger = logging.getLogger(__name__)
 
@@ -35,6 +36,7 @@ class Options:
     dtype: torch.dtype | None
     on_bucket: Callable[[int], None]
     overlap: bool
+    rooms: Rooms
 
 
 class Reducer:
@@ -50,6 +52,7 @@ class Reducer:
         self.failure: CollectiveError | None = None  # of an all-reduce that a hook started
         self.step: Step | None = None  # the hooks send only while there is one
         self.buckets: list[Bucket] = []  # made when they are first needed
+        self._attachment: Attachment | None = None
         self._hooks: list[RemovableHandle] = []
         self._order: list[Tensor] = []  # the parameters, as the backward passes of the last step came to them
         self._row: Row | None = None  # as it was sent
@@ -57,7 +60,13 @@ class Reducer:
         self._next, self._sent = 0, (0.0, 0.0)  # the first bucket that is not started; weight and whole of the others
 
     def close(self) -> None:
-        """Removes the hooks."""
+        """Removes the hooks, and gives the buckets up."""
+        self._remove_hooks()
+        self.buckets = []  # the traceback of a failure may keep this object
+        self._attachment = None
+        self._options.rooms.recall()
+
+    def _remove_hooks(self) -> None:
         while self._hooks:
             self._hooks.pop().remove()
 
@@ -86,14 +95,17 @@ class Reducer:
         end = parts.pop() if parts and parts[-1][0].dtype in _EXACT else []
         said = {"size": self._group.size, "width": len(Row._fields), "flags": self._flags}
         like = end[0] if end else torch.zeros((), device=options.device)
-        last = Bucket(end, like=like, dtype=options.dtype, extra=Attachment.length(**said))
+        make = partial(Bucket, dtype=options.dtype, lend=options.rooms.lend)
+        first = [make(part, like=part[0]) for part in parts]
+        last = make(end, like=like, extra=Attachment.length(**said))
+        options.rooms.trim()
         last.sum_directly(self._group)  # nothing is left to compute while this one is on its way
-        self.buckets = [*(Bucket(part, like=part[0], dtype=options.dtype) for part in parts), last]
+        self.buckets = [*first, last]
         self._attachment = Attachment(last.extra, index=self._group.index, **said)
 
     def _plan(self) -> None:
         """Has each bucket sent with the last of its gradients, if this step is like the one before."""
-        self.close()
+        self._remove_hooks()
         times = Counter(map(id, self._order))
         last = {id(parameter): place for place, parameter in enumerate(self._order)}
         self._passes = [0] * len(self.buckets)
@@ -139,6 +151,7 @@ class Reducer:
         some = any(present)
         row = row._replace(has_gradient=some, again=row.again or stale or (some and not whole))
         self._row = row
+        assert self._attachment is not None
         self._attachment.write(row, [*present, *moved])
         for number in range(self._next, len(self.buckets)):
             if some and not row.again:
@@ -153,6 +166,7 @@ class Reducer:
             self._group.finish_unconfirmed()  # a usual step needs no further collective
         else:
             self._group.finish()
+        assert self._attachment is not None
         numbers, flags = self._attachment.read()
         rows = list(map(Row._make, numbers))
         if self._group.may_be_stale and not (rows[self._group.index] == self._row and lead_to_the_vote(rows)):

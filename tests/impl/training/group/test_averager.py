@@ -136,9 +136,10 @@ def test_an_early_average_copies_the_means_and_keeps_them(store, steps, reduce_d
         assert early.model[2].weight.grad.stride() == early.model[2].weight.stride()
         nn.utils.clip_grad_norm_(early.model.parameters(), 1e-3)
         early.backward(11)
+        means = early.averager.means()
         early.averager.close()
-        assert values(early.averager.means()) == late.gradients() != early.gradients()
-        assert sum(mean is None for mean in early.averager.means()) == 2
+        assert values(means) == late.gradients() != early.gradients()
+        assert sum(mean is None for mean in means) == 2
 
     run(store, 2, body)
 
