@@ -124,7 +124,7 @@ class _PendingWrite(NamedTuple):
     until: float
     """After this time the write is not attempted again."""
     failure: str
-    """The log message if it cannot be written."""
+    """The log message if it cannot be written; "" if another write follows."""
     write: Callable[[Connection], bool]
     """Returns whether it has written; if not, it is called again."""
 
@@ -150,6 +150,7 @@ class DeadMarker:
         self._run_id = run_id
         self._due: list[_PendingWrite] = []
         self._order = 0
+        self._early: dict[tuple[str, ...], tuple[str, ...]] = {}  # of each exiting process, those that were marked
         self._changed = threading.Condition()
         self._closing = False
         self._connection: Connection | None = None
@@ -163,6 +164,11 @@ class DeadMarker:
             what = f"rank {rank} could not be marked dead"
             self._push(0.0, what, partial(self._mark, rank, named, first=True))
             self._push(SECOND_MARK_AFTER, what, partial(self._mark, rank, named, first=False))
+
+    def mark_early(self, tokens: Iterable[str]) -> None:
+        """Mark the members of a process that is exiting. `mark` has to follow, and reports them. Does not block."""
+        if named := tuple(tokens):
+            self._push(0.0, "", partial(self._mark_early, named), until=time.monotonic())
 
     def abandon(self, rank: int) -> None:
         """Tell the crew that this rank will not be restarted. Does not block."""
@@ -208,7 +214,7 @@ class DeadMarker:
                 break
             if time.monotonic() < pending.until:
                 self._push(RETRY_AFTER, pending.failure, pending.write, pending.until)
-            else:
+            elif pending.failure:
                 logger.warning("%s: the store at %s did not answer", pending.failure, redacted(self._address))
         if self._connection is not None:
             self._connection.close()
@@ -221,16 +227,24 @@ class DeadMarker:
             try:
                 return pending.write(self._connection)
             except CorruptStoreError as error:  # another attempt would not help
-                logger.warning("%s: %s", pending.failure, printable(str(error)))
+                if pending.failure:
+                    logger.warning("%s: %s", pending.failure, printable(str(error)))
                 return True
             except (ConnectionBroken, CoxlessError):
                 continue
         return False
 
     def _mark(self, rank: int, tokens: tuple[str, ...], connection: Connection, *, first: bool) -> bool:
-        marked = mark_dead(connection, tokens, again=not first)
+        # The crew may have deleted an early mark already.
+        early = self._early.get(tokens, ())
+        marked = mark_dead(connection, tokens, again=not first or bool(early))
+        marked = self._early.pop(tokens, ()) or marked
         if marked and first:
             self._on_marked(rank, marked)
+        return True
+
+    def _mark_early(self, tokens: tuple[str, ...], connection: Connection) -> bool:
+        self._early[tokens] = mark_dead(connection, tokens)
         return True
 
     def _abandon(self, rank: int, connection: Connection) -> bool:
