@@ -7,7 +7,7 @@ import math
 import time
 from datetime import timedelta
 
-FIRST_PAUSE = 0.01
+FIRST_PAUSE = 0.002
 """The first wait after this rank has noticed trouble (s). The next ones double."""
 SHORTEST = 0.025
 """No rank whose step worked waits for less at a barrier (s). Ranks that share a core may not run for that long."""

@@ -9,6 +9,7 @@ from coxless.stores.connection import Connection
 _AT_ONCE = 8
 """One check reads the heartbeats of at most this many participants, so that it does not take longer in a larger
 crew."""
+_FAILED, _GONE = "the step failed on rank", "is gone"
 
 
 class ProgressCheck:
@@ -20,7 +21,13 @@ class ProgressCheck:
 
     def trouble(self, iteration: Iteration) -> str | None:
         """Why this iteration cannot complete, or None. Raises StoreUnreachableError."""
-        return self._driver.ask(lambda connection: moved_on(connection, iteration) or self._gone(iteration))
+        return self._driver.ask(lambda connection: self._reason(connection, iteration))
+
+    def _reason(self, connection: Connection, iteration: Iteration) -> str | None:
+        reason = moved_on(connection, iteration)
+        if reason is None or reason.startswith(_FAILED):  # a death says more than the vote that it has caused
+            return self._gone(iteration) or reason
+        return reason
 
     def _gone(self, iteration: Iteration) -> str | None:
         others = [member for member in iteration.participants if member != iteration.me]
@@ -29,8 +36,13 @@ class ProgressCheck:
             member = others[self._next_to_ask]
             if self._driver.peers.suspects(member):
                 evicted = self._driver.peers.evictions.has_marked(member)
-                return f"rank {member.rank} {'has stepped aside' if evicted else 'is gone'}"
+                return f"rank {member.rank} {'has stepped aside' if evicted else _GONE}"
         return None
+
+
+def is_death(reason: str) -> bool:
+    """Whether this answer of `trouble` says that a participant is gone."""
+    return reason.endswith(_GONE)
 
 
 def moved_on(connection: Connection, iteration: Iteration) -> str | None:
@@ -54,7 +66,7 @@ def moved_on(connection: Connection, iteration: Iteration) -> str | None:
         if participant is None:
             continue
         if member == participant and flag != "o":
-            return f"the step failed on rank {member.rank}"
+            return f"{_FAILED} {member.rank}"
         if member.replaces(participant):
             return f"rank {member.rank} was restarted"
     return None

@@ -6,10 +6,12 @@ import logging
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import timedelta
 from queue import Empty, SimpleQueue
 from typing import Any
 
+import torch
 from torch.distributed import Work
 
 from coxless.errors import CoxlessError
@@ -23,6 +25,8 @@ POLL_INTERVAL = 0.02
 IDLE = 1.0
 """Seconds between two looks for work when there is none."""
 FIRST_NAP, LONGEST_NAP = 50e-6, 1e-3  # seconds between two looks at pending work; grows by half each time
+_UNUSED_TAG = 0x7FFF0000
+_MOST_INTERFACES = 8
 
 
 class Background:
@@ -107,6 +111,26 @@ class Background:
                 split[entry[0].is_completed()].append(entry)
             self._parked = split[False]
         # The completed ones go out of scope here, on this thread: that is where their groups are destroyed.
+
+
+def drop_gloo(owned: list[Any], *, abort: bool) -> None:
+    """Lets go of the one backend in the list; for the background thread, since Gloo takes 10 ms for each connection.
+
+    abort: work is pending, which holds its tensors and keeps peers waiting.
+    """
+    backend = owned.pop()
+    if abort:
+        disconnect(backend)
+
+
+def disconnect(backend: Any) -> None:
+    """Fails what is pending, here and on the peers: Gloo closes all connections when a receive times out."""
+    if backend.size() > 1:
+        for interface in range(min(len(backend.options._devices), _MOST_INTERFACES)):  # the tag chooses it
+            with suppress(RuntimeError):
+                backend.recv_anysource([torch.empty(1, device="cpu")], _UNUSED_TAG + interface).wait(
+                    timedelta(milliseconds=1)
+                )
 
 
 def wait_in_gloo(work: Any, seconds: float) -> bool:
