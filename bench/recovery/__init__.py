@@ -1,1 +1,1 @@
-"""The recovery from a crash: `python -m bench.recovery`, and the same under torchft."""
+"""What the death and the return of a rank cost, by the size of the state: `python -m bench.recovery`."""

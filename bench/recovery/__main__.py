@@ -1,5 +1,82 @@
-"""`python -m bench.recovery`."""
+"""Measures what the death and the return of a rank cost, and sets each figure beside its target.
 
-from bench.recovery.supervised import main
+The results are written after each job: recovery.md, and all values in recovery.json.
+"""
 
-main()
+import datetime
+import itertools
+import json
+import subprocess
+import time
+from pathlib import Path
+from unittest import mock
+
+import click
+from tests.forked import Forked
+
+from bench.advance import machine
+from bench.recovery import floor, job
+from bench.recovery.cases import APIS, KINDS, TINY, Case
+from bench.recovery.figures import figures_of
+from bench.recovery.report import Results, markdown
+
+PARTS = ("faults", "heartbeat")
+SLOW = 512
+"""From so many MiB on, a step with Adam takes seconds."""
+
+
+@click.command(help=__doc__)
+@click.option("--api", "apis", type=click.Choice(list(APIS)), multiple=True, default=list(APIS), show_default=True)
+@click.option("--kind", "kinds", type=click.Choice(list(KINDS)), multiple=True, default=list(KINDS), show_default=True)
+@click.option(
+    "--mib",
+    "sizes",
+    type=click.IntRange(0),
+    multiple=True,
+    default=[TINY, 100, 1024],
+    show_default=True,
+    help="The size of the state. 0 is the tiny model, with which a death is compared.",
+)
+@click.option("--only", "parts", type=click.Choice(PARTS), multiple=True, default=PARTS, show_default=True)
+@click.option("--kills", type=click.IntRange(1), help=f"In each job.  [default: 5; 3 with Adam from {SLOW} MiB on]")
+@click.option("--logs", is_flag=True, help="Also write the events of the ranks, a file for each job.")
+@click.option("--out", type=click.Path(path_type=Path, file_okay=False), default=Path("out/bench"), show_default=True)
+def main(
+    apis: tuple[str, ...],
+    kinds: tuple[str, ...],
+    sizes: tuple[int, ...],
+    parts: tuple[str, ...],
+    kills: int | None,
+    logs: bool,
+    out: Path,
+) -> None:
+    out.mkdir(parents=True, exist_ok=True)
+    began, results = time.monotonic(), Results(f"Measured on {datetime.date.today().isoformat()} on {machine()}")
+
+    def save(done: str) -> None:
+        (out / "recovery.md").write_text(markdown(results), encoding="utf-8")
+        (out / "recovery.json").write_text(json.dumps(results.as_json()) + "\n", encoding="utf-8")
+        click.echo(f"[{time.monotonic() - began:.0f} s] {done}", err=True)
+
+    def measure(case: Case, kills: int) -> None:
+        if case.mib != TINY and case.mib not in results.floors:
+            results.floors[case.mib] = floor.measure(case.mib)
+        rows = job.run(case, kills)
+        if logs:
+            name = "-".join(["recovery", *map(str, case)])
+            (out / f"{name}.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows), encoding="utf-8")
+        results.cases[case] = figures_of(rows)
+        save(f"{APIS[case.api]}, {case.title}")
+
+    # The start of a process is not measured here, so each is a fork of one that has imported torch.
+    with mock.patch.object(subprocess, "Popen", Forked):
+        if "faults" in parts:
+            for mib, kind, api in itertools.product(sizes, kinds, apis):
+                measure(Case(api, kind, mib), kills or (3 if kind == "adam" and mib >= SLOW else 5))
+        if "heartbeat" in parts:
+            measure(Case("dp", "frozen", TINY, marked=False), kills or 2)
+    click.echo(markdown(results))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,34 @@
+"""What is measured."""
+
+from typing import NamedTuple
+
+RANKS = 3
+STEP = 0.1
+"""Each step sleeps so long (s), which stands for the accelerator."""
+QUARTER = 25
+"""So many updates are a quarter of a cycle of the divergence checks, and have a quarter of its work."""
+MIB = 1 << 20
+TINY = 0
+"""In place of a size: a model of a few KiB."""
+APIS = {"dp": "DataParallel", "elastic": "coxless.elastic"}
+KINDS = {"frozen": "frozen", "adam": "Adam"}
+
+
+class Case(NamedTuple):
+    """One job."""
+
+    api: str
+    kind: str
+    """frozen: only a small head is trained. adam: everything is, so two thirds of the state are moments."""
+    mib: int
+    """The size of the state."""
+    marked: bool = True
+    """Whether the supervisor tells the crew of a death. If not, a heartbeat timeout does."""
+
+    @property
+    def title(self) -> str:
+        return f"{KINDS[self.kind]}, {size_title(self.mib)}" + ("" if self.marked else ", by heartbeat")
+
+
+def size_title(mib: int) -> str:
+    return "tiny" if mib == TINY else f"{mib} MiB" if mib % 1024 else f"{mib // 1024} GiB"
