@@ -1,0 +1,1 @@
+"""Goodput under one schedule of kills: coxless beside torchrun with checkpoints, and beside torchft."""

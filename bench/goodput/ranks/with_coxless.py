@@ -1,0 +1,33 @@
+"""`coxless.training.DataParallel` with its defaults, under `coxless run`. The argument is the job's folder."""
+
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+
+import coxless
+from bench.goodput.job import Job
+from bench.goodput.ranks.workload import Workload
+from coxless.training import DataParallel
+
+
+def main(job: Job) -> None:
+    workload = Workload(job)
+
+    def observe(event: str, _iteration: object, _details: Mapping[str, object]) -> None:
+        if event == "applied":
+            workload.committed(trainer.position, participants)
+        elif event in ("opened", "received", "shared", "failed"):
+            job.tell(event)
+
+    with coxless.join_from_env() as crew:
+        trainer = DataParallel(crew, workload.model, workload.optimizer, observer=observe)
+        for step in trainer.steps(sys.maxsize >> 16):
+            if job.ends_at(step.position):
+                break
+            participants = step.size
+            workload.backward(workload.model, step.position)
+        workload.finish()
+
+
+if __name__ == "__main__":
+    main(Job(Path(sys.argv[1])))

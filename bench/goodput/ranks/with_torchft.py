@@ -1,0 +1,77 @@
+"""One replica group of torchft, of one rank. Arguments: the job's folder, and "default" or "tuned".
+
+After its imports the process reads its rank from its standard input, so it can also wait as a standby.
+"""
+
+import os
+import sys
+import time
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch._dynamo  # the first optimizer would import it, and a standby is to have done that
+from torch.distributed import TCPStore
+from torchft import DistributedDataParallel, Manager, Optimizer, ProcessGroupGloo
+from torchft.checkpointing.pg_transport import PGTransport
+
+from bench.goodput.job import Job
+from bench.goodput.ranks.workload import Workload
+
+TIMEOUT = timedelta(seconds=2)
+"""Of a tuned collective: it must outlast a step in which a replica heals."""
+
+
+def tuned(workload: Workload) -> dict[str, Any]:
+    """The Manager's options for the shortest recovery. The lighthouse's are in replicas.py."""
+    # Adam's moments are made before the replica joins, so that it receives all of its state in place.
+    for parameter in workload.model.parameters():
+        moments = {name: torch.zeros_like(parameter) for name in ("exp_avg", "exp_avg_sq")}
+        workload.optimizer.state[parameter] = {"step": torch.zeros(()), **moments}
+    group = ProcessGroupGloo(timeout=TIMEOUT)
+    transport = PGTransport(
+        group, TIMEOUT, torch.device("cpu"), state_dict=lambda: {"user": {"default": workload.state_dict()}}
+    )
+    return {
+        "pg": group,
+        "checkpoint_transport": transport,
+        "timeout": TIMEOUT,
+        "heartbeat_interval": timedelta(milliseconds=20),
+        "init_sync": False,
+    }
+
+
+def main(job: Job, settings: str) -> None:
+    os.environ["RANK"] = input()
+    workload = Workload(job)
+    store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+    manager = Manager(
+        load_state_dict=workload.load_state_dict,
+        state_dict=workload.state_dict,
+        min_replica_size=workload.work.ranks - 1,
+        replica_id=f"rank{workload.rank}",
+        store_addr="127.0.0.1",
+        store_port=store.port,
+        rank=0,
+        world_size=1,
+        hostname="127.0.0.1",
+        **(tuned(workload) if settings == "tuned" else {"pg": ProcessGroupGloo()}),
+    )
+    model, optimizer = DistributedDataParallel(manager, workload.model), Optimizer(manager, workload.optimizer)
+    while not job.ends_at(manager.current_step()):
+        optimizer.zero_grad()  # begins the quorum, which runs beside the computation, as does healing
+        workload.backward(model, manager.current_step())
+        if manager.should_commit():  # as `optimizer.step()`, which does not tell the decision
+            workload.optimizer.step()
+            workload.committed(manager.current_step(), manager.num_participants())
+        else:
+            job.tell("failed")
+    workload.finish()
+    while len(job.reports("finished")) < workload.work.ranks:  # the others may still need this replica's store
+        time.sleep(0.1)
+    os._exit(0)  # its threads would wait for peers that have gone
+
+
+if __name__ == "__main__":
+    main(Job(Path(sys.argv[1])), sys.argv[2])
