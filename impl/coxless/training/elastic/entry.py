@@ -30,9 +30,14 @@ class Savepoint(Protocol):
 
 
 class Resumed(NamedTuple):
-    """The last committed savepoint. Its tensors alias nothing of the script, and may lie on the CPU."""
+    """The last committed savepoint.
+
+    Its tensors may lie on the CPU, and alias nothing of the script but what `Entry.receive` has filled. They are the
+    only copy, so nothing may write them before `Entry.restored`. From then on they are the caller's.
+    """
 
     shared: dict[str, Any]
+    """Under "model" it may have meta tensors until `Entry.receive`."""
     private: Any
     """What this rank of the default group has given to `vote`; None if there was no such rank yet."""
     size: int
@@ -54,8 +59,14 @@ class Host(Protocol):
     def keep(self, savepoint: Savepoint) -> None:
         """See `Entry.keep`."""
 
+    def receive(self, into: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
+        """See `Entry.receive`. Returns the parameters that have come."""
+
     def restored(self, savepoint: Savepoint) -> None:
         """See `Entry.restored`."""
+
+    def compare_whole(self) -> None:
+        """See `Entry.compare_whole`."""
 
     def warn_once(self, message: str, *arguments: object) -> None:
         """See `Entry.warn_once`."""
@@ -65,7 +76,14 @@ class Entry:
     """One call of the function. Rank and size do not change within it."""
 
     def __init__(
-        self, host: Host, rank: int, size: int, full_size: int, replica_size: int, resumed: Resumed | None
+        self,
+        host: Host,
+        rank: int,
+        size: int,
+        full_size: int,
+        replica_size: int,
+        resumed: Resumed | None,
+        run_id: str = "",
     ) -> None:
         self._host = host
         self.rank, self.size = rank, size
@@ -73,6 +91,8 @@ class Entry:
         """The size when no rank is missing."""
         self.replica_size = replica_size
         """How many ranks hold one copy of the model together."""
+        self.run_id = run_id
+        """Of the job."""
         self.resumed = resumed
         """Where to resume, until `restored` is called. None: at the start."""
         self.before_return: list[Callable[[], object]] = []
@@ -97,14 +117,26 @@ class Entry:
         self.owner = owner
 
     def receive(self, into: Mapping[str, Tensor]) -> None:
-        """Complete `resumed.shared["model"]`, in place. All ranks call it before they read a value there.
+        """Complete `resumed.shared["model"]`, in place. All ranks call it each time before they read values there.
+
+        The first call is a collective. A rank that joins gets only what differs from `into`, and gets it there, so the
+        values may alias `into` afterwards. A later call checks that the script has not written them since.
 
         Args:
-            into: The live parameters, by their names there.
+            into: The live parameters, by their names there. Some may be missing, or have another shape.
+
+        Raises:
+            Reenter: That has failed. The next entry gets the whole state before it begins.
         """
+        if self.resumed is not None and (came := self._live().receive(into)):
+            self.resumed.shared["model"].update(came)
 
     def restored(self, savepoint: Savepoint) -> None:
-        """Say that the script's objects hold what was resumed. That copy is freed."""
+        """Say that the script's objects hold what was resumed. That copy is freed.
+
+        Raises:
+            Reenter: `receive` was due, and was not called.
+        """
         self.resumed = None
         self._live().restored(savepoint)
 
@@ -129,6 +161,11 @@ class Entry:
         """
         self.resumed = None
         self._live().keep(savepoint)
+
+    def compare_whole(self) -> None:
+        """Have the next vote compare all of the last savepoint's weights. Call it where a training has ended."""
+        if self in _current:  # a loop may be closed after its entry
+            self._host.compare_whole()
 
     def warn_once(self, message: str, *arguments: object) -> None:
         """Log a warning, the first time in this process."""

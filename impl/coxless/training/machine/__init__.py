@@ -2,6 +2,7 @@
 
     state.py       the phases, the state and the events
     rendezvous.py  what the participants conclude from each other's `Status`
+    overwrite.py   whether a rank receives a state in place
     steps.py       `transition(state, event)`
 
 A phase names the one effect that is due. `coxless.training.driver` performs it, and reports the outcome as an event.

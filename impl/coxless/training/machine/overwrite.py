@@ -19,4 +19,5 @@ def may_overwrite(state: State, rows: Sequence[Status], start_over_until: float)
     holders = sum(row.replica == Replica.CURRENT for row in rows)
     if state.replica is Replica.TORN or holders > 1:
         return True
-    return holders == 1 and state.plan.source.position > start_over_until
+    # If the only holder dies, the job goes on from a stale replica, and may begin again from a fresh one.
+    return holders == 1 and state.replica is Replica.FRESH and state.plan.source.position > start_over_until

@@ -10,6 +10,7 @@ from coxless_traces.training.recorded.history import History, Iteration, Update
 
 _OF_THE_SCRIPT = {Phase.SCRIPT, Phase.COMPUTE, Phase.SETTLED, Phase.APPLIED, Phase.WORK, Phase.EXITED}
 """Here the user's code runs, and may use its optimizer."""
+_MOVES = (events.Applied, events.Loaded, events.Filled, events.Skipped)
 
 
 class _Attempt(Enum):
@@ -29,6 +30,8 @@ class Ledger:
         self._position = start.position
         """What the replica really has."""
         self._torn = start.replica is Replica.TORN
+        self._unfilled = False
+        """The parameters of the present iteration are deferred, and have not come."""
         self._reduced: Entry | None = None
         """The end of the last attempt that came so far."""
         self._first = -1
@@ -48,11 +51,13 @@ class Ledger:
         match event:
             case events.Began():
                 self._expect("an attempt begins", _Attempt.NONE)
-                if self._torn:
+                if self._torn and not self._unfilled:
                     raise DisagreementError(f"position {self._position}: an attempt begins on a torn replica")
                 self._attempt = _Attempt.OPEN
             case events.Reduced():
                 self._expect("gradients are reduced", _Attempt.OPEN)
+                if self._unfilled:
+                    raise self._error("it votes before the deferred parameters have come")
                 self._attempt, self._reduced = _Attempt.ABORTED if self._torn else _Attempt.VOTED, entry
             case events.Failed() if self._phase is Phase.REDUCE:
                 self._attempt = _Attempt.ABORTED
@@ -78,10 +83,16 @@ class Ledger:
                 self._torn = False
                 if self._iteration is not None and self._phase is not Phase.SYNC:
                     self._iteration.loaded |= event.holds
+            case events.Deferred():
+                self._unfilled = True
+            case events.Filled():
+                if not self._unfilled:
+                    raise self._error("parameters come that were not deferred")
+                self._torn = self._unfilled = False
             case events.Met():
                 self._expect("the ranks meet", _Attempt.NONE, _Attempt.OPEN)
                 self._met(event)
-        if isinstance(event, events.Applied | events.Loaded | events.Skipped) and event.position != self._position:
+        if isinstance(event, _MOVES) and event.position != self._position:
             raise DisagreementError(f"{name} has position {event.position}, and the replica is at {self._position}")
         if entry.phase is Phase.SCRIPT:
             self._expect("the call ends", _Attempt.NONE, _Attempt.VOTED)
@@ -94,7 +105,8 @@ class Ledger:
         if self._attempt is not _Attempt.COMMITTED:
             if entry.stepped and self._phase not in _OF_THE_SCRIPT:
                 raise self._error(f"the optimizer makes a step in phase {self._phase.name}")
-            if entry.position is not None and not self._torn and self._phase is not Phase.SKIP:
+            comes = self._torn or self._phase is Phase.SKIP or isinstance(entry.event, events.Filled)
+            if entry.position is not None and not comes:
                 raise self._error(f"the replica moves to position {entry.position} in phase {self._phase.name}")
         if entry.position is not None:
             self._position = entry.position
@@ -109,6 +121,7 @@ class Ledger:
     def _decided(self, entry: Entry, event: events.Decided, decision: Decision | None) -> None:
         """`event` is known to be `decision`, unless that is None."""
         voted, worked, self._worked = self._attempt is _Attempt.VOTED, self._worked, False
+        self._unfilled = False
         if decision is not None and not entry.advanced and "o" in decision.votes and not (voted or worked):
             raise self._error(f"the crew gets a yes before {decision.place}")
         if voted:

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping
 from functools import partial
 from typing import Any, NamedTuple
 
+import torch
 from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
 
 from coxless.training.elastic.driver import private
 from coxless.training.elastic.driver.exchange import Parts, decoded, encoded
 from coxless.training.elastic.entry import Resumed, Savepoint
-from coxless.training.group.agreement import weights_digest
+from coxless.training.state.delta.memory import allocate
 from coxless.training.state.several import Optimizers
 from coxless.training.state.structure import Structure
 from coxless.training.state.training_state import TrainingState
@@ -20,6 +22,8 @@ from coxless.training.state.transfer import pack, unpack
 
 _STRUCTURE = Structure({"the training": "coxless.elastic"}, {}, {})
 """A rank that joins has built nothing yet. Whether the state fits shows when the function loads it."""
+LARGE = 32 << 20
+"""Bytes of parameters. Beyond this, a rank that joins gets them only once it has built its own."""
 _AT_THE_TOP = ("model", "optimizer")
 """A checkpoint has these parts where one of `DataParallel` has them."""
 
@@ -44,6 +48,8 @@ class CommittedState(TrainingState):
         self.slots: list[Parts] = []
         """By rank of the default group. Those beyond `size` rest until the missing ranks are back."""
         self.size = 0
+        self.missing: dict[str, tuple[Tensor, list[int]]] = {}
+        """For each parameter that is yet to come, an empty tensor of its dtype, and its shape."""
 
     def commit(self, savepoint: Savepoint | None, sent: list[Parts]) -> None:
         """Move on to the next savepoint. sent: with each rank's vote, less the parts that have not changed."""
@@ -64,16 +70,32 @@ class CommittedState(TrainingState):
     def copy(self) -> None:
         """Give a detached savepoint memory of its own: the next set-up may write into a model that outlives an entry.
 
-        The tensors of a model that is gone are freed one by one meanwhile. Tied weights stay one tensor.
+        Only memory that something else refers to is copied, so collect the garbage first. Tied weights stay one tensor.
         """
         if self.savepoint is None:
             return
         (shape, tensors), self.savepoint = pack(self.savepoint.state_dict()), None
-        keys = [(each.device, each.data_ptr(), each.dtype, each.shape, each.stride()) for each in tensors]
+        own = Counter(each.untyped_storage()._cdata for each in tensors)
+        shared = [at for at, each in enumerate(tensors) if _is_shared(each.untyped_storage(), own)]
         copies: dict[object, Tensor] = {}
-        for at, key in enumerate(keys):
-            tensors[at] = copies[key] = copies[key] if key in copies else tensors[at].clone()
+        for at, key in [(at, _place_of(tensors[at])) for at in shared]:
+            tensors[at] = copies[key] = copies[key] if key in copies else _clone(tensors[at])
         self.savepoint = Detached(unpack(shape, tensors))
+
+    def parameters_by_name(self) -> dict[str, Tensor]:
+        """Those of the savepoint that could be sent later than the rest. None of a model with shards."""
+        model = {} if self.savepoint is None else self.savepoint.state_dict().get("model")
+        if not isinstance(model, dict) or not all(isinstance(each, Tensor) for each in model.values()):
+            return {}
+        return {name: each for name, each in model.items() if each.dim()}
+
+    def defers(self) -> bool:
+        """Whether that is worth it."""
+        return sum(each.nbytes for each in self.parameters_by_name().values()) > LARGE
+
+    def take_over(self, other: CommittedState) -> None:
+        """Be what another one is, without a copy."""
+        self.position, self.savepoint, self.slots, self.size = other.position, other.savepoint, other.slots, other.size
 
     def forget(self) -> None:
         """A call has ended, and the next one begins with nothing."""
@@ -85,7 +107,10 @@ class CommittedState(TrainingState):
             return None
         private_of = partial(private.of_slot, tuple(self.slots))
         # Its containers are the script's to take apart.
-        return Resumed(unpack(*pack(self.savepoint.state_dict())), private_of(slot), self.size, private_of)
+        shared = unpack(*pack(self.savepoint.state_dict()))
+        for name, (like, shape) in self.missing.items():
+            shared["model"][name] = torch.empty(shape, dtype=like.dtype, device="meta")
+        return Resumed(shared, private_of(slot), self.size, private_of)
 
     def buckets(self) -> Any:
         """What `ddp_buckets.Buckets` has kept on rank 0."""
@@ -114,10 +139,10 @@ class CommittedState(TrainingState):
             self.savepoint, self.size = Detached(shared), state["size"]
             self.slots = [{name: encoded(part) for name, part in parts.items()} for parts in state["ranks"]]
 
-    def weights_digest(self) -> int:
-        """64 bits of the parameters."""
+    def weights(self) -> list[Tensor]:
+        """The parameters."""
         model = {} if self.savepoint is None else self.savepoint.state_dict().get("model", {})
-        return weights_digest([each for each in tree_leaves(model) if isinstance(each, Tensor)])
+        return [each for each in tree_leaves(model) if isinstance(each, Tensor)]
 
     def structure(self) -> Structure:
         """The same for all elastic functions."""
@@ -126,3 +151,19 @@ class CommittedState(TrainingState):
     def fingerprints(self) -> tuple[int, int]:
         """The same for all elastic functions."""
         return _STRUCTURE.digests()
+
+
+def _is_shared(storage: torch.UntypedStorage, own: Mapping[int, int]) -> bool:
+    """Whether more than so many tensors may write it. Borrowed memory, such as numpy's, cannot be resized."""
+    others = torch._C._storage_Use_Count(storage._cdata) - own[storage._cdata] - 1  # one is the argument
+    return bool(others or not storage.resizable() or (storage.device.type == "cpu" and storage.is_shared()))
+
+
+def _place_of(tensor: Tensor) -> object:
+    return tensor.untyped_storage()._cdata, tensor.storage_offset(), tensor.dtype, tensor.shape, tensor.stride()
+
+
+def _clone(tensor: Tensor) -> Tensor:
+    if not tensor.is_contiguous():
+        return tensor.clone()
+    return allocate(tensor.shape, tensor.dtype, tensor.device).copy_(tensor)
