@@ -15,12 +15,12 @@ import click
 from tests.forked import Forked
 
 from bench.advance import machine
-from bench.recovery import floor, job
+from bench.recovery import floor, job, restart
 from bench.recovery.cases import APIS, KINDS, TINY, Case
 from bench.recovery.figures import figures_of
 from bench.recovery.report import Results, markdown
 
-PARTS = ("faults", "heartbeat")
+PARTS = ("faults", "heartbeat", "restart")
 SLOW = 512
 """From so many MiB on, a step with Adam takes seconds."""
 
@@ -38,7 +38,7 @@ SLOW = 512
     help="The size of the state. 0 is the tiny model, with which a death is compared.",
 )
 @click.option("--only", "parts", type=click.Choice(PARTS), multiple=True, default=PARTS, show_default=True)
-@click.option("--kills", type=click.IntRange(1), help=f"In each job.  [default: 5; 3 with Adam from {SLOW} MiB on]")
+@click.option("--kills", type=click.IntRange(1), help="In each job.  [default: 2 to 5, by the time that each takes]")
 @click.option("--logs", is_flag=True, help="Also write the events of the ranks, a file for each job.")
 @click.option("--out", type=click.Path(path_type=Path, file_okay=False), default=Path("out/bench"), show_default=True)
 def main(
@@ -75,6 +75,9 @@ def main(
                 measure(Case(api, kind, mib), kills or (3 if kind == "adam" and mib >= SLOW else 5))
         if "heartbeat" in parts:
             measure(Case("dp", "frozen", TINY, marked=False), kills or 2)
+    for name in ("cold", "warm") if "restart" in parts else ():
+        results.restarts[name] = restart.measure(kills or 3, warm=name == "warm")
+        save(f"{name} restarts")
     click.echo(markdown(results))
 
 

@@ -60,13 +60,16 @@ class Job:
 
     def compare_states(self) -> None:
         """Raises RuntimeError unless all ranks have the same weights and moments."""
-        position = select(self.history.rows, "step")[-1]["position"] + 2
-        for each in range(position, position + 3):  # in case this process was held up
-            (self.folder / f"digest-{each}").touch()
-        self.wait(lambda: len({row["rank"] for row in select(self.history.rows, "digest")}) == RANKS)
-        digests = {row["rank"]: row["digest"] for row in reversed(select(self.history.rows, "digest"))}
-        if len(set(digests.values())) != 1:
-            raise RuntimeError(f"the ranks have ended with different states: {digests}")
+
+        def latest_of_all() -> list[Row]:
+            rows = select(self.history.rows, "digest")
+            at_one_position = (select(rows, "digest", position=row["position"]) for row in reversed(rows))
+            return next((each for each in at_one_position if len(each) == RANKS), [])
+
+        (self.folder / "digest").touch()
+        self.wait(latest_of_all)
+        if len({row["digest"] for row in latest_of_all()}) != 1:
+            raise RuntimeError(f"the ranks have ended with different states: {latest_of_all()}")
 
 
 @contextlib.contextmanager

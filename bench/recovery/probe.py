@@ -65,8 +65,8 @@ def after_sharing(name: str, iteration: object, details: object) -> None:
 def step(position: int, size: int, model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> None:
     """A step begins."""
     log.write("step", position=position, size=size)
-    if log.order(f"digest-{position}").exists():
-        log.write("digest", digest=_digest(model.state_dict(), optimizer.state_dict()["state"]))
+    if log.order("digest").exists():
+        log.write("digest", position=position, digest=_digest(model.state_dict(), optimizer.state_dict()["state"]))
 
 
 def _digest(weights: Mapping[str, torch.Tensor], moments: Mapping[int, Mapping[str, torch.Tensor]]) -> str:
