@@ -408,7 +408,7 @@ class Driver:
         A rank whose step failed checks soon who is missing: it has signed already, and probably somebody has died.
         """
         waits, worked = self.waits, self.state.flag == "o"
-        wait = waits.at_barrier if worked else waits.next_pause(operation.size)
+        wait = waits.at_barrier if worked else waits.after_no(operation.size)
         full = self.connection.barrier(operation.key, operation.size, min(wait, self._left))
         if worked and not full:
             waits.ran_out()

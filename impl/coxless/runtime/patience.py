@@ -7,12 +7,14 @@ import math
 import time
 from datetime import timedelta
 
-FIRST_PAUSE = 0.002
+AFTER_NO = 0.002
+"""How long a rank whose step failed waits at the barrier (s). After a death that barrier never fills."""
+FIRST_PAUSE = 0.01
 """The first wait after this rank has noticed trouble (s). The next ones double."""
 SHORTEST = 0.025
 """No rank whose step worked waits for less at a barrier (s). Ranks that share a core may not run for that long."""
 PER_RANK = 0.001
-"""Both are at least so long for each rank of the crew (s). So a crew of 250 ranks always waits for 0.25 s: if all of
+"""All are at least so long for each rank of the crew (s). So a crew of 250 ranks always waits for 0.25 s: if all of
 them asked a busy store, it would be busier yet."""
 FIRST_WINDOW, LONGEST_WINDOW = 32, 256
 """The time between two iterations is a mean over a window of so many. In each epoch the windows double, so that a long
@@ -98,6 +100,10 @@ class Patience:
     def begin_pauses(self) -> None:
         """An advance begins: its first pause is short again."""
         self._pause = 0.0
+
+    def after_no(self, size: int) -> timedelta:
+        """How long a rank whose step failed waits at the barrier, in a crew of this size."""
+        return min(self.longest, timedelta(seconds=max(AFTER_NO, size * PER_RANK)))
 
     def next_pause(self, size: int) -> timedelta:
         """How long to wait until the next check, in a crew of this size."""

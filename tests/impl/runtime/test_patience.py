@@ -101,8 +101,8 @@ def test_the_pauses_between_two_checks_double_up_to_the_longest_patience() -> No
     patience = Patience(timedelta(seconds=LONGEST))
     for _ in range(2):
         patience.begin_pauses()
-        pauses = [patience.next_pause(2).total_seconds() for _ in range(9)]
-        assert pauses == pytest.approx([FIRST_PAUSE, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, LONGEST, LONGEST])
+        pauses = [patience.next_pause(4).total_seconds() for _ in range(7)]
+        assert pauses == pytest.approx([FIRST_PAUSE, 0.02, 0.04, 0.08, 0.16, LONGEST, LONGEST])
         assert {patience.next_pause(4).total_seconds() for _ in range(2000)} == {LONGEST}, "however long it takes"
     patience.begin_pauses()
     assert patience.next_pause(1000).total_seconds() == LONGEST

@@ -15,7 +15,7 @@ _FLAGS = 6
 
 
 def is_exiting(pid: int) -> bool:
-    """Whether no thread of this child, which is not reaped yet, can run user code any more. False if that is unknown."""
+    """Whether no thread of this child, which is not reaped yet, can run user code any more. False if unknown."""
     if not _thread_is_exiting(pid, str(pid)):
         return False
     # The first thread may end by itself. Another one may start a further one before it ends, so there are two looks.

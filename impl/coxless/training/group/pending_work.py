@@ -15,6 +15,7 @@ import torch
 from torch.distributed import Work
 
 from coxless.errors import CoxlessError
+from coxless.stores.blocking_calls import start_in_torch
 
 logger = logging.getLogger(__name__)
 
@@ -25,6 +26,8 @@ POLL_INTERVAL = 0.02
 IDLE = 1.0
 """Seconds between two looks for work when there is none."""
 FIRST_NAP, LONGEST_NAP = 50e-6, 1e-3  # seconds between two looks at pending work; grows by half each time
+LAST_WORK = 1.0
+"""Seconds in which work that was cut off ends."""
 _UNUSED_TAG = 0x7FFF0000
 _MOST_INTERFACES = 8
 
@@ -113,14 +116,22 @@ class Background:
         # The completed ones go out of scope here, on this thread: that is where their groups are destroyed.
 
 
-def drop_gloo(owned: list[Any], *, abort: bool) -> None:
-    """Lets go of the one backend in the list; for the background thread, since Gloo takes 10 ms for each connection.
+def drop_gloo(owned: list[Any], background: Background, *, abort: bool) -> None:
+    """Takes the one backend out of the list, and lets go of it on a thread: Gloo takes 10 ms for each connection.
 
-    abort: work is pending, which holds its tensors and keeps peers waiting.
+    abort: `background` holds work of it, which keeps its tensors in use and peers waiting.
     """
-    backend = owned.pop()
-    if abort:
-        disconnect(backend)
+
+    def drop() -> None:
+        if abort:
+            disconnect(owned[0])
+            background.settle(LAST_WORK)  # the process waits for this thread at its end, and not for that one
+        owned.clear()
+
+    if threading.main_thread().is_alive():  # else the process ends, and no thread can be started
+        with suppress(RuntimeError):
+            return start_in_torch(drop, "coxless-close")
+    return owned.clear()
 
 
 def disconnect(backend: Any) -> None:
