@@ -173,6 +173,8 @@ LAYERS: dict[str, set[str]] = {
         "coxless.training.elastic.sharded",
         "coxless.training.group",
         "coxless.training.state",
+        "coxless.training.elastic.guard",
+        "coxless.training.state.delta",
     },
     "coxless.training.elastic.driver": {
         "coxless.training.state.delta",
@@ -197,6 +199,7 @@ LAYERS: dict[str, set[str]] = {
         "coxless.stores",
         "coxless.training.elastic",
         "coxless.training.group",
+        "coxless.training.state.delta",
     },
     "coxless.training.elastic.loading": {"coxless", "coxless.training.data", "coxless.training.state"},
     "coxless.training.elastic.sharded": {
@@ -233,8 +236,9 @@ LAYERS: dict[str, set[str]] = {
         "coxless.training.elastic.sharded",
         "coxless.training.group",
         "coxless.training.state",
+        "coxless.training.state.delta",
     },
-    "coxless.training.elastic.variables": {"coxless.training.state"},
+    "coxless.training.elastic.variables": {"coxless.training.state", "coxless.training.state.delta"},
     "coxless.integrations": {"coxless.training.elastic"},
     "coxless.integrations.lightning": {
         "coxless.integrations",
@@ -249,12 +253,14 @@ LAYERS: dict[str, set[str]] = {
         "coxless",
         "coxless.training.elastic",
         "coxless.training.state",
+        "coxless.training.state.delta",
     },
     "coxless.integrations.transformers": {
         "coxless.integrations",
         "coxless",
         "coxless.training.elastic",
         "coxless.training.state",
+        "coxless.training.state.delta",
     },
     # The model. The checker knows no protocol.
     "coxless_model": {"coxless_model.checker", "coxless_model.spec", "coxless_model.runs"},

@@ -6,7 +6,6 @@ Else it votes after the batch, and each savepoint has a copy of what the next ba
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from enum import StrEnum
@@ -23,7 +22,7 @@ from coxless.integrations.lightning.patching import replaced
 from coxless.integrations.lightning.state import logged, stateful
 from coxless.integrations.lightning.state.attributes import Attributes
 from coxless.integrations.lightning.state.progress import Progress
-from coxless.integrations.lightning.state.weights import Snapshot, Weights
+from coxless.integrations.lightning.state.weights import PARTS, Snapshot, Weights
 from coxless.integrations.trees import decode, encode
 from coxless.training.elastic import generators
 from coxless.training.elastic.buffers import Buffers
@@ -188,14 +187,18 @@ class Savepoints:
             "validation loaders": _validation_loaders(trainer),
             "to remove": list(self.files.to_remove),
             "ckpt_path": trainer.ckpt_path and str(trainer.ckpt_path),
+            "writes known in": self._entry.run_id if self._updated else "",
         }
-        is_update = phase in (Phase.STEPPED, Phase.BATCH)
+        self._thorough = phase not in (Phase.STEPPED, Phase.BATCH)
+        return self._with_weights(phase, small)
+
+    def _with_weights(self, phase: Phase, small: dict[str, Any]) -> Kept:
         snapshot = self._weights.snapshot()
         # Nothing is known yet of what a batch writes. And after the end, the script may load another model.
         if not self._updated or phase is Phase.ENDED:
             snapshot.protect()
-        self._updated |= is_update
-        self._thorough, self._learning = not is_update, True
+        self._updated |= phase in (Phase.STEPPED, Phase.BATCH)
+        self._learning = True
         if phase is Phase.ENDED:
             self._snapshot = None
             return Kept(small | snapshot.state_dict())
@@ -205,6 +208,8 @@ class Savepoints:
     def _keep(self, phase: Phase, shared: dict[str, Any]) -> None:
         self._entry.keep(self._savepoint(phase, shared))
         self.files.committed()
+        if phase is Phase.ENDED:
+            self._entry.compare_whole()
 
     # -- resuming
 
@@ -212,6 +217,8 @@ class Savepoints:
         """Load what Lightning loads from a checkpoint before the optimizers are made."""
         if self._resumed is not None:
             shared = self._resumed.shared
+            if "checkpoint" in self._private["states"]:  # its hooks read the weights, before DDP overwrites the model's
+                self._entry.receive({})
             stateful.restore(self._trainer, self._private["states"], shared["large"], shared)
             self._trainer._checkpoint_connector._ckpt_path = shared["ckpt_path"]
 
@@ -243,7 +250,9 @@ class Savepoints:
         attributes = private["attributes"] if own else self._attributes.without_metrics(private["attributes"])
         self._attributes.restore(attributes, device)
         self.restore_early()
-        self._weights.restore(shared | {"optimizer": copy.deepcopy(shared["optimizer"])})
+        self._weights.look()
+        self._entry.receive(self._weights.named)
+        self._weights.restore(shared)
         self._buffers.restore(shared["buffers"], private["buffers"])
         if len(shared["schedulers"]) != len(trainer.lr_scheduler_configs):
             raise StateMismatchError("a hook has added or removed a scheduler: make all in configure_optimizers")
@@ -267,8 +276,13 @@ class Savepoints:
                 "The number of ranks has changed. This epoch's training metrics count only the samples of the ranks "
                 "that are here, and random numbers and BatchNorm's statistics differ from an undisturbed run's."
             )
-        # Until the next savepoint the driver keeps its own copy, which no hook can overwrite.
+        # The script of another job may write other things.
+        known_in = shared.get("writes known in")
+        self._updated = bool(known_in) and known_in == self._entry.run_id and self._weights.is_large
         self._resumed = self._own = self._private = None
+        self._entry.restored(self._with_weights(self.phase, {key: shared[key] for key in shared if key not in PARTS}))
+        if self.phase is Phase.ENDED:
+            self._entry.compare_whole()
 
 
 def _flattened(loop: Any) -> list[Any]:

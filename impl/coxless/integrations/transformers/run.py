@@ -105,6 +105,8 @@ class Run:
         if self._kept is not None:
             self._kept.drop_copies()
         self._entry.keep(self._note_shared_state(place))
+        if place is Place.FINISHED:
+            self._entry.compare_whole()
 
     def _note_shared_state(self, place: Place) -> SharedState:
         gradients = place is Place.UPDATED and self._script_listens_to("on_optimizer_step")
@@ -216,6 +218,8 @@ class Run:
         self._shared_parts = {name: resumed.shared[name] for name in ("buffers", "predictions")}
         self.pending, place = None, Place(private["place"])
         self._entry.restored(self._note_shared_state(place))
+        if place is Place.FINISHED:
+            self._entry.compare_whole()
         return place
 
     def _load_attributes(self) -> None:
@@ -238,6 +242,7 @@ class Run:
         assert private is not None
         assert resumed is not None
         self._parameters = dict(self._trainer.model.named_parameters())
+        self._entry.receive(self._parameters)
         load_weights(self._parameters, resumed.shared)
         self._model_buffers().restore(resumed.shared["buffers"], private["buffers"])
         progress = private["progress"]

@@ -18,6 +18,7 @@ from coxless.errors import StateMismatchError
 from coxless.integrations.trees import NotPlainError, decode, encode
 from coxless.training.elastic.buffers import version_of
 from coxless.training.elastic.unwinding import TornSavepointError
+from coxless.training.state.delta.rooms import copy_of
 
 _KEEP_THE_NUMBERS = frozenset({"requires_grad_", "share_memory_", "detach_"})
 
@@ -89,8 +90,7 @@ class SharedState:
 
     def _copy(self, tensor: Tensor) -> None:
         if id(tensor) not in self._copies:
-            with torch.inference_mode(False):
-                self._copies[id(tensor)] = tensor.detach().to("cpu", copy=True)
+            self._copies[id(tensor)] = copy_of(tensor, "cpu")
 
     def _copy_what_shares(self, written: Tensor) -> None:
         if self._by_storage is None:

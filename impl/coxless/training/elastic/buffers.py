@@ -18,20 +18,22 @@ import torch
 from torch import Tensor, nn
 
 from coxless.errors import StateMismatchError
-from coxless.training.group.agreement import bytes_of
 from coxless.training.state.buffers import put_buffer
 from coxless.training.state.copies import Copies
+from coxless.training.state.delta.probes import PERIOD, Place, content_key, same_bits, turns
+from coxless.training.state.delta.rooms import copy_of
 from coxless.training.state.transfer import digest_of
 
 LARGE = 64 << 10
 """Bytes: a larger buffer is private only once it has changed."""
 _LOOK = attrgetter("dtype", "shape")
-_FIRST_PROBES, _PROBE_EVERY = 4, 256
+_FIRST_PROBES = 4
+_WHOLE: Place = ()
 
 
 def is_probe(count: int) -> bool:
-    """Whether the savepoint with this number, from 0 in each entry, looks for writes that torch does not count."""
-    return count < _FIRST_PROBES or count % _PROBE_EVERY == 0
+    """Whether the savepoint with this number, from 0 in each entry, looks for changes that nothing announces."""
+    return count < _FIRST_PROBES or count % PERIOD == 0
 
 
 def local(tensor: Tensor) -> Tensor:
@@ -72,6 +74,9 @@ class Buffers:
         self._changing: set[str] = set()
         self._looks: list[tuple[str, tuple[torch.dtype, torch.Size]]] | None = None
         self._count = 0
+        self._whole_probes = _FIRST_PROBES
+        """So many snapshots compare all of each constant with its copy. The later ones compare pieces, in turns."""
+        self._turns: dict[int, list[tuple[str, Place]]] | None = None
         self._found: tuple[list[Tensor | None], dict[str, Tensor], list[str]] | None = None
 
     def names(self) -> set[str]:
@@ -85,16 +90,19 @@ class Buffers:
 
     def snapshot(self) -> BufferSnapshot:
         """Copy the buffers that are small or have ever changed."""
-        probe = is_probe(self._count)
+        number = self._count
         self._count += 1
-        if probe:
+        if is_probe(number):
             self._find_modules()
         held, unset = self._held()
         if not held and not unset:
             return BufferSnapshot({}, {})
         large = [name for name, buffer in held.items() if buffer.nbytes > LARGE]
         with torch.inference_mode(False), torch.no_grad():
-            constants = {name: self._constants[name] for name in large if self._is_constant(name, held[name], probe)}
+            due = self._due(number) if large else {}
+            constants = {
+                name: self._constants[name] for name in large if self._is_constant(name, held[name], due.get(name, []))
+            }
             changing = {name: buffer for name, buffer in held.items() if name not in constants}
             private = self._flat(changing) | {"unset": unset}
         private["constants"] = {name: constant.digest for name, constant in constants.items()}
@@ -116,15 +124,17 @@ class Buffers:
         held, _ = self._held()
         values = _unflattened(private)
         self._changing |= {name for name, value in values.items() if value.nbytes > LARGE}
+        constants = {}
         for name, digest in private["constants"].items():
-            if name in held and digest_of(held[name]) == digest:
-                continue
-            if name not in shared["constants"] or digest_of(shared["constants"][name]) != digest:
+            if shared["fallback"]["constants"].get(name) == digest:
+                constants[name] = saved = shared["constants"][name]
+                if name not in held or not same_bits(held[name], saved):
+                    values[name] = saved
+            elif name not in held or not _has_digest(held[name], digest):
                 raise StateMismatchError(
                     f"the buffer {name!r} differs between ranks, and the script has now made it with other numbers "
                     "than before: make it from a fixed seed"
                 )
-            values[name] = shared["constants"][name]
         modules = dict(self._modules)
         for name in (*values, *private["unset"]):
             prefix, _, own = name.rpartition(".")
@@ -135,19 +145,24 @@ class Buffers:
                 self._put(modules[prefix], own, values[name])
             else:
                 modules[prefix]._buffers[own] = None
+        held, _ = self._held()
+        for name in constants.keys() & held.keys():  # nothing writes the saved ones, so they serve as the copies
+            copy = constants[name].to(held[name].device)
+            self._constants[name] = _Constant(copy, private["constants"][name], _mark(held[name]))
+        self._whole_probes, self._turns = self._count + 1, None
 
     def changed_unseen(self) -> list[str]:
         """The large buffers that were taken for constants and have changed, by a write that torch does not count.
 
         Nobody knows when that was, so the last snapshot may be wrong about them. This reads all of them.
         """
-        if is_probe(self._count - 1):
+        if self._count <= self._whole_probes:
             return []
         held, _ = self._held()
         return [
             name
             for name, constant in self._constants.items()
-            if name in held and constant.mark == _mark(held[name]) and not _same(constant.copy, held[name])
+            if name in held and constant.mark == _mark(held[name]) and not same_bits(constant.copy, held[name])
         ]
 
     def _find_modules(self) -> None:
@@ -177,18 +192,32 @@ class Buffers:
                     held[name] = local(buffer)
         return held, unset
 
-    def _is_constant(self, name: str, buffer: Tensor, probe: bool) -> bool:
+    def _due(self, number: int) -> dict[str, list[Place]]:
+        """The pieces of each constant that the snapshot with this number compares."""
+        if number < self._whole_probes:
+            return {name: [_WHOLE] for name in self._constants}
+        if self._turns is None:
+            self._turns = turns({name: each.copy for name, each in self._constants.items()})
+        due: dict[str, list[Place]] = {}
+        for name, place in self._turns.get(number % PERIOD, ()):
+            due.setdefault(name, []).append(place)
+        return due
+
+    def _is_constant(self, name: str, buffer: Tensor, due: list[Place]) -> bool:
         if name in self._changing:
             return False
         known, mark = self._constants.get(name), _mark(buffer)
         if known is None:
-            self._constants[name] = _Constant(buffer.detach().clone(), digest_of(buffer), mark)
-        elif probe or known.mark != mark:  # DDP's broadcast writes the same numbers at each step
-            if not _same(known.copy, buffer):
-                del self._constants[name]
-                self._changing.add(name)
-                return False
-            known.mark = mark
+            self._constants[name] = _Constant(copy_of(buffer), content_key(buffer), mark)
+            self._turns = None
+            return True
+        if known.mark != mark or known.copy.shape != buffer.shape:  # DDP's broadcast writes the same numbers
+            due = [_WHOLE]
+        if not all(same_bits(known.copy[place], buffer[place]) for place in due):
+            del self._constants[name]
+            self._changing.add(name)
+            return False
+        known.mark = mark
         return True
 
     def _flat(self, buffers: dict[str, Tensor]) -> dict[str, Any]:
@@ -234,6 +263,5 @@ def _mark(buffer: Tensor) -> tuple[int, int]:
     return buffer.data_ptr(), version_of(buffer)
 
 
-def _same(one: Tensor, other: Tensor) -> bool:
-    alike = one.dtype == other.dtype and one.shape == other.shape
-    return alike and bool(torch.equal(bytes_of(one), bytes_of(other).to(one.device)))
+def _has_digest(buffer: Tensor, digest: str) -> bool:
+    return content_key(buffer) == digest or digest_of(buffer) == digest  # the second is that of older checkpoints

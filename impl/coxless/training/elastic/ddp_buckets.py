@@ -8,6 +8,7 @@ undisturbed run, unless it takes over the layout. Without a fault, this module o
 import weakref
 import zlib
 from collections.abc import Sequence
+from contextlib import ExitStack
 from functools import partial
 from types import TracebackType
 from typing import Any, NamedTuple, Self
@@ -17,6 +18,9 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.hooks import RemovableHandle
+
+from coxless.training.elastic.guard.broadcasts import sparing_broadcasts
+from coxless.training.state.delta.rooms import copy_of, room_like
 
 TESTED = "2.13"
 _PRIVATE = {
@@ -56,7 +60,8 @@ class Buckets:
         """`resumed` is the `state_dict()` of the last committed savepoint; None at the start of the training."""
         self._earlier = [_Record(*each) for each in (resumed or {}).get("ddp", ())]
         self._followed: list[_Followed] = []
-        self._is_restored = False
+        self._resumes, self._is_restored = resumed is not None, False
+        self._installed = ExitStack()
 
     def state_dict(self) -> dict[str, Any]:
         """A small tree of the present moment, so take it at the vote. It makes no collective.
@@ -73,7 +78,9 @@ class Buckets:
             each.restore()
 
     def __enter__(self) -> Self:
-        self._hook = nn.modules.module.register_module_module_registration_hook(self._registered)
+        self._installed.enter_context(nn.modules.module.register_module_module_registration_hook(self._registered))
+        if self._resumes:
+            self._installed.enter_context(sparing_broadcasts())
         Buckets.is_open = True
         return self
 
@@ -81,7 +88,7 @@ class Buckets:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         Buckets.is_open = False
-        self._hook.remove()
+        self._installed.close()
         for each in self._followed:
             each.detach()
 
@@ -89,7 +96,7 @@ class Buckets:
         if isinstance(parent, DistributedDataParallel) and name == "module" and not hasattr(parent, "reducer"):
             _check_torch()
             # The constructor is about to overwrite the buffers with those of rank 0.
-            own = [(each, each.clone()) for each in child.buffers()] if self._is_restored and self._earlier else []
+            own = [(each, copy_of(each)) for each in child.buffers()] if self._is_restored and self._earlier else []
             vars(parent)["_ddp_init_helper"] = partial(self._make_reducer, parent, own)
 
     def _make_reducer(
@@ -112,7 +119,7 @@ class Buckets:
                     buffer.copy_(own)
             for parameter, is_view in zip(parameters, earlier.views, strict=False):
                 if is_view == "1" and parameter.grad is None:  # the reducer makes views of those that it finds
-                    parameter.grad = torch.zeros_like(parameter)
+                    parameter.grad = room_like(parameter).zero_()
         ddp._ddp_init_helper(parameters, sparse, names, static_graph)
         if static_graph:
             ddp.reducer._set_static_graph()  # the constructor does it too late for `_adopt`

@@ -15,6 +15,7 @@ from torch import Tensor
 
 from coxless.integrations.trees import decode, encode
 from coxless.training.elastic.buffers import LARGE
+from coxless.training.state.delta.rooms import copy_of
 
 _UNSAVED = ("current_score", "_last_global_step_saved", "_last_checkpoint_saved", "_defer_save_until_validation")
 """What decides about a ModelCheckpoint's next file, and is not in its `state_dict`."""
@@ -43,7 +44,7 @@ def capture(trainer: Trainer, parameters: dict[str, Any], *, hooks: bool) -> tup
             return name
         if tensor.nbytes <= LARGE:
             return None
-        large.append(tensor.detach().clone())
+        large.append(copy_of(tensor))
         return len(large) - 1
 
     def encoded(value: Any, origin: str) -> Any:

@@ -15,10 +15,15 @@ from torch.optim import Optimizer
 
 from coxless.errors import StateMismatchError
 from coxless.training.elastic.entry import TornSavepointError
+from coxless.training.state.delta.rooms import copy_of, room_like
 from coxless.training.state.optimizer_state import load_state, state_of
 
 Place = tuple[Any, ...]
 """The keys that lead to a tensor in a snapshot's tree."""
+PARTS = frozenset({"model", "optimizer", "groups", "gradients", "frozen", "volatile"})
+"""The keys of that tree."""
+SMALL = 64 << 20
+"""Bytes of parameters. Up to here a copy of all costs little."""
 _SAMPLES = 8
 
 
@@ -72,9 +77,9 @@ class _Live:
 class Snapshot:
     """The large part of a savepoint."""
 
-    def __init__(self, live: _Live, settings: list[list[dict[str, Any]]], frozen: list[str]) -> None:
-        """settings: copies of each optimizer's hyperparameters, which schedulers write."""
-        self._live, self._settings, self._frozen = live, settings, frozen
+    def __init__(self, live: _Live, settings: list[list[dict[str, Any]]], notes: dict[str, Any]) -> None:
+        """settings: copies of each optimizer's hyperparameters, which schedulers write. notes: more of the tree."""
+        self._live, self._settings, self._notes = live, settings, notes
         self._sample, self._versions = live.parameters.sample(), live.versions()
         self._copies: dict[Place, Tensor] = {}
         self._torn: set[Place] = set()
@@ -85,7 +90,7 @@ class Snapshot:
         for place, tensor in sources.items():
             target = room.get(place)
             if target is None or target.shape != tensor.shape or target.dtype != tensor.dtype:
-                target = room[place] = torch.empty_like(tensor)
+                target = room[place] = room_like(tensor)
             self._copies[place] = target
         if sources:
             with torch.no_grad():
@@ -95,7 +100,7 @@ class Snapshot:
         """Copy all that is not copied yet, to the CPU."""
         if rest := [place for place in self._live.tensors if place not in self._copies]:
             self._torn = self.overwritten() - self._copies.keys()
-            self._copies |= {place: self._live.tensors[place].detach().to("cpu", copy=True) for place in rest}
+            self._copies |= {place: copy_of(self._live.tensors[place], "cpu") for place in rest}
 
     def overwritten(self) -> set[Place]:
         """The live tensors that have been written since the snapshot was taken."""
@@ -117,7 +122,7 @@ class Snapshot:
         for state, settings in zip(tree["optimizer"], self._settings, strict=True):
             for group, values in zip(state.get("param_groups", ()), settings, strict=False):
                 group.update(values)
-        return tree | {"frozen": self._frozen}
+        return tree | self._notes
 
 
 class Weights:
@@ -134,6 +139,7 @@ class Weights:
         """
         self._model, self.optimizers, self._copying, self._gradients = model, optimizers, copying, gradients
         self._volatile: set[Place] = set()
+        self._volatile_in_order: list[Place] = []
         self._room: dict[Place, Tensor] = {}
         self.look()
 
@@ -157,7 +163,17 @@ class Weights:
 
     def learn_from(self, snapshot: Snapshot) -> None:
         """From now on, copy what has been written since that snapshot."""
-        self._volatile |= snapshot.overwritten()
+        self._note_volatile(snapshot.overwritten())
+
+    def _note_volatile(self, places: set[Place]) -> None:
+        if not places <= self._volatile:
+            self._volatile |= places
+            self._volatile_in_order = sorted(self._volatile, key=repr)
+
+    @property
+    def is_large(self) -> bool:
+        """Whether a copy of all is worth avoiding."""
+        return sum(each.nbytes for each in self.named.values()) > SMALL
 
     def snapshot(self) -> Snapshot:
         """Take one. It may use the memory of the one before."""
@@ -170,7 +186,8 @@ class Weights:
         if self._live is None or self._copying or list(map(id, held)) != list(map(id, self._held)):
             self._live, self._held = _Live(self._parameters, self._others()), held
         settings = [[_settings_of(group) for group in each.param_groups] for each in self.optimizers]
-        snapshot = Snapshot(self._live, settings, [name for name, each in self.named.items() if not each.requires_grad])
+        frozen = [name for name, each in self.named.items() if not each.requires_grad]
+        snapshot = Snapshot(self._live, settings, {"frozen": frozen, "volatile": self._volatile_in_order})
         if self._copying:
             snapshot.copy(self._live.tensors.keys() - (self._untrained - self._volatile), self._room)
         elif self._volatile:
@@ -187,7 +204,11 @@ class Weights:
         return others
 
     def restore(self, tree: dict[str, Any]) -> None:
-        """Load a snapshot's tree. Raises StateMismatchError if the script has made other parameters."""
+        """Load a snapshot's tree. The optimizers take over its tensors.
+
+        Raises:
+            StateMismatchError: The script has made other parameters.
+        """
         saved = tree["model"]
         if other := sorted(
             name
@@ -202,11 +223,12 @@ class Weights:
             for name, parameter in self.named.items():
                 parameter.copy_(saved[name]).requires_grad_(name not in frozen)
                 if name in gradients:
-                    parameter.grad = torch.empty_like(parameter).copy_(gradients[name])
+                    parameter.grad = room_like(parameter).copy_(gradients[name])
         for optimizer, groups, state in zip(self.optimizers, tree["groups"], tree["optimizer"], strict=True):
             for group in groups[len(optimizer.param_groups) :]:  # a hook has added them
                 optimizer.add_param_group({"params": [self.named[name] for name in group]})
             load_state(optimizer, state, keep_dtypes=True)
+        self._note_volatile(set(tree.get("volatile", ())))
         self.look()
 
 

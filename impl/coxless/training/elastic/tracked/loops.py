@@ -237,8 +237,8 @@ class Loops:
                 self.savepoints.gradients.iteration_ended(loop.steps_before)
             outer.body.complete(loop.address, loop.carried.state_dict(), self.savepoints.generators())
             outer.has_trained_within |= trained
-            if trained and self.savepoints.kept is not None:
-                self.savepoints.kept.weights.before_anything()
+            if trained:
+                self.savepoints.training_ended(outermost=not self.stack)
         loop.carried.close()
         outer.ended += [*loop.ended, loop.carried]
 

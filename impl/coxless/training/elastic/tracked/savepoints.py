@@ -11,6 +11,7 @@ import torch
 import torch.distributed as dist
 
 from coxless.errors import NoProgressError, StateMismatchError
+from coxless.training.divergence.digests import weights_digest
 from coxless.training.elastic.buffers import Buffers
 from coxless.training.elastic.entry import Entry, TornSavepointError
 from coxless.training.elastic.sharded.shards import is_dtensor
@@ -22,7 +23,6 @@ from coxless.training.elastic.tracked.parts.things import Things, steps_for_each
 from coxless.training.elastic.tracked.parts.trees import copied, mapped
 from coxless.training.elastic.tracked.parts.weights import OBJECTS, KeptWeights, Weights
 from coxless.training.elastic.tracked.steady import Steady, lowered
-from coxless.training.group.agreement import weights_digest
 from coxless.training.state.placement import moved, paths_on_device
 from coxless.training.state.values import Values
 
@@ -98,7 +98,7 @@ class Savepoints:
         """The savepoints of this entry."""
         self._before_any: Tree | None = None
         self._anchor = next(iter([*things.modules.values(), *things.optimizers.values()]), None)
-        self._foreign = self.has_later_weights = False
+        self._foreign = self._has_received = self.has_later_weights = False
         self.resized = entry.resumed is not None and entry.resumed.size != entry.size
         """Whether the savepoint to resume had another number of ranks."""
         self.resumed: Tree | None = None
@@ -134,14 +134,26 @@ class Savepoints:
         self.resumed = lowered(resumed.private_of(0) if self._foreign else resumed.private)
         self._objects.load(self.resumed["objects"])
         # After a forward pass FSDP2 keeps unsharded weights, which a later load would not reach.
-        if outlives or any(map(is_dtensor, self._weights.parameters.values())):
+        if any(map(is_dtensor, self._weights.parameters.values())):
             self.load_weights()
+        # No collective: a restarted rank cannot know that the others' model has outlived an entry.
+        elif outlives and not any(each.is_meta for each in resumed.shared["model"].values()):
+            self._load_resumed()
         for feed in self.feeds.values():
             if feed.name in self.resumed["loaders"]:
                 feed.cursor.load_state_dict(self.resumed["loaders"][feed.name]["cursor"])
 
     def load_weights(self) -> None:
-        """Load the large state, once. Until then a new model is as it was at first, for a teacher or a baseline."""
+        """Load the large state, once. Until then a new model is as it was at first, for a teacher or a baseline.
+
+        All ranks call it at the same place. Raises Reenter.
+        """
+        if not self._has_received:
+            self._entry.receive(self._weights.receivable())
+            self._has_received = True
+        self._load_resumed()
+
+    def _load_resumed(self) -> None:
         if not self.has_later_weights:
             assert self._entry.resumed is not None and self.resumed is not None
             self._load_early(self._entry.resumed.shared, self.resumed)
@@ -214,6 +226,7 @@ class Savepoints:
         self.count, self._before_any = self.count + 1, None
         self.kept = None  # its copies are freed before new ones are made
         self.kept = self._keep(moment, buffers.shared, boundary=boundary)
+        self._weights.count += 1
         self._entry.keep(self.kept)
 
     def resume(self, loop: tuple[Feed, Opened] | None, *, boundary: bool) -> None:
@@ -223,10 +236,11 @@ class Savepoints:
             StateMismatchError: The state does not fit the objects.
         """
         assert self._entry.resumed is not None and self.resumed is not None
+        self._entry.receive(self._weights.receivable())
         shared, private = self._entry.resumed.shared, self.resumed
         self._weights.load_parameters(shared, strict=True)
         self._settings.load_state_dict(shared["settings"])
-        self._weights.load_optimizers(shared)
+        self._weights.load_optimizers(shared, last=True)
         self._load_private(shared, private, strict=True)
         if self._foreign:
             self._objects.reset_metrics()
@@ -238,7 +252,11 @@ class Savepoints:
                 feed.resume(private["loaders"][feed.name], _own(loop, feed))
         self.load_generators(private["generators"])
         self.count, self.resumed = 1, None
+        run_id, count = shared.get("watched", ("", 0))
+        if run_id and run_id == self._entry.run_id:  # the script of another job may write other things
+            self._weights.go_on_from(count)
         self.kept = self._keep(self.moment(boundary=True), self._buffers.snapshot().shared, boundary=boundary)
+        self._weights.count += 1
         self._entry.restored(self.kept)
 
     def before_first(self) -> None:
@@ -256,7 +274,8 @@ class Savepoints:
             "objects": copied(moment.large),
             "on_device": paths_on_device(moment.large),
             "gradients": self.gradients.present(),
-            "written": list(self._weights.written),
+            "written": sorted(self._weights.written),
+            "watched": [self._entry.run_id, self._weights.count],
         }
         return Kept(self._weights.keep(boundary=boundary), self._buffers, rest)
 
@@ -273,6 +292,13 @@ class Savepoints:
                 "a DistributedSampler divides a dataset that has other samples, or another order, on each rank. Give "
                 "random_split and the like a generator with a fixed seed, and sort lists of files"
             )
+
+    def training_ended(self, *, outermost: bool) -> None:
+        """A loop that has trained is over, and the code after it may write anything."""
+        if self.kept is not None:
+            if outermost:
+                self._entry.compare_whole()
+            self.kept.weights.before_anything()
 
     def check_finite(self) -> None:
         """Raises NoProgressError if the training has ended with NaN."""

@@ -24,7 +24,8 @@ from coxless.training.elastic.variables import numbers
 from coxless.training.elastic.variables.baseline import Baseline
 from coxless.training.elastic.variables.kinds import ATOMS, Kind, NotCarriedError, contents, kind_of
 from coxless.training.elastic.variables.snapshot import Snapshot, hides_changes, same
-from coxless.training.state.transfer import digest_of, pack
+from coxless.training.state.delta.probes import content_key
+from coxless.training.state.transfer import pack
 
 _LONG, _CHUNK = 32, 8
 """Of a container with as many entries as the first, fewer than the second are sent at each step."""
@@ -193,7 +194,7 @@ class Encoder:
                 try:
                     tree = write()
                     # Equal tensors get one key on all ranks and at all times, so that they are sent and held once.
-                    key = digest_of(tree)[:32] if isinstance(tree, Tensor) else os.urandom(8).hex()
+                    key = content_key(tree) if isinstance(tree, Tensor) else os.urandom(8).hex()
                     tree = self.rare.get(key, tree)
                     part = _Part(key, tree, owner, items, Snapshot(self._mutable), self._used, restless)
                 finally:

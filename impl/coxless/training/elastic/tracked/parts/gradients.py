@@ -17,6 +17,7 @@ from torch.optim import Optimizer
 from coxless.training.elastic.buffers import local
 from coxless.training.elastic.tracked.parts.trees import copied
 from coxless.training.elastic.tracked.parts.weights import Weights, parameters_of
+from coxless.training.state.delta.rooms import room_like
 
 
 class Gradients:
@@ -79,7 +80,7 @@ class Gradients:
         """Drop what a failed attempt has left, and restore `state_dict` and `present`."""
         parameters, wanted = self._weights.parameters, {*present, *unused}
         for name, parameter in parameters.items():
-            parameter.grad = torch.zeros_like(parameter) if name in wanted else None
+            parameter.grad = room_like(parameter).zero_() if name in wanted else None
             if name in unused:
                 local(parameter.grad).copy_(unused[name])
         self._note_used(each for name, each in parameters.items() if name not in unused)

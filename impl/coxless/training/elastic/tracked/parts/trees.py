@@ -6,8 +6,9 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
-import torch
 from torch import Tensor
+
+from coxless.training.state.delta.rooms import copy_of
 
 
 def mapped(tree: Any, change: Callable[[Tensor], Any]) -> Any:
@@ -27,9 +28,4 @@ def mapped(tree: Any, change: Callable[[Tensor], Any]) -> Any:
 
 def copied(tree: Any) -> Any:
     """A copy that nothing else refers to."""
-    return mapped(tree, _clone)
-
-
-def _clone(tensor: Tensor) -> Tensor:
-    with torch.inference_mode(False):
-        return tensor.detach().clone()
+    return mapped(tree, copy_of)

@@ -12,14 +12,16 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
-from itertools import compress
+from functools import cached_property
+from itertools import chain, compress
 from operator import attrgetter, ne
 
 import torch
 from torch import Tensor
 
 from coxless.training.elastic.buffers import local
-from coxless.training.group.agreement import bytes_of
+from coxless.training.state.delta.probes import PERIOD, Place, probe_of, turns
+from coxless.training.state.delta.rooms import room_like
 
 _VERSION = attrgetter("_version")
 _SAMPLED = 8
@@ -39,7 +41,7 @@ class Plan:
         with torch.inference_mode(False):
             self.memory = {key: local(each).detach() for key, each in self.tensors.items()}
             """It keeps the old values if the script assigns to `.data`."""
-            self.rooms = {key: torch.empty_like(self.memory[key]) for key in at_once}
+            self.rooms = {key: room_like(self.memory[key]) for key in at_once}
         self.sources = [self.memory[key] for key in self.rooms]
         self.watched = self.tensors.keys() - at_once
         self.counted = {key: self.tensors[key] for key in self.watched if not self.tensors[key].is_inference()}
@@ -51,12 +53,21 @@ class Plan:
                 groups[sample.device, sample.dtype, sample.shape][key] = sample
         self.samples = list(groups.values())
 
+    @cached_property
+    def _turns(self) -> dict[int, list[tuple[int, Place]]]:
+        suspects = set(chain.from_iterable(self.samples))
+        return turns({key: each for key, each in self.memory.items() if key in suspects})
+
+    def probed(self, number: int, *, everything: bool) -> Iterable[tuple[int, Place]]:
+        """The pieces of the suspects that the savepoint with this number takes checksums of."""
+        return chain.from_iterable(self._turns.values()) if everything else self._turns.get(number % PERIOD, ())
+
 
 class Undo:
     """The tensors of a plan, by their ids, as they were when this was made. It voids the plan's last one."""
 
-    def __init__(self, plan: Plan, *, probe: bool) -> None:
-        """probe: take checksums of the suspects."""
+    def __init__(self, plan: Plan, probed: Iterable[tuple[int, Place]]) -> None:
+        """probed: the pieces to take checksums of."""
         self._plan, self._copies = plan, dict(plan.rooms)
         if plan.rooms:
             torch._foreach_copy_(list(plan.rooms.values()), plan.sources)
@@ -65,14 +76,14 @@ class Undo:
         self._written: set[int] = set()
         self._torn: set[int] = set()
         self._samples = list(map(_gathered, plan.samples))
-        self._sums = {key: _checksum(plan.memory[key]) for group in plan.samples if probe for key in group}
+        self._sums = [(key, piece := plan.memory[key][place], probe_of(piece)) for key, place in probed]
 
     def copy(self, keys: Iterable[int], *, to_host: bool = False) -> None:
         """Copy these tensors now, unless they are copied or unknown. to_host: spare the accelerator's memory."""
         new = list(self._unannounced.intersection(keys).difference(self._copies))
         if sources := [self._plan.memory[key] for key in new]:
             with torch.inference_mode(False):
-                rooms = [torch.empty_like(each, device="cpu" if to_host else None) for each in sources]
+                rooms = [room_like(each, "cpu" if to_host else None) for each in sources]
                 torch._foreach_copy_(rooms, sources)
             self._copies.update(zip(new, rooms, strict=True))
 
@@ -104,7 +115,7 @@ class Undo:
         for group, then in zip(plan.samples, self._samples, strict=True):
             if not keys.isdisjoint(group):
                 found.update(compress(group, (_gathered(group) != then).any(dim=1).tolist()))
-        found.update(key for key in keys.intersection(self._sums) if _checksum(plan.memory[key]) != self._sums[key])
+        found.update(key for key, piece, then in self._sums if key in keys and probe_of(piece) != then)
         found &= keys
         self._written |= found
         self._torn |= found.difference(self._copies)
@@ -119,9 +130,3 @@ def _sample(memory: Tensor) -> Tensor:
 
 def _gathered(samples: Mapping[int, Tensor]) -> Tensor:
     return torch.cat(list(samples.values())).view(torch.uint8).view(len(samples), -1)
-
-
-def _checksum(memory: Tensor) -> Tensor:
-    flat = bytes_of(memory)
-    aligned = flat.numel() % 4 == 0 and flat.storage_offset() % 4 == 0
-    return flat.view(torch.int32).sum(dtype=torch.int32) if aligned else flat.sum(dtype=torch.uint8)

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import cmath
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import chain
 from operator import attrgetter
 from typing import Any, NamedTuple
 
-import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
@@ -15,10 +15,11 @@ from coxless.errors import StateMismatchError
 from coxless.training.elastic.buffers import is_probe, local
 from coxless.training.elastic.sharded.shards import LOCAL, from_shards, is_dtensor, is_shard, to_shards
 from coxless.training.elastic.tracked.parts.things import Things
-from coxless.training.elastic.tracked.parts.trees import mapped
+from coxless.training.elastic.tracked.parts.trees import copied, mapped
 from coxless.training.elastic.tracked.parts.undo import Plan, Undo
 from coxless.training.elastic.unwinding import TornSavepointError
 from coxless.training.group.bucket import with_strides_of
+from coxless.training.state.delta.rooms import copy_of, copy_on_write, taken_over
 
 SMALL = 64 << 20
 """Bytes of parameters. Up to here memory is no concern: they are copied at the savepoint, so nothing can tear it."""
@@ -26,7 +27,7 @@ OBJECTS = "(objects)"
 """Among the parameters of the shared state: a digest of the large objects, so that the ranks compare those, too."""
 _TRAINS = attrgetter("requires_grad")
 _EARLY = 4
-"""So many savepoints of an entry copy what may be written, because no write has been seen yet."""
+"""So many savepoints copy what may be written, and take checksums of all, because no write has been seen yet."""
 
 
 class Layout(NamedTuple):
@@ -54,7 +55,9 @@ class Weights:
         self.written: set[str] = set()
         """The parameters that the script writes outside of the optimizer's step."""
         self._layout: Layout | None = None
-        self._count = 0
+        self.count = 0
+        """The savepoints so far. For a large model, those of the job's earlier entries count: see `go_on_from`."""
+        self._kept = 0
         self.find()
         to_shards(self.parameters, replica_size=replica_size)
 
@@ -86,7 +89,7 @@ class Weights:
     def refresh(self, *, thoroughly: bool) -> None:
         """Call `find` if it may be needed."""
         optimized = set(map(id, chain.from_iterable(map(parameters_of, self._things.optimizers.values()))))
-        if thoroughly or is_probe(self._count) or optimized != self._optimized:
+        if thoroughly or is_probe(self._kept) or optimized != self._optimized:
             self.find()
 
     def keep(self, *, boundary: bool) -> KeptWeights:
@@ -99,14 +102,20 @@ class Weights:
         if self._layout is None or signature is None or signature != self._layout.signature:
             self._layout = None  # its copies are freed first
             self._layout = self._lay_out(signature, held)
-        undo = Undo(self._layout.plan, probe=is_probe(self._count) and not boundary)
-        if self._count < _EARLY:
+        plan, early = self._layout.plan, self.count < _EARLY
+        undo = Undo(plan, () if boundary else plan.probed(self.count, everything=early))
+        if early:
             undo.copy(self._layout.exposed, to_host=True)
-        self._count += 1
+        self._kept += 1
         kept = KeptWeights(self._layout, undo, self._replica_size)
         if boundary:
             kept.before_anything()
         return kept
+
+    def go_on_from(self, count: int) -> None:
+        """So many savepoints of this job have looked for writes, so `written` is known. A small model looks again."""
+        if self._size(self.names) > SMALL:
+            self.count = count
 
     def _signature(self) -> tuple[object, list[Any]]:
         """None for a state with containers in it, which may change inside."""
@@ -146,7 +155,7 @@ class Weights:
     def not_a_number(self) -> str | None:
         """The name of a trained parameter that has a NaN."""
         trained = ((name, each) for name, each in self.parameters.items() if each.requires_grad and not each.is_meta)
-        return next((name for name, each in trained if local(each).isnan().any()), None)
+        return next((name for name, each in trained if _has_nan(local(each).detach())), None)
 
     def _size(self, keys: Iterable[int]) -> int:
         return sum(map(self._sizes.__getitem__, keys))
@@ -163,6 +172,11 @@ class Weights:
             for key, entries in getattr(optimizer, "state", {}).items()
             if not isinstance(key, Tensor) or id(key) in self.names
         }
+
+    def receivable(self) -> dict[str, Tensor]:
+        """The parameters that a transfer may fill. Shards have come before the entry."""
+        self.find()
+        return {name: each for name, each in self.parameters.items() if not is_dtensor(each)}
 
     def load_parameters(self, shared: Mapping[str, Any], *, strict: bool) -> None:
         """Restore the parameters. Unless strict, leave out those that do not fit: the script may yet change them.
@@ -185,18 +199,25 @@ class Weights:
             if mine[name] == theirs.get(name):
                 local(parameter).detach().copy_(local(from_shards(saved[name], like=parameter)))
 
-    def load_optimizers(self, shared: Mapping[str, Any]) -> None:
-        """Restore the optimizers' state for the parameters that are in their groups now."""
+    def load_optimizers(self, shared: Mapping[str, Any], *, last: bool = False) -> None:
+        """Restore the optimizers' state for the parameters that are in their groups now.
+
+        Args:
+            shared: The savepoint. What the script writes afterwards does not reach it, unless this is the last load.
+            last: The savepoint is not needed any more, so the optimizers take over its large tensors.
+        """
         for name, optimizer in self._things.optimizers.items():
             if not hasattr(optimizer, "state"):
                 continue
             own = {self.names.get(id(parameter)): parameter for parameter in parameters_of(optimizer)}
             optimizer.state.clear()
+            # An optimizer with a `load_state_dict` of its own is loaded once more, by code that may write anything.
+            take = copy_of if name in self._things.others else taken_over if last else copy_on_write
             for key, entries in shared["optimizer"][name].items():
                 if isinstance(key, tuple):
-                    optimizer.state[key[0]] = mapped(entries, torch.clone)
+                    optimizer.state[key[0]] = copied(entries)
                 elif key in own and _look(own[key]) == _look(shared["model"][key]):
-                    optimizer.state[own[key]] = _placed(entries, own[key], shared["layouts"][name].get(key, {}))
+                    optimizer.state[own[key]] = _placed(entries, own[key], shared["layouts"][name].get(key, {}), take)
 
 
 class KeptWeights:
@@ -265,11 +286,16 @@ def _layouts(entries: Any, parameter: Tensor) -> dict[str, str]:
     return layouts
 
 
-def _placed(entries: Any, parameter: Tensor, layouts: Mapping[str, str]) -> Any:
-    """A copy of a parameter's state, laid out as it was: fused kernels pair elements by their place in memory."""
+def _has_nan(tensor: Tensor) -> bool:
+    """`isnan` needs a byte for each element. A sum needs none, and is finite only if all values are."""
+    return not cmath.isfinite(tensor.sum().item()) and bool(tensor.isnan().any())
+
+
+def _placed(entries: Any, parameter: Tensor, layouts: Mapping[str, str], take: Callable[[Tensor, Any], Tensor]) -> Any:
+    """A parameter's state, laid out as it was: fused kernels pair elements by their place in memory."""
 
     def place(value: Any, layout: str | None) -> Any:
-        value = mapped(value, lambda each: each.to("cpu" if layout == "cpu" else parameter.device, copy=True))
+        value = mapped(value, lambda each: take(each, "cpu" if layout == "cpu" else parameter.device))
         if isinstance(value, Tensor) and layout is None and value.shape == parameter.shape:
             return with_strides_of(local(parameter), value)
         return from_shards(value, like=parameter)
