@@ -11,6 +11,7 @@ from typing import NamedTuple, Protocol
 from coxless.launcher.dead_marks import DeadMarker
 from coxless.launcher.events import NEVER_JOINED, Kind, RestartPolicy
 from coxless.launcher.rank_process import RankProcess
+from coxless.launcher.watch.exits import is_exiting
 from coxless.launcher.watch.restarts import Restarts
 from coxless.runtime.crew.launchers import REPLACED, STACK_SIGNAL, Ending, read_ending
 
@@ -73,6 +74,7 @@ class Rank:
         """While the supervisor ends the process: which signals are still to be sent, and when."""
         self._regroups = False
         self._told_taken = False
+        self._exiting: RankProcess | None = None
 
     def launch(self, folder: Path, start: Callable[[Path], RankProcess]) -> None:
         """Start a process. `start` gets the file in which that may say why it ends. Raises OSError."""
@@ -96,6 +98,7 @@ class Rank:
             if self.taken_by:
                 self.give_up(f"it runs under {self.taken_by}")
         elif not self.has_ended(process):
+            self._mark_if_exiting(process)
             self._read_files(process, now)
             self._follow_findings(process, now, grace)
             while self._signals and self._signals[0][0] <= now:
@@ -106,6 +109,13 @@ class Rank:
             self._report(Kind.FINISHED, self.number, pid=process.pid, detail="" if self.joined else NEVER_JOINED)
         else:
             self.failed(*_exit_status(process), ran=now - process.started, ending=read_ending(self._end_file))
+
+    def _mark_if_exiting(self, process: RankProcess) -> None:
+        """The others need not wait until the kernel has freed its memory."""
+        if self._exiting is not process and self.marker is not None and is_exiting(process.pid):
+            self._exiting = process
+            process.signal(signal.SIGKILL, group=True)  # as `poll` does: the member may be a descendant
+            self.marker.mark_early(process.tokens())
 
     def _read_files(self, process: RankProcess, now: float) -> None:
         if now - self._read_at >= _READ_FILES_EVERY:
