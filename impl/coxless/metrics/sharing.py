@@ -29,6 +29,14 @@ _failed: set[str] = set()
 """The folders that could not be written to. The log says so once."""
 
 
+def _begin_anew() -> None:
+    global _BEGAN
+    _BEGAN = time.monotonic_ns()
+
+
+os.register_at_fork(after_in_child=_begin_anew)  # a restarted rank may be a fork of the standby
+
+
 def leaves_numbers() -> bool:
     """Whether somebody wants the numbers of this process."""
     return path_variable(FOLDER, os.environ) is not None

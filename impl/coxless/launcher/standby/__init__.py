@@ -8,3 +8,6 @@ exit codes are those of any other start.
 `journal` of its imports, the standby repeats them (`preload`) and forks (`server`), and a fork checks that the script
 imports under the same variables (`gate`).
 """
+
+ROLE = "COXLESS_STANDBY"
+"""The variable that tells a process what it is. The script does not see it."""

@@ -10,56 +10,92 @@ import contextlib
 import os
 import sys
 import threading
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
-from coxless.launcher.standby.journal import Changes, changes
+from coxless.launcher.standby.journal import Changes, changed, changes, raw_environment, set_environment
+from coxless.protocol.variables import path_variable
+
+
+class Imported(NamedTuple):
+    """How an import has met the variables in the standby."""
+
+    environment: dict[str, str]
+    read: frozenset[str]
+    """By Python code."""
+    exported: Changes
+    """What it has set."""
 
 
 class Gate:
-    """Takes the place of `__import__` until each package has passed, or the rank has connected to others."""
+    """Takes the place of `__import__` until the rank has connected to others."""
 
     def __init__(
-        self, expected: Mapping[str, Mapping[str, str]], exported: Changes, launched: Mapping[str, str], complaint: Path
+        self,
+        imported: Mapping[str, Imported],
+        known: Collection[tuple[str, str | None]],
+        launched: Mapping[str, str],
+        complaint: Path,
     ) -> None:
-        """Nothing is changed yet.
+        """The process has the variables with which the script begins.
 
         Args:
-            expected: for each package, the variables under which it was imported.
-            exported: those that the imports have set.
-            launched: those with which a cold process would have begun.
+            imported: by module; the environments are as this process would have had them.
+            known: each value that a rank had given to a variable at any import.
+            launched: the variables with which a cold process would have begun.
             complaint: where the supervisor learns that the standby is of no use.
         """
-        self._expected = dict(expected)
-        self._exported = exported
-        self._launched = launched
-        self._complaint = complaint
-        self._folder = os.getcwd()
-        self._pid = os.getpid()
+        self._packages = {name: each for name, each in imported.items() if "." not in name}
+        self._read_lazily = {variable for name, each in imported.items() if "." in name for variable in each.read}
+        self._known, self._launched, self._complaint = known, launched, complaint
+        self._at_start, self._checked = dict(os.environ), raw_environment()
+        self._exported = changes(launched, self._at_start)
+        self._folder, self._pid = os.getcwd(), os.getpid()
         self._import = builtins.__import__
+        self._closed = False
 
     def __call__(self, name: str, globals: Any = None, locals: Any = None, fromlist: Any = (), level: int = 0) -> Any:
         """Import as usual, after the check."""
-        if level == 0 and (expected := self._expected.pop(name.partition(".")[0], None)) is not None:
-            differences = changes(expected, dict(os.environ)).items() - self._exported.items()
-            if differences and not self._too_late():
-                self._start_cold(
-                    f"the script sets {min(differences)[0]} before it imports {name}, and not always alike"
-                )
-        if self._expected and threading.active_count() > 1 and self._too_late():
-            self._expected.clear()
-        if not self._expected and builtins.__import__ is self:
-            builtins.__import__ = self._import
-        return self._import(name, globals, locals, fromlist, level)
+        if not self._closed and level == 0:
+            self._check(name)
+        try:
+            return self._import(name, globals, locals, fromlist, level)
+        except BaseException as error:  # leave this frame out of the traceback
+            error.__traceback__ = error.__traceback__ and error.__traceback__.tb_next
+            raise
 
-    def _too_late(self) -> bool:
-        """Whether others count on this process."""
+    def _check(self, name: str) -> None:
+        differing: set[str] = set()
+        if (package := self._packages.pop(name.partition(".")[0], None)) is not None:
+            differences = changes(package.environment, dict(os.environ)).items() - self._exported.items()
+            differing = {variable for variable, _ in differences}
+        if (now := raw_environment()) != self._checked:
+            # A package imports its lazy parts unseen. So a value that they have read may at least not be a new one.
+            self._checked, news = now, changes(self._at_start, dict(os.environ)).items() - self._known
+            differing |= {variable for variable, _ in news} & self._read_lazily
+        if (differing or threading.active_count() > 1) and self._is_connected():
+            self._closed = True
+            if builtins.__import__ is self:
+                builtins.__import__ = self._import
+        elif differing:
+            self._start_cold(f"at the import of {name}, {min(differing)} is not the same in each process")
+        elif package is not None:  # it would have overwritten what the script has set
+            again = package.exported.keys() & changes(self._at_start, environment := dict(os.environ))
+            set_environment(changed(environment, {variable: package.exported[variable] for variable in again}))
+
+    def _is_connected(self) -> bool:
+        """Whether others may count on this process."""
+        with contextlib.suppress(OSError):
+            if os.path.getsize(path_variable("COXLESS_MEMBER_FILE", self._launched) or ""):
+                return True
         files = [os.path.realpath(file) for file in Path("/proc/self/fd").iterdir()]
         return os.getpid() != self._pid or any("/socket:[" in file for file in files)
 
     def _start_cold(self, why: str) -> NoReturn:
         with contextlib.suppress(OSError):
+            self._complaint.parent.mkdir(mode=0o700, exist_ok=True)
             self._complaint.write_text(why, encoding="utf-8", errors="replace")
-        os.chdir(self._folder)
+        with contextlib.suppress(OSError):
+            os.chdir(self._folder)
         os.execve(sys.executable, sys.orig_argv, self._launched)

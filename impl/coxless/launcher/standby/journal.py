@@ -22,6 +22,8 @@ class Import(NamedTuple):
     variables: Changes
     """Those that differ from the start of the process."""
     path: Sequence[str]
+    disputed: frozenset[str] = frozenset()
+    """The variables that were not the same in all ranks at this import."""
 
 
 def changes(before: Mapping[str, str], after: Mapping[str, str]) -> dict[str, str | None]:
@@ -32,6 +34,11 @@ def changes(before: Mapping[str, str], after: Mapping[str, str]) -> dict[str, st
 def changed(before: Mapping[str, str], by: Changes) -> dict[str, str]:
     """The reverse of `changes`."""
     return {name: value for name, value in {**before, **by}.items() if value is not None}
+
+
+def raw_environment() -> object:
+    """The variables, only to see whether they change. Decoding them at each of thousands of imports takes too long."""
+    return dict(getattr(os.environ, "_data", os.environ))
 
 
 def set_environment(wanted: Mapping[str, str]) -> None:
@@ -50,22 +57,29 @@ def is_import() -> bool:
     return False
 
 
-class Journalist:
+def keep_journal(file: str, at_start: Mapping[str, str]) -> None:
+    """From now on, append the imports of this process to the file, which exists. at_start: its first variables."""
+    sys.meta_path.insert(0, _Recorder(file, at_start))
+
+
+class _Recorder:
     """A finder for `sys.meta_path` that finds nothing, and writes down what it is asked for."""
 
-    def __init__(self, file: str) -> None:
+    def __init__(self, file: str, at_start: Mapping[str, str]) -> None:
         self._file = file
         self._pid = os.getpid()
-        self._at_start = dict(os.environ)
+        self._at_start = at_start
         self._last: object = None
+        self._names: set[str] = set()
+        """A loop may try a missing module again and again."""
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> None:
         """Add a line to the journal."""
-        if os.getpid() != self._pid or not is_import():
+        if name in self._names or os.getpid() != self._pid or not is_import():
             return
+        self._names.add(name)
         line: list[object] = [name]
-        # Decoding all variables for each of thousands of imports would take half a second.
-        now = dict(getattr(os.environ, "_data", os.environ)), [each for each in sys.path if isinstance(each, str)]
+        now = raw_environment(), [each for each in sys.path if isinstance(each, str)]
         if now != self._last:
             self._last = now
             line += [changes(self._at_start, dict(os.environ)), now[1]]
@@ -83,15 +97,16 @@ def read(file: Path) -> list[Import]:
     with contextlib.suppress(OSError, ValueError, IndexError):
         for line in file.read_bytes().splitlines():
             name, *state = json.loads(line)
-            imports.append(Import(name, *(state or imports[-1][1:])))
+            imports.append(Import(name, *(state or imports[-1][1:3])))
     return imports
 
 
-def disputed(journals: Iterable[Sequence[Import]]) -> set[str]:
-    """The variables that were not the same in all ranks when they imported the same module."""
-    first: dict[str, Changes] = {}
-    names: set[str] = set()
-    for journal in journals:
-        for name, variables in {each.name: each.variables for each in reversed(journal)}.items():
-            names |= {variable for variable, _ in first.setdefault(name, variables).items() ^ variables.items()}
-    return names
+def merged(journals: Iterable[Sequence[Import]]) -> list[Import]:
+    """Each import of any journal once, in the order of the longest one that has it."""
+    imports: dict[str, Import] = {}
+    for journal in sorted(journals, key=len, reverse=True):
+        for each in journal:
+            first = imports.setdefault(each.name, each)
+            if differences := first.variables.items() ^ each.variables.items():
+                imports[each.name] = first._replace(disputed=first.disputed | {name for name, _ in differences})
+    return list(imports.values())

@@ -27,6 +27,8 @@ _WORTH_WAITING = 2.0
 _MOST_STARTS = 8
 """Of standby processes in one run."""
 _MOST_DEATHS = 3
+_OBSERVED_FORKS = 8
+"""So many forks write a journal too: a rank that returns may import what no other has."""
 _NO_HOOK = re.compile(r"-[bBdiOPqRsuvx]*[EIS]")
 """The options with which Python does not import `sitecustomize` from PYTHONPATH."""
 
@@ -95,7 +97,7 @@ class Keeper:
         self._environments, self._report = environments, report
         self._process: StandbyProcess | None = None
         self._unfit: dict[str, str] = {}
-        self._starts = self._deaths = 0
+        self._starts = self._deaths = self._forks = 0
         self._dropped = False
         self._written = self._learned = 0
         """Bytes in the journals: now, and when the standby was last told to read them."""
@@ -171,20 +173,27 @@ class Keeper:
         if self._process is None or self._answer is None or self._asked_at is not None:
             return None
         try:
-            return self._process.fork(environment)
+            self._forks += 1
+            return self._process.fork(environment, self._new_journal() if self._forks <= _OBSERVED_FORKS else None)
         except OSError as error:
             self._lose(error)
             return None
 
     def observed(self, environment: Mapping[str, str]) -> Mapping[str, str]:
         """The variables for a rank that starts cold: with them it writes a journal."""
-        if not self._dropped:
+        if not self._dropped and (journal := self._new_journal()):
             with contextlib.suppress(OSError):
-                self._folder.mkdir(mode=0o700, exist_ok=True)
-                descriptor, journal = tempfile.mkstemp(suffix=JOURNALS.lstrip("*"), dir=self._folder)
-                os.close(descriptor)
                 return hooked(environment, self._folder, {"journal": journal})
         return environment
+
+    def _new_journal(self) -> str | None:
+        try:
+            self._folder.mkdir(mode=0o700, exist_ok=True)
+            descriptor, journal = tempfile.mkstemp(suffix=JOURNALS.lstrip("*"), dir=self._folder)
+        except OSError:  # a full disk must not keep a rank from starting
+            return None
+        os.close(descriptor)
+        return journal
 
     def _lose(self, error: OSError) -> None:
         """Replace a standby that has been ready. One that dies in its imports would do so again."""

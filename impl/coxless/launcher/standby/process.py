@@ -76,8 +76,8 @@ class StandbyProcess:
             raise ConnectionResetError("it has ended")
         return dict(json.loads(message))
 
-    def fork(self, environment: Mapping[str, str]) -> Fork:
-        """Start a rank with these variables."""
+    def fork(self, environment: Mapping[str, str], journal: str | None) -> Fork:
+        """Start a rank with these variables. It writes its further imports to `journal`."""
         ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
         with ours, contextlib.ExitStack() as on_error, _adopting_orphans():
             with theirs, contextlib.ExitStack() as sent:
@@ -87,8 +87,8 @@ class StandbyProcess:
                     sent.callback(os.close, writer)
                     writers.append(writer)
                     readers.append(on_error.enter_context(open(reader, "rb", buffering=0)))
-                message = json.dumps(changes(self._environment, environment)).encode()
-                socket.send_fds(self._channel, [message], [theirs.fileno(), *writers])
+                message = json.dumps({"variables": changes(self._environment, environment), "journal": journal})
+                socket.send_fds(self._channel, [message.encode()], [theirs.fileno(), *writers])
             ours.settimeout(_FORK_WITHIN)
             if not (pid := ours.recv(32)):
                 raise ConnectionResetError("its fork has ended")

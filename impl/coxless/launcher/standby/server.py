@@ -12,10 +12,11 @@ import threading
 import time
 import traceback
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from coxless.launcher.standby import journal
+from coxless.launcher.standby import ROLE, journal
 from coxless.launcher.standby.gate import Gate
 from coxless.launcher.standby.preload import Preloader
 
@@ -49,7 +50,8 @@ def serve(
     try:
         supervisor, name, at_start = os.getppid(), _NAME.read_bytes().rstrip(b"\n"), dict(os.environ)
         _NAME.write_bytes(b"coxless-standby")
-        preloader = Preloader(imports, exclude, unfit)
+        preloader = Preloader(imports, exclude, varying, unfit)
+        known: set[tuple[str, str | None]] = set()
         with socket.socket(fileno=channel) as connection:
             connection.set_inheritable(False)
             while True:
@@ -57,20 +59,26 @@ def serve(
                 if not message:
                     os._exit(0)
                 if not descriptors:
-                    connection.send(json.dumps(_learn(preloader, Path(folder), imports, set(varying))).encode())
+                    journals = [journal.read(file) for file in sorted(Path(folder).glob(JOURNALS))]
+                    known |= {item for lines in journals for each in lines for item in each.variables.items()}
+                    connection.send(json.dumps(_learn(preloader, journal.merged(journals), imports)).encode())
                 elif _fork_orphan():
                     break
                 for descriptor in descriptors:
                     os.close(descriptor)
         _NAME.write_bytes(name)
-        _become_child(supervisor, *descriptors)
-        launched = journal.changed(at_start, json.loads(message))
+        request = json.loads(message)
+        launched = journal.changed(at_start, request["variables"])
         own = {key: value for key, value in launched.items() if key in varying}
+        _show(own)
+        _become_child(supervisor, *descriptors)
         journal.set_environment(journal.changed(launched, preloader.exported))
         sys.path += preloader.added_paths
         _renew()
-        expected = {package: under | own for package, under in preloader.imported_under.items()}
-        builtins.__import__ = Gate(expected, preloader.exported, launched, Path(folder, COMPLAINT))
+        if request["journal"]:
+            journal.keep_journal(request["journal"], launched)
+        imported = {key: each._replace(environment=each.environment | own) for key, each in preloader.done.items()}
+        builtins.__import__ = Gate(imported, known, launched, Path(folder, COMPLAINT))
     except BaseException:  # noqa: BLE001  (`site` would print the error and go on to the script)
         try:
             traceback.print_exc()
@@ -78,12 +86,8 @@ def serve(
             os._exit(1)
 
 
-def _learn(preloader: Preloader, folder: Path, named: Sequence[str], varying: set[str]) -> dict[str, Any]:
-    journals = [journal.read(file) for file in sorted(folder.glob(JOURNALS))]
-    imports = max(journals, key=len, default=[])
-    if imports:
-        imports += [imports[-1]._replace(name=name) for name in named]
-    preloader.load(imports, varying | journal.disputed(journals))
+def _learn(preloader: Preloader, imports: list[journal.Import], named: Sequence[str]) -> dict[str, Any]:
+    preloader.load([*imports, *(last._replace(name=name) for last in imports[-1:] for name in named)])
     sys.stdout.flush()
     sys.stderr.flush()
     gc.freeze()  # or a fork would copy the pages of all these objects when it looks for garbage
@@ -117,6 +121,19 @@ def _become_child(supervisor: int, handshake: int, stdout: int, stderr: int) -> 
         connection.send(str(os.getpid()).encode())
         if not connection.recv(1):
             os._exit(1)
+
+
+def _show(variables: Mapping[str, str]) -> None:
+    """Let /proc/PID/environ tell the rank, for `ps e` and the like: overwrite the role there, which nobody needs."""
+    with suppress(OSError, ValueError), open("/proc/self/mem", "r+b", buffering=0) as memory:
+        block = Path("/proc/self/environ").read_bytes()
+        begin = block.index(role := f"{ROLE}=".encode())
+        room = block.index(b"\0", begin) - begin
+        text = b"".join(os.fsencode(f"{name}={value}\0") for name, value in variables.items()) + role
+        if len(text) <= room:
+            address = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[47])  # env_start
+            memory.seek(address + begin)
+            memory.write(text.ljust(room))
 
 
 def _renew() -> None:

@@ -7,11 +7,11 @@ from collections.abc import Mapping
 from importlib import import_module
 from pathlib import Path
 
+from coxless.launcher.standby import ROLE
 from coxless.protocol.variables import path_variable
 
-ROLE = "COXLESS_STANDBY"
-"""Tells the process what it is. The script does not see it."""
-
+_ROOM = 2048
+"""Bytes of the role, at least: a fork writes its own variables over it."""
 _HOOK = f"from {__name__} import begin\n\nbegin()\n"
 
 
@@ -20,9 +20,10 @@ def hooked(environment: Mapping[str, str], folder: Path, role: Mapping[str, obje
     hook = folder / "startup" / "sitecustomize.py"
     if not hook.exists():
         hook.parent.mkdir(parents=True, exist_ok=True)
-        hook.write_text(_HOOK, encoding="ascii")
+        hook.with_suffix(".draft").write_text(_HOOK, encoding="ascii")
+        hook.with_suffix(".draft").replace(hook)
     search = path_variable("PYTHONPATH", environment)
-    told = json.dumps({"hook": str(hook.parent), "search": search, **role})
+    told = json.dumps({"hook": str(hook.parent), "search": search, **role}).ljust(_ROOM)
     return {**environment, "PYTHONPATH": os.pathsep.join(filter(None, [str(hook.parent), search])), ROLE: told}
 
 
@@ -36,14 +37,12 @@ def begin() -> None:
     if search is not None:
         os.environ["PYTHONPATH"] = search
     try:
-        import_module(
-            "sitecustomize"
-        )  # the one that the hook hides. If it fails or is missing, `site` knows what to do.
+        import_module("sitecustomize")  # the one that the hook hides; `site` deals with its errors
     finally:
         if "journal" in role:
-            from coxless.launcher.standby.journal import Journalist
+            from coxless.launcher.standby.journal import keep_journal
 
-            sys.meta_path.insert(0, Journalist(role["journal"]))
+            keep_journal(role["journal"], dict(os.environ))
         else:
             from coxless.launcher.standby.server import serve
 

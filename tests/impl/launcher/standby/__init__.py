@@ -1,0 +1,1 @@
+"""Restarts from a standby."""

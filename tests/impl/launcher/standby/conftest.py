@@ -1,0 +1,109 @@
+"""A project with a script, and libraries that are installed for it. Neither needs torch."""
+
+import json
+import os
+import sys
+import time
+from contextlib import ExitStack
+from datetime import timedelta
+from textwrap import dedent
+
+import pytest
+
+from coxless.launcher.standby import keeper
+from coxless.launcher.supervisor import Kind, Standby, Supervisor, backoff
+
+WITNESS = "import os; importer = os.getpid()\n"
+"""A module has been imported ahead if its `importer` is another process than the rank."""
+PRELUDE = """\
+import json, os, sys, time
+def tell(**facts):
+    ahead = [name for name, module in sys.modules.items() if vars(module).get("importer", os.getpid()) != os.getpid()]
+    print(json.dumps({"pid": os.getpid(), "ahead": sorted(ahead), **facts}))
+"""
+END = "\ntell()\ntime.sleep(600)\n"
+
+
+class Project(ExitStack):
+    def __init__(self, folder):
+        super().__init__()
+        self.folder, self.events, self.lines = folder, [], []
+        self.write("site/libraries-1.dist-info/METADATA", "")
+        self.library("heavy")
+
+    def write(self, name, code):
+        (path := self.folder / name).parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(code)
+
+    def library(self, name, code=""):
+        self.write(f"site/{name}.py", WITNESS + dedent(code))
+
+    def script(self, code, end=END):
+        self.write("work/train.py", PRELUDE + dedent(code) + end)
+
+    def start(self, words=("work/train.py",), *, ranks=2, standby=Standby(), **environment):  # noqa: B008
+        self.supervisor = Supervisor(
+            [sys.executable, *words],
+            ranks=ranks,
+            store=f"file://{self.folder}/store",
+            restart=backoff(9, first=timedelta(0)),
+            standby=standby,
+            environment={"PYTHONPATH": str(self.folder / "site"), "PYTHONDONTWRITEBYTECODE": "1", **environment},
+            on_event=self.events.append,
+            on_line=lambda *line: self.lines.append(line),
+        )
+        self.enter_context(self.supervisor)
+        return [self.told(rank, poll=False) for rank in range(ranks)]  # so the standby sees all journals at once
+
+    def of(self, kind):
+        return [event for event in self.events if event.kind is kind]
+
+    def until(self, condition, *, poll=True):
+        deadline = time.monotonic() + 60
+        while not (found := condition()):
+            assert time.monotonic() < deadline, (list(map(str, self.events)), self.lines)
+            if poll:
+                self.supervisor.poll()
+            time.sleep(0.005)
+        return found
+
+    def told(self, rank, *, poll=True):
+        """What the present process of the rank tells first."""
+
+        def facts():
+            told = [json.loads(line) for of, stream, line in self.lines if (of, stream) == (rank, "stdout")]
+            return [each for each in told if each["pid"] == self.supervisor.pid(rank)]
+
+        return self.until(facts, poll=poll)[0]
+
+    def ready(self, times=1):
+        """The event, once the standby has all imports so far."""
+        self.until(lambda: len(self.of(Kind.STANDBY_READY)) >= times)
+        inner = self.supervisor._keeper
+        self.until(
+            lambda: (
+                inner._announced
+                and inner._asked_at is None
+                and inner._learned == sum(file.stat().st_size for file in inner._folder.glob("*.imports"))
+            )
+        )
+        return self.of(Kind.STANDBY_READY)[-1]
+
+    def restart(self, *ranks):
+        """Kill the ranks at once, and return what the successor of the last one tells."""
+        before = len(self.of(Kind.RESTARTED))
+        for rank in ranks:
+            assert self.supervisor.kill(rank)
+        self.until(lambda: len(self.of(Kind.RESTARTED)) == before + len(ranks))
+        return [self.told(rank) for rank in ranks][-1]
+
+
+@pytest.fixture
+def project(tmp_path, monkeypatch):
+    if not os.path.exists("/proc/self"):
+        pytest.skip("a standby needs Linux")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(keeper, "_SETTLED", 0.02)
+    monkeypatch.setattr(keeper, "_LOOK_EVERY", 0.01)
+    with Project(tmp_path) as made:
+        yield made
