@@ -22,7 +22,7 @@ from typing import Any
 import coxless  # before torch
 from coxless import events
 from coxless.training import CollectiveError, DataParallel, EpochGroup, batch_at, shard
-from coxless.training.state import transfer
+from coxless.training.state.delta import base, pieces
 from coxless.training.trainer import IterationLike
 
 # isort: split
@@ -147,7 +147,7 @@ class TransferFaults:
         self._receives = self._random.choice(("die", "cut", "keep cutting", "", ""))
         self._after = 0
         self.receiving = False
-        transfer.CHUNK_BYTES = 300  # a state in many pieces
+        pieces.PIECE_BYTES, base.STAGED_BYTES = 100, 0  # as a large state: in many pieces, in place, from all holders
 
     def begins(self, *, receiving: bool) -> None:
         """Called when a transfer begins. Decides whether it gets a fault."""
@@ -159,11 +159,11 @@ class TransferFaults:
 
     def install(self, log: Log) -> None:
         """Make the fault happen from now on."""
-        broadcast = EpochGroup.broadcast
+        start = EpochGroup.start_all_to_all
 
-        def struck(group: EpochGroup, tensor: Tensor, source: int) -> None:
-            broadcast(group, tensor, source)
-            if tensor.dtype is not torch.uint8 or tensor.numel() > transfer.CHUNK_BYTES:
+        def struck(group: EpochGroup, output: Tensor, input: Tensor, incoming: list[int], outgoing: list[int]) -> None:
+            start(group, output, input, incoming, outgoing)
+            if not any(incoming + outgoing):
                 return
             self._after -= 1
             if self._after == 0 and self.receiving and self._receives:
@@ -174,12 +174,12 @@ class TransferFaults:
                     os.kill(os.getpid(), signal.SIGKILL)
                 group.close()
                 raise CollectiveError("the soak has cut this connection")
-            if self._after == 0 and not self.receiving and group.index == source and self._random.random() < 0.03:
+            if self._after == 0 and any(outgoing) and self._random.random() < 0.03:
                 log.write("struck", what="cut")
                 group.close()
                 raise CollectiveError("the soak has cut this connection")
 
-        EpochGroup.broadcast = struck  # type: ignore[method-assign, assignment]
+        EpochGroup.start_all_to_all = struck  # type: ignore[method-assign, assignment]
 
 
 def main() -> None:

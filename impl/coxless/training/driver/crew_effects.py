@@ -33,6 +33,8 @@ def vote(rank: Context) -> Event:
     iteration = rank.crew.iteration
     if iteration is None and not now.holds:
         rank.prepared = prepared(rank.state, rank.size_hints)
+        if getattr(getattr(rank.crew, "world", None), "world_size", 1) > 1:
+            rank.participants.reserve_buckets()
     if iteration is None or iteration.number == now.number:  # else an interrupted call has the decision already
         try:
             iteration = _advance(rank)

@@ -27,6 +27,7 @@ from coxless.training.state.training_state import TrainingState
 from coxless.training.state.transfer import broadcast_state
 from coxless.training.step import Observer
 from coxless.training.update import Averager
+from coxless.training.update.rooms import Rooms
 
 logger = logging.getLogger(__name__)
 
@@ -67,6 +68,7 @@ class Participants:
         """What they said at their rendezvous, by index."""
         self._digests: list[_Digests] = []
         self._averager: Averager | None = None
+        self._rooms = Rooms()
         self._overlap = True  # whether gradients are sent during the backward pass
 
     @property
@@ -99,6 +101,7 @@ class Participants:
                 reduce_dtype=self._transport.reduce_dtype,
                 on_bucket=lambda number: observer("bucket", crew.iteration, {"bucket": number}),
                 overlap=self._overlap,
+                rooms=self._rooms,
             )
         return self._averager
 
@@ -112,7 +115,8 @@ class Participants:
     def rendezvous(self, iteration: IterationLike, mine: Status, *, compares: bool) -> tuple[Status, ...]:
         """Make a new process group, and return the status of all. compares: whether to send a digest of the weights."""
         started = time.monotonic()
-        self.part(iteration)
+        self._close_averager()  # the next one takes the memory of its buckets
+        self._current.part(iteration)
         group = self._current.meet(iteration, self.device)
         self._state.look_again()
         weights = (self._state.sampled_digest(), not is_small(self._state.weights())) if compares else (0, False)
@@ -231,8 +235,16 @@ class Participants:
             self._observer("received", iteration, details)
         self._observer("shared", iteration, {"seconds": time.monotonic() - started})
 
+    def reserve_buckets(self) -> None:
+        """Touch their memory before this rank is admitted, when nobody waits for it."""
+        self._rooms.reserve(self._state.parameters(), self._transport.bucket_bytes, self._transport.reduce_dtype)
+
     def drop_averager(self) -> None:
         """Take its hooks off the model, and free its buckets."""
+        self._close_averager()
+        self._rooms.trim()
+
+    def _close_averager(self) -> None:
         if self._averager is not None:
             self._overlap = self._averager.overlap
             self._averager.close()

@@ -29,24 +29,21 @@ import torch.distributed as dist
 from torch.distributed.distributed_c10d import Store
 
 from coxless.errors import CollectiveError, CoxlessError
+from coxless.runtime.progress_check import is_death
 from coxless.stores.blocking_calls import leak_in_forks, start_in_torch
 from coxless.stores.torch_stores import close_store, fresh_clone, interrupt_waits, is_transient
 from coxless.training.group.direct_sum import DirectSum, suits
 from coxless.training.group.nccl import current_accelerator, make_current, make_nccl, prepare_environment
-from coxless.training.group.pending_work import Background, poll, wait_in_gloo
+from coxless.training.group.pending_work import Background, drop_gloo, poll, wait_in_gloo
 from coxless.training.group.scheduling import batch_threads
 from coxless.training.group.sealed_store import NamedPrefix, SealedStore
 from coxless.training.group.sentinel import Sentinel, overdue
+from coxless.training.group.watch_schedule import WATCH_AFTER, WATCH_EVERY, WatchSchedule
 
 logger = logging.getLogger(__name__)
 
 Watch = Callable[[], "str | None"]
 MakeBackend = Callable[[Store, int, int, timedelta], Any]
-
-WATCH_AFTER = (
-    0.05  # seconds of waiting before the crew is asked for the first time: a healthy collective is over by then
-)
-WATCH_EVERY = 0.1  # seconds between two questions
 
 
 def make_gloo(store: Store, rank: int, size: int, timeout: timedelta) -> Any:
@@ -108,7 +105,7 @@ class EpochGroup:
         self.progressed: Callable[[], object] = lambda: None
         """A transfer calls it between its collectives, for those who watch this rank."""
         self._backend = backend  # None when closed, or when there is nobody to talk to
-        self._watch = watch
+        self._watch, self._schedule, self._background = watch, WatchSchedule(size), background
         self._timeout, self._device, self._name = timeout.total_seconds(), device, name
         self._closed = False
         self._pending: deque[_Pending] = deque()
@@ -215,7 +212,9 @@ class EpochGroup:
         try:
             self._complete()
         finally:
-            self.waited += time.monotonic() - began
+            seconds = time.monotonic() - began
+            self.waited += seconds
+            self._schedule.note(seconds)
 
     def confirm(self) -> None:
         """Returns once the results so far are known to be true; at once with Gloo. All participants have to call it.
@@ -246,10 +245,12 @@ class EpochGroup:
             self._sentinel.trip(reason)
 
     def close(self) -> None:
-        """Drops the group. What is still pending is aborted; with Gloo it goes on in the background."""
-        self._closed = True
+        """Drops the group. What is still pending is aborted; with Gloo that happens in the background."""
+        self._closed, abort = True, not all(each.work.is_completed() for each in self._pending)
         self._park()
-        self._backend = None
+        owned, self._backend = [self._backend], None
+        if type(owned[0]) is dist.ProcessGroupGloo:
+            drop_gloo(owned, self._background, abort=abort)
 
     def _connect(self, *, guess: bool) -> None:
         """Makes a first collective, in which a backend such as NCCL connects. guess: nobody has named the device."""
@@ -333,15 +334,18 @@ class EpochGroup:
         # Gloo's own wait wakes this thread at once, and nothing happens to the work when it returns too early. Other
         # backends abort it.
         wait = wait_in_gloo if self._sentinel is None else poll
-        seconds, deadline = WATCH_AFTER, time.monotonic() + self._timeout
-        while not wait(work, seconds):
+        deadline = time.monotonic() + self._timeout
+        for seconds, early in self._schedule.pauses():
+            if wait(work, seconds):
+                break
             trouble = self._aborted() or self._watch()
+            if early and trouble is not None and not is_death(trouble):
+                trouble = self._aborted()
             if self._sentinel is not None:
                 self._sentinel.looked()
                 trouble = trouble or (overdue(self._timeout) if time.monotonic() > deadline else None)
             if trouble is not None and not work.is_completed():
                 return trouble
-            seconds = WATCH_EVERY
         try:
             work.wait()  # returns, or raises, at once
         except CoxlessError:

@@ -96,9 +96,10 @@ def test_ctrl_c_in_a_collective_is_not_held_up_by_it(store: Any) -> None:
         with pytest.raises(KeyboardInterrupt):
             group.all_reduce(torch.ones(1000))
         assert group.closed
-        assert parked.pending == 1
+        seconds = time.monotonic() - started
+        assert parked.settle(5), "the work ends although the peer has not come"
         gone.set()
-        return time.monotonic() - started
+        return seconds
 
     def interrupt() -> str | None:
         raise KeyboardInterrupt

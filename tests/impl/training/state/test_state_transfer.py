@@ -57,32 +57,15 @@ def test_a_tensor_larger_than_a_piece_arrives(store: Any, monkeypatch: pytest.Mo
         assert all(torch.equal(state[name], tree[name]) for name in tree)
 
 
-class Spoilt:
-    """A broadcast in which one byte of a rank's tensors does not arrive."""
-
-    def __init__(self, monkeypatch: pytest.MonkeyPatch, victim: int) -> None:
-        broadcast = EpochGroup.broadcast
-
-        def spoil(group: EpochGroup, tensor: torch.Tensor, source: int) -> None:
-            broadcast(group, tensor, source)
-            if (
-                group.size == 3
-                and group.index == victim
-                and tensor.dtype is torch.uint8
-                and tensor.numel() == self.size
-            ):
-                tensor[0] ^= 1
-
-        self.size = -1
-        monkeypatch.setattr(EpochGroup, "broadcast", spoil)
-
-
 def test_memory_that_never_arrived_is_not_the_state(store: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    spoilt = Spoilt(monkeypatch, victim=2)
-    model, _ = build(0)
-    # All of the tensors in one piece: weights, twice as much of Adam, and a step for each of the four parameters.
-    weights = sum(p.numel() * 4 for p in model.parameters())
-    spoilt.size = 3 * weights + 4 * 4
+    start = EpochGroup.start_all_to_all
+
+    def spoil(group: EpochGroup, output: torch.Tensor, *others: Any) -> None:
+        start(group, output, *others)
+        group.finish()
+        output[:1] ^= group.size == 3
+
+    monkeypatch.setattr(EpochGroup, "start_all_to_all", spoil)
     first, second, third = with_a_joiner(store, build)
     told = refused(third, StateTransferError, first, second)
     assert (

@@ -1,7 +1,7 @@
 """Moves messages over the group, in collectives that are short however slow the link is.
 
 All participants take part in each, so nobody waits for longer than one takes. What comes lands in a staging buffer,
-never in the model: Gloo cannot abort, and a receive that was given up may still complete when its peer resumes.
+never in the model: a receive that was given up is aborted in the background, and may complete before that.
 """
 
 from __future__ import annotations

@@ -1,0 +1,112 @@
+"""The pure parts of a transfer: how tensors are cut, dealt and batched, and what is announced."""
+
+import json
+import math
+from collections import Counter, deque
+
+import pytest
+import torch
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from coxless.errors import CorruptStateError
+from coxless.training.state.delta import schedule
+from coxless.training.state.delta.loaded import Received
+from coxless.training.state.delta.manifest import announcement, read, tensors_by_path
+from coxless.training.state.delta.memory import HUGE_PAGE, Reserve
+from coxless.training.state.delta.pieces import Piece, cut
+
+QUICK = settings(max_examples=60, deadline=None, derandomize=True)
+
+
+@QUICK
+@given(st.lists(st.integers(0, 6), max_size=4), st.integers(1, 300))
+def test_the_pieces_are_the_elements_in_row_major_order(shape, most):
+    tensor = torch.arange(math.prod(shape), dtype=torch.int32).view(shape)
+    pieces = list(cut(0, tensor.dtype, shape, most))
+    parts = [tensor[piece.place].flatten().tolist() for piece in pieces]
+    assert [number for part in parts for number in part] == list(range(tensor.numel()))
+    assert [piece.nbytes for piece in pieces] == [4 * len(part) for part in parts]
+    assert all(0 < piece.nbytes <= max(most, 4) for piece in pieces)
+
+
+@QUICK
+@given(st.lists(st.tuples(st.integers(1, 64), st.booleans(), st.sets(st.sampled_from([3, 4]))), max_size=20))
+def test_each_receiver_gets_what_it_wants_once_and_a_source_sends_one_message_at_a_time(wishes):
+    window = [Piece(at, 0, (), size) for at, (size, _, _) in enumerate(wishes)]
+    dealt = schedule.deal(window, [2, 0, 1], [replicated for _, replicated, _ in wishes])
+    wanted = [sorted(receivers) for _, _, receivers in wishes]
+    queue, came = deque(schedule.messages(window, dealt, range(len(window)), wanted, 64)), Counter()
+    while queue:
+        exchange = schedule.next_exchange(queue, 128)
+        assert sum(each.nbytes for each in exchange) <= 128
+        assert [each.source for each in exchange] == sorted({each.source for each in exchange})
+        for message in exchange:
+            assert message.checksums == tuple(piece.tensor for piece in message.pieces)
+            assert all(wishes[piece.tensor][1] or message.source == 2 for piece in message.pieces)
+            came.update((piece.tensor, message.receiver) for piece in message.pieces)
+    assert came == Counter((at, receiver) for at, receivers in enumerate(wanted) for receiver in receivers)
+
+
+@pytest.mark.parametrize("bytes_per_second", [70e3, 1e6, 1e9])
+@pytest.mark.parametrize("timeout", [1.0, 5.0, 300.0])
+def test_no_collective_takes_its_timeout_on_a_slow_link_and_a_fast_one_is_soon_used(bytes_per_second, timeout):
+    quantum = schedule.first_quantum(timeout)
+    for _ in range(4):
+        seconds = quantum / bytes_per_second
+        assert seconds < timeout
+        quantum = schedule.next_quantum(quantum, quantum, seconds / timeout)
+    aim = min(max(bytes_per_second * timeout / 8, schedule.SMALLEST_QUANTUM), schedule.LARGEST_QUANTUM)
+    assert quantum == pytest.approx(aim, rel=0.01)
+
+
+def test_a_short_message_does_not_show_that_the_link_is_fast():
+    assert schedule.next_quantum(1 << 16, 100, 1e-9) == 1 << 16
+
+
+def test_each_tensor_has_a_path_of_its_own_whatever_the_keys():
+    one, two, three, four = (torch.tensor(float(number)) for number in range(4))
+    found = tensors_by_path({"a": [one, (two,)], (1, 2): three, 3: {"tensor": four}})
+    assert [each.item() for each in found.values()] == [0, 1, 2, 3]
+    assert {("a", 0), ("a", 1, 0), (3, "tensor")} < found.keys()
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"quantum": 0},
+        {"quantum": 1e6},
+        {"shape": "["},
+        {"shape": 7},
+        {"tensors": []},
+        {"tensors": [[True, True, 1], [True, True, 1]]},
+        {"tensors": [[True, True, 0], [True, True, 0]]},
+        {"tensors": [[True, True, 0], [True, True, -1]]},
+        {"tensors": [[True, True, 0], [True]]},
+    ],
+    ids=str,
+)
+def test_a_manifest_that_no_source_wrote_is_refused(change):
+    text, _ = announcement([torch.ones(2), torch.ones(3)], lambda path: True, schedule.LARGEST_QUANTUM)
+    assert read(text.decode()).nbytes == 20
+    with pytest.raises(CorruptStateError):
+        read(json.dumps(json.loads(text) | change))
+
+
+def test_a_load_that_changes_a_tensor_in_place_or_the_end_of_a_copy_is_noticed():
+    tensor = torch.arange(100_000.0)
+    received = Received({"w": tensor, "n": float("nan")})
+    assert received.equals({"n": float("nan"), "w": tensor.clone()})
+    assert not received.equals({"n": float("nan"), "w": torch.cat([tensor[:-1], torch.zeros(1)])})
+    assert not received.equals({"n": 1.0, "w": tensor})
+    assert not received.equals({"n": float("nan"), "w": tensor.mul_(2)})
+
+
+def test_a_reserve_gives_each_room_once_and_only_in_its_size():
+    reserve = Reserve([HUGE_PAGE, 2 * HUGE_PAGE])
+    (room,) = reserve._rooms[HUGE_PAGE]
+    reserve.keep_only([HUGE_PAGE])
+    first, second = (reserve.take((HUGE_PAGE // 8, 2), torch.float32, "cpu") for _ in range(2))
+    assert first.data_ptr() == room.data_ptr() != second.data_ptr()
+    assert (first.shape, first.is_contiguous(), first._base) == (second.shape, True, None)
+    assert not any(reserve._rooms.values())
