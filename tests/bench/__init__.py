@@ -1,0 +1,1 @@
+"""The benchmarks compute what they say."""

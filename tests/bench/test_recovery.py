@@ -1,0 +1,79 @@
+"""The recovery benchmark finds the costs that a log has in it, and judges them."""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from bench.recovery.cases import TINY, Case
+from bench.recovery.figures import figures_of
+from bench.recovery.report import Results, targets
+
+ROOT = Path(__file__).parents[2]
+
+
+def log_with(death, stall, set_up, check):
+    """Rank 0 dies in its step 5, and is back for step 10. A step takes 1 s with three ranks, and 2 s with two."""
+    rows, now = [], 1.0
+
+    def add(what, ranks, at, **details):
+        for rank in ranks:
+            pid = 3 if rank == 0 and at > 7 else rank
+            rows.append({"t": at, "rank": rank, "pid": pid, "what": what, **details})
+
+    for position in range(28):
+        ranks = [1, 2] if 5 <= position < 10 else [0, 1, 2]
+        if position == 5:
+            add("step", [0, 1, 2], now, position=5, size=3)
+            add("killed", [0], now + 0.25)
+            add("computed", ranks, now := now + 0.75)
+            for what, after in (("failed", 0.01), ("decided", 0.02), ("opened", 0.03)):
+                add(what, ranks, now + after)
+            now += death
+            add("built", ranks, now - 0.01, seconds=set_up)
+        if position == 10:
+            add("opened", ranks, now + 0.01)
+            add("shared", ranks, now + 0.02, seconds=0.01)
+            add("memory", [0], now + 0.02, mib=70)
+            add("memory", [1, 2], now + 0.02, mib=5)
+            now += stall / 2
+        add("step", ranks, now, position=position, size=len(ranks))
+        add("checked", ranks, now, position=position, name="digest", periodic=True, seconds=check * (position == 12))
+        now += (1 if len(ranks) == 3 else 2) + stall / 2 * (position == 10)  # half of it in the joiner's first step
+    return sorted(rows, key=lambda row: row["t"])
+
+
+def test_the_figures_are_the_costs_that_were_put_into_the_log():
+    figures = figures_of(log_with(death=0.5, stall=3.0, set_up=0.2, check=0.1))
+    expected = {"step": 1, "death": 0.5, "death_net": 0.3, "return": 3, "source_mib": 5, "joiner_mib": 70}
+    expected |= {"next_update": 3, "check_share": 100 * 0.1 / 25, "check_stall": 0.1}
+    assert {name: figures[name] for name in expected} == {
+        name: [pytest.approx(value)] for name, value in expected.items()
+    }
+
+
+@pytest.mark.parametrize(
+    ("kind", "mib", "missed"),
+    [
+        ("adam", 1024, {"a death"}),
+        ("frozen", 1024, {"a death", "a return"}),
+        ("adam", 100, {"a death", "extra memory, joiner"}),
+    ],
+)
+def test_each_figure_is_judged_by_its_own_bound(kind, mib, missed):
+    case = Case("dp", kind, mib)
+    cases = {case: figures_of(log_with(0.8, 3, 0, 0.1)), case._replace(mib=TINY): figures_of(log_with(0.5, 1, 0, 0))}
+    judged = list(targets(Results("", {mib: [1.0, 2.5, 9.0]}, cases), case))
+    assert len(judged) == 6
+    assert {target.title for target in judged if not target.met} == missed
+
+
+@pytest.mark.long
+@pytest.mark.processes
+def test_real_ranks_die_and_return_under_both_front_ends(tmp_path):
+    options = ["--only", "faults", "--kind", "adam", "--mib", "1", "--kills", "2", "--out", tmp_path]
+    subprocess.run([sys.executable, "-m", "bench.recovery", *options], cwd=ROOT, check=True)
+    cases = json.loads((tmp_path / "recovery.json").read_text())["cases"]
+    assert {case["api"]: len(case["figures"]["return"]) for case in cases} == {"dp": 2, "elastic": 2}
+    assert (tmp_path / "recovery.md").read_text().count("x floor") == 2 + 3
