@@ -101,7 +101,10 @@ def complaints(record: Record, *, ranks: int) -> list[str]:
     """Why the system has not trained as it should; empty if it has."""
     finished = [report for report in record["reports"] if report["what"] == "finished"]
     position = timeline(record["reports"], 1)[-1].position
+    processes = {report["pid"] for report in record["reports"]}
+    restarts = len(record["kills"]) * (ranks if record["checkpoint_every"] else 1)  # torchrun restarts all ranks
     checks = {
+        "a process has crashed without a kill": len(processes) <= ranks + restarts,
         "not every rank has finished": {report["rank"] for report in finished} == set(range(ranks)),
         "the ranks' weights or moments differ": len({report["digest"] for report in finished}) == 1,
         f"the optimizer has not made {position} updates": all(report["updates"] == position for report in finished),

@@ -84,7 +84,7 @@ class Running:
         work = self.job.work()
         # A second ahead at least, so that no rank is past the end before it can know of it.
         self.job.end_at(self.position() + 1 + math.ceil(1 / (work.batch * work.sample_seconds)))
-        self.wait_for("all ranks had finished", lambda: len(self.job.reports("finished")) >= self.ranks)
+        self.wait_for("the job was done", lambda: self.process.poll() == 0)
         return {"began": began, "ended": ended, "kills": kills}
 
     def end(self) -> None:
@@ -105,7 +105,7 @@ def run(
         job.describe(work)
         process = subprocess.Popen(
             command(system, job, torchft=torchft, checkpoint_every=checkpoint_every),
-            env={**os.environ, **ENVIRONMENT},
+            env={**os.environ, **ENVIRONMENT, "TMPDIR": folder},
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=subprocess.STDOUT,

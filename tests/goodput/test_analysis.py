@@ -14,13 +14,13 @@ def record(commits, kills=(), every=0):
     """`commits` are (time, position, participants). Rank 1 is the one that dies; it reports a little later."""
     reports = [
         {"what": "committed", "time": time + rank / 100, "rank": rank, "position": position, "participants": size}
-        | {"pid": rank * sum(kill < time for kill in kills)}
+        | {"pid": rank * (1 + sum(kill < time for kill in kills))}
         for time, position, size in commits
         for rank in range(size)
     ]
     end = {"digest": "a", "updates": commits[-1][1], "first_loss": 2, "last_loss": 1, "state_bytes": 2**27}
-    reports += [{"what": "finished", "rank": rank, **end} for rank in range(2)]
-    killed = [{"time": time, "rank": 1, "pid": number, "overdue": False} for number, time in enumerate(kills)]
+    reports += [{"what": "finished", "rank": rank, "pid": 0, **end} for rank in range(2)]
+    killed = [{"time": time, "rank": 1, "pid": 1 + number, "overdue": False} for number, time in enumerate(kills)]
     return {"began": 0, "ended": commits[-1][0] + 0.5, "kills": killed, "reports": reports, "checkpoint_every": every}
 
 
@@ -84,6 +84,7 @@ def test_the_error_of_the_undisturbed_step_widens_the_interval_of_equal_losses()
         ({"digest": "b"}, "the ranks' weights or moments differ"),
         ({"updates": 4}, "the optimizer has not made 5 updates"),
         ({"last_loss": math.nan}, "the loss has not fallen"),
+        ({"pid": 7}, "a process has crashed without a kill"),
         ({"rank": 0}, "not every rank has finished"),
     ],
 )

@@ -12,7 +12,7 @@ from typing import Any
 
 import torch
 import torch._dynamo  # the first optimizer would import it, and a standby is to have done that
-from torch.distributed import TCPStore
+from torch.distributed import GradBucket, TCPStore
 from torchft import DistributedDataParallel, Manager, Optimizer, ProcessGroupGloo
 from torchft.checkpointing.pg_transport import PGTransport
 
@@ -21,6 +21,21 @@ from bench.goodput.ranks.workload import Workload
 
 TIMEOUT = timedelta(seconds=2)
 """Of a tuned collective: it must outlast a step in which a replica heals."""
+
+
+class Surviving(DistributedDataParallel):  # type: ignore[misc]
+    """torchft's DDP, with one correction.
+
+    In 0.2.0 its hook raises AssertionError when an all-reduce of Gloo fails, so one death ends all replicas. This hook
+    waits as that one does, and leaves a failure to the Manager, which then does not commit the step.
+    """
+
+    @staticmethod
+    def _comm_hook(state: Manager, bucket: GradBucket) -> torch.futures.Future[torch.Tensor]:
+        state.allreduce(bucket.buffer()).wait()
+        done: torch.futures.Future[torch.Tensor] = torch.futures.Future()
+        done.set_result(bucket.buffer())
+        return done
 
 
 def tuned(workload: Workload) -> dict[str, Any]:
@@ -58,7 +73,7 @@ def main(job: Job, settings: str) -> None:
         hostname="127.0.0.1",
         **(tuned(workload) if settings == "tuned" else {"pg": ProcessGroupGloo()}),
     )
-    model, optimizer = DistributedDataParallel(manager, workload.model), Optimizer(manager, workload.optimizer)
+    model, optimizer = Surviving(manager, workload.model), Optimizer(manager, workload.optimizer)
     while not job.ends_at(manager.current_step()):
         optimizer.zero_grad()  # begins the quorum, which runs beside the computation, as does healing
         workload.backward(model, manager.current_step())
