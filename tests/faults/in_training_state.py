@@ -332,8 +332,8 @@ FAULTS: tuple[Fault, ...] = (
         "the training continues from NaN although a finite checkpoint is there",
         (f"{DIVERGED}test_the_training_continues_before_the_nan_if_it_can",)),
     # --- training.restart.saver
-    Fault("training.restart.saver:_copied",
-        'tensor.to("cpu", copy=True, memory_format=torch.contiguous_format)', "tensor",
+    Fault("training.restart.host_copy:copy_to_host",
+        "copies[key].copy_(each)", "copies[key] = each",
         "a checkpoint is a mixture of several positions",
         (f"{RESTART}test_what_is_saved_is_one_position_and_the_training_does_not_wait_for_the_disk",)),
     Fault("training.restart.saver:Saver.write",

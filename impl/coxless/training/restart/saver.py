@@ -11,16 +11,15 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
 
-import torch
 from torch import Tensor
 
 from coxless.errors import CheckpointError
 from coxless.events import happened
 from coxless.protocol.text import printable
 from coxless.training.restart.checkpoints import Checkpoints
+from coxless.training.restart.host_copy import copy_to_host
 from coxless.training.restart.mount import SLICE, SLOW, Errand, Mount, doing
 from coxless.training.state.structure import Words
-from coxless.training.state.transfer import pack, unpack
 
 logger = logging.getLogger(__name__)
 
@@ -41,6 +40,7 @@ _MOST_COPIES = 2
 class _Copy(NamedTuple):
     position: int
     state: Mapping[str, Any]
+    tensors: list[Tensor]
     trains: Words
 
 
@@ -77,6 +77,8 @@ class Saver:
         """The number of positions from one checkpoint to the next."""
         self._patience = patience
         self._copy: _Copy | None = None
+        self._spare: list[Tensor] = []
+        """The tensors of a copy that is written. The next copy takes their memory."""
         self._writing: threading.Thread | None = None
         self._saved = -1
         """The position of the last checkpoint that was begun here, or loaded."""
@@ -165,7 +167,9 @@ class Saver:
             first: Whether this rank is the first participant.
         """
         was_first, self._first = self._first, first
-        if first and not was_first:
+        if not first:
+            self._spare = []
+        elif not was_first:
             self._whole = 0
             self._in_passing(partial(self._find_last_whole, position))
         again = position // self.interval > self._seen // self.interval  # an update may count as several
@@ -189,8 +193,9 @@ class Saver:
             trains: What is trained, in words.
         """
         self._due, self._wanted = False, position
+        spare, self._spare = self._spare, []
         try:
-            self._copy = _Copy(position, _copied(state()), trains)
+            self._copy = _Copy(position, *copy_to_host(state(), spare), trains)
         except Exception as error:  # noqa: BLE001  (no memory is left, or a part of the state cannot be saved)
             self._fail(position, _first_line(error))
 
@@ -259,6 +264,7 @@ class Saver:
                 logger.warning(
                     "waiting until the checkpoint of position %d is written to %s", self._saved, self._folder
                 )
+        self._spare = []
         self._report()
         if self._wanted in (None, self._written):
             return True
@@ -299,7 +305,7 @@ class Saver:
         except Exception as error:  # noqa: BLE001  (no reason to end the training)
             self._fail(copy.position, _first_line(error))
         else:
-            self._whole = max(self._whole, copy.position)
+            self._whole, self._spare = max(self._whole, copy.position), copy.tensors
             if copy.position == self._saved:
                 self._written = copy.position
             self._failure, self._given_up = "", False
@@ -333,18 +339,3 @@ def _not_saved(position: int, reason: str) -> None:
 
 def _first_line(error: Exception) -> str:
     return printable(str(error).partition("\n")[0]) or type(error).__name__
-
-
-def _copied(state: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Returns a copy on the CPU, made of nothing but plain types. What is one tensor stays one."""
-    shape, tensors = pack(state)
-    copies: dict[object, Tensor] = {}
-
-    def copy(tensor: Tensor) -> Tensor:
-        key = (tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride())
-        if key not in copies or not tensor.numel():
-            copies[key] = tensor.to("cpu", copy=True, memory_format=torch.contiguous_format)
-        return copies[key]
-
-    copied: Mapping[str, Any] = unpack(shape, [copy(tensor) for tensor in tensors])
-    return copied

@@ -1,0 +1,40 @@
+"""The copy of a state from which a checkpoint is written. The training waits while it is made."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from coxless.training.state.transfer import pack, unpack
+
+
+def copy_to_host(state: Mapping[str, Any], spare: list[Tensor]) -> tuple[Mapping[str, Any], list[Tensor]]:
+    """Returns a copy on the CPU, made of nothing but plain types, and its tensors. What is one tensor stays one.
+
+    spare: the tensors of an earlier copy. They are taken out and overwritten where they fit, since the first touch of
+    fresh memory takes several times as long as the copying.
+    """
+    shape, tensors = pack(state)
+    keys = list(map(_identity, tensors))
+    sources = dict(zip(keys, tensors, strict=True))
+    rooms: dict[object, list[Tensor]] = defaultdict(list)
+    while spare:
+        rooms[spare[-1].dtype, spare[-1].shape].append(spare.pop())
+    copies = {key: fit.pop() for key, each in sources.items() if (fit := rooms[each.dtype, each.shape])}
+    rooms.clear()  # before more is allocated
+    with torch.inference_mode(False):
+        for key, each in sources.items():
+            if key not in copies:
+                copies[key] = torch.empty(each.shape, dtype=each.dtype, device="cpu")
+            copies[key].copy_(each)
+    return unpack(shape, [copies[key] for key in keys]), list(copies.values())
+
+
+def _identity(tensor: Tensor) -> object:
+    if not tensor.numel():  # all of them have the same address
+        return id(tensor)
+    return tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()

@@ -1,0 +1,45 @@
+"""The copy from which a checkpoint is written."""
+
+import threading
+
+import torch
+
+from coxless.training.restart.checkpoints import Checkpoints
+from coxless.training.restart.host_copy import copy_to_host
+from coxless.training.restart.saver import THREAD, Saver
+
+
+def test_a_copy_takes_the_memory_that_fits_and_keeps_tied_tensors_one():
+    tied, spare = torch.arange(6.0).view(2, 3).t(), [torch.zeros(3, 2), torch.zeros(4), torch.zeros(5)]
+    fits, state = spare[0], {"a": tied, "b": tied, "c": torch.arange(4), "d": tied + 1}
+    copy, tensors = copy_to_host(state, spare)
+    torch.testing.assert_close(copy, state)
+    assert copy["a"] is copy["b"] is fits
+    assert (len(tensors), spare) == (3, [])
+
+
+def test_a_checkpoint_takes_the_memory_of_the_last_one_only_once_that_is_written(tmp_path, monkeypatch):
+    write, may_write, written = Checkpoints.write, threading.Event(), {}
+
+    def held_up(self, state, trains):
+        assert may_write.wait(30)
+        written[state["position"]] = state["model"]["weight"]
+        write(self, state, trains)
+
+    def save(position):
+        saver.copy(position, lambda: {"position": position, "model": {"weight": torch.full((4,), position)}}, {})
+        saver.write()
+
+    monkeypatch.setattr(Checkpoints, "write", held_up)
+    saver, others = Saver(Checkpoints(tmp_path), every=2, patience=30), set(threading.enumerate())
+    save(1)
+    save(2)
+    may_write.set()
+    for thread in set(threading.enumerate()) - others:
+        if thread.name == THREAD:
+            thread.join()
+    save(3)
+    assert saver.finish()
+    assert written[1] is not written[2] is written[3]
+    saved = [torch.load(path)["model"]["weight"].tolist() for path in sorted(tmp_path.glob("position-*.pt"))]
+    assert saved == [[1] * 4, [2] * 4, [3] * 4]
