@@ -3,6 +3,9 @@
 from tests.faults.fault import Fault
 
 BUFFERS = "impl/training/state/test_buffers.py::"
+DIGESTS = "impl/training/update/test_digests.py::"
+DIVERGED_THREADS = "impl/training/update/test_divergence.py::TestWithThreads::"
+DIVERGED_PROCESSES = "impl/training/update/test_divergence.py::TestWithProcesses::"
 END = "impl/training/loops/test_end_of_training.py::"
 EPOCH_GROUP = "impl/training/group/test_epoch_group.py::"
 ABORTS = "impl/training/gpu/test_aborts.py::"
@@ -30,19 +33,39 @@ FAULTS: tuple[Fault, ...] = (
         "counts[values[index]] == most", "counts[values[index]] >= 1",
         "if only the first rank has frozen a layer, most of the other ranks end instead of it",
         (f"{HANDOVER}test_most_are_right_and_the_first_where_two_values_are_equally_frequent",)),
-    Fault("training.group.agreement:weights_digest",
-        "(each * places).sum()", "each.sum()",
-        "two swapped weights, or two rounding errors that cancel each other, are not noticed",
-        (f"{WHAT_IS_TRAINED}test_a_digest_tells_every_single_bit_and_where_it_is",)),
-    Fault("training.group.agreement:weights_digest",
-        "bytes_of(tensor)",
-        "bytes_of(tensor.half())",
-        "weights with a small difference count as equal",
-        (f"{WHAT_IS_TRAINED}test_a_digest_tells_every_single_bit_and_where_it_is",)),
-    Fault("training.group.agreement:weights_digest",
-        "torch.split(flat, _PIECE)", "torch.split(flat, _PIECE)[:1]",
-        "of a large tensor only the first 8 MiB are compared",
-        (f"{WHAT_IS_TRAINED}test_a_digest_tells_every_single_bit_and_where_it_is",)),
+    # --- the divergence checks
+    Fault("training.divergence.digests:_sums",
+        "words += places[: len(words)]", "pass",
+        "on a device, two swapped weights are not noticed",
+        (f"{DIGESTS}test_differences_that_cancel_in_a_sum_do_not_cancel_in_a_digest",)),
+    Fault("training.divergence.digests:_sums",
+        "_ROUNDS", "()",
+        "on a device, two flipped signs or two rounding errors cancel each other",
+        (f"{DIGESTS}test_differences_that_cancel_in_a_sum_do_not_cancel_in_a_digest",)),
+    Fault("training.divergence.digests:_digest",
+        "view.clone()", "view.half()",
+        "weights that are not contiguous count as equal if their difference is small",
+        (f"{DIGESTS}test_the_digest_on_the_cpu_is_xxh3_of_the_sizes_and_the_bytes_in_row_major_order",)),
+    Fault("training.divergence.digests:slices_of",
+        "count * (number + 1) // SLICES", "count * number // SLICES + count // SLICES",
+        "some elements are in no slice",
+        (f"{DIGESTS}test_a_flipped_bit_is_caught_within_compare_every_positions",)),
+    Fault("training.divergence.schedule:Schedule.at",
+        "0 <= self.position < position", "False",
+        "an update that moves the position by more than one skips a slice",
+        (f"{DIGESTS}test_the_first_checkpoint_after_each_multiple_of_compare_every_is_guarded",)),
+    Fault("training.divergence.schedule:Schedule.seen",
+        "len(kinds) > 1", "False",
+        "digests that could not be compared count as equal",
+        (f"{DIVERGED_THREADS}test_a_checkpoint_at_a_multiple_of_compare_every_has_no_difference",)),
+    Fault("training.driver.step_effects:due_digest",
+        "state.schedule.guards_checkpoint(every, saver.interval)", "False",
+        "a difference in a large model gets into all checkpoints that are kept",
+        (f"{DIVERGED_THREADS}test_a_checkpoint_at_a_multiple_of_compare_every_has_no_difference",)),
+    Fault("training.driver.step_effects:due_digest",
+        "saver.takes_over(state.position, first=may_save(rank.machine))", "False",
+        "a rank that takes over the checkpoints saves weights that nobody has compared",
+        (f"{DIVERGED_PROCESSES}test_a_rank_that_takes_over_the_checkpoints_writes_no_difference",)),
     # --- training.group.bucket
     Fault("training.group.bucket:has_gradient",
         "gradient is None or weight == 0", "gradient is None",

@@ -64,29 +64,3 @@ def bytes_of(tensor: Tensor) -> Tensor:
     dense = tensor.detach().resolve_conj().resolve_neg().contiguous()
     # Not `reshape`: a tensor of one element or none counts as contiguous with any stride, and keeps it.
     return dense.as_strided((dense.numel(),), (1,)).view(torch.uint8)
-
-
-def weights_digest(tensors: Sequence[Tensor]) -> int:
-    """64 bits that tell whether two ranks hold the same numbers, to the bit; the same on every kind of device.
-
-    Cheap, and no defence against an attacker: sums of the bits, each by its place, so that two differences do not
-    cancel where they are the same in size, as roundings are.
-    """
-    digest = 0
-    for tensor in tensors:
-        flat = bytes_of(tensor)
-        digest = (digest * 1_000_003 + flat.numel()) % (1 << 64)
-        for piece in torch.split(flat, _PIECE):
-            whole = piece.numel() // 8 * 8
-            numbers = [piece[whole:].to(torch.int64)]
-            if whole:
-                aligned = piece[:whole] if piece.storage_offset() % 8 == 0 else piece[:whole].clone()
-                numbers.append(aligned.view(torch.int64))
-            for each in numbers:
-                places = torch.arange(1, 2 * each.numel() + 1, 2, device=each.device)
-                digest = (digest * 1_000_003 + int((each * places).sum())) % (1 << 64)
-    return digest
-
-
-_PIECE = 8 << 20
-"""Bytes: what is needed besides the tensors is some copies of so many."""
