@@ -194,6 +194,7 @@ LAYERS: dict[str, set[str]] = {
         "coxless.training.update",
     },
     "coxless.training.elastic.guard": {
+        "coxless.runtime",
         "coxless",
         "coxless.protocol",
         "coxless.stores",

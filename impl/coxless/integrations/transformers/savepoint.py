@@ -18,7 +18,7 @@ from coxless.errors import StateMismatchError
 from coxless.integrations.trees import NotPlainError, decode, encode
 from coxless.training.elastic.buffers import version_of
 from coxless.training.elastic.unwinding import TornSavepointError
-from coxless.training.state.delta.rooms import copy_of
+from coxless.training.state.delta.rooms import copies_of, copy_of
 
 _KEEP_THE_NUMBERS = frozenset({"requires_grad_", "share_memory_", "detach_"})
 
@@ -81,8 +81,8 @@ class SharedState:
 
     def copy_weights(self) -> None:
         """From now on anything may write the weights. The copy lies on the CPU."""
-        for parameter in self._parameters.values():
-            self._copy(parameter)
+        rest = [each for each in self._parameters.values() if id(each) not in self._copies]
+        self._copies.update(zip(map(id, rest), copies_of(rest, "cpu"), strict=True))
 
     def drop_copies(self) -> None:
         """A later savepoint is committed."""

@@ -15,7 +15,7 @@ from torch.optim import Optimizer
 
 from coxless.errors import StateMismatchError
 from coxless.training.elastic.entry import TornSavepointError
-from coxless.training.state.delta.rooms import copy_of, room_like
+from coxless.training.state.delta.rooms import copies_of, room_like, taken_over
 from coxless.training.state.optimizer_state import load_state, state_of
 
 Place = tuple[Any, ...]
@@ -100,7 +100,7 @@ class Snapshot:
         """Copy all that is not copied yet, to the CPU."""
         if rest := [place for place in self._live.tensors if place not in self._copies]:
             self._torn = self.overwritten() - self._copies.keys()
-            self._copies |= {place: copy_of(self._live.tensors[place], "cpu") for place in rest}
+            self._copies.update(zip(rest, copies_of([self._live.tensors[place] for place in rest], "cpu"), strict=True))
 
     def overwritten(self) -> set[Place]:
         """The live tensors that have been written since the snapshot was taken."""
@@ -204,7 +204,7 @@ class Weights:
         return others
 
     def restore(self, tree: dict[str, Any]) -> None:
-        """Load a snapshot's tree. The optimizers take over its tensors.
+        """Load a snapshot's tree. The optimizers take over its large tensors.
 
         Raises:
             StateMismatchError: The script has made other parameters.
@@ -227,7 +227,7 @@ class Weights:
         for optimizer, groups, state in zip(self.optimizers, tree["groups"], tree["optimizer"], strict=True):
             for group in groups[len(optimizer.param_groups) :]:  # a hook has added them
                 optimizer.add_param_group({"params": [self.named[name] for name in group]})
-            load_state(optimizer, state, keep_dtypes=True)
+            load_state(optimizer, _mapped(state, lambda _, each: taken_over(each, each.device)), keep_dtypes=True)
         self._note_volatile(set(tree.get("volatile", ())))
         self.look()
 

@@ -13,7 +13,8 @@ import torch.distributed as dist
 from coxless.stores.blocking_calls import Attempt
 from coxless.stores.torch_stores import close_store, fresh_clone, is_transient
 from coxless.training.elastic.guard.supervisor import Supervisor
-from coxless.training.group.epoch_group import WATCH_EVERY, reason_of
+from coxless.training.group.epoch_group import reason_of
+from coxless.training.group.watch_schedule import WATCH_EVERY
 
 _NAP = 0.01  # seconds between two looks for a key
 

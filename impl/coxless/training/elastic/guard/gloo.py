@@ -23,7 +23,7 @@ from coxless.training.elastic.guard.channel import (
     outputs_of,
 )
 from coxless.training.group.epoch_group import reason_of
-from coxless.training.group.pending_work import Background
+from coxless.training.group.pending_work import Background, disconnect
 
 T = TypeVar("T")
 
@@ -32,8 +32,6 @@ _OF_THE_NETWORK = re.compile(
     r"|monitoredBarrier"
 )
 """Gloo raises RuntimeError for everything. A failed check of two numbers ("4 vs 2") is about the script's arguments."""
-_UNUSED_TAG = 0x7FFF0000
-_MOST_INTERFACES = 8
 
 
 class GlooChannel:
@@ -78,23 +76,13 @@ class GlooChannel:
         if owned[0] is None:
             return []
         if abort or pending:
-            _disconnect(owned[0])
+            disconnect(owned[0])
         # The destructor waits for Gloo's threads, so it runs in the background, when they have nothing left to do.
         running = [transfer for transfer in pending if not isinstance(transfer, _Blocking) or transfer.uses_threads]
         for transfer in running:
             self._background.hold(transfer, *owned)
         self._background.call(owned.clear)
         return running
-
-
-def _disconnect(backend: Any) -> None:
-    """Fails what is pending, here and on the peers: Gloo closes all connections when a receive times out."""
-    if backend.size() > 1:
-        for interface in range(min(len(backend.options._devices), _MOST_INTERFACES)):  # the tag chooses it
-            with suppress(RuntimeError):
-                backend.recv_anysource([torch.empty(1, device="cpu")], _UNUSED_TAG + interface).wait(
-                    timedelta(milliseconds=1)
-                )
 
 
 def _classified(error: RuntimeError) -> RuntimeError:

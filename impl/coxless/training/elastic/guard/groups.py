@@ -67,7 +67,7 @@ class Groups:
             on_collective: Called with its name before each operation. A CollectiveError that it raises is a failure.
         """
         self._store, self._name, self._rank, self._size, self._timeout = store, f"{name}:torch", rank, size, timeout
-        self._supervisor = Supervisor(watch, lookout, on_collective)
+        self._supervisor = Supervisor(watch, lookout, on_collective, size)
         self._entry_store = EntryStore(store, f"{prefix_of_meeting(self._name)}/store/", self._supervisor)
         self._meetings: Counter[tuple[str, tuple[int, ...]]] = Counter()
         self._background = leftovers().background

@@ -17,6 +17,7 @@ from coxless.training.elastic.unwinding import Reenter
 from coxless.training.group.epoch_group import Watch
 from coxless.training.group.pending_work import poll
 from coxless.training.group.sentinel import overdue
+from coxless.training.group.watch_schedule import WatchSchedule
 
 LOOK_EVERY = 0.25
 """Seconds between two looks of the thread that stands in while the training thread does not wait in Python."""
@@ -53,8 +54,11 @@ class _Launch:
 class Supervisor:
     """Fails all groups of an entry together. It is made on the training thread."""
 
-    def __init__(self, watch: Watch, lookout: Watch | None, on_collective: Callable[[str], object] | None) -> None:
+    def __init__(
+        self, watch: Watch, lookout: Watch | None, on_collective: Callable[[str], object] | None, size: int
+    ) -> None:
         self.failure: str | None = None
+        self.schedule = WatchSchedule(size)
         self.ended = False
         self.pending: dict[Pending, None] = {}
         """What is watched. Each thread changes it by single operations, and reads a copy."""

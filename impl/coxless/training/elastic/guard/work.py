@@ -12,10 +12,11 @@ from typing import Any, NoReturn
 import torch
 import torch.distributed as dist
 
+from coxless.runtime.progress_check import is_death
 from coxless.training.elastic.guard.channel import BrokenTransferError, Channel, Transfer
 from coxless.training.elastic.guard.supervisor import Supervisor
-from coxless.training.group.epoch_group import WATCH_AFTER, WATCH_EVERY
 from coxless.training.group.sentinel import overdue
+from coxless.training.group.watch_schedule import WATCH_AFTER
 
 _futures = threading.Lock()
 
@@ -39,8 +40,10 @@ class GuardedWork(dist.Work):  # type: ignore[misc]  # torch's types are not fol
 
     def wait(self, timeout: timedelta | None = None) -> bool:
         """Waits for the result. After `timeout` it raises RuntimeError as torch does, and the operation goes on."""
-        if self.transfer is not None and not self._advance(WATCH_AFTER):
-            self._wait_long(timeout.total_seconds() - WATCH_AFTER if timeout else math.inf)
+        if self.transfer is not None:
+            began = time.monotonic()
+            self._wait(began + max(timeout.total_seconds(), WATCH_AFTER) if timeout else math.inf)
+            self._supervisor.schedule.note(time.monotonic() - began)
         if self._outcome is None:
             self._raise()
         return True
@@ -134,20 +137,23 @@ class GuardedWork(dist.Work):  # type: ignore[misc]  # torch's types are not fol
         self._complete_future(self._outcome[0] if self._outcome else self._raise)
         return True
 
-    def _wait_long(self, patience: float) -> None:
-        supervisor, limit = self._supervisor, time.monotonic() + patience
-        self._have_watched()
-        while True:
+    def _wait(self, limit: float) -> None:
+        supervisor = self._supervisor
+        for number, (seconds, early) in enumerate(supervisor.schedule.pauses()):
+            if self._advance(seconds):
+                return
+            if number == 0:
+                self._have_watched()
+            elif time.monotonic() > limit:
+                raise RuntimeError("Operation timed out!")
             reason = supervisor.watch()
+            if early and (reason is None or not is_death(reason)):
+                continue
             if reason is None and time.monotonic() - self.began > self._timeout:
                 reason = overdue(self._timeout)
             if (reason is not None or supervisor.ended) and not self._advance(0.001):
                 supervisor.check()
                 supervisor.abandon(reason or "")
-            if self._advance(WATCH_EVERY):
-                return
-            if time.monotonic() > limit:
-                raise RuntimeError("Operation timed out!")
 
     def _fail(self, error: BrokenTransferError) -> None:
         if self.channel.backend is not None:  # else this rank has closed it, maybe after an error of the script

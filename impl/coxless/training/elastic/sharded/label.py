@@ -29,6 +29,11 @@ class Labelled(NamedTuple):
         """See `Savepoint`."""
         return self.savepoint.state_dict() | {_KEY: tuple(self.label)}
 
+    def compared(self) -> Any:
+        """What the ranks compare while they train."""
+        own = getattr(self.savepoint, "compared", None)
+        return self.savepoint.state_dict().get("model", {}) if own is None else own()
+
 
 def label_of(shared: Mapping[str, Any] | None) -> Label | None:
     """The label in the tree of a savepoint."""

@@ -6,6 +6,8 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+import torch
+
 from coxless.errors import StateLostError
 from coxless.hosts import CrewOfHosts
 from coxless.runtime.iteration import Iteration
@@ -14,7 +16,7 @@ from coxless.training.elastic.sharded.sources import Held, sources, takers
 from coxless.training.group.agreement import exchange_rows, halves
 from coxless.training.group.crew_interface import IterationLike
 from coxless.training.group.current_group import CurrentGroup
-from coxless.training.group.epoch_group import Watch
+from coxless.training.group.epoch_group import EpochGroup, Watch
 from coxless.training.machine.state import Plan, Replica, Status
 from coxless.training.state.delta import Base
 from coxless.training.state.handover import compare, hand_over
@@ -67,7 +69,7 @@ class ShardedParticipants(Participants):
         """
         assert isinstance(iteration, Iteration)
         started, size, held = time.monotonic(), self._replica_size, self.held
-        states = [(row.position, each.weights) for row, each in zip(self.rows, self._digests, strict=True)]
+        states = self.weights(plan)
         holders = [index for index, each in enumerate(held) if each is not None and each.current]
         for shard in range(size):
             compare(iteration, [index for index in holders if index % size == shard], states)
@@ -82,12 +84,16 @@ class ShardedParticipants(Participants):
             load(state)
             return self._state.state_dict()
 
+        roll_call = RollCall(self.group)
         try:
             if iteration.index in mine and len(mine) > 1:
                 among = _among(iteration, mine, f"shard{iteration.index % size}")
                 group = self._same_shard.meet(among)
-                hand_over(group, among, 0, give=give, take=take if among.index else None, device=self.device)
-            exchange_rows(self.group, [0.0])  # nobody closes a group from which another rank still reads
+                group.progressed = roll_call.busy
+                own = base() if among.index else Base()
+                own.before_write = None  # a stale shard may be the last one of its savepoint
+                hand_over(group, among, 0, give=give, take=take if among.index else None, device=self.device, base=own)
+            roll_call.wait_for_all()  # nobody closes a group from which another rank still reads
         finally:
             self._same_shard.part(iteration)
         seconds = time.monotonic() - started
@@ -95,6 +101,33 @@ class ShardedParticipants(Participants):
             details = {"seconds": seconds, "source": mine[0], "position": self._state.position}
             self._observer("received", iteration, details)
         self._observer("shared", iteration, {"seconds": seconds})
+
+
+class RollCall:
+    """Lets ranks wait for transfers that they have no part in, for as long as those make progress.
+
+    All ranks sum, round by round, how many of them are busy. A busy one sends its rounds by the clock, and does not
+    wait for them. So no round takes as long as the group's timeout, and all stop at the same one.
+    """
+
+    def __init__(self, group: EpochGroup, clock: Callable[[], float] = time.monotonic) -> None:
+        self._group, self._clock, self._pause = group, clock, group.timeout / 4
+        self._due = clock() + self._pause
+
+    def busy(self) -> None:
+        """This rank's transfer has made progress."""
+        self._group.progressed()
+        while self._clock() >= self._due:
+            self._due += self._pause
+            self._group.start_all_reduce(torch.ones(1, device="cpu"))
+
+    def wait_for_all(self) -> None:
+        """This rank is done. Returns when all are."""
+        while True:
+            self._group.all_reduce(busy := torch.zeros(1, device="cpu"))
+            if not busy.item():
+                return
+            self._group.progressed()
 
 
 def _among(iteration: Iteration, indices: list[int], name: str) -> Iteration:

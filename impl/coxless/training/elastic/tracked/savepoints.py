@@ -65,10 +65,17 @@ class Kept(NamedTuple):
             )
         shared = self.weights.state_dict() | self.rest
         if self.rest["objects"]:
-            tensors: list[torch.Tensor] = []
-            mapped(self.rest["objects"], tensors.append)
-            shared["model"][OBJECTS] = torch.tensor(weights_digest(tensors) >> 1)
+            shared["model"][OBJECTS] = torch.tensor(weights_digest(self._large_tensors()) >> 1)
         return shared
+
+    def compared(self) -> list[Any]:
+        """What the ranks compare while they train. Unlike `state_dict`, it reads no large tensor."""
+        return [self.weights.state_dict()["model"], self._large_tensors()]
+
+    def _large_tensors(self) -> list[torch.Tensor]:
+        tensors: list[torch.Tensor] = []
+        mapped(self.rest["objects"], tensors.append)
+        return tensors
 
 
 class Savepoints:
@@ -137,7 +144,7 @@ class Savepoints:
         if any(map(is_dtensor, self._weights.parameters.values())):
             self.load_weights()
         # No collective: a restarted rank cannot know that the others' model has outlived an entry.
-        elif outlives and not any(each.is_meta for each in resumed.shared["model"].values()):
+        elif outlives and not any(getattr(each, "is_meta", False) for each in resumed.shared["model"].values()):
             self._load_resumed()
         for feed in self.feeds.values():
             if feed.name in self.resumed["loaders"]:

@@ -15,13 +15,13 @@ from coxless_traces.testkit import reached
 
 LAYERS, WIDTH = 8, 512
 MODEL_BYTES = LAYERS * WIDTH * WIDTH * 4
-models, broadcast = [], EpochGroup.broadcast
+models, all_to_all = [], EpochGroup.start_all_to_all
 transferred = []
 
 
-def counted(group, tensor, source):
-    transferred.append(tensor.nbytes)
-    broadcast(group, tensor, source)
+def counted(group, output, input, *sizes):
+    transferred.append(output.nbytes + input.nbytes)
+    all_to_all(group, output, input, *sizes)
 
 
 def in_memory():
@@ -53,5 +53,5 @@ def main():
         optimizer.zero_grad()
 
 
-EpochGroup.broadcast = counted
+EpochGroup.start_all_to_all = counted
 main()

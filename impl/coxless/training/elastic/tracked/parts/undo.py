@@ -21,7 +21,7 @@ from torch import Tensor
 
 from coxless.training.elastic.buffers import local
 from coxless.training.state.delta.probes import PERIOD, Place, probe_of, turns
-from coxless.training.state.delta.rooms import room_like
+from coxless.training.state.delta.rooms import copies_of, room_like
 
 _VERSION = attrgetter("_version")
 _SAMPLED = 8
@@ -82,10 +82,7 @@ class Undo:
         """Copy these tensors now, unless they are copied or unknown. to_host: spare the accelerator's memory."""
         new = list(self._unannounced.intersection(keys).difference(self._copies))
         if sources := [self._plan.memory[key] for key in new]:
-            with torch.inference_mode(False):
-                rooms = [room_like(each, "cpu" if to_host else None) for each in sources]
-                torch._foreach_copy_(rooms, sources)
-            self._copies.update(zip(new, rooms, strict=True))
+            self._copies.update(zip(new, copies_of(sources, "cpu" if to_host else None), strict=True))
 
     def announce(self, keys: Iterable[int], *, to_host: bool = False) -> None:
         """These tensors are about to be written: `copy` them, and watch them no longer."""
