@@ -65,7 +65,7 @@ def main(
         if logs:
             name = "-".join(["recovery", *map(str, case)])
             (out / f"{name}.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows), encoding="utf-8")
-        results.cases[case] = figures_of(rows)
+        results.cases[case] = figures_of(case, rows)
         save(f"{APIS[case.api]}, {case.title}")
 
     # The start of a process is not measured here, so each is a fork of one that has imported torch.

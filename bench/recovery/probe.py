@@ -48,12 +48,17 @@ def _observe(name: str, iteration: object, details: Any) -> None:
         log.write(name, **details)
     if name == "opened":  # a transfer may follow
         Path("/proc/self/clear_refs").write_text("5")  # the peak of the resident memory starts again
+        log.write("level", **_resident())
 
 
 def transferred() -> None:
-    """Log by how much the peak of the resident memory since the rendezvous lies above the present level."""
-    kib = dict(re.findall(r"(VmHWM|VmRSS):\s*(\d+)", Path("/proc/self/status").read_text()))
-    log.write("memory", mib=(int(kib["VmHWM"]) - int(kib["VmRSS"])) / 1024)
+    """Log the resident memory (MiB), and its peak since the rendezvous."""
+    log.write("memory", **_resident())
+
+
+def _resident() -> dict[str, float]:
+    found = re.findall(r"(VmHWM|VmRSS):\s*(\d+)", Path("/proc/self/status").read_text())
+    return {name: int(kib) / 1024 for name, kib in found}
 
 
 def after_sharing(name: str, iteration: object, details: object) -> None:

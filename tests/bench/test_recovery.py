@@ -11,6 +11,7 @@ from bench.recovery.figures import figures_of
 from bench.recovery.report import Results, targets
 
 ROOT = Path(__file__).parents[2]
+DP = Case("dp", "adam", 100)
 
 
 def log_with(death, stall, set_up, check):
@@ -35,8 +36,9 @@ def log_with(death, stall, set_up, check):
         if position == 10:
             add("opened", ranks, now + 0.01)
             add("shared", ranks, now + 0.02, seconds=0.01)
-            add("memory", [0], now + 0.02, mib=70)
-            add("memory", [1, 2], now + 0.02, mib=5)
+            add("level", ranks, now + 0.01, VmRSS=300)
+            add("memory", [0], now + 0.02, VmHWM=470, VmRSS=400)
+            add("memory", [1, 2], now + 0.02, VmHWM=305, VmRSS=250)
             now += stall / 2
         add("step", ranks, now, position=position, size=len(ranks))
         add("checked", ranks, now, position=position, name="digest", periodic=True, seconds=check * (position == 12))
@@ -45,12 +47,16 @@ def log_with(death, stall, set_up, check):
 
 
 def test_the_figures_are_the_costs_that_were_put_into_the_log():
-    figures = figures_of(log_with(death=0.5, stall=3.0, set_up=0.2, check=0.1))
+    figures = figures_of(DP, log_with(death=0.5, stall=3.0, set_up=0.2, check=0.1))
     expected = {"step": 1, "death": 0.5, "death_net": 0.3, "return": 3, "source_mib": 5, "joiner_mib": 70}
     expected |= {"next_update": 3, "check_share": 100 * 0.1 / 25, "check_stall": 0.1}
     assert {name: figures[name] for name in expected} == {
         name: [pytest.approx(value)] for name, value in expected.items()
     }
+
+
+def test_what_an_elastic_function_holds_at_the_rendezvous_and_frees_afterwards_is_extra_memory():
+    assert figures_of(DP._replace(api="elastic"), log_with(0.5, 3, 0, 0))["source_mib"] == [55]
 
 
 @pytest.mark.parametrize(
@@ -63,7 +69,10 @@ def test_the_figures_are_the_costs_that_were_put_into_the_log():
 )
 def test_each_figure_is_judged_by_its_own_bound(kind, mib, missed):
     case = Case("dp", kind, mib)
-    cases = {case: figures_of(log_with(0.8, 3, 0, 0.1)), case._replace(mib=TINY): figures_of(log_with(0.5, 1, 0, 0))}
+    cases = {
+        case: figures_of(case, log_with(0.8, 3, 0, 0.1)),
+        case._replace(mib=TINY): figures_of(case, log_with(0.5, 1, 0, 0)),
+    }
     judged = list(targets(Results("", {mib: [1.0, 2.5, 9.0]}, cases), case))
     assert len(judged) == 6
     assert {target.title for target in judged if not target.met} == missed
