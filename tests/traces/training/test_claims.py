@@ -15,9 +15,11 @@ from coxless.training.machine.state import (
     Called,
     Continued,
     Decided,
+    Deferred,
     Done,
     Failed,
     Failure,
+    Filled,
     Kind,
     Left,
     Loaded,
@@ -494,3 +496,40 @@ def test_nobody_is_the_first_for_the_code_after_a_call_that_is_not_the_last_in_t
 def test_ranks_that_have_come_to_the_end_of_their_scripts_need_no_holder(machine):
     followers = [holder(rank, Kind.CLOSE, replica=Replica.STALE, floor=TOTAL + 1) for rank in BOTH]
     assert [state.phase for state in meet(machine, *followers)] == [Phase.SYNC] * 2
+
+
+# --- Transfers
+
+
+def test_a_replica_is_overwritten_only_if_it_is_no_holder_and_the_death_of_one_rank_does_not_make_it_needed(machine):
+    def overwrites(own, *others, until=0):
+        states = [holder(rank, replica=each) for rank, each in enumerate((own, *others))]
+        return machine.may_overwrite(meet(machine, *states)[0], [machine.status(each) for each in states], until)
+
+    torn, fresh, stale, current = Replica
+    assert [overwrites(own, current, current, until=3) for own in Replica] == [True, True, True, False]
+    assert [overwrites(own, current) for own in Replica] == [True, True, False, False]
+    assert [overwrites(fresh, current, until=until) for until in (2, 3)] == [True, False]
+    assert [overwrites(own, stale) for own in (torn, fresh)] == [True, False]
+
+
+def test_parameters_are_deferred_only_where_a_rank_joins_holders_in_their_loop(machine):
+    def defers(*states):
+        return machine.may_defer(meet(machine, *states)[0].plan, [machine.status(each) for each in states])
+
+    joiner = holder(1, replica=Replica.FRESH, position=0)
+    assert defers(holder(0), joiner)
+    assert not defers(holder(0), holder(1))
+    assert not defers(holder(0, replica=Replica.STALE), joiner)
+    assert not defers(holder(0, stopped=True), joiner)
+
+
+def test_a_joiner_is_what_it_was_until_it_is_filled_and_accepts_one_deferral_for_each_update(machine):
+    states = meet(machine, holder(0), holder(1, replica=Replica.FRESH, position=0))
+    source, joiner = (after(machine, state, Deferred(), Done(), Began(BOTH)) for state in states)
+    assert (joiner.replica, joiner.position) == (Replica.FRESH, 0)
+    assert [machine.accepts_deferral(each) for each in (states[1], joiner, source)] == [True, False, True]
+    assert after(machine, joiner, Continued(), Reduced(early=False)).ballot is Ballot.NO
+    updated = after(machine, joiner, Filled(3), Continued(), Reduced(early=False), COMMIT, *APPLY)
+    assert (updated.holds, updated.position) == (True, 4)
+    assert machine.accepts_deferral(after(machine, updated, Loading()))

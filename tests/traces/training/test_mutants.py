@@ -14,7 +14,7 @@ CLAIMS = [claim for name, claim in vars(test_claims).items() if name.startswith(
 GUARDS = guards()
 EQUIVALENT: dict[str, str] = {}
 """By the text of a guard, why the machine does the same without it. Better delete such a guard."""
-LIMITS = Limits(states=100_000)
+LIMITS = Limits(states=120_000)
 """Twice what the intact machine has. That of a mutant may have no end."""
 
 

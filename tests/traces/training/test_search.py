@@ -57,6 +57,7 @@ def test_two_ranks_survive_any_one_fault_and_come_to_every_phase_verdict_and_fau
     assert result.reached == {"the job exits 0": True}
     assert phases == set(events.Phase)
     assert verdicts == set(events.Verdict)
+    assert "fill" in result.taken
     assert FAULTS - result.taken.keys() == set()
 
 
@@ -79,6 +80,8 @@ def test_three_ranks_survive_any_one_fault(script):
 def test_two_ranks_survive_any_two_faults(script):
     result = explore(Training(2, 2, TWO_FAULTS, scripts=[script]))
     assert (result.verdict, result.counterexamples) == (Verdict.HOLDS, ())
+    if script.returns:
+        assert {f"{each} fails half-way" for each in ("sync", "catch_up", "fill")} <= result.taken.keys()
 
 
 @pytest.mark.long

@@ -1,5 +1,6 @@
 """What one process does by itself: the effects that need no other rank, and its script."""
 
+import math
 from collections.abc import Iterator
 
 from coxless.training.driver.journal import Entry, Journal
@@ -26,7 +27,7 @@ class Effects:
 
     def load(self, world: World, rank: int, copy: Copy) -> World:
         """Overwrite a replica."""
-        world = self.feed(world, rank, events.Loading()).but(rank, copy=copy)
+        world = self.feed(world, rank, events.Loading()).but(rank, copy=copy, untorn=None)
         return self.feed(world, rank, events.Loaded(copy.updates))
 
     def state_of(self, process: Process) -> Copy:
@@ -138,23 +139,30 @@ class Effects:
             world = world.note(saved=(world.ghost.saved[0], process.copy))
         return self.ends(world, rank, 0)
 
-    def _begin(self, world: World, rank: int) -> World:
+    def trains(self, world: World, rank: int) -> World:
+        """T1: a loop body is about to use the replica."""
         process = world.of(rank)
         world = self.checked(world, rank, process.copy, "begins a step with")
-        world = world.require(process.machine.holds, "T1", f"rank {rank} trains a replica that is not the crew's")
+        return world.require(process.machine.holds, "T1", f"rank {rank} trains a replica that is not the crew's")
+
+    def _begin(self, world: World, rank: int) -> World:
+        process = world.of(rank)
+        if not process.machine.unfilled:
+            world = self.trains(world, rank)
         if world.ending is not None and process.machine.total <= world.ending.total:
             world = world.require(False, "T2", f"rank {rank} trains on after the job has ended")
         roster = process.roster or process.machine.ranks
         doomed = not roster <= process.machine.ranks
-        world = world.but(rank, snapshot=process.copy, at="top", roster=roster, doomed=doomed, stale=False)
-        world = world.but(rank, veteran=process.veteran or not process.machine.position)
+        at = "fill" if process.machine.unfilled else "top"
+        world = world.but(rank, snapshot=process.copy, at=at, roster=roster, doomed=doomed, stale=False)
+        world = world.but(rank, veteran=process.veteran or not (process.machine.position or process.machine.unfilled))
         return self.feed(world, rank, events.Began(roster))
 
     def _compute(self, world: World, rank: int) -> World | None:
         process, script = world.of(rank), world.script
         assert script is not None
         position, copy = process.machine.position, process.copy
-        if process.at == "collective":
+        if process.at in ("collective", "fill"):
             return None
         if script.returns and position == self.iterations:  # a state saved after the return leads to the return again
             return self.feed(world, rank, events.Left(by_error=False))
@@ -188,7 +196,7 @@ class Effects:
         logged = not world.script.body or position in world.ghost.logged
         world = world.require(logged, "T2", f"position {position} counts, and the first has not logged its result")
         world = world.but(rank, copy=copy, snapshot=None, roster=frozenset())
-        return self.feed(world._replace(reached=1), rank, events.Applied(position + 1))
+        return self.feed(world._replace(reached=world.reached or 1), rank, events.Applied(position + 1))
 
     def _applied(self, world: World, rank: int) -> World:
         return self.feed(world, rank, events.Done())
@@ -228,6 +236,8 @@ class Effects:
         now = process.machine
         journal = (*process.journal[: now.call], Entry(now.kind or 0, now.total, now.position, now.stopped, None))
         final = process.copy if now.holds else None
+        if world.script and world.script.start_over_until and now.kind is Kind.LOOP and not now.stopped:
+            world = world._replace(reached=math.inf)
         world = world.but(rank, journal=journal, final=final, snapshot=None, roster=frozenset())
         return self.feed(world.but(rank, at="gap", line=process.line + 1), rank, events.Done())
 
@@ -262,9 +272,8 @@ class Effects:
             return self.feed(world, rank, events.Restored(ending.floor))
         waits = machine.waiting is Waiting.ALWAYS and not world.of(rank).restored
         restarting = frozenset(range(len(world.processes)) if waits else ())
-        return self.feed(
-            world.but(rank, restored=waits or world.of(rank).restored), rank, events.Restored(world.reached, restarting)
-        )
+        restored = events.Restored(int(not world.may_start_over), restarting)
+        return self.feed(world.but(rank, restored=waits or world.of(rank).restored), rank, restored)
 
     def _skip(self, world: World, rank: int) -> World:
         process, journal = world.of(rank), Journal()

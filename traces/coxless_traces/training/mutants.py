@@ -6,11 +6,11 @@ from collections.abc import Iterator
 from types import ModuleType
 from typing import NamedTuple
 
-from coxless.training.machine import rendezvous, steps
+from coxless.training.machine import overwrite, rendezvous, steps
 from coxless_model.runs import names
 from coxless_traces.training.world import Machine
 
-_MODULES = (rendezvous, steps)
+_MODULES = (rendezvous, steps, overwrite)
 
 
 class Guard(NamedTuple):
@@ -57,10 +57,18 @@ def guard_named(given: str) -> str:
 def mutated(name: str) -> Machine:
     """The machine without this guard. Raises ValueError for an unknown name."""
     name = guard_named(name)
-    meeting, stepping = (_without(module, name) for module in _MODULES)
+    meeting, stepping, receiving = (_without(module, name) for module in _MODULES)
     vars(stepping)["rendezvous"] = meeting
     return Machine(
-        stepping.transition, stepping.may_save, stepping.may_checkpoint, stepping.heir, meeting.status, meeting.awaited
+        stepping.transition,
+        stepping.may_save,
+        stepping.may_checkpoint,
+        stepping.heir,
+        meeting.status,
+        meeting.awaited,
+        meeting.may_defer,
+        meeting.accepts_deferral,
+        receiving.may_overwrite,
     )
 
 

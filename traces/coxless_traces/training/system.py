@@ -8,12 +8,13 @@ from itertools import combinations
 from typing import Any
 
 from coxless.training.machine import state as events
-from coxless.training.machine.state import Kind, Phase, Replica, Waiting
+from coxless.training.machine.state import Kind, Phase, Waiting
 from coxless.training.machine.state import State as MachineState
 from coxless_model.checker.system import ENVIRONMENT, Action, Goal, Invariant, Situation, State, Step
 from coxless_traces.training.effects import Effects
 from coxless_traces.training.mutants import guard_named, mutated
-from coxless_traces.training.world import SCRIPTS, Budgets, Copy, Machine, Process, Saved, Script, World
+from coxless_traces.training.transfers import Transfers
+from coxless_traces.training.world import SCRIPTS, Budgets, Copy, Machine, Process, Script, World
 
 Move = tuple[Action, World]
 PROPERTIES = {
@@ -21,7 +22,8 @@ PROPERTIES = {
     "never sent or saved.",
     "T2": "The job exits 0 only if it has finished, the code after the loop included.",
     "T3": "A collective in the script has the part of every rank among which its work was divided.",
-    "T4": "The training never begins again from nothing, and never drops the state of a holder.",
+    "T4": "The training never begins again from nothing, and never drops the state of a holder. A transfer tears "
+    "no holder, and no replica from which the job could have gone on.",
     "T5": "A run with faults ends as the run without, unless it fails loudly for want of a rank or of the state.",
 }
 ONE_FAULT = Budgets(crashes=1, restarts=2, suspicions=1, failed_votes=1, in_all=1)
@@ -47,6 +49,7 @@ class Training:
         """What a trace file holds of it. Only the systems of `configured` can be built again."""
         self._ranks, self._budgets, self._scripts = ranks, budgets, tuple(scripts)
         self._machine, self._effects = machine, Effects(machine, iterations)
+        self._transfers = Transfers(machine, self._effects)
         limits = {name: count for name, count in budgets._asdict().items() if count != Budgets._field_defaults[name]}
         faults = ", ".join(f"{name.replace('_', ' ')} {count}" for name, count in limits.items())
         self.name = f"training, {ranks} ranks, {iterations} iterations, {faults or 'no faults'}"
@@ -166,21 +169,28 @@ class Training:
         for rank, name in waiting.items():
             if broken or rank not in there or living[rank].decision:
                 yield _action(rank, f"{name} fails"), self._fails(world, rank)
+                yield from self._half_way(world, rank, name)
                 return
             if world.budgets.failed_votes and not waiting.keys() >= {*members}:
                 yield _action(rank, f"{name} times out", _FAULT), self._fails(world.spend("failed_votes"), rank)
         if names and waiting.keys() >= {*members}:
             (name,) = names
-            complete = getattr(self, f"_{name}")
+            complete = getattr(self._transfers, name, None) or getattr(self, f"_{name}")
             yield _action(ENVIRONMENT, name), complete(world, members, members)
             for rank in members if world.budgets.failed_votes and len(members) > 1 else ():
                 after = complete(world.spend("failed_votes"), members, [each for each in members if each != rank])
                 yield _action(rank, f"{name} fails only here", _FAULT), self._fails(after, rank)
+                yield from self._half_way(after, rank, name, _FAULT)
                 if name == "sync" and not living[rank].machine.holds and living[rank].machine.kind is not Kind.CLOSE:
                     torn = self._effects.feed(after, rank, events.Loading()).but(rank, copy=Copy(torn=True))
                     yield _action(rank, "failed transfer", _FAULT), self._effects.raises(torn, rank, caught=True)
             if name == "reduce" and world.script is not None and world.script.nccl and len(members) > 1:
                 yield from self._aborts(world, members)
+
+    def _half_way(self, world: World, rank: int, name: str, note: str = "") -> Iterator[Move]:
+        """A transfer in place fails when it has begun to write."""
+        if self._transfers.may_tear(world, rank):
+            yield _action(rank, f"{name} fails half-way", note), self._fails(self._transfers.tear(world, rank), rank)
 
     def _aborts(self, world: World, members: list[int]) -> Iterator[Move]:
         """A rank aborts the all-reduce, and any of the others get stale numbers. It votes no, or ends before that."""
@@ -200,7 +210,7 @@ class Training:
     def _collective_of(self, process: Process) -> str | None:
         machine = process.machine
         if machine.phase is Phase.COMPUTE:
-            return "body" if process.at == "collective" else None
+            return {"collective": "body", "fill": "fill"}.get(process.at)
         if machine.phase is Phase.REDUCE:
             return None if process.doomed else "reduce"
         if machine.phase is Phase.WORK:
@@ -212,55 +222,9 @@ class Training:
         effects, process = self._effects, world.of(rank)
         if process.machine.phase is not Phase.COMPUTE:
             return effects.feed(world, rank, events.Failed())
+        if process.at == "fill":  # the function is left
+            return effects.feed(world.but(rank, at="end", doomed=True), rank, events.Continued())
         return effects.suspends(world, rank)
-
-    def _rendezvous(self, world: World, members: list[int], done: list[int]) -> World:
-        met = events.Met(tuple(self._machine.status(world.of(rank).machine) for rank in members))
-        for rank in done:
-            world = self._effects.feed(world, rank, met)
-        return world
-
-    def _source(self, world: World, members: list[int]) -> Process:
-        plan = world.of(members[0]).machine.plan
-        assert plan is not None
-        return world.of(plan.source.rank)
-
-    def _catch_up(self, world: World, members: list[int], done: list[int]) -> World:
-        source = self._source(world, members)
-        sent = Saved(source.final, source.journal, bool(source.final), source.machine.owner, source.machine.roster)
-        for rank in done:
-            behind = world.of(rank).machine.call < source.machine.call
-            if behind:
-                world = world.but(rank, journal=sent.journal, pending=sent, final=None)
-            world = self._effects.feed(world, rank, events.Behind() if behind else events.Done())
-        return world
-
-    def _sync(self, world: World, members: list[int], done: list[int]) -> World:
-        effects, source = self._effects, self._source(world, members)
-        plan, closes = source.machine.plan, source.machine.kind is Kind.CLOSE
-        assert plan is not None
-        sent, rank = effects.state_of(source), source.machine.rank
-        holders = [world.of(each) for each in members if world.of(each).machine.holds]
-        if not closes:
-            world = effects.checked(world, rank, sent, "sends")
-            dropped = any(each.copy.updates > sent.updates for each in holders)
-            anew = world.reached and source.machine.replica is Replica.FRESH
-            world = world.require(not (dropped or anew), "T4", f"all go on from {sent} of rank {rank}")
-            if not plan.overwrite and len({effects.state_of(each) for each in holders}) > 1:
-                world = effects.loud(world, rank, "the replicas differ")
-        for each in done:
-            process = world.of(each)
-            world = world.but(each, journal=process.journal[: process.machine.call])
-            if not closes and process.machine.need is None:
-                world = effects.load(world, each, sent).but(
-                    each, roster=source.roster if source.machine.need else frozenset()
-                )
-            elif not closes:
-                world = world.but(each, doomed=not process.roster <= {*members})
-            if source.machine.kind not in (Kind.CLOSE, Kind.SUM):
-                world = world.but(each, final=None)
-            world = effects.feed(world, each, events.Done())
-        return world
 
     def _body(self, world: World, members: list[int], done: list[int]) -> World:
         rosters = {world.of(rank).roster for rank in members}
@@ -356,7 +320,7 @@ def _decided(world: World, voters: Mapping[int, Process]) -> World:
     world = world._replace(members=ranks, joins=world.joins + (ranks != stayed))
     for rank in ranks:
         decision = events.Decided(world.joins, ranks, stayed, holders, committed, rank not in stayed, same_epoch)
-        world = world.but(rank, vote=None, decision=decision, member=True)
+        world = world.but(rank, vote=None, decision=decision, member=True, defers=False, in_place=False)
     return world
 
 

@@ -1,12 +1,13 @@
 """The state of a modelled job. A model is two counters here, so that every lost or doubled change shows."""
 
-from collections.abc import Callable, Iterator
+import math
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from coxless.training.driver.journal import Entry
 from coxless.training.driver.progress import Ending
-from coxless.training.machine import rendezvous, steps
-from coxless.training.machine.state import Decided, Event, Kind, State, Status, Waiting
+from coxless.training.machine import overwrite, rendezvous, steps
+from coxless.training.machine.state import Decided, Event, Kind, Plan, Replica, State, Status, Waiting
 
 
 class Machine(NamedTuple):
@@ -18,6 +19,9 @@ class Machine(NamedTuple):
     heir: Callable[[State], int] = steps.heir
     status: Callable[[State], Status] = rendezvous.status
     awaited: Callable[[State], frozenset[int]] = rendezvous.awaited
+    may_defer: Callable[[Plan, Sequence[Status]], bool] = rendezvous.may_defer
+    accepts_deferral: Callable[[State], bool] = rendezvous.accepts_deferral
+    may_overwrite: Callable[[State, Sequence[Status], float], bool] = overwrite.may_overwrite
 
 
 class Script(NamedTuple):
@@ -38,7 +42,9 @@ class Script(NamedTuple):
     not confirmed before the vote: for any other collective this is the fault that it fails."""
 
     returns: bool = False
-    """An elastic function: its loop has no total, and all leave it after the decision on the last attempt."""
+    """An elastic function: its loop has no total, and all leave it after the decision on the last attempt. Its
+    parameters are large, so they are deferred where that is allowed."""
+    start_over_until: float = 0
 
     @property
     def uneven(self) -> bool:
@@ -61,6 +67,7 @@ SCRIPTS = (
     Script("a final test and save", (_LOOP, (Kind.EVALUATE, 0), (Kind.ONCE, 0))),
     Script("a final sum without a launcher", (_LOOP, (Kind.SUM, 0)), Waiting.IN_COLLECTIVES),
     Script("a rank that is asked for fewer updates", (_MORE,), breaks="rank 0 by its total"),
+    Script("a loop that may start over", (_LOOP,), folder=False, start_over_until=math.inf),
     Script("a plain loop on NCCL", (_LOOP,), folder=False, nccl=True),
     Script("an elastic function", (_LOOP,), Waiting.ALWAYS, nccl=True, returns=True),
     Script("an elastic function that does not wait", (_LOOP,), Waiting.NEVER, folder=False, nccl=True, returns=True),
@@ -97,7 +104,8 @@ class Process(NamedTuple):
     line: int = 0
     """The next call of its script."""
     at: str = "call"
-    """Where its script is: before a "call", in the "gap" after one, or in a loop body: "top", "collective", "end"."""
+    """Where its script is: before a "call", in the "gap" after one, or in a loop body: "top", "collective", "end".
+    An elastic function may have to "fill" its parameters first."""
     copy: Copy = Copy()
     snapshot: Copy | None = None
     roster: frozenset[int] = frozenset()
@@ -117,6 +125,12 @@ class Process(NamedTuple):
     """It has found no holder before, and has expected all ranks then."""
     veteran: bool = False
     """Its variables have seen every step."""
+    defers: bool = False
+    """The present rendezvous allows that."""
+    in_place: bool = False
+    """It allows this rank to receive in place."""
+    untorn: Replica | None = None
+    """What its replica was until a transfer has torn it."""
 
 
 class Budgets(NamedTuple):
@@ -164,11 +178,18 @@ class World(NamedTuple):
     """Of the present iteration; some may be dead."""
     joins: int = 0
     """Stands for the iteration number, of which the machine needs only the order of the ranks' arrivals."""
-    reached: int = 0
+    reached: float = 0
+    """1 once there is an update. Infinite once a loop that may start over is complete."""
     ending: Ending | None = None
     checkpoint: Saved | None = None
     rescued: Saved | None = None
     ghost: Ghost = Ghost()
+
+    @property
+    def may_start_over(self) -> bool:
+        """Whether the published progress lets a job without a holder begin again."""
+        assert self.script is not None
+        return self.reached <= self.script.start_over_until and math.isfinite(self.reached)
 
     def living(self) -> dict[int, Process]:
         """The processes, by rank."""

@@ -16,7 +16,10 @@ __all__ = ["Entry", "Reenter", "Resumed", "Savepoint", "TornSavepointError", "cu
 
 
 class Savepoint(Protocol):
-    """A place from which the function can resume."""
+    """A place from which the function can resume.
+
+    It may have a method `compared`, which returns a tree of tensors to compare in the place of those under "model".
+    """
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the state that all replicas share, as it was at the savepoint. It may alias live tensors.

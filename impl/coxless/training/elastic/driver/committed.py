@@ -140,8 +140,11 @@ class CommittedState(TrainingState):
             self.slots = [{name: encoded(part) for name, part in parts.items()} for parts in state["ranks"]]
 
     def weights(self) -> list[Tensor]:
-        """The parameters."""
-        model = {} if self.savepoint is None else self.savepoint.state_dict().get("model", {})
+        """What the ranks compare."""
+        if self.savepoint is None:
+            return []
+        compared = getattr(self.savepoint, "compared", None)
+        model = compared() if compared else self.savepoint.state_dict().get("model", {})
         return [each for each in tree_leaves(model) if isinstance(each, Tensor)]
 
     def structure(self) -> Structure:

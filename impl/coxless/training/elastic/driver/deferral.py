@@ -24,7 +24,8 @@ from coxless.training.group.agreement import exchange_rows
 from coxless.training.group.crew_interface import CrewLike, IterationLike
 from coxless.training.group.epoch_group import Watch
 from coxless.training.machine.state import Plan, Replica
-from coxless.training.state.delta import Base, synchronize
+from coxless.training.state.delta import Base
+from coxless.training.state.delta.manifest import Path
 from coxless.training.state.handover import compare
 from coxless.training.state.training_state import TrainingState
 from coxless.training.step import Observer
@@ -57,14 +58,17 @@ class DeferringParticipants(Participants):
         """By index."""
         return [index for index, row in enumerate(self.rows) if row.replica == Replica.CURRENT]
 
-    def all_accept(self, iteration: IterationLike, mine: bool) -> bool:
+    def replicated(self) -> Callable[[Path], bool]:
+        """See `Participants.replicated`."""
+        return lambda path: path[0] in ("model", "optimizer")
+
+    def all_accept(self, iteration: IterationLike, plan: Plan, mine: bool) -> bool:
         """Whether all say yes. Raises DivergedError on all when holders hold different states."""
         if len({each.fixed for each in self._digests}) > 1:  # one runs no elastic function, and `sync` tells it
             return False
         if exchange_rows(self.group, [], [mine])[1] != [self.group.size]:
             return False
-        states = [(row.position, each.weights) for row, each in zip(self.rows, self._digests, strict=True)]
-        compare(iteration, self.holders, states)
+        compare(iteration, self.holders, self.weights(plan))
         return True
 
     def gather(self, seconds: float) -> None:
@@ -88,10 +92,11 @@ class Deferral:
         participants: DeferringParticipants,
         own: CommittedState,
         plan: Plan,
+        base: Callable[[], Base],
         tell: Callable[..., None],
         timeout: timedelta,
     ) -> None:
-        """Make the first part. tell: the observers. timeout: of a collective."""
+        """Make the first part. base: see `Participants.sync`. tell: the observers. timeout: of a collective."""
         began, source, holders = time.monotonic(), participants.index_of(plan.source.rank), participants.holders
         self._participants, self._tell, self._longest = participants, tell, timeout.total_seconds() / 2
         self._sources = [source, *(index for index in holders if index != source)]
@@ -101,7 +106,7 @@ class Deferral:
         self.is_filled = False
         self.state = CommittedState() if self._joins else own
         """What the entry resumes from."""
-        if (tree := self._send(lambda: _without_parameters(own), None)) is not None:
+        if (tree := self._send(lambda: _without_parameters(own), base() if self._joins else None)) is not None:
             self.state.load_state_dict(tree)
             self.state.missing = tree["missing"]
         self._since = time.monotonic()
@@ -119,8 +124,9 @@ class Deferral:
         began, base = time.monotonic(), None
         if self._joins:
             live = {name: each.detach() for name, each in into.items() if _is_plain(each)}
-            base = Base(live, writable=lambda _: True, before_write=before_write)
-        self._came = self._send(self.state.parameters_by_name, base) or {}
+            base = Base({"model": live}, writable=lambda _: True, before_write=before_write)
+        if (tree := self._send(lambda: {"model": self.state.parameters_by_name()}, base)) is not None:
+            self._came = tree["model"]
         self._digest, self.is_filled = weights_digest(list(self._came.values())), True
         seconds = time.monotonic() - began
         if self._joins:
@@ -131,14 +137,10 @@ class Deferral:
         return self._came
 
     def _send(self, give: Callable[[], dict[str, Any]], base: Base | None) -> Any:
-        group = self._participants.group
-        receivers = [index for index in range(group.size) if index not in self._sources]
+        receivers = [index for index in range(len(self._participants.rows)) if index not in self._sources]
         try:
-            return synchronize(
-                group, give, sources=self._sources, receivers=receivers, base=base, device=torch.device("cpu")
-            )
+            return self._participants.send(give, self._sources, receivers, base)
         except (StateTransferError, CorruptStateError) as error:
-            group.close()
             raise CollectiveError(str(error)) from None  # if it lasts, the whole transfer tells whom it concerns
 
 

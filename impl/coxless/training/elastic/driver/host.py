@@ -220,7 +220,7 @@ class EntryHost(Driver):
         self._is_excused = (
             isinstance(participants, DeferringParticipants)
             and may_defer(self.plan, participants.rows)
-            and participants.all_accept(self.crew.iteration, accepts)
+            and participants.all_accept(self.crew.iteration, self.plan, accepts)
         )
         if not self._is_excused:
             return crew_effects.sync(self)
@@ -229,7 +229,7 @@ class EntryHost(Driver):
         self.budget.excuse()
         del self.journal.entries[now.call :]
         self.journal.final = None
-        self._deferral = Deferral(participants, self.state, self.plan, self.tell, self._timeout)
+        self._deferral = Deferral(participants, self.state, self.plan, self.base, self.tell, self._timeout)
         return machine.Done()
 
     def _begin(self) -> Event:

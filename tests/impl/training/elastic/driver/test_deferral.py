@@ -80,7 +80,7 @@ def test_a_joiner_whose_only_source_dies_goes_on_from_the_checkpoint(rejoin, tmp
 @pytest.mark.processes
 @pytest.mark.long
 def test_a_job_does_not_start_over_on_a_model_that_outlives_the_entry_and_was_filled(rejoin):
-    with pytest.raises(CrewFailed, match="rank 1 .* a model that outlives it has got trained weights"):
+    with pytest.raises(CrewFailed, match=r"rank 1 .* a model that outlives it has got trained weights"):
         rejoin(2, large.holder_dies_after, start_over=True, outlives=True)
 
 

@@ -1,0 +1,59 @@
+"""What the search finds when a transfer writes in place, or defers the parameters, and its guards are gone."""
+
+import pytest
+
+from coxless.training.machine.state import Deferred, Filled, Replica
+from coxless.training.machine.steps import transition
+from coxless_model.checker.search import explore
+from coxless_traces.training.system import ONE_FAULT, Training
+from coxless_traces.training.world import SCRIPTS, Machine
+from tests.traces.training.test_mutants import without
+
+TWO_FAULTS = ONE_FAULT._replace(crashes=2, failed_votes=2, in_all=2)
+
+
+def found(machine, script, budgets, violated):
+    system = Training(2, 2, budgets, machine=machine, scripts=[each for each in SCRIPTS if each.name == script])
+    (counterexample,) = explore(system, properties=[violated]).counterexamples
+    return counterexample.wrong
+
+
+def test_a_joiner_that_is_a_holder_before_its_parameters_have_come_is_found():
+    mutant = without("synced: state.unfilled -> False")
+    assert "counts as a holder, and lacks the parameters" in found(mutant, "an elastic function", ONE_FAULT, "T1")
+
+
+def test_a_joiner_that_trains_without_having_become_a_holder_is_found():
+    def forgets(state, event):
+        return state._replace(unfilled=False) if isinstance(event, Filled) else transition(state, event)
+
+    wrong = found(Machine(transition=forgets), "an elastic function", ONE_FAULT, "T1")
+    assert "begins a step with" in wrong
+
+
+def test_a_deferral_that_tears_the_holders_too_is_found():
+    def tears(state, event):
+        after = transition(state, event)
+        return after._replace(replica=Replica.TORN) if isinstance(event, Deferred) else after
+
+    assert "not the crew's" in found(Machine(transition=tears), "an elastic function", ONE_FAULT, "T1")
+
+
+@pytest.mark.slow
+def test_a_transfer_that_writes_into_a_holder_is_found():
+    holders = Machine(may_overwrite=lambda state, *_: state.holds)
+    assert "which holds the state" in found(holders, "a final test and save", ONE_FAULT, "T4")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("guard", "script"),
+    [
+        ("state.plan.source.position > start_over_until -> True", "a loop that may start over"),
+        ("state.replica is Replica.FRESH -> True", "a plain loop"),
+    ],
+    ids=["fresh", "stale"],
+)
+def test_a_transfer_that_tears_the_replica_from_which_the_job_would_go_on_is_found(guard, script):
+    wrong = found(without(f"may_overwrite: {guard}"), script, TWO_FAULTS, "T4")
+    assert "could go on, had a transfer not torn a replica" in wrong
