@@ -62,8 +62,9 @@ class Supervisor:
     Call `run()`; or call `start()`, then `poll()` until it returns True, then `stop()`. A `with` block starts and
     stops.
 
-    `start`, `poll` and `run` must be called by the same thread. On Linux the ranks die when that thread ends. `pid`,
-    `kill` and `request_stop` may be called from any thread, and from `on_event`.
+    `start`, `poll` and `run` must be called by the same thread. On Linux the ranks die when that thread ends (those
+    from a standby: when the main thread ends). `pid`, `kill` and `request_stop` may be called from any thread, and
+    from `on_event`.
     """
 
     def __init__(

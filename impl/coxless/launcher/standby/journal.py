@@ -57,20 +57,20 @@ def is_import() -> bool:
     return False
 
 
-def keep_journal(file: str, at_start: Mapping[str, str]) -> None:
+def keep_journal(file: str, at_start: Mapping[str, str], skip: Iterable[str] = ()) -> None:
     """From now on, append the imports of this process to the file, which exists. at_start: its first variables."""
-    sys.meta_path.insert(0, _Recorder(file, at_start))
+    sys.meta_path.insert(0, _Recorder(file, at_start, skip))
 
 
 class _Recorder:
     """A finder for `sys.meta_path` that finds nothing, and writes down what it is asked for."""
 
-    def __init__(self, file: str, at_start: Mapping[str, str]) -> None:
+    def __init__(self, file: str, at_start: Mapping[str, str], skip: Iterable[str]) -> None:
         self._file = file
         self._pid = os.getpid()
         self._at_start = at_start
         self._last: object = None
-        self._names: set[str] = set()
+        self._names = set(skip)
         """A loop may try a missing module again and again."""
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> None:

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from coxless.launcher.events import Kind
 from coxless.launcher.standby.process import Fork, StandbyProcess
@@ -21,9 +21,11 @@ from coxless.launcher.standby.startup import hooked
 _LOOK_EVERY = 0.1
 """Seconds between two looks at the journals."""
 _SETTLED = 0.5
-"""Seconds without a new import in any rank, after which the standby follows. Until then the ranks need the CPU."""
+"""Seconds without a new import in any rank, after which the ranks count as started."""
+_KEEP_UP_EVERY = 1.0
+"""Seconds."""
 _WORTH_WAITING = 2.0
-"""Seconds for which a restart waits while a standby that has been ready adds some imports."""
+"""Seconds for which a restart waits while a standby that has done some imports adds more."""
 _MOST_STARTS = 8
 """Of standby processes in one run."""
 _MOST_DEATHS = 3
@@ -77,6 +79,14 @@ def check_command(command: Sequence[str]) -> None:
             next(words, None)
 
 
+class _Progress(NamedTuple):
+    """Of the ranks' imports."""
+
+    written: int
+    """Bytes in the journals."""
+    settled: bool
+
+
 class _Report(Protocol):
     def __call__(self, kind: Kind, *, pid: int | None = None, detail: str = "") -> None: ...
 
@@ -99,9 +109,10 @@ class Keeper:
         self._unfit: dict[str, str] = {}
         self._starts = self._deaths = self._forks = 0
         self._dropped = False
-        self._written = self._learned = 0
-        """Bytes in the journals: now, and when the standby was last told to read them."""
-        self._looked_at = self._grew_at = -math.inf
+        self._written = 0
+        self._learned: _Progress | None = None
+        """When the standby was last told to read the journals."""
+        self._looked_at = self._grew_at = self._last_asked_at = -math.inf
         self._asked_at: float | None = None
         """While the standby imports."""
         self._answer: dict[str, Any] | None = None
@@ -132,21 +143,25 @@ class Keeper:
                 return
         if (written := sum(file.stat().st_size for file in self._folder.glob(JOURNALS))) != self._written:
             self._written, self._grew_at = written, now
-        if self._asked_at is not None:
+        if self._asked_at is not None or not written:
             return
-        if written > self._learned and now - self._grew_at >= _SETTLED:
-            if self._process is None and self._starts >= _MOST_STARTS:
-                self._drop(f"it had to be started {self._starts} times")
-                return
-            self._process = self._process or self._start()
-            self._process.learn()
-            self._learned, self._asked_at = written, now
-        elif (
-            self._process is not None and self._answer is not None and not self._announced and written <= self._learned
-        ):
+        progress = _Progress(written, settled=now - self._grew_at >= _SETTLED)
+        if progress != self._learned:
+            # Beside ranks that are starting, it keeps up. Beside ranks that train, it takes their news in one go.
+            if progress.settled or (not self._announced and now - self._last_asked_at >= _KEEP_UP_EVERY):
+                self._learn(progress, now)
+        elif progress.settled and self._process is not None and self._answer is not None and not self._announced:
             self._announced = True
             detail = f"{self._answer['modules']} modules{_left_out(self._unfit)}"
             self._report(Kind.STANDBY_READY, pid=self._process.pid, detail=detail)
+
+    def _learn(self, progress: _Progress, now: float) -> None:
+        if self._process is None and self._starts >= _MOST_STARTS:
+            self._drop(f"it had to be started {self._starts} times{_left_out(self._unfit)}")
+            return
+        self._process = self._process or self._start()
+        self._process.learn(named=progress.settled)  # not before the script has set its variables
+        self._learned, self._asked_at, self._last_asked_at = progress, now, now
 
     def _start(self) -> StandbyProcess:
         self._starts += 1
@@ -197,7 +212,7 @@ class Keeper:
 
     def _lose(self, error: OSError) -> None:
         """Replace a standby that has been ready. One that dies in its imports would do so again."""
-        process, was_ready = self._process, self._answer is not None and self._asked_at is None
+        process, was_ready = self._process, self._announced and self._asked_at is None
         why = "it does not answer" if isinstance(error, TimeoutError) else str(error)
         if (code := self.close()) is not None and isinstance(error, ConnectionError):
             why = f"it ended by signal {-code}" if code < 0 else f"it ended with code {code}"
@@ -217,7 +232,7 @@ class Keeper:
     def close(self) -> int | None:
         """End the standby process, and return its exit code if there is one."""
         process, self._process = self._process, None
-        self._asked_at, self._answer, self._learned, self._announced = None, None, 0, False
+        self._asked_at, self._answer, self._learned, self._announced = None, None, None, False
         return None if process is None else process.close()
 
 

@@ -102,7 +102,7 @@ class Preloader:
         if not is_import():
             return None
         self._tried.add(name)
-        finders = (finder for finder in sys.meta_path if finder is not self and hasattr(finder, "find_spec"))
+        finders = (each for each in sys.meta_path if hasattr(each, "find_spec") and not isinstance(each, Preloader))
         spec = next(filter(None, (finder.find_spec(name, path, target) for finder in finders)), None)
         if spec is not None and (why := self._why_left_out(name)):
             self._refuse(why)

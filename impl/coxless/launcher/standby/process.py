@@ -62,9 +62,9 @@ class StandbyProcess:
         self._output = OutputForwarder(lambda rank, stream, line: setattr(self, "last_line", line or self.last_line))
         self._output.follow(0, "stdout", self._process.stdout)
 
-    def learn(self) -> None:
-        """Have it import what is new in the journals. `answer` tells when it has."""
-        self._channel.send(b"{}")
+    def learn(self, *, named: bool) -> None:
+        """Have it import what is new in the journals, and the `named` modules. `answer` tells when it has."""
+        self._channel.send(json.dumps({"named": named}).encode())
 
     def answer(self) -> dict[str, Any] | None:
         """The answer to `learn`, if it has come since the last call."""

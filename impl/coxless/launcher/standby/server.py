@@ -51,6 +51,7 @@ def serve(
         supervisor, name, at_start = os.getppid(), _NAME.read_bytes().rstrip(b"\n"), dict(os.environ)
         _NAME.write_bytes(b"coxless-standby")
         preloader = Preloader(imports, exclude, varying, unfit)
+        learned: list[journal.Import] = []
         known: set[tuple[str, str | None]] = set()
         with socket.socket(fileno=channel) as connection:
             connection.set_inheritable(False)
@@ -58,16 +59,17 @@ def serve(
                 message, descriptors, _, _ = socket.recv_fds(connection, LONGEST_MESSAGE, 3)
                 if not message:
                     os._exit(0)
+                request = json.loads(message)
                 if not descriptors:
                     journals = [journal.read(file) for file in sorted(Path(folder).glob(JOURNALS))]
                     known |= {item for lines in journals for each in lines for item in each.variables.items()}
-                    connection.send(json.dumps(_learn(preloader, journal.merged(journals), imports)).encode())
+                    learned, named = journal.merged(journals), imports if request["named"] else ()
+                    connection.send(json.dumps(_learn(preloader, learned, named)).encode())
                 elif _fork_orphan():
                     break
                 for descriptor in descriptors:
                     os.close(descriptor)
         _NAME.write_bytes(name)
-        request = json.loads(message)
         launched = journal.changed(at_start, request["variables"])
         own = {key: value for key, value in launched.items() if key in varying}
         _show(own)
@@ -76,7 +78,7 @@ def serve(
         sys.path += preloader.added_paths
         _renew()
         if request["journal"]:
-            journal.keep_journal(request["journal"], launched)
+            journal.keep_journal(request["journal"], launched, skip=[each.name for each in learned])
         imported = {key: each._replace(environment=each.environment | own) for key, each in preloader.done.items()}
         builtins.__import__ = Gate(imported, known, launched, Path(folder, COMPLAINT))
     except BaseException:  # noqa: BLE001  (`site` would print the error and go on to the script)

@@ -84,7 +84,7 @@ class Project(ExitStack):
             lambda: (
                 inner._announced
                 and inner._asked_at is None
-                and inner._learned == sum(file.stat().st_size for file in inner._folder.glob("*.imports"))
+                and inner._learned == (sum(file.stat().st_size for file in inner._folder.glob("*.imports")), True)
             )
         )
         return self.of(Kind.STANDBY_READY)[-1]
