@@ -8,6 +8,8 @@ LAUNCHING = "impl/launcher/test_launching.py::"
 OUTPUT = "impl/launcher/test_output.py::"
 SMALL_PARTS = "impl/runtime/test_small_parts.py::"
 WATCH = "impl/launcher/watch/"
+LIKE_COLD = "impl/launcher/standby/test_like_cold.py::"
+FALLBACKS = "impl/launcher/standby/test_fallbacks.py::"
 SUPERVISOR = "impl/launcher/test_supervisor.py::"
 SUPERVISOR_SIGNALS = "impl/launcher/test_supervisor_signals.py::"
 
@@ -122,6 +124,19 @@ FAULTS: tuple[Fault, ...] = (
         "handlers.items()}",
         "after the run, a program that has used a Supervisor cannot be interrupted as before",
         (f"{SUPERVISOR_SIGNALS}test_sigterm_reaches_a_rank_and_not_its_workers",)),
+    # --- launcher.standby
+    Fault("launcher.standby.gate:Gate._check",
+        "self._packages.pop(name.partition('.')[0], None)", "None",
+        "a warm rank runs with libraries that were imported under the variables of another rank",
+        (f"{LIKE_COLD}test_a_script_that_imports_under_other_variables_starts_cold_and_one_line_says_why",)),
+    Fault("launcher.standby.preload:Preloader.find_spec",
+        "not self._is_installed(spec)", "False",
+        "a warm rank runs the user's modules as they were before an edit",
+        (f"{LIKE_COLD}test_only_installed_modules_that_a_rank_has_imported_are_imported_ahead",)),
+    Fault("launcher.standby.keeper:Keeper._lose",
+        "was_ready and self._deaths < _MOST_DEATHS", "True",
+        "a standby that dies in an import is started again and again",
+        (f"{FALLBACKS}test_a_standby_that_dies_in_its_imports_is_not_started_again",)),
     # --- launcher.watch.store_server
     Fault("launcher.watch.store_server:SupervisedServer.check",
         "self._restarter.start()", "pass",
@@ -175,4 +190,8 @@ FAULTS: tuple[Fault, ...] = (
         "set_default(environment, name, value)", "environment[name] = value",
         "the log level that the user has set for torch is lost",
         (f"{SMALL_PARTS}test_what_the_user_has_set_for_torch_stays",)),
+    Fault("launcher.watch.exits:is_exiting",
+        "not all((_thread_is_exiting(pid, thread, gone=True) for thread in threads))", "False",
+        "a process whose first thread has ended is killed and marked dead while it trains",
+        ("impl/launcher/watch/test_exits.py::test_a_process_whose_first_thread_has_ended_is_not_exiting_until_it_is_killed",)),
 )

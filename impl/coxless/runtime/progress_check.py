@@ -1,6 +1,8 @@
 """Checks whether an iteration can still complete, while this rank waits for the others in a collective."""
 
 from coxless.protocol import keys
+from coxless.protocol.notes import GONE
+from coxless.protocol.notes import is_death as is_death
 from coxless.protocol.values import parse_record, parse_signatures
 from coxless.runtime.driver import Driver
 from coxless.runtime.iteration import Iteration
@@ -9,7 +11,7 @@ from coxless.stores.connection import Connection
 _AT_ONCE = 8
 """One check reads the heartbeats of at most this many participants, so that it does not take longer in a larger
 crew."""
-_FAILED, _GONE = "the step failed on rank", "is gone"
+_FAILED = "the step failed on rank"
 
 
 class ProgressCheck:
@@ -36,13 +38,8 @@ class ProgressCheck:
             member = others[self._next_to_ask]
             if self._driver.peers.suspects(member):
                 evicted = self._driver.peers.evictions.has_marked(member)
-                return f"rank {member.rank} {'has stepped aside' if evicted else _GONE}"
+                return f"rank {member.rank} {'has stepped aside' if evicted else GONE}"
         return None
-
-
-def is_death(reason: str) -> bool:
-    """Whether this answer of `trouble` says that a participant is gone."""
-    return reason.endswith(_GONE)
 
 
 def moved_on(connection: Connection, iteration: Iteration) -> str | None:

@@ -29,7 +29,7 @@ import torch.distributed as dist
 from torch.distributed.distributed_c10d import Store
 
 from coxless.errors import CollectiveError, CoxlessError
-from coxless.runtime.progress_check import is_death
+from coxless.protocol.notes import is_death
 from coxless.stores.blocking_calls import leak_in_forks, start_in_torch
 from coxless.stores.torch_stores import close_store, fresh_clone, interrupt_waits, is_transient
 from coxless.training.group.direct_sum import DirectSum, suits

@@ -5,13 +5,11 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterator
 
-from coxless.runtime.patience import PER_RANK
-
 WATCH_AFTER = 0.05
 """Seconds of waiting until any trouble ends a collective: a healthy one is over by then."""
 WATCH_EVERY = 0.1
 """Seconds between two questions."""
-SOONEST = 0.005
+SOONEST, PER_RANK = 0.005, 0.001
 """Seconds: no question comes sooner, nor sooner than PER_RANK for each participant."""
 _REMEMBERED, _OUTLIERS = 16, 2
 

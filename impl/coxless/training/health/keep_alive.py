@@ -1,13 +1,11 @@
 """Tells the watchdogs that a transfer of the state makes progress."""
 
-import math
 import time
 from collections.abc import Callable
+from typing import Any
 
 from coxless.errors import CollectiveError
 from coxless.protocol.notes import TRANSFER
-from coxless.training.group.crew_interface import CrewLike
-from coxless.training.group.epoch_group import Watch
 
 LONGEST_PAUSE = 1.0
 """Seconds between two signs of life, at most."""
@@ -20,13 +18,13 @@ class KeepAlive:
     One that is stuck makes no call, and ends by its own timeout.
     """
 
-    def __init__(self, crew: CrewLike, must_end: Watch, links_work: Callable[[], object]) -> None:
+    def __init__(self, crew: Any, must_end: Callable[[], str | None], links_work: Callable[[], object]) -> None:
         """must_end: says why this rank cannot go on, or None; it has to be cheap, as has `links_work`."""
         self._crew, self._must_end, self._links_work = crew, must_end, links_work
         timing = getattr(crew, "timing", None)
         limits = () if timing is None else (timing.heartbeat_interval, timing.timeout)
         self._pause = min([LONGEST_PAUSE, *(limit.total_seconds() / 2 for limit in limits)])
-        self._iteration, self._due, self._signs = -1, math.inf, 0
+        self._iteration, self._due, self._signs = -1, 0.0, 0
 
     def __call__(self) -> None:
         """A collective has completed.

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from itertools import chain, islice
 from operator import attrgetter
 from typing import Any, NamedTuple
@@ -53,8 +53,8 @@ def structure_of(
     settings: Mapping[str, object],
 ) -> Structure:
     """What this rank trains, and how."""
-    names = parameter_names(model, optimizer)
-    parameters = {**dict(model.named_parameters()), **loose_parameters(model, optimizer)}
+    parameters = _named_parameters(model, optimizer)
+    names = {id(parameter): name for name, parameter in parameters.items()}
     fixed = {f"parameter {name!r}": f"{_dtype(p)} {tuple(p.shape)}" for name, p in parameters.items()}
     fixed["the optimizer"] = _classes(optimizer)
     fixed["the scheduler"] = "none" if scheduler is None else _classes(scheduler)
@@ -91,13 +91,22 @@ def cheap_key(
 
 def parameter_names(model: nn.Module, optimizer: Optimizer) -> dict[int, str]:
     """The name of each parameter, by its identity, of the model and of the optimizer."""
-    named = {**dict(model.named_parameters()), **loose_parameters(model, optimizer)}
-    return {id(parameter): name for name, parameter in named.items()}
+    return {id(parameter): name for name, parameter in _named_parameters(model, optimizer).items()}
+
+
+def _named_parameters(model: nn.Module, optimizer: Optimizer) -> dict[str, nn.Parameter]:
+    """In one walk through the modules, which takes milliseconds in a large model while all ranks wait."""
+    own = dict(model.named_parameters())
+    return own | _beyond(own.values(), optimizer)
 
 
 def loose_parameters(model: nn.Module, optimizer: Optimizer) -> dict[str, nn.Parameter]:
     """What the optimizer trains and the model does not have, such as the weights of a loss."""
-    own = {id(parameter) for parameter in model.parameters()}
+    return _beyond(model.parameters(), optimizer)
+
+
+def _beyond(parameters: Iterable[nn.Parameter], optimizer: Optimizer) -> dict[str, nn.Parameter]:
+    own = set(map(id, parameters))
     return {
         f"optimizer.{number}.{place}": parameter
         for number, group in enumerate(optimizer.param_groups)

@@ -14,10 +14,10 @@ from torch import Tensor
 from torch.utils.hooks import RemovableHandle
 
 from coxless.errors import CollectiveError
-from coxless.training.group.attachment import Attachment
 from coxless.training.group.bucket import Bucket, buckets
 from coxless.training.group.epoch_group import EpochGroup
 from coxless.training.step import Step
+from coxless.training.update.attachment import Attachment
 from coxless.training.update.consistency import Consistency, Row, lead_to_the_vote
 from coxless.training.update.rooms import Rooms
 
