@@ -24,12 +24,18 @@ def figures_of(case: Case, rows: list[Row]) -> Figures:
 
 
 def _checks(rows: list[Row], usual: float) -> Figures:
-    """One value each: their percentage of the time of usual steps, and the longest for one update."""
-    checked = select(rows, "checked")
-    updates = max(row["position"] for row in checked) // QUARTER * QUARTER
-    checked = [row for row in checked if 0 < row["position"] <= updates]
-    periodic = _slowest([row for row in checked if row["periodic"]])
-    return {"check_share": [100 * sum(periodic) / (updates * usual)], "check_stall": [max(_slowest(checked))]}
+    """One value each. A comparison of the whole that follows a fault is no part of the share, and is shown apart."""
+    checked = [row for row in select(rows, "checked") if row["position"]]
+    whole = {row["position"] for row in checked if not row["periodic"]}
+    last = max(row["position"] for row in checked) // QUARTER * QUARTER
+    periodic = _slowest([row for row in checked if row["position"] <= last and row["position"] not in whole])
+    kills = select(rows, "killed")
+    after_faults = _slowest([row for row in checked if not row["periodic"] and row["t"] > kills[0]["t"]])
+    return {
+        "check_share": [100 * statistics.fmean(periodic) / usual],
+        "check_stall": [max(_slowest(checked))],
+        "check_per_kill": [sum(after_faults) / len(kills)],
+    }
 
 
 def _slowest(checked: list[Row]) -> list[float]:

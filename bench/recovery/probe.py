@@ -36,7 +36,7 @@ def _timed(check: Callable[..., object]) -> Callable[..., object]:
     def timed(state: TrainingState, *arguments: object, **named: object) -> object:
         began = time.monotonic()
         result = check(state, *arguments, **named)
-        seconds, periodic = time.monotonic() - began, not named.get("whole")
+        seconds, periodic = time.monotonic() - began, not state.schedule.owed
         log.write("checked", name=check.__name__, position=state.position, seconds=seconds, periodic=periodic)
         return result
 

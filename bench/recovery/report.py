@@ -86,6 +86,7 @@ PARTS = {
     "death": "a death, the repeated step apart",
     "return": "the survivors' stall at a return",
     "transfer": "· the transfer",
+    "check_per_kill": "checks of the whole model that follow, for each kill",
 }
 
 

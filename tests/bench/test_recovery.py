@@ -41,7 +41,8 @@ def log_with(death, stall, set_up, check):
             add("memory", [1, 2], now + 0.02, VmHWM=305, VmRSS=250)
             now += stall / 2
         add("step", ranks, now, position=position, size=len(ranks))
-        add("checked", ranks, now, position=position, name="digest", periodic=True, seconds=check * (position == 12))
+        seconds = {7: 3 * check, 12: check}.get(position, 0)
+        add("checked", ranks, now, position=position, name="digest", periodic=position != 7, seconds=seconds)
         now += (1 if len(ranks) == 3 else 2) + stall / 2 * (position == 10)  # half of it in the joiner's first step
     return sorted(rows, key=lambda row: row["t"])
 
@@ -49,7 +50,7 @@ def log_with(death, stall, set_up, check):
 def test_the_figures_are_the_costs_that_were_put_into_the_log():
     figures = figures_of(DP, log_with(death=0.5, stall=3.0, set_up=0.2, check=0.1))
     expected = {"step": 1, "death": 0.5, "death_net": 0.3, "return": 3, "source_mib": 5, "joiner_mib": 70}
-    expected |= {"next_update": 3, "check_share": 100 * 0.1 / 25, "check_stall": 0.1}
+    expected |= {"next_update": 3, "check_share": 100 * 0.1 / 24, "check_stall": 0.3, "check_per_kill": 0.3}
     assert {name: figures[name] for name in expected} == {
         name: [pytest.approx(value)] for name, value in expected.items()
     }
