@@ -53,7 +53,8 @@ def sampled_digest(tensors: Sequence[Tensor], *, by_torch: bool = False) -> int:
 
 def is_small(tensors: Iterable[Tensor]) -> bool:
     """Whether these tensors are always compared whole."""
-    return sum(each.nbytes for each in tensors) <= SMALL
+    size: int = sum(each.nbytes for each in tensors)
+    return size <= SMALL
 
 
 def kind_of(digest: int) -> int:
