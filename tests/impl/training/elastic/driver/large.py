@@ -155,3 +155,28 @@ def holder_dies_after(entry, model):
     if entry.rank == 0 and once("died"):
         os.kill(os.getpid(), signal.SIGKILL)
     dist.barrier()
+
+
+def tracked():
+    """A usual script. Returns its weights, the bytes that were copied for re-entries, and `entries`."""
+    committed.LARGE = base.STAGED_BYTES = 100
+    clone, copied = committed._clone, []
+    committed._clone = lambda tensor: (copied.append(tensor.nbytes), clone(tensor))[1]
+
+    @coxless.elastic
+    def main():
+        dist.init_process_group("gloo")
+        if (resumed := current().resumed) is not None:
+            entries.append("deferred" if any(each.is_meta for each in resumed.shared["model"].values()) else "whole")
+        del resumed
+        torch.manual_seed(0)
+        module = torch.nn.Sequential(torch.nn.Linear(64, 64).requires_grad_(False), torch.nn.Linear(64, 1))
+        model, optimizer = torch.nn.parallel.DistributedDataParallel(module), torch.optim.Adam(module[1].parameters())
+        for step in coxless.track(model, optimizer).range(8):
+            reached("step", step)
+            optimizer.zero_grad()
+            model(torch.full((64,), float(step + dist.get_rank()))).sum().backward()
+            optimizer.step()
+        return [each.tolist() for each in model.parameters()]
+
+    return main(), sum(copied), entries

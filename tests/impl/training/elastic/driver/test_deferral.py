@@ -84,6 +84,13 @@ def test_a_job_does_not_start_over_on_a_model_that_outlives_the_entry_and_was_fi
         rejoin(2, large.holder_dies_after, start_over=True, outlives=True)
 
 
+@pytest.mark.processes
+@pytest.mark.long
+def test_a_tracked_script_ends_as_without_the_fault_and_its_survivors_copy_nothing(crew):
+    calm, disturbed = (crew(3, large.tracked, *faults).results for faults in ((), [kill_at("place.step@6", 0)]))
+    assert disturbed == tuple((calm[0][0], 0, [way]) for way in ("deferred", "whole", "whole"))
+
+
 # --- The copy before a re-entry
 
 
