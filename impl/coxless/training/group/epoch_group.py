@@ -206,11 +206,16 @@ class EpochGroup:
         self.finish_unconfirmed()
         self.confirm()
 
-    def finish_unconfirmed(self) -> None:
+    def finish_earlier(self) -> None:
+        """As `finish`, but with Gloo the collective that was started last goes on."""
+        self.finish_unconfirmed(pending=int(self._sentinel is None))
+        self.confirm()
+
+    def finish_unconfirmed(self, *, pending: int = 0) -> None:
         """As `finish`. But the results may be stale until `confirm` returns, or all participants have voted yes."""
         began = time.monotonic()
         try:
-            self._complete()
+            self._complete(pending)
         finally:
             seconds = time.monotonic() - began
             self.waited += seconds
@@ -314,8 +319,8 @@ class EpochGroup:
     def _aborted(self) -> str | None:
         return None if self._sentinel is None else self._sentinel.failure
 
-    def _complete(self) -> None:
-        while self._pending:
+    def _complete(self, pending: int) -> None:
+        while len(self._pending) > pending:
             try:
                 trouble = self._wait(self._pending[0].work)
             except BaseException:  # Ctrl-C, or what `watch` raises

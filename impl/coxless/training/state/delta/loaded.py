@@ -13,7 +13,7 @@ from coxless.training.state.delta.manifest import Path, outline
 from coxless.training.state.delta.pieces import checksum, cut, identity
 from coxless.training.state.transfer import pack
 
-_HEAD_BYTES = 64 << 10
+_HEAD_BYTES = 4 << 10
 
 
 class Received:

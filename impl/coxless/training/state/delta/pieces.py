@@ -14,7 +14,7 @@ from torch import Tensor
 
 from coxless.training.group.agreement import bytes_of
 
-PIECE_BYTES = 4 << 20
+PIECE_BYTES = 8 << 20
 
 
 class Piece(NamedTuple):

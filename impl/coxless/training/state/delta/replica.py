@@ -6,10 +6,11 @@ import logging
 import os
 import re
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 
-from torch import nn
+from torch import Tensor, nn
+from torch.utils._pytree import tree_leaves
 
 from coxless.errors import CoxlessError
 from coxless.protocol.notes import OPTIMIZER_SIZES
@@ -60,8 +61,8 @@ def _is_moment(path: Path) -> bool:
     return path[0] == "optimizer" and "param_groups" not in path[1:3]
 
 
-def _optimizer_sizes(base: Base) -> Counter[int]:
-    tensors = (tensor for path, tensor in base.tensors.items() if _is_moment(path) and tensor.is_cpu)
+def _sizes(leaves: Iterable[object]) -> Counter[int]:
+    tensors = (each for each in leaves if isinstance(each, Tensor) and each.is_cpu)
     return Counter(tensor.nbytes for tensor in tensors if tensor.nbytes >= HUGE_PAGE)
 
 
@@ -77,7 +78,9 @@ class SizeHints:
             return
         self._due = 2 * state.position
         with suppress(Exception):  # a state that cannot be sent is reported elsewhere
-            sizes = _optimizer_sizes(Base({"optimizer": state.state_dict().get("optimizer")}))
+            # An elastic function has its optimizers in its savepoint.
+            moments = [*state.optimizer.state.values()] if state.parameters() else state.state_dict().get("optimizer")
+            sizes = _sizes(tree_leaves(moments))
             largest = sorted(sizes.items(), key=lambda each: -each[0] * each[1])[:_MOST_SIZES]
             if (text := " ".join(f"{size}x{count}" for size, count in largest)) != self._told:
                 self._crew.publish(OPTIMIZER_SIZES, text)
@@ -100,7 +103,7 @@ def prepared(state: TrainingState, hints: SizeHints) -> Base | None:
     if not expected and sum(tensor.nbytes for tensor in base.tensors.values()) <= bases.STAGED_BYTES:
         return None
     base.hash_ahead()
-    lacking = expected - _optimizer_sizes(base)
+    lacking = expected - _sizes(tensor for path, tensor in base.tensors.items() if _is_moment(path))
     with suppress(RuntimeError):  # out of memory, which the transfer reports if it lasts
         base.reserve = Reserve([*lacking.elements(), *[schedule.LARGEST_QUANTUM] * BUFFERS])
     return base

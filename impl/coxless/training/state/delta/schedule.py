@@ -18,7 +18,7 @@ WINDOW_BYTES = 256 << 20
 """So much is hashed between two collectives."""
 ALIGNMENT = 16
 """Bytes of the widest element."""
-SMALLEST_QUANTUM, LARGEST_QUANTUM = 16 << 10, 8 << 20
+SMALLEST_QUANTUM, LARGEST_QUANTUM = 16 << 10, 16 << 20
 """Bytes in one collective."""
 SLOWEST_LINK = 64 << 10
 """Bytes per second that the first collective counts on."""

@@ -53,15 +53,21 @@ class Wire:
             for first in range(0, max(each.nbytes for each in exchange), self._quantum):
                 began = time.monotonic()
                 self._start(exchange, sent, buffer, slice(first, first + self._quantum))
-                while came:
-                    deliver(*came.pop())
-                self._group.finish()
+                self._group.finish_earlier()  # the link never idles
                 self._slowest = max(self._slowest, time.monotonic() - began)
                 self._group.progressed()
+                while came:
+                    deliver(*came.pop())
             if buffer is not None:
                 came = list(zip(mine, buffer.split([each.nbytes for each in mine]), strict=True))
+        self._drain()
         while came:
             deliver(*came.pop())
+
+    def _drain(self) -> None:
+        began = time.monotonic()
+        self._group.finish()
+        self._slowest += time.monotonic() - began
 
     def _is_for_me(self, message: Message) -> bool:
         return message.receiver in (self._group.index, EVERYBODY) and message.source != self._group.index
@@ -101,6 +107,7 @@ class Wire:
     def _pace(self) -> None:
         """Agree on the size of the next collectives, by how long the last ones took."""
         if self._exchanges and (self._quantum < schedule.LARGEST_QUANTUM or not self._exchanges % _PACE_EVERY):
+            self._drain()
             rows, _ = exchange_rows(self._group, [self._slowest / self._group.timeout], device=self._device)
             self._quantum = schedule.next_quantum(self._quantum, self._carried, max(rows)[0])
             self._carried, self._slowest = 0, 0.0

@@ -110,12 +110,12 @@ def test_a_base_that_is_not_written_in_place_stays_as_it_was_and_saves_the_same_
 def test_in_place_both_sides_allocate_two_buffers_however_large_the_state(store, monkeypatch):
     sizes, allocate = [], memory.allocate
     monkeypatch.setattr(pieces, "PIECE_BYTES", 4 << 20)
-    monkeypatch.setattr(schedule, "WINDOW_BYTES", 16 << 20)
+    monkeypatch.setattr(schedule, "WINDOW_BYTES", 24 << 20)
     monkeypatch.setattr(memory, "allocate", lambda *like: sizes.append((made := allocate(*like)).nbytes) or made)
     theirs, own = torch.arange(10 << 20, dtype=torch.int32), torch.zeros(10 << 20, dtype=torch.int32)
     sent(store, {0: [theirs], 1: [theirs]}, {2: in_place([own])})
     assert torch.equal(own, theirs)
-    assert sizes == [8 << 20] * 2
+    assert sizes == [16 << 20] * 2
 
 
 def test_a_receiver_without_memory_says_so_and_the_other_one_gets_the_state(store):
