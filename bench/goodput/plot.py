@@ -39,7 +39,7 @@ def draw_progress(axes: Axes, results: Mapping[str, Any]) -> None:
     most = longest * results["ranks"] * batch / results["step_seconds"]
     axes.plot([0, longest], [0, most], "--", color="0.4", linewidth=1, label="DDP, undisturbed")
     axes.set(xlabel="seconds since the first kill", ylabel="committed samples")
-    axes.legend(frameon=False, loc="upper left")
+    axes.legend(frameon=False, loc="upper left", title="colours as on the right", alignment="left")
 
 
 def draw_losses(axes: Axes, results: Mapping[str, Any]) -> None:

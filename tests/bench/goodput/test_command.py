@@ -10,7 +10,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.long]
 
 def goodput(*arguments):
     command = [sys.executable, "-m", "bench.goodput", *map(str, arguments)]
-    return subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True, timeout=280)
+    return subprocess.run(command, cwd=Path(__file__).parents[3], capture_output=True, text=True, timeout=280)
 
 
 def test_coxless_and_torchrun_train_through_a_kill_and_the_report_can_be_made_again(tmp_path):
