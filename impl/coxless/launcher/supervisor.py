@@ -27,7 +27,8 @@ from coxless.launcher.output import OnLine, OutputForwarder, print_line
 from coxless.launcher.rank import Rank
 from coxless.launcher.rank_process import RankProcess, rank_environment, whole_environment
 from coxless.launcher.signals import handling
-from coxless.launcher.standby.keeper import Keeper, Standby, check_command
+from coxless.launcher.standby.keeper import Keeper, check_command
+from coxless.launcher.standby.keeper import Standby as Standby  # public, but `import *` binds what it always has
 from coxless.launcher.watch.store_server import SupervisedServer
 from coxless.launcher.watch.watcher import Watcher
 from coxless.protocol.variables import variable
@@ -38,7 +39,7 @@ from coxless.runtime.run_identity import wanted_run, without_run
 from coxless.stores.address import normalized, parse
 from coxless_deprecated.signatures import with_max_restarts
 
-__all__ = ["INTERRUPTED", "Event", "Exited", "Kind", "RestartPolicy", "Standby", "Supervisor", "backoff", "mark_dead"]
+__all__ = ["INTERRUPTED", "Event", "Exited", "Kind", "RestartPolicy", "Supervisor", "backoff", "mark_dead"]
 
 logger = logging.getLogger(__name__)
 
