@@ -8,6 +8,7 @@
 # make verify       the model at its large bounds, the proof, every transition on a real store
 # make soak         a training run whose ranks, store and connections are killed, stopped and cut: MINUTES=30 SEED=7
 # make bench        one advance (recorded, too), the recovery from a crash and the start, measured beside others
+# make bench-goodput   what a failure costs beside torchrun and torchft: TORCHFT=.venv-torchft/bin/python
 # make docs         the documentation as a site: out/site/index.html
 # make bench-model  the checker, the simulation and the validation of recordings, measured
 
@@ -18,6 +19,7 @@ STAMP  := $(VENV)/installed
 INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt
 MINUTES ?= 3
 SEED    ?= 7
+TORCHFT ?= .venv-torchft/bin/python
 
 # Many tests only wait, so there is one more worker than cores.
 PYTEST := $(BIN)/python -m pytest -n 3 --dist worksteal -r sfE
@@ -25,7 +27,7 @@ PYTEST := $(BIN)/python -m pytest -n 3 --dist worksteal -r sfE
 # The tests start about a thousand processes. Without the bytecode cache each would compile coxless anew.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo demo-etcd demo-text demo-finetune test test-long check lint docs verify soak bench bench-model clean
+.PHONY: demo demo-etcd demo-text demo-finetune test test-long check lint docs verify soak bench bench-goodput bench-model clean
 
 demo: $(STAMP)
 	$(BIN)/python -m examples.digits
@@ -81,6 +83,10 @@ bench: $(STAMP)
 	$(BIN)/python -m bench.elastic
 	$(BIN)/python -m bench.scale.service
 	$(BIN)/python -m bench.scale.calibration --costs out/bench/costs.md
+
+bench-goodput: $(STAMP)
+	$(BIN)/python -m bench.goodput --torchft $(TORCHFT)
+	$(BIN)/python -m bench.scale.goodput
 
 bench-model: $(STAMP)
 	$(BIN)/python -m bench.model

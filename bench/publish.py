@@ -2,19 +2,24 @@
 
 Each benchmark writes its results to out/bench/NAME.md. This command copies them to bench/results/, where the last
 results of every benchmark are kept, and puts the page together. So a number and its date stand in one place, and
-nobody types them.
+nobody types them. The README's sentence on the goodput is written here, too.
 """
 
+import json
 import shutil
 import textwrap
+from collections.abc import Mapping
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import click
 
 PAGE = Path("docs/reference/measured.md")
 RESULTS = Path("bench/results")
-PICTURES = ("advance.svg",)
+PICTURES = Path("docs/pictures/measured")
+OTHER_FILES = {"advance.svg": PICTURES, "goodput.svg": PICTURES, "goodput.json": RESULTS, "recovery.json": RESULTS}
+README = Path("README.md")
+BEGIN, END = "<!-- written by `python -m bench.publish` -->\n", "<!-- end -->"
 LINE = 110
 
 
@@ -28,9 +33,25 @@ class Section(NamedTuple):
 
 SECTIONS = (
     Section(
+        "Goodput under failures",
+        "`python -m bench.goodput` measures it. [benchmarks.md](benchmarks.md#goodput) says how.\n\n"
+        "![goodput and the time lost per failure, for each system](../pictures/measured/goodput.svg)",
+        ("goodput",),
+    ),
+    Section(
+        "Goodput at scale, predicted",
+        "`python -m bench.scale.goodput` predicts it, from [these assumptions](../explanation/scale.md#goodput).",
+        ("goodput_at_scale",),
+    ),
+    Section(
+        "Recovery from a crash",
+        "`python -m bench.recovery` measures it. [benchmarks.md](benchmarks.md#recovery) explains the rows.",
+        ("recovery",),
+    ),
+    Section(
         "One advance",
         "`make bench` measures it. [benchmarks.md](benchmarks.md) explains the rows.\n\n"
-        "![latency over the number of ranks](../pictures/advance.svg)",
+        "![latency over the number of ranks](../pictures/measured/advance.svg)",
         ("advance",),
     ),
     Section(
@@ -42,11 +63,6 @@ SECTIONS = (
         "One advance beside torchft",
         "The commands are in [benchmarks.md](benchmarks.md#beside-torchft). First without torchft's log, then with it.",
         ("advance_torchft", "advance_torchft_logging"),
-    ),
-    Section(
-        "Recovery from a crash",
-        "Seconds from SIGKILL on. [benchmarks.md](benchmarks.md#recovery) explains the parts.",
-        ("recovery", "recovery_torchft"),
     ),
     Section(
         "A training step beside DistributedDataParallel",
@@ -123,6 +139,35 @@ def page(results: Path = RESULTS) -> str:
     return "\n\n".join(map(_wrapped, parts)) + "\n"
 
 
+def headline(goodput: Mapping[str, Any]) -> str:
+    """The result of `bench.goodput` in words. Raises ValueError for a run that does not support it."""
+    systems = goodput["systems"]
+    if not goodput["verdict"] or goodput["missing"] or not {"torchrun", "torchft_tuned"} <= systems.keys():
+        raise ValueError("a system is missing from the goodput, or has failed: run python -m bench.goodput in full")
+    lost = {key: f"{system['lost_per_failure'][0]:.1f} s" for key, system in systems.items()}
+    others = {
+        "coxless_cold": "without the standby",
+        "coxless_elastic": "with `coxless.elastic` and the standby",
+        "torchft_tuned": "with torchft at tuned timeouts",
+        "torchft": "with its defaults",
+        "torchrun": "with torchrun and checkpoints",
+    }
+    cores = goodput["machine"].partition(" (")[0]
+    return _wrapped(
+        f"With {goodput['ranks']} ranks and {goodput['state_mib']} MiB of state on {cores}, "
+        f"a killed rank cost `DataParallel` under `coxless run --standby` {lost['coxless']} of training. It cost "
+        f"{', '.join(f'{lost[key]} {words}' for key, words in others.items() if key in lost)} "
+        "([intervals and plot](docs/reference/measured.md#goodput-under-failures))."
+    )
+
+
+def readme(results: Path = RESULTS) -> str:
+    """The README, with the headline between its markers."""
+    before, _, rest = README.read_text(encoding="utf-8").partition(BEGIN)
+    sentence = headline(json.loads((results / "goodput.json").read_text(encoding="utf-8")))
+    return f"{before}{BEGIN}{sentence}\n{rest[rest.index(END) :]}"
+
+
 def _wrapped(text: str) -> str:
     """The text with long lines wrapped, except in tables and code."""
     lines = []
@@ -143,11 +188,13 @@ def _wrapped(text: str) -> str:
 )
 def main(out: Path) -> None:
     new = [name for section in SECTIONS for name in section.names if (out / f"{name}.md").exists()]
-    for name in new:
-        shutil.copyfile(out / f"{name}.md", RESULTS / f"{name}.md")
-    for name in PICTURES:
+    try:
+        README.write_text(readme(out if "goodput" in new else RESULTS), encoding="utf-8")
+    except (ValueError, FileNotFoundError) as error:
+        raise click.ClickException(f"{error}. Nothing is published") from None
+    for name, folder in ({f"{name}.md": RESULTS for name in new} | OTHER_FILES).items():
         if (out / name).exists():
-            shutil.copyfile(out / name, PAGE.parents[1] / "pictures" / name)
+            shutil.copyfile(out / name, folder / name)
     PAGE.write_text(page(), encoding="utf-8")
     click.echo(f"{PAGE}: new results of {', '.join(new) or 'no benchmark'}")
 

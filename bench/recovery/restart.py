@@ -8,7 +8,7 @@ from coxless.launcher.supervisor import Kind, Standby
 
 def measure(kills: int, *, warm: bool) -> list[float]:
     """For each kill, the seconds from SIGKILL until the rank's new process has made an update with the others."""
-    seconds = []
+    seconds: list[float] = []
     with running(["-m", "bench.recovery.fine_tuning"], standby=Standby() if warm else None) as job:
         job.steps(SETTLING, 0, RANKS)
         if warm:

@@ -61,7 +61,7 @@ def predict(measured: Mapping[str, Any], ranks: int, agreement: Agreement, rank_
     ours, torchrun, short = measured["systems"]["coxless"], measured["systems"]["torchrun"], measured["step_seconds"]
     between = rank_days * DAY / ranks
     interval, theirs = lost_with_checkpoints(torchrun["checkpoint_seconds"], torchrun["restart_seconds"], between)
-    lost = ours["lost_per_failure"][0] + agreement.death + agreement.admission
+    lost: float = ours["lost_per_failure"][0] + agreement.death + agreement.admission
 
     def goodput(step: float) -> float:
         """A failure repeats one step, and the measured loss has a short one in it."""
