@@ -2,7 +2,6 @@
 
 from coxless.protocol import keys
 from coxless.protocol.notes import GONE
-from coxless.protocol.notes import is_death as is_death
 from coxless.protocol.values import parse_record, parse_signatures
 from coxless.runtime.driver import Driver
 from coxless.runtime.iteration import Iteration
