@@ -8,6 +8,7 @@ import dataclasses
 import datetime
 import json
 import os
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -139,6 +140,9 @@ def main(
         enter_namespace()
     from bench.advance import machine  # imports torch
 
+    for number in (signal.SIGTERM, signal.SIGHUP):  # as Ctrl-C, which ends the job that runs
+        if signal.getsignal(number) is not signal.SIG_IGN:
+            signal.signal(number, signal.default_int_handler)
     keys = [key for key in KILLED if key in systems]
     with_torchft = [key for key in keys if SYSTEMS[key].launcher == "torchft"]
     version = torchft_version(torchft) if with_torchft else None

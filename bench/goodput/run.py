@@ -60,7 +60,7 @@ class Running:
     def is_whole(self, killed: set[int]) -> bool:
         """Whether the last update of each rank was one of all ranks, and none of those processes was killed."""
         latest = self.latest().values()
-        return sum(last["participants"] == self.ranks and last["pid"] not in killed for last in latest) == self.ranks
+        return self.ranks == len([r for r in latest if r["participants"] == self.ranks and r["pid"] not in killed])
 
     def position(self) -> int:
         return max((int(last["position"]) for last in self.latest().values()), default=0)
