@@ -6,10 +6,12 @@ import sys
 import time
 from contextlib import ExitStack
 from datetime import timedelta
+from pathlib import Path
 from textwrap import dedent
 
 import pytest
 
+import coxless
 from coxless.launcher.standby import keeper
 from coxless.launcher.supervisor import Kind, Standby, Supervisor, backoff
 
@@ -28,6 +30,7 @@ class Project(ExitStack):
     def __init__(self, folder):
         super().__init__()
         self.folder, self.events, self.lines = folder, [], []
+        self.search = f"{folder / 'site'}:{Path(coxless.__file__).parents[1]}"  # the latter may be a mutant
         self.write("site/libraries-1.dist-info/METADATA", "")
         self.library("heavy")
 
@@ -48,7 +51,7 @@ class Project(ExitStack):
             store=f"file://{self.folder}/store",
             restart=backoff(9, first=timedelta(0)),
             standby=standby,
-            environment={"PYTHONPATH": str(self.folder / "site"), "PYTHONDONTWRITEBYTECODE": "1", **environment},
+            environment={"PYTHONPATH": self.search, "PYTHONDONTWRITEBYTECODE": "1", **environment},
             on_event=self.events.append,
             on_line=lambda *line: self.lines.append(line),
         )
