@@ -91,7 +91,13 @@ class CommittedState(TrainingState):
 
     def defers(self) -> bool:
         """Whether that is worth it."""
-        return sum(each.nbytes for each in self.parameters_by_name().values()) > LARGE
+        return bool(sum(each.nbytes for each in self.parameters_by_name().values()) > LARGE)
+
+    def fill(self, parameters: Mapping[str, Tensor]) -> None:
+        """Take over those that were missing, without a copy."""
+        assert isinstance(self.savepoint, Detached)
+        self.savepoint.shared["model"].update(parameters)
+        self.missing = {}
 
     def take_over(self, other: CommittedState) -> None:
         """Be what another one is, without a copy."""

@@ -127,6 +127,7 @@ class Deferral:
             base = Base({"model": live}, writable=lambda _: True, before_write=before_write)
         if (tree := self._send(lambda: {"model": self.state.parameters_by_name()}, base)) is not None:
             self._came = tree["model"]
+            self.state.fill(self._came)
         self._digest, self.is_filled = weights_digest(list(self._came.values())), True
         seconds = time.monotonic() - began
         if self._joins:

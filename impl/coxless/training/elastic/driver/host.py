@@ -115,7 +115,7 @@ class EntryHost(Driver):
         self._overwritten: weakref.WeakValueDictionary[str, Tensor] = weakref.WeakValueDictionary()
         """The script's parameters that were given to be filled in the present call."""
         self._is_excused = False
-        """The present attempt has begun so. It does not count if it fails: the next one gets the whole state."""
+        """The present attempt has deferred parameters. If it fails it does not count: the next one sends all."""
         self._message: Message | CollectiveError = CollectiveError("no attempt was made")
         self._received: list[Message] = []
         self._digest = self._began_at = 0
@@ -177,8 +177,10 @@ class EntryHost(Driver):
             if self._failure is not None or not self._deferral.is_filled:
                 self._fall_back(ScriptError(_NOT_RECEIVED))
             self.state.take_over(self._deferral.state)
-            self._deferral = None
+            self._deferral, joins = None, not self.machine.holds
             self.feed(machine.Filled(self.position))
+            if joins:  # the others have made theirs as the attempt began
+                self._make_digest()
         self._live.buckets.restored()
         if self.state.savepoint is not None:
             self.state.savepoint = savepoint
@@ -214,17 +216,14 @@ class EntryHost(Driver):
 
     def _sync_or_defer(self) -> Event:
         participants, now = self.participants, self.machine
-        self._deferral = None
-        # Where this rank has an older savepoint, a transfer of what differs from it is the shorter one.
-        accepts = accepts_deferral(now) and (self.state.defers() if now.holds else self.state.savepoint is None)
-        self._is_excused = (
-            isinstance(participants, DeferringParticipants)
-            and may_defer(self.plan, participants.rows)
-            and participants.all_accept(self.crew.iteration, self.plan, accepts)
-        )
-        if not self._is_excused:
+        self._deferral, self._is_excused = None, False
+        if not isinstance(participants, DeferringParticipants) or not may_defer(self.plan, participants.rows):
             return crew_effects.sync(self)
-        assert isinstance(participants, DeferringParticipants)
+        # Where this rank has an older savepoint, a transfer of what differs from it is the shorter one.
+        suits = self.state.defers() if now.holds else self.state.savepoint is None
+        if not participants.all_accept(self.crew.iteration, self.plan, suits and accepts_deferral(now)):
+            return crew_effects.sync(self)
+        self._is_excused = True
         self.feed(machine.Deferred())
         self.budget.excuse()
         del self.journal.entries[now.call :]
@@ -239,14 +238,18 @@ class EntryHost(Driver):
             return machine.Began(self.machine.ranks)
         if self.machine.ballot is machine.Ballot.UNUSED:
             self.spend()
-        self._began_at = self._began_at if state.savepoint is not None else state.position
-        if state.position - self._began_at == _EARLY_COMPARISON:
-            state.schedule = state.schedule.owing()
-        self._digest = due_digest(self)
+        self._make_digest()
         if saver is not None and saver.due(state.position, first=may_save(self.machine)):
             saver.copy(state.position, self.checkpoint, state.structure().fixed)
         self.since = time.monotonic()
         return machine.Began(self.machine.ranks)
+
+    def _make_digest(self) -> None:
+        state = self.state
+        self._began_at = self._began_at if state.savepoint is not None else state.position
+        if state.position - self._began_at == _EARLY_COMPARISON:
+            state.schedule = state.schedule.owing()
+        self._digest = due_digest(self)
 
     def _reduce(self) -> Event:
         if isinstance(self._message, CollectiveError):

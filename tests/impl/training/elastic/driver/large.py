@@ -144,6 +144,12 @@ def writes_in_between(entry, model):
     load(entry, model)
 
 
+def writes_afterwards(entry, model):
+    joins = is_joiner(entry)
+    load(entry, model)
+    model["body"].data[7] += joins
+
+
 def holder_dies_before(entry, model):
     if entry.rank == 0 and once("died"):
         os.kill(os.getpid(), signal.SIGKILL)

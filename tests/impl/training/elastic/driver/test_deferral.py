@@ -60,6 +60,13 @@ def test_parameters_that_have_another_shape_or_dtype_at_that_time_come_into_new_
 
 @pytest.mark.processes
 @pytest.mark.long
+def test_the_joiner_has_a_say_in_the_comparison_of_its_first_attempt(rejoin):
+    with pytest.raises(CrewFailed, match=r"DivergedError.* at position 2 "):
+        rejoin(2, large.writes_afterwards)
+
+
+@pytest.mark.processes
+@pytest.mark.long
 @pytest.mark.parametrize("dies", [0, 1], ids=["source", "joiner"])
 def test_a_death_in_the_transfer_costs_the_other_holders_nothing(rejoin, dies):
     assert rejoin(3, dies=dies)[2] == (["whole", "whole"], 0)
