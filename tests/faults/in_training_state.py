@@ -5,6 +5,7 @@ from tests.faults.fault import Fault
 BUFFERS = "impl/training/state/test_buffers.py::"
 CHECKPOINTS = "impl/training/restart/test_checkpoints.py::"
 CONTENTS = "impl/training/state/test_contents.py::"
+DELTA = "impl/training/state/delta/test_synchronize.py::"
 DIVERGED = "impl/training/restart/test_diverged.py::"
 HANDOVER = "impl/training/state/test_handover.py::"
 LAYOUTS = "impl/training/state/test_layouts.py::"
@@ -76,6 +77,27 @@ FAULTS: tuple[Fault, ...] = (
         "differ.find(1, start, end) >= 0", "differ.find(1, start, end) > 0",
         "each rank has its own value of the first buffer",
         (f"{CONTENTS}test_a_buffer_has_changed_if_any_bit_of_it_has",)),
+    # --- training.state.delta
+    Fault("training.state.delta.base:Assembly.put",
+        "checksum(came) != expected", "False",
+        "a piece that arrives damaged is written into the model",
+        (f"{STATE_TRANSFER}test_memory_that_never_arrived_is_not_the_state",)),
+    Fault("training.state.delta.base:Assembly.__init__",
+        "_overlapping(own)", "set()",
+        "a kept value that shares its memory with a weight is overwritten with it",
+        (f"{DELTA}test_tied_weights_travel_once_and_tensors_that_only_the_receiver_ties_come_apart",)),
+    Fault("training.state.delta.base:Assembly._target",
+        "at in self._own and not whole", "False",
+        "the pieces that a rank had already are uninitialized memory in its copy",
+        (f"{DELTA}test_a_base_that_is_not_written_in_place_stays_as_it_was_and_saves_the_same_bytes",)),
+    Fault("training.state.delta.base:Assembly._target",
+        "self._base.before_write()", "pass",
+        "a replica that is half overwritten counts as whole",
+        (f"{DELTA}test_one_flipped_bit_costs_one_piece_which_only_the_receiver_gets",)),
+    Fault("training.state.delta.schedule:deal",
+        "replicated[piece.tensor]", "True",
+        "a joiner gets a mixture of the buffers of several ranks",
+        (f"{DELTA}test_holders_share_what_is_replicated_and_the_first_sends_the_rest",)),
     # --- training.state.handover
     Fault("training.driver.participants:Participants.sync",
         "digests[index].fixed != digests[reference].fixed", "False",
@@ -89,7 +111,7 @@ FAULTS: tuple[Fault, ...] = (
         "group.index not in odd", "group.index == reference",
         "when one rank of three trains another model, the healthy ranks end too",
         (f"{WHAT_IS_TRAINED}test_a_rank_that_comes_back_with_another_model_is_told_in_what_it_differs",)),
-    Fault("training.state.handover:compare",
+    Fault("training.state.handover:_compare_alike",
         "held.setdefault(states[index], []).append(index)", "held.setdefault((0, states[index][1]), []).append(index)",
         "ranks at different positions count as equal",
         (f"{HANDOVER}test_the_same_weights_at_another_position_are_another_state",)),
@@ -102,14 +124,14 @@ FAULTS: tuple[Fault, ...] = (
         "a rank that could not load the state counts as one that holds it",
         (f"{STATE_TRANSFER}test_memory_that_never_arrived_is_not_the_state",)),
     Fault("training.state.handover:_take",
-        "digest_of(own.get(part)) != digests[part]", "part not in own",
+        "not sent[part].equals(own.get(part))", "part not in own",
         "if load_state_dict changes the values that it loads, the ranks diverge",
         (f"{STATE_TRANSFER}test_what_was_loaded_is_compared_with_what_was_sent",)),
     Fault("training.driver.participants:Participants.sync",
         "halves(self._state.fingerprints()[1]) != digests[source].carried", "False",
         "a rank joins whose frozen layers are not those of the rank that sent the state",
         (f"{WHAT_IS_TRAINED}test_a_rank_whose_buffers_are_in_another_order_is_refused",)),
-    Fault("training.state.handover:_give",
+    Fault("training.state.delta.transfer:_announce",
         "Exception", "TypeError",
         "if state_dict raises an exception, the ranks that hold the state end one after the other, until the "
         "state is lost",
@@ -244,7 +266,7 @@ FAULTS: tuple[Fault, ...] = (
     Fault("training.state.transfer:broadcast_state",
         "digest_of(state) != digest", "False",
         "uninitialized memory is accepted as the state",
-        (f"{STATE_TRANSFER}test_memory_that_never_arrived_is_not_the_state",)),
+        (f"{STATE_TRANSFER}test_a_broadcast_state_that_arrives_damaged_is_refused",)),
     Fault("training.state.transfer:broadcast_state",
         '"cpu" if cpu else home or device', "home or device",
         "an optimizer's counters that belong on the CPU arrive on the GPU",

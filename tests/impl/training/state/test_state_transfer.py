@@ -12,6 +12,7 @@ import pytest
 import torch
 from torch import nn
 
+from coxless.errors import DamagedStateError
 from coxless.training import (
     CollectiveError,
     DataParallel,
@@ -73,6 +74,19 @@ def test_memory_that_never_arrived_is_not_the_state(store: Any, monkeypatch: pyt
         in told
     )
     assert first.failed == second.failed == ["rank 2 could not take over the state"]
+
+
+def test_a_broadcast_state_that_arrives_damaged_is_refused(store, monkeypatch):
+    broadcast = EpochGroup.broadcast
+
+    def spoil(group, tensor, source):
+        broadcast(group, tensor, source)
+        if group.index != source and tensor.nbytes == 12:
+            tensor[0] ^= 1
+
+    monkeypatch.setattr(EpochGroup, "broadcast", spoil)
+    _, error = with_groups(store, 2, lambda group: broadcast_state(group, [torch.ones(3)], 0))
+    assert isinstance(error, DamagedStateError)
 
 
 class Odd(torch.optim.SGD):  # type: ignore[misc]  # torch's types are not followed
