@@ -194,7 +194,6 @@ LAYERS: dict[str, set[str]] = {
         "coxless.training.update",
     },
     "coxless.training.elastic.guard": {
-        "coxless.runtime",
         "coxless",
         "coxless.protocol",
         "coxless.stores",

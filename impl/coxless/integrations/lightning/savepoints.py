@@ -25,7 +25,7 @@ from coxless.integrations.lightning.state.progress import Progress
 from coxless.integrations.lightning.state.weights import PARTS, Snapshot, Weights
 from coxless.integrations.trees import decode, encode
 from coxless.training.elastic import generators
-from coxless.training.elastic.buffers import Buffers
+from coxless.training.elastic.buffers import Buffers, has_watched_this_script, watcher
 from coxless.training.elastic.entry import Entry, Resumed
 
 
@@ -187,7 +187,7 @@ class Savepoints:
             "validation loaders": _validation_loaders(trainer),
             "to remove": list(self.files.to_remove),
             "ckpt_path": trainer.ckpt_path and str(trainer.ckpt_path),
-            "writes known in": self._entry.run_id if self._updated else "",
+            "watcher": watcher(self._entry.run_id) if self._updated else None,
         }
         self._thorough = phase not in (Phase.STEPPED, Phase.BATCH)
         return self._with_weights(phase, small)
@@ -276,9 +276,7 @@ class Savepoints:
                 "The number of ranks has changed. This epoch's training metrics count only the samples of the ranks "
                 "that are here, and random numbers and BatchNorm's statistics differ from an undisturbed run's."
             )
-        # The script of another job may write other things.
-        known_in = shared.get("writes known in")
-        self._updated = bool(known_in) and known_in == self._entry.run_id and self._weights.is_large
+        self._updated = self._weights.is_large and has_watched_this_script(shared.get("watcher"), self._entry.run_id)
         self._resumed = self._own = self._private = None
         self._entry.restored(self._with_weights(self.phase, {key: shared[key] for key in shared if key not in PARTS}))
         if self.phase is Phase.ENDED:

@@ -8,6 +8,7 @@ private when they first change.
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import Mapping
 from dataclasses import dataclass
 from itertools import chain
@@ -18,6 +19,7 @@ import torch
 from torch import Tensor, nn
 
 from coxless.errors import StateMismatchError
+from coxless.protocol.variables import variable
 from coxless.training.state.buffers import put_buffer
 from coxless.training.state.copies import Copies
 from coxless.training.state.delta.probes import PERIOD, Place, content_key, same_bits, turns
@@ -29,11 +31,23 @@ LARGE = 64 << 10
 _LOOK = attrgetter("dtype", "shape")
 _FIRST_PROBES = 4
 _WHOLE: Place = ()
+_NONCE = os.urandom(4).hex()
 
 
 def is_probe(count: int) -> bool:
     """Whether the savepoint with this number, from 0 in each entry, looks for changes that nothing announces."""
     return count < _FIRST_PROBES or count % PERIOD == 0
+
+
+def watcher(run_id: str) -> list[str]:
+    """Names this process in a savepoint, beside what it has learned of the script's writes."""
+    return [run_id, f"{os.getpid()} {_NONCE}"]
+
+
+def has_watched_this_script(named: list[str] | None, run_id: str) -> bool:
+    """Whether that `watcher` is of this job. A later job may have the same name, and a script that writes more."""
+    restarted = variable("TORCHELASTIC_RESTART_COUNT") not in ("0", None)
+    return named is not None and named[0] == run_id and (restarted or named == watcher(run_id))
 
 
 def local(tensor: Tensor) -> Tensor:

@@ -93,6 +93,13 @@ def test_a_large_buffer_becomes_private_when_its_numbers_change_and_not_when_it_
     assert size_of(buffers.snapshot().private) > net.table.nbytes
 
 
+def test_a_constant_of_one_rank_is_known_by_the_digest_of_an_older_checkpoint():
+    mine = model()
+    table, private = mine.table.clone(), Buffers(mine).snapshot().private
+    Buffers(mine).restore(Buffers(model()).snapshot().shared, private | {"constants": {"table": digest_of(table)}})
+    assert torch.equal(mine.table, table)
+
+
 def test_a_large_constant_of_one_rank_is_not_replaced_by_that_of_another():
     mine, theirs = model(), model()
     table, private, shared = mine.table.clone(), Buffers(mine).snapshot().private, Buffers(theirs).snapshot().shared

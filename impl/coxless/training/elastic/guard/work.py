@@ -12,7 +12,7 @@ from typing import Any, NoReturn
 import torch
 import torch.distributed as dist
 
-from coxless.runtime.progress_check import is_death
+from coxless.protocol.notes import is_death
 from coxless.training.elastic.guard.channel import BrokenTransferError, Channel, Transfer
 from coxless.training.elastic.guard.supervisor import Supervisor
 from coxless.training.group.sentinel import overdue

@@ -12,9 +12,10 @@ import torch.distributed as dist
 
 from coxless.errors import NoProgressError, StateMismatchError
 from coxless.training.divergence.digests import weights_digest
-from coxless.training.elastic.buffers import Buffers
+from coxless.training.elastic.buffers import Buffers, has_watched_this_script, watcher
 from coxless.training.elastic.entry import Entry, TornSavepointError
 from coxless.training.elastic.sharded.shards import is_dtensor
+from coxless.training.elastic.tracked.callers import has_handler
 from coxless.training.elastic.tracked.feeds import Feed, Opened
 from coxless.training.elastic.tracked.parts.gradients import Gradients
 from coxless.training.elastic.tracked.parts.objects import LARGE, Objects, refuse_unfit, size_of
@@ -23,6 +24,7 @@ from coxless.training.elastic.tracked.parts.things import Things, steps_for_each
 from coxless.training.elastic.tracked.parts.trees import copied, mapped
 from coxless.training.elastic.tracked.parts.weights import OBJECTS, KeptWeights, Weights
 from coxless.training.elastic.tracked.steady import Steady, lowered
+from coxless.training.elastic.unwinding import forget_reenter, is_reentering
 from coxless.training.state.placement import moved, paths_on_device
 from coxless.training.state.values import Values
 
@@ -88,6 +90,7 @@ class Savepoints:
             TypeError: An object has state that cannot be sent.
             StateMismatchError: No other replica could replace a shard.
         """
+        forget_reenter()
         self._entry, self._things = entry, things
         self._weights = Weights(things, entry.replica_size)
         self._device = next((each.device for each in self._weights.parameters.values()), torch.device("cpu"))
@@ -259,9 +262,8 @@ class Savepoints:
                 feed.resume(private["loaders"][feed.name], _own(loop, feed))
         self.load_generators(private["generators"])
         self.count, self.resumed = 1, None
-        run_id, count = shared.get("watched", ("", 0))
-        if run_id and run_id == self._entry.run_id:  # the script of another job may write other things
-            self._weights.go_on_from(count)
+        if has_watched_this_script(shared.get("watcher"), self._entry.run_id):
+            self._weights.go_on_from(shared["watched"])
         self.kept = self._keep(self.moment(boundary=True), self._buffers.snapshot().shared, boundary=boundary)
         self._weights.count += 1
         self._entry.restored(self.kept)
@@ -282,7 +284,8 @@ class Savepoints:
             "on_device": paths_on_device(moment.large),
             "gradients": self.gradients.present(),
             "written": sorted(self._weights.written),
-            "watched": [self._entry.run_id, self._weights.count],
+            "watcher": watcher(self._entry.run_id),
+            "watched": self._weights.count,
         }
         return Kept(self._weights.keep(boundary=boundary), self._buffers, rest)
 
@@ -301,9 +304,12 @@ class Savepoints:
             )
 
     def training_ended(self, *, outermost: bool) -> None:
-        """A loop that has trained is over, and the code after it may write anything."""
-        if self.kept is not None:
-            if outermost:
+        """A loop that has trained is over, and the code after it may write anything.
+
+        A fault ends the loops, too. Then only the script's handlers can run, so without one nothing is copied.
+        """
+        if self.kept is not None and (not is_reentering() or has_handler()):
+            if outermost and not is_reentering():
                 self._entry.compare_whole()
             self.kept.weights.before_anything()
 

@@ -5,6 +5,7 @@ import copy
 import json
 import warnings
 
+import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
@@ -12,6 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import coxless
 from coxless.training.elastic.ddp_buckets import Buckets
+from coxless.training.elastic.guard import broadcasts
 
 STEPS = 5
 SMALL = {"bucket_cap_mb": 0.001}
@@ -90,7 +92,7 @@ def all_cases():
         plain = train(case, (), follow=False)
         same[name] = {stops: train(case, stops).equal(plain) for stops in [(), (1,), (2,), (1, 2, 3, 4)]}
         same[name]["unaided"] = train(case, (2,), follow=False).equal(plain)
-    return same, old_ddp()
+    return same, old_ddp(), constructed()
 
 
 def script(case, *, elastic):
@@ -111,6 +113,29 @@ def scripts(names, *, elastic):
     """What a script leaves in each of these cases."""
     function = coxless.elastic(max_attempts=100)(script) if elastic else script
     return {name: function(CASES[name], elastic=elastic) for name in names}
+
+
+def constructed():
+    """Whether the constructor leaves the bits of torch's in a re-entry, and the sizes of the tensors that it sends."""
+
+    def made():
+        torch.manual_seed(0)
+        model = nn.ParameterList(torch.randn(size, 2) for size in (1, 100, 200, 300))
+        model.append(nn.Parameter(torch.randn(2, 400).t(), requires_grad=False))
+        model.register_buffer("table", torch.randn(500, 2))
+        model[2].data[-1, -1] += dist.get_rank() == 2
+        model[3].requires_grad_(False).data[0, 0] += dist.get_rank() == 0
+        model[4].data[7, 1] += dist.get_rank()
+        return DistributedDataParallel(model).state_dict()
+
+    plain, in_place, by_torch = made(), [], []
+    bytes_of, coalesced = broadcasts.bytes_of, dist._broadcast_coalesced
+    with pytest.MonkeyPatch.context() as patch, Buckets({"ddp": []}):
+        patch.setattr(broadcasts, "LARGE", 64)
+        patch.setattr(broadcasts, "bytes_of", lambda each: in_place.append(len(each)) or bytes_of(each))
+        patch.setattr(dist, "_broadcast_coalesced", lambda *all: by_torch.extend(map(len, all[1])) or coalesced(*all))
+        sparing = made()
+    return all(sparing[name].equal(each) for name, each in plain.items()), in_place, by_torch
 
 
 def old_ddp():

@@ -19,7 +19,7 @@ def ranks(coxless_processes):
 
 
 def test_new_instances_give_the_bits_of_plain_ddp_and_an_old_one_keeps_out(ranks):
-    for same, (sums_of_the_old, gradient, refusal) in ranks:
+    for same, (sums_of_the_old, gradient, refusal), _ in ranks:
         assert [
             (name, stops) for name in CASES for stops, ok in same[name].items() if not ok and stops != "unaided"
         ] == []
@@ -28,6 +28,10 @@ def test_new_instances_give_the_bits_of_plain_ddp_and_an_old_one_keeps_out(ranks
         assert "wrap the model anew in each call" in refusal
     # The cases have teeth. Only a DDP that looks for unused parameters never rebuilds its buckets.
     assert [name for name in CASES if ranks[1][0][name]["unaided"]] == ["unused parameters"]
+
+
+def test_a_reentry_gives_the_weights_of_torchs_constructor_and_sends_no_large_tensor_that_is_equal(ranks):
+    assert [each[2] for each in ranks] == [(True, [200, 300], [1, 400])] * 3
 
 
 def test_a_torch_without_the_private_names_is_refused_with_the_tested_version(monkeypatch):

@@ -12,6 +12,7 @@ pytest.importorskip("peft", reason="peft is not installed")
 from coxless_traces.testkit import fail_every_collective, kill_at
 from tests.impl.training.elastic.hugging_face import scripts
 from tests.impl.training.elastic.hugging_face.scripts import BEST, BY_EPOCHS, BY_STEPS, PRELOAD
+from tests.impl.training.elastic.large_path import as_large
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -116,3 +117,9 @@ def test_the_frameworks_checkpoint_counts_only_at_the_first_start(same_as_unmodi
     shutil.copytree(usual, tmp_path / "disturbed")
     (tmp_path / "disturbed/out/checkpoint-6").mkdir()  # the whole job was killed while it wrote this one
     same_as_unmodified(options | {"resume": resume}, kill_at("place.training@7", rank=0), back_to=(1, 2))
+
+
+@pytest.mark.long
+def test_a_large_model_is_received_into_the_one_that_the_script_has_built(same_as_unmodified):
+    kills = kill_at("place.training@3", rank=1), kill_at("place.evaluating@4", rank=0)
+    same_as_unmodified(BY_STEPS | {"lora": True}, *kills, script=partial(as_large, scripts.ported))

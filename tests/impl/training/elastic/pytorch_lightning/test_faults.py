@@ -48,6 +48,12 @@ def test_a_parameter_that_ddp_would_not_average_is_refused_before_its_first_upda
     assert crew(2, partial(scripts.ported, scripts.unfreezing), cwd=tmp_path, preload=PRELOAD).results == (3, 3)
 
 
+@pytest.mark.long
+def test_a_large_model_goes_on_with_what_earlier_entries_have_learned_of_its_writes(compare):
+    case = scripts.with_a_teacher
+    compare(case, *at_each_savepoint(scripts.SAVEPOINTS[case]), *kills(("train@3", 1)), large=True)
+
+
 def at_each_savepoint(count):
     """Each vote fails once."""
     return [fail_at(f"collective.vote#{2 * number + 1}", rank=0) for number in range(count)]

@@ -3,7 +3,7 @@
 import pytest
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from coxless.training.elastic.tracked.parts import weights
+from tests.impl.training.elastic.large_path import shrink
 from tests.impl.training.elastic.tracked import shapes
 from tests.impl.training.elastic.tracked.kit import calm, disturbed, fail_once, untracked
 
@@ -14,7 +14,7 @@ QUICK = (shapes.accumulation_across_epochs, shapes.iterator_drained_by_next, sha
 @pytest.fixture
 def large(monkeypatch):
     """Every model counts as one that is too large to be copied at a savepoint."""
-    monkeypatch.setattr(weights, "SMALL", 0)
+    shrink(monkeypatch)
 
 
 def check(script, warned, caplog):

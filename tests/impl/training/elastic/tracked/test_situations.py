@@ -10,6 +10,7 @@ import pytest
 import torch
 
 from coxless_traces.testkit import fail_every_collective, kill_at
+from tests.impl.training.elastic.large_path import as_large
 from tests.impl.training.elastic.tracked import situations
 from tests.impl.training.elastic.tracked.situations import (
     caught,
@@ -24,10 +25,10 @@ from tests.impl.training.elastic.tracked.situations import (
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("loopback")]
 
 
-def check_usual(crew, torchrun, folder, ranks, *faults):
+def check_usual(crew, torchrun, folder, ranks, *faults, run=elastic):
     (calm := folder / "calm").mkdir()
     expected = torchrun(ranks, partial(plain, usual), cwd=calm).results
-    ended = crew(ranks, partial(elastic, usual, max_attempts=1000), *faults, cwd=folder)
+    ended = crew(ranks, partial(run, usual, max_attempts=1000), *faults, cwd=folder)
     assert (expected[0]["best"], expected[0]["epoch"], len(expected[0]["norms"])) == (90, 3, 12)
     assert ended.results == expected
     for name in ("best.pt", "final.pt"):
@@ -39,6 +40,12 @@ def check_usual(crew, torchrun, folder, ranks, *faults):
 def test_kills_in_training_evaluation_and_saving_leave_the_same_weights_scores_and_files(crew, torchrun, tmp_path):
     places = [("stepped@1", 1), ("best@1", 0), ("trained@2", 1), ("evaluating@3", 0), ("final@0", 0)]
     check_usual(crew, torchrun, tmp_path, 2, *(kill_at(f"place.{place}", rank) for place, rank in places))
+
+
+@pytest.mark.long
+def test_so_do_they_for_a_large_model_of_which_only_the_differences_travel(crew, torchrun, tmp_path):
+    kills = (kill_at(f"place.{place}", rank) for place, rank in [("stepped@11", 1), ("best@1", 0), ("trained@2", 2)])
+    check_usual(crew, torchrun, tmp_path, 3, *kills, run=partial(as_large, elastic))
 
 
 @pytest.mark.long

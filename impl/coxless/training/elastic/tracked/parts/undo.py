@@ -15,6 +15,7 @@ from collections.abc import Iterable, Mapping
 from functools import cached_property
 from itertools import chain, compress
 from operator import attrgetter, ne
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -63,12 +64,22 @@ class Plan:
         return chain.from_iterable(self._turns.values()) if everything else self._turns.get(number % PERIOD, ())
 
 
+class Unchanged(NamedTuple):
+    """Tensors of a plan in which checksums have just found no write. The next savepoint need not read them again."""
+
+    plan: Plan
+    sums: list[tuple[int, Tensor, int | Tensor]]
+    """The tensor's id, a piece of it, and that piece's checksum."""
+    copies: dict[int, Tensor]
+
+
 class Undo:
     """The tensors of a plan, by their ids, as they were when this was made. It voids the plan's last one."""
 
-    def __init__(self, plan: Plan, probed: Iterable[tuple[int, Place]]) -> None:
-        """probed: the pieces to take checksums of."""
-        self._plan, self._copies = plan, dict(plan.rooms)
+    def __init__(self, plan: Plan, probed: Iterable[tuple[int, Place]], known: Unchanged | None = None) -> None:
+        """probed: the pieces to take checksums of. known: from the last savepoint, if both probe everything."""
+        known = known if known is not None and known.plan is plan else Unchanged(plan, [], {})
+        self._plan, self._copies = plan, plan.rooms | known.copies
         if plan.rooms:
             torch._foreach_copy_(list(plan.rooms.values()), plan.sources)
         self._unannounced = set(plan.watched)
@@ -76,7 +87,9 @@ class Undo:
         self._written: set[int] = set()
         self._torn: set[int] = set()
         self._samples = list(map(_gathered, plan.samples))
-        self._sums = [(key, piece := plan.memory[key][place], probe_of(piece)) for key, place in probed]
+        summed = {key for key, _, _ in known.sums}
+        pieces = [(key, plan.memory[key][place]) for key, place in probed if key not in summed]
+        self._sums = known.sums + [(key, piece, probe_of(piece)) for key, piece in pieces]
 
     def copy(self, keys: Iterable[int], *, to_host: bool = False) -> None:
         """Copy these tensors now, unless they are copied or unknown. to_host: spare the accelerator's memory."""
@@ -96,6 +109,11 @@ class Undo:
         if self._unannounced:
             self._look(self._unannounced)
         return self._written
+
+    def unchanged(self) -> Unchanged:
+        """Call it right after `written`, and only if everything was probed."""
+        sums = [each for each in self._sums if each[0] in self._unannounced and each[0] not in self._written]
+        return Unchanged(self._plan, sums, {key: self._copies[key] for key, _, _ in sums if key in self._copies})
 
     def torn(self) -> set[int]:
         """Those of them whose old values are gone."""

@@ -16,7 +16,7 @@ from coxless.training.elastic.buffers import is_probe, local
 from coxless.training.elastic.sharded.shards import LOCAL, from_shards, is_dtensor, is_shard, to_shards
 from coxless.training.elastic.tracked.parts.things import Things
 from coxless.training.elastic.tracked.parts.trees import copied, mapped
-from coxless.training.elastic.tracked.parts.undo import Plan, Undo
+from coxless.training.elastic.tracked.parts.undo import Plan, Unchanged, Undo
 from coxless.training.elastic.unwinding import TornSavepointError
 from coxless.training.group.bucket import with_strides_of
 from coxless.training.state.delta.rooms import copy_of, copy_on_write, taken_over
@@ -58,6 +58,7 @@ class Weights:
         self.count = 0
         """The savepoints so far. For a large model, those of the job's earlier entries count: see `go_on_from`."""
         self._kept = 0
+        self._unchanged: Unchanged | None = None
         self.find()
         to_shards(self.parameters, replica_size=replica_size)
 
@@ -98,12 +99,12 @@ class Weights:
         Args:
             boundary: The code that follows is no training step, and may write anything.
         """
-        signature, held = self._signature()
+        (signature, held), known, self._unchanged = self._signature(), self._unchanged, None
         if self._layout is None or signature is None or signature != self._layout.signature:
-            self._layout = None  # its copies are freed first
+            self._layout = known = None  # its copies are freed first
             self._layout = self._lay_out(signature, held)
         plan, early = self._layout.plan, self.count < _EARLY
-        undo = Undo(plan, () if boundary else plan.probed(self.count, everything=early))
+        undo = Undo(plan, () if boundary else plan.probed(self.count, everything=early), known)
         if early:
             undo.copy(self._layout.exposed, to_host=True)
         self._kept += 1
@@ -151,6 +152,7 @@ class Weights:
         """Copy from now on what the script has written since that savepoint, unless it was copied for that reason."""
         keys = kept.undo.torn() if kept.past_boundary else kept.undo.written()
         self.written |= {self.names[key] for key in keys if key in self.names}
+        self._unchanged = kept.undo.unchanged() if self.count < _EARLY else None
 
     def not_a_number(self) -> str | None:
         """The name of a trained parameter that has a NaN."""
