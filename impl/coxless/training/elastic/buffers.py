@@ -46,7 +46,7 @@ def watcher(run_id: str) -> list[str]:
 
 def has_watched_this_script(named: list[str] | None, run_id: str) -> bool:
     """Whether that `watcher` is of this job. A later job may have the same name, and a script that writes more."""
-    restarted = variable("TORCHELASTIC_RESTART_COUNT") not in ("0", None)
+    restarted = variable("TORCHELASTIC_RESTART_COUNT", os.environ) not in ("0", None)
     return named is not None and named[0] == run_id and (restarted or named == watcher(run_id))
 
 
