@@ -173,7 +173,7 @@ class Weights:
     @property
     def is_large(self) -> bool:
         """Whether a copy of all is worth avoiding."""
-        return sum(each.nbytes for each in self.named.values()) > SMALL
+        return sum(int(each.nbytes) for each in self.named.values()) > SMALL
 
     def snapshot(self) -> Snapshot:
         """Take one. It may use the memory of the one before."""
