@@ -10,6 +10,7 @@ import coxless
 from coxless.training import DataParallel, DivergedError
 from coxless.training.divergence import digests
 from coxless.training.divergence.digests import weights_digest
+from coxless.training.state.training_state import TrainingState
 from coxless_traces.testkit import CrewFailed, kill_at
 from coxless_traces.testkit.gpu import blocking_copies, gpu
 from tests.impl.training.joining import learn, same, train, with_a_joiner
@@ -117,6 +118,21 @@ def run_elastic(*arguments):
     elastic(*arguments)
 
 
+def hashed_whole():
+    """The positions at which a rank of an elastic function has hashed all of its model."""
+    positions, due = [], TrainingState.due_digest
+
+    def noting(state, *arguments, **options):
+        digest = due(state, *arguments, **options)
+        if digests.kind_of(digest) == digests.WHOLE:
+            positions.append(state.position)
+        return digest
+
+    TrainingState.due_digest = noting
+    elastic(12, None, None)
+    return positions
+
+
 def on_a_device():
     plain = [torch.randn(70, 90).t(), torch.randn(3, dtype=torch.bfloat16), torch.arange(5000)]
     digests._BLOCK, weights = 4096, [each.to(gpu()) for each in plain]
@@ -143,6 +159,10 @@ class TestWithProcesses:
     def test_an_elastic_function_catches_it(self, crew, steps, position):
         with pytest.raises(CrewFailed, match=rf"DivergedError.*rank 1 at position {position} "):
             crew(2, partial(run_elastic, steps, 6, 3), restart=False)
+
+    def test_a_death_makes_no_rank_of_an_elastic_function_hash_its_whole_model(self, crew):
+        survivor, _ = crew(2, hashed_whole, kill_at("arrive@7", rank=1)).results
+        assert [position for position in survivor if 2 < position < 12] == []
 
     def test_a_device_reduces_its_weights_and_sends_the_host_only_the_result(self, crew):
         assert crew(1, on_a_device).results == ((["to the host"], True, False),)

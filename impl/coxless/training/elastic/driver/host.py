@@ -187,8 +187,10 @@ class EntryHost(Driver):
 
     def compare_whole(self) -> None:
         """See `Entry.compare_whole`."""
+        # A loop also ends when a fault unwinds it.
+        goes_on = self.machine.phase is Phase.COMPUTE and self._live is not None and not self._live.groups.failure
         with suppress(TornSavepointError):
-            if self.machine.holds:
+            if goes_on and self.machine.holds:
                 self._digest = self.state.due_digest(self.policy.compare_every, whole=True)
 
     def _vote(self, parts: Parts, *, returns: bool) -> None:
