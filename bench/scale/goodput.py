@@ -65,7 +65,7 @@ def predict(measured: Mapping[str, Any], ranks: int, agreement: Agreement, rank_
 
     def goodput(step: float) -> float:
         """A failure repeats one step, and the measured loss has a short one in it."""
-        return step / (step + agreement.each_step) * between / (between + lost + max(0.0, step - short))
+        return float(step / (step + agreement.each_step) * between / (between + lost + max(0.0, step - short)))
 
     # Per failure, coxless loses the agreements of `between / step` steps, and one step. Where is that less?
     saved = theirs - lost + short

@@ -118,7 +118,7 @@ class Assembly:
 
 def _span(tensor: Tensor) -> int:
     """Elements of memory from its first to its last."""
-    return 1 + sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
+    return 1 + int(sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True)))
 
 
 def _is_dense(tensor: Tensor) -> bool:

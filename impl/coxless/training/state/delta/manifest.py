@@ -35,7 +35,7 @@ class Entry(NamedTuple):
     @property
     def nbytes(self) -> int:
         """Its size."""
-        return math.prod(self.shape) * self.dtype.itemsize
+        return math.prod(self.shape) * int(self.dtype.itemsize)
 
     def fits(self, tensor: Tensor | None) -> bool:
         """Whether a tensor has this dtype and shape."""

@@ -139,7 +139,7 @@ def _ask(
 def _sum(group: EpochGroup, numbers: Sequence[int], device: torch.device | str) -> list[int]:
     total = torch.tensor(numbers, dtype=torch.int64).to(device)
     group.all_reduce(total)
-    return total.tolist()
+    return list(total.tolist())
 
 
 class _Receiver:
