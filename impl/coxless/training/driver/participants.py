@@ -27,7 +27,7 @@ from coxless.training.state.training_state import TrainingState
 from coxless.training.state.transfer import broadcast_state
 from coxless.training.step import Observer
 from coxless.training.update import Averager
-from coxless.training.update.rooms import Rooms
+from coxless.training.update.bucket_pool import BucketPool
 
 logger = logging.getLogger(__name__)
 
@@ -68,7 +68,7 @@ class Participants:
         """What they said at their rendezvous, by index."""
         self._digests: list[_Digests] = []
         self._averager: Averager | None = None
-        self._rooms = Rooms()
+        self._pool = BucketPool()
         self._overlap = True  # whether gradients are sent during the backward pass
 
     @property
@@ -101,7 +101,7 @@ class Participants:
                 reduce_dtype=self._transport.reduce_dtype,
                 on_bucket=lambda number: observer("bucket", crew.iteration, {"bucket": number}),
                 overlap=self._overlap,
-                rooms=self._rooms,
+                pool=self._pool,
             )
         return self._averager
 
@@ -237,12 +237,12 @@ class Participants:
 
     def reserve_buckets(self) -> None:
         """Touch their memory before this rank is admitted, when nobody waits for it."""
-        self._rooms.reserve(self._state.parameters(), self._transport.bucket_bytes, self._transport.reduce_dtype)
+        self._pool.reserve(self._state.parameters(), self._transport.bucket_bytes, self._transport.reduce_dtype)
 
     def drop_averager(self) -> None:
         """Take its hooks off the model, and free its buckets."""
         self._close_averager()
-        self._rooms.trim()
+        self._pool.trim()
 
     def _close_averager(self) -> None:
         if self._averager is not None:

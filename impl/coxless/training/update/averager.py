@@ -19,10 +19,10 @@ from coxless.training.group.gradients import all_finite, checked_weight
 from coxless.training.state.buffers import Snapshot
 from coxless.training.state.training_state import TrainingState
 from coxless.training.step import Step
+from coxless.training.update.bucket_pool import BucketPool
 from coxless.training.update.buffer_sync import BufferSync
 from coxless.training.update.consistency import Consistency, Row, samples_of
 from coxless.training.update.reducer import Options, Reducer
-from coxless.training.update.rooms import Rooms
 
 
 class Update(NamedTuple):
@@ -60,7 +60,7 @@ class Averager:
         reduce_dtype: torch.dtype | None = None,
         on_bucket: Callable[[int], None] = lambda number: None,
         overlap: bool = True,
-        rooms: Rooms | None = None,
+        pool: BucketPool | None = None,
     ) -> None:
         """Begin with participants that train and hold the same.
 
@@ -72,10 +72,10 @@ class Averager:
             reduce_dtype: The type in which gradients are sent, if it is not their own.
             on_bucket: Called with a number before each bucket is sent.
             overlap: Whether gradients are sent during the backward pass.
-            rooms: The memory of earlier buckets.
+            pool: The memory of earlier buckets.
         """
         self._group, self._state, self._device = group, state, device
-        self._options = Options(device, bucket_bytes, reduce_dtype, on_bucket, overlap, rooms or Rooms())
+        self._options = Options(device, bucket_bytes, reduce_dtype, on_bucket, overlap, pool or BucketPool())
         self._step: Step | None = None
         self._flags: list[bool] = []  # which of the trained parameters have a mean
         self._in_buckets = False  # whether the gradients were last put there

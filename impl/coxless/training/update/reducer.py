@@ -18,8 +18,8 @@ from coxless.training.group.bucket import Bucket, buckets
 from coxless.training.group.epoch_group import EpochGroup
 from coxless.training.step import Step
 from coxless.training.update.attachment import Attachment
+from coxless.training.update.bucket_pool import BucketPool
 from coxless.training.update.consistency import Consistency, Row, lead_to_the_vote
-from coxless.training.update.rooms import Rooms
 
 logger = logging.getLogger(__name__)
 
@@ -36,7 +36,7 @@ class Options:
     dtype: torch.dtype | None
     on_bucket: Callable[[int], None]
     overlap: bool
-    rooms: Rooms
+    pool: BucketPool
 
 
 class Reducer:
@@ -64,7 +64,7 @@ class Reducer:
         self._remove_hooks()
         self.buckets = []  # the traceback of a failure may keep this object
         self._attachment = None
-        self._options.rooms.recall()
+        self._options.pool.recall()
 
     def _remove_hooks(self) -> None:
         while self._hooks:
@@ -95,10 +95,10 @@ class Reducer:
         end = parts.pop() if parts and parts[-1][0].dtype in _EXACT else []
         said = {"size": self._group.size, "width": len(Row._fields), "flags": self._flags}
         like = end[0] if end else torch.zeros((), device=options.device)
-        make = partial(Bucket, dtype=options.dtype, lend=options.rooms.lend)
+        make = partial(Bucket, dtype=options.dtype, lend=options.pool.lend)
         first = [make(part, like=part[0]) for part in parts]
         last = make(end, like=like, extra=Attachment.length(**said))
-        options.rooms.trim()
+        options.pool.trim()
         last.sum_directly(self._group)  # nothing is left to compute while this one is on its way
         self.buckets = [*first, last]
         self._attachment = Attachment(last.extra, index=self._group.index, **said)

@@ -1,4 +1,7 @@
-"""Brings ranks to a state that others hold, and sends only the pieces in which theirs differs."""
+"""Brings ranks to a state that others hold, and sends only the pieces in which theirs differs.
+
+Start at `transfer`. `pieces`, `memory`, `probes` and `rooms` hash, allocate and copy large tensors, also for others.
+"""
 
 from coxless.training.state.delta.base import Base
 from coxless.training.state.delta.transfer import synchronize

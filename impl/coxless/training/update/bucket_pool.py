@@ -17,7 +17,7 @@ HEADROOM = 1 << 20
 """Bytes at the end of each room, untouched: the last bucket grows with the number of participants."""
 
 
-class Rooms:
+class BucketPool:
     """Lends memory to the buckets of one process group after another.
 
     A collective that was given up may still write into its bucket, and a script may keep a gradient that lies in one.

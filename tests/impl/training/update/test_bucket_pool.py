@@ -7,8 +7,8 @@ import torch
 from torch import nn
 
 from coxless.training import Background, CollectiveError
-from coxless.training.update import rooms
-from coxless.training.update.rooms import Rooms
+from coxless.training.update import bucket_pool
+from coxless.training.update.bucket_pool import BucketPool
 from tests.impl.training.ranks import Harbour, Killed, assert_same_weights, together, train, with_groups
 
 CPU = torch.device("cpu")
@@ -25,8 +25,8 @@ def allocated(monkeypatch):
         threads.append(threading.current_thread())
         return torch.full(shape, 255, dtype=dtype, device=device)
 
-    monkeypatch.setattr(rooms, "SMALLEST", 1)
-    monkeypatch.setattr(rooms, "allocate", allocate)
+    monkeypatch.setattr(bucket_pool, "SMALLEST", 1)
+    monkeypatch.setattr(bucket_pool, "allocate", allocate)
     return threads
 
 
@@ -37,7 +37,7 @@ def again(memory):
 
 @pytest.mark.parametrize("keep", [lambda room: room[3:5], torch.Tensor.detach, torch.Tensor.numpy])
 def test_a_room_is_lent_again_only_when_no_tensor_of_it_is_left(allocated, keep):
-    memory = Rooms()
+    memory = BucketPool()
     room = again(memory)
     address, kept = room.data_ptr(), keep(room)
     del room
@@ -49,7 +49,10 @@ def test_a_room_is_lent_again_only_when_no_tensor_of_it_is_left(allocated, keep)
 
 
 def test_reserved_rooms_serve_the_buckets_of_the_trained_parameters_until_they_are_trimmed(allocated):
-    model, memory = nn.Sequential(nn.Linear(9, 9, bias=False), nn.Linear(9, 9), nn.Linear(9, 9, bias=False)), Rooms()
+    model, memory = (
+        nn.Sequential(nn.Linear(9, 9, bias=False), nn.Linear(9, 9), nn.Linear(9, 9, bias=False)),
+        BucketPool(),
+    )
     model[1].requires_grad_(False)
     memory.reserve(model.parameters(), 400, torch.bfloat16)
     assert len(allocated) == 2
@@ -71,7 +74,7 @@ def test_a_peer_that_resumes_late_does_not_write_into_a_room_that_is_lent_again(
             with pytest.raises(CollectiveError):
                 group.all_reduce(torch.ones(1000))
             return resumed.set()
-        memory = Rooms()
+        memory = BucketPool()
         group.start_all_reduce(again(memory).zero_())
         meanwhile = again(memory)
         assert len(allocated) == 2, "the work holds the first"
