@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import copy
+import ctypes
 import logging
 import zlib
 from collections.abc import Iterator, Mapping
 from typing import Any, Protocol
 
-from torch import Tensor
+import torch
+from torch import Tensor, nn
 
+from coxless.training.group.agreement import bytes_of
 from coxless.training.state.several import Optimizers, optimizers_of
 from coxless.training.state.training_state import Stateful, TrainingState
 from coxless.training.state.transfer import pack
@@ -18,8 +21,14 @@ logger = logging.getLogger(__name__)
 
 SMALL = 1 << 20
 """Bytes of tensors: what is larger is copied at each step only once a loop body was seen to write into it."""
+FROZEN_BODY = 64 << 20
+"""Bytes of frozen parameters: of more than that, only those are copied that were seen to be written."""
 HYPERPARAMETERS = ("lr", "weight_decay", "momentum", "betas")
 """Not all entries of a parameter group: a schedule-free optimizer notes there what it has done to the weights."""
+_SAMPLED = 8
+"""Elements. They show a write through `.data` that changes most of a tensor, as a moving average does."""
+_SAMPLE_DEVICES_EVERY = 256
+"""Steps, after the first few: a look at a device waits for it."""
 
 
 class Part(Protocol):
@@ -42,7 +51,7 @@ class StepSnapshot:
         self._state = state
         self.buffers = _Buffers(state)
         self.hyperparameters = _Hyperparameters(state)
-        self._frozen = _Object("frozen parameters", _Frozen(state), "model")
+        self._frozen = _FrozenObject(state)
         self._values = _Values("a kept value", state.values, "values")
         self._registered: dict[str, _Object] = {}
         self._parts: list[Part] = []
@@ -72,7 +81,7 @@ class StepSnapshot:
     def note_writes(self) -> None:
         """The loop body is over: large parts that it has written into are copied from now on."""
         for part in (self._frozen, self._values, *self._registered.values()):
-            part.copies = part.copies or part.written()
+            part.note_writes()
 
     def secure(self) -> None:
         """Copy large registered parts now: user code will run before the rollback."""
@@ -170,16 +179,17 @@ class _Object:
         self._told, self._thing, self._section, self._name = told, thing, section, name
         self.copies = False
         self._kept: dict[str, Any] | None = None
-        self._shared: list[tuple[Tensor, int]] = []  # the tensors that are not copied, with their versions
+        self._shared: list[tuple[Tensor, object]] = []  # the tensors that are not copied, with their versions
+        self._steps = 0
 
     def snapshot(self) -> None:
-        self._kept, self._shared = None, []
+        self._kept, self._shared, self._steps = None, [], self._steps + 1
         try:
             state = self._thing.state_dict()
         except Exception:  # noqa: BLE001  (the user's own; the rank that gives the state to another one tells it)
             return
         if not self.copies:
-            self._shared = [(tensor, _version(tensor)) for tensor in self._too_large(state)]
+            self._shared = [(tensor, self._version(tensor)) for tensor in self._too_large(state)]
         self._kept = self._copied(state)
 
     def _too_large(self, state: dict[str, Any]) -> list[Tensor]:
@@ -194,7 +204,14 @@ class _Object:
         return copy.deepcopy(state, memo)
 
     def written(self) -> bool:
-        return any(_version(tensor) != version for tensor, version in self._shared)
+        return any(self._version(tensor) != version for tensor, version in self._shared)
+
+    def note_writes(self) -> None:
+        self.copies = self.copies or self.written()
+
+    def _version(self, tensor: Tensor) -> object:
+        looks = tensor.is_cpu or self._steps <= 4 or not self._steps % _SAMPLE_DEVICES_EVERY
+        return _version(tensor), _sample(tensor) if looks else None
 
     def secure(self) -> None:
         if self._kept is not None and self._shared and not self.written():
@@ -203,7 +220,7 @@ class _Object:
 
     def roll_back(self) -> None:
         if self.written():
-            self.copies = True
+            self.note_writes()
             logger.warning(
                 "a step failed that had changed %s, which is too much to be put back; the next one changes it again. "
                 "Change it after the update, in an observer at 'applied'",
@@ -211,7 +228,7 @@ class _Object:
             )
         if self._kept is not None and (self.independent or not self.written()):
             self._thing.load_state_dict(self._copied(self._kept))
-        self._shared = [(tensor, _version(tensor)) for tensor, _ in self._shared]
+        self._shared = [(tensor, self._version(tensor)) for tensor, _ in self._shared]
 
     def put_into(self, state: dict[str, Any]) -> None:
         if self._kept is None:
@@ -223,6 +240,24 @@ class _Object:
             state["model"].update({name: value for name, value in kept.items() if name in state["model"]})
         elif self._section in state:
             state[self._section] = kept
+
+
+class _FrozenObject(_Object):
+    """A small teacher that is written does not make each step copy a large body."""
+
+    def __init__(self, state: TrainingState) -> None:
+        super().__init__("frozen parameters", _Frozen(state), "model")
+        self._addresses: set[int] = set()  # of those that are copied
+
+    def _too_large(self, state: dict[str, Any]) -> list[Tensor]:
+        self.independent = sum(tensor.nbytes for tensor in state.values()) > FROZEN_BODY
+        return [tensor for tensor in _if_large(state) if tensor.data_ptr() not in self._addresses]
+
+    def note_writes(self) -> None:
+        if self.independent:
+            self._addresses |= {each.data_ptr() for each, version in self._shared if self._version(each) != version}
+        else:
+            super().note_writes()
 
 
 class _Values(_Object):
@@ -241,6 +276,19 @@ def _if_large(state: object) -> list[Tensor]:
 
 def _version(tensor: Tensor) -> int:
     return 0 if tensor.is_inference() else tensor._version  # such as a copy that an evaluation has made
+
+
+def _sample(tensor: Tensor) -> object:
+    """The bits of a few elements from the middle of its memory."""
+    if type(tensor) not in (Tensor, nn.Parameter) or tensor.layout is not torch.strided or not tensor.data_ptr():
+        return None
+    if tensor.is_cpu and tensor.is_contiguous():  # in each step, for hundreds of tensors
+        count = min(tensor.numel(), _SAMPLED)
+        first = (tensor.numel() - count) // 2
+        return ctypes.string_at(tensor.data_ptr() + first * tensor.itemsize, count * tensor.itemsize)
+    span = 1 + sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
+    count = min(span, _SAMPLED) if tensor.numel() else 0
+    return bytes_of(tensor.as_strided((count,), (1,), tensor.storage_offset() + max(0, span - count) // 2)).tolist()
 
 
 def _cloned(value: Any) -> Any:

@@ -1,0 +1,45 @@
+"""A loop body writes large tensors through `.data`, which torch's version counters do not see."""
+
+import pytest
+import torch
+from torch import nn
+
+from coxless.training.state import rollback
+from coxless.training.state.rollback import StepSnapshot
+from coxless.training.state.training_state import TrainingState
+
+
+def frozen(*shape):
+    return nn.Parameter(torch.zeros(shape), requires_grad=False)
+
+
+@pytest.mark.parametrize("body_bytes", [1 << 30, 1 << 20], ids=["a small body", "a large body"])
+def test_a_moving_average_is_rolled_back_and_a_large_frozen_body_is_not_copied_for_it(monkeypatch, caplog, body_bytes):
+    monkeypatch.setattr(rollback, "FROZEN_BODY", body_bytes)
+    model, average = nn.Linear(2, 1), nn.Module()
+    model.body, model.teacher = frozen(1 << 19), frozen(64, 8)
+    average.weight = nn.Parameter(frozen(1 << 10, 1 << 9).t(), requires_grad=False)
+    state = TrainingState(model, torch.optim.SGD([model.weight], lr=0.1), None)
+    state.registered["average"] = average
+    snapshot = StepSnapshot(state)
+    for fails in (False, False, True, False):
+        snapshot.snapshot()
+        model.teacher.data.add_(1)
+        average.weight.data.add_(1)
+        snapshot.note_writes()
+        if fails:
+            snapshot.roll_back()
+    assert (model.teacher.unique().tolist(), average.weight.unique().tolist(), caplog.messages) == ([3], [3], [])
+    snapshot.put_into(sent := state.state_dict())
+    assert sent["model"]["teacher"].unique().tolist() == [2]
+    assert (sent["model"]["body"].data_ptr() == model.body.data_ptr()) == (body_bytes < model.body.nbytes)
+
+
+def test_a_first_write_that_cannot_be_rolled_back_is_logged(caplog):
+    model = nn.Linear(2, 1)
+    model.teacher = frozen(1 << 19)
+    snapshot = StepSnapshot(TrainingState(model, torch.optim.SGD([model.weight], lr=0.1), None))
+    snapshot.snapshot()
+    model.teacher.data.add_(1)
+    snapshot.roll_back()
+    assert "had changed frozen parameters, which is too much to be put back" in caplog.text
