@@ -11,7 +11,6 @@ from typing import NamedTuple, Protocol
 from coxless.launcher.dead_marks import DeadMarker
 from coxless.launcher.events import NEVER_JOINED, Kind, RestartPolicy
 from coxless.launcher.rank_process import RankProcess
-from coxless.launcher.watch.exits import is_exiting
 from coxless.launcher.watch.restarts import Restarts
 from coxless.runtime.crew.launchers import REPLACED, STACK_SIGNAL, Ending, read_ending
 
@@ -112,7 +111,7 @@ class Rank:
 
     def _mark_if_exiting(self, process: RankProcess) -> None:
         """The others need not wait until the kernel has freed its memory."""
-        if self._exiting is not process and self.marker is not None and is_exiting(process.pid):
+        if self._exiting is not process and self.marker is not None and process.is_exiting():
             self._exiting = process
             process.signal(signal.SIGKILL, group=True)  # as `poll` does: the member may be a descendant
             self.marker.mark_early(process.tokens())

@@ -17,6 +17,7 @@ from typing import IO, Protocol
 from coxless.launcher.events import COLD, WARM
 from coxless.launcher.output import OutputForwarder
 from coxless.launcher.torch_environment import quiet_torch
+from coxless.launcher.watch.exits import is_exiting
 from coxless.protocol.values import parse_member
 from coxless.protocol.variables import set_default, variable
 from coxless.runtime.config import REJOIN_TIMEOUT
@@ -214,6 +215,10 @@ class RankProcess:
                     os.killpg(self.pid, signal.SIGKILL)
                 self.returncode = self._process.wait()
             return self.returncode
+
+    def is_exiting(self) -> bool:
+        """Whether it can run no more code, although `poll` does not say so yet."""
+        return is_exiting(self.pid)
 
     def _has_ended(self) -> bool:
         if not hasattr(os, "waitid") and isinstance(self._process, subprocess.Popen):  # macOS before Python 3.13

@@ -272,11 +272,18 @@ class SimulatedRank:
     """As `RankProcess`: a process of a rank, as its supervisor sees it."""
 
     def __init__(
-        self, world: World, rank: int, command: object, environment: Mapping[str, str], forwarder: object, folder: Path
+        self,
+        world: World,
+        rank: int,
+        command: object,
+        environment: Mapping[str, str],
+        forwarder: object,
+        folder: Path,
+        standby: None = None,
     ) -> None:
         scheduler, supervisor = world.scheduler, world.scheduler.running()
         place = world.place_of(int(supervisor.environment["HOST"]), rank)
-        self.rank = rank
+        self.rank, self.origin = rank, ""
         self.started = scheduler.now
         self.returncode: int | None = None
         self._world, self._place = world, place
@@ -306,6 +313,9 @@ class SimulatedRank:
         if self._process.code is None and number in (signal.SIGKILL, signal.SIGTERM):
             self._send_signal(self._process, number)
         return self._process.code is None
+
+    def is_exiting(self) -> bool:
+        return False
 
     def leaves_others(self) -> bool:
         return False

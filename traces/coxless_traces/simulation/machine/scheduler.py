@@ -45,6 +45,10 @@ class Task:
         self.joined: list[Task] = []
         """Who waits for its end."""
 
+    def is_alive(self) -> bool:
+        """As that of a thread."""
+        return not self.done
+
 
 class Process:
     """A simulated process. Its first thread is the main thread, whose end is the end of the process."""

@@ -10,7 +10,8 @@ import weakref
 from datetime import timedelta
 from functools import partial, reduce
 from itertools import combinations
-from typing import Any, Literal
+from types import SimpleNamespace
+from typing import Any, Literal, NoReturn
 
 import torch
 import torch.distributed as dist
@@ -21,7 +22,9 @@ from coxless_traces.simulation.machine.threads import Event
 from coxless_traces.simulation.network.links import Network
 
 Source = int | Literal["sum", "each"]
-"""What a peer gets: the tensor of that peer, the sum of all, or a row of each other one."""
+"""What a peer gets: the tensor of that peer, the sum of all, or its rows of each one."""
+Splits = tuple[list[int], list[int]]
+"""Of an all-to-all: how many rows come from each peer, and how many go to each."""
 
 
 class Gloo:
@@ -59,8 +62,8 @@ class Prefixed:
 class Work:
     """One peer's part in one collective."""
 
-    def __init__(self, peer: "Peer", tensor: torch.Tensor, source: Source, into: torch.Tensor) -> None:
-        self.tensor, self.source, self._into = tensor.detach(), source, into.detach()
+    def __init__(self, peer: "Peer", tensor: torch.Tensor, source: Source, into: torch.Tensor, splits: Splits) -> None:
+        self.tensor, self.source, self._into, self.splits = tensor.detach(), source, into.detach(), splits
         self._peer, self._scheduler = peer, peer.network.scheduler
         self._until = self._scheduler.now + peer.timeout
         self._ended, self._error = Event(self._scheduler), ""
@@ -72,7 +75,7 @@ class Work:
         self._ended.set()
         self._error = result if isinstance(result, str) else ""
         if self.source != self._peer.index:
-            self._into.data.copy_(torch.full_like(self.tensor, 77) if isinstance(result, str) else result)
+            self._into.data.copy_(torch.full_like(self._into, 77) if isinstance(result, str) else result)
 
     def is_completed(self) -> bool:
         if self._scheduler.now > self._until:
@@ -97,26 +100,24 @@ class Peer:
         self._last = 0.0
         self.owner.at_end.append(self.close)
 
-    def start(self, tensor: torch.Tensor, source: Source, into: torch.Tensor) -> Work:
+    def start(self, tensor: torch.Tensor, source: Source, into: torch.Tensor, splits: Splits = ([], [])) -> Work:
         number, self.started = self.started, self.started + 1
-        work = self.pending[number] = Work(self, tensor, source, into)
+        work = self.pending[number] = Work(self, tensor, source, into, splits)
         if self.network.cuts and any(self.network.refuses(self.owner, peer.owner) for peer in self.ring):
             work.end("Connection reset by peer")
             self.close()
         self.notice()
         parts = [peer.pending[number] for peer in self.ring if number in peer.pending and not peer.closed]
         if len(parts) == len(self.ring):
-            forms = {(each.source, each.tensor.dtype, each.tensor.numel()) for each in parts}
+            forms = {(each.source, each.tensor.dtype, source == "each" or each.tensor.numel()) for each in parts}
             assert len(forms) == 1, f"the participants started different collectives: {forms}"
-            every = torch.stack([each.tensor for each in parts])
-            common = every[source] if isinstance(source, int) else reduce(torch.add, every)
+            results = _results(parts, source)
             sent = max(self.network.scheduler.now, *(self.network.cut_off.get(peer.owner, 0.0) for peer in self.ring))
             for one, other in combinations(self.ring, 2) if self.network.cuts else ():
                 sent = max(sent, self.network.passes_at(one.owner, other.owner))
             for peer in self.ring:
-                result = _rows_for(peer.index, every) if source == "each" else common
                 peer._last = max(peer._last, sent + self.network.latency())
-                self.network.scheduler.call_at(peer._last, partial(peer._receive, number, result))
+                self.network.scheduler.call_at(peer._last, partial(peer._receive, number, results[peer.index]))
         return work
 
     def _receive(self, number: int, result: torch.Tensor) -> None:
@@ -138,15 +139,22 @@ class Peer:
                 self.pending.pop(number).end("Connection closed by peer")
 
 
-def _rows_for(index: int, every: torch.Tensor) -> torch.Tensor:
-    """What the others have for one peer. None of them has a row for itself."""
-    return torch.stack([rows[index - (index > other)] for other, rows in enumerate(every) if other != index])
+def _results(parts: list[Work], source: Source) -> list[torch.Tensor]:
+    """What each peer gets."""
+    if source != "each":
+        every = torch.stack([each.tensor for each in parts])
+        return [every[source] if isinstance(source, int) else reduce(torch.add, every)] * len(parts)
+    incoming, outgoing = zip(*(each.splits for each in parts), strict=True)
+    assert [*map(tuple, incoming)] == [*zip(*outgoing, strict=True)], f"{incoming} is expected, and {outgoing} is sent"
+    sent = [each.tensor.split(rows) for each, rows in zip(parts, outgoing, strict=True)]
+    return [torch.cat(rows) for rows in zip(*sent, strict=True)]
 
 
 class ProcessGroup:
     """`ProcessGroupGloo`. Its sockets are closed when nothing refers to it any more."""
 
     gloo: Gloo
+    options = SimpleNamespace(_devices=["lo"])
 
     def __init__(self, store: Any, index: int, size: int, timeout: timedelta) -> None:
         peers = self.gloo.peers
@@ -176,9 +184,16 @@ class ProcessGroup:
     def allreduce(self, tensors: list[torch.Tensor]) -> Work:
         return self._peer.start(tensors[0], "sum", tensors[0])
 
-    def alltoall_base(self, came: torch.Tensor, sent: torch.Tensor, *lengths: list[int]) -> Work:
-        assert lengths == 2 * ([int(peer is not self._peer) for peer in self._peer.ring],)
-        return self._peer.start(sent, "each", came)
+    def alltoall_base(self, came: torch.Tensor, sent: torch.Tensor, incoming: list[int], outgoing: list[int]) -> Work:
+        return self._peer.start(sent, "each", came, (incoming, outgoing))
+
+    def size(self) -> int:
+        return len(self._peer.ring)
+
+    def recv_anysource(self, tensors: list[torch.Tensor], tag: int) -> NoReturn:
+        """Nobody sends, and a receive that times out closes all connections."""
+        self._peer.close()
+        raise RuntimeError("Timed out waiting for recv operation to complete")
 
     def broadcast(self, tensors: list[torch.Tensor], options: Any) -> Work:
         return self._peer.start(tensors[0], options.rootRank, tensors[0])
