@@ -14,6 +14,11 @@ class Reenter(BaseException):
         _latest.reenter = weakref.ref(self)
 
 
+def caught_reenter() -> None:
+    """The function is left. Finalizers are still to run: those of the frames that the traceback has held."""
+    _latest.reenter = lambda: Reenter
+
+
 def forget_reenter() -> None:
     """An entry begins. A script may have kept the `Reenter` of the last one."""
     _latest.reenter = None

@@ -31,7 +31,7 @@ from coxless.training.elastic.driver.exchange import Exchange
 from coxless.training.elastic.driver.host import Connections, EntryHost
 from coxless.training.elastic.entry import Entry, entered
 from coxless.training.elastic.guard import Groups
-from coxless.training.elastic.unwinding import Reenter, TornSavepointError
+from coxless.training.elastic.unwinding import Reenter, TornSavepointError, caught_reenter
 from coxless.training.health.lookout import Lookout
 from coxless.training.machine import state as machine
 from coxless.training.machine.state import Kind, Phase
@@ -119,6 +119,7 @@ class ElasticDriver(EntryHost):
                     check()
                 self._vote({private.USUAL: results.as_sent(None if is_last else outcome.value)}, returns=True)
             except Reenter:
+                caught_reenter()
                 self._message = self._failure or CollectiveError(live.groups.failure or "the function was left")
             except Exception as error:  # noqa: BLE001  (logged, and raised after the last attempt)
                 if self.machine.phase in (Phase.COMPUTE, Phase.APPLY):  # else it follows from a failed vote

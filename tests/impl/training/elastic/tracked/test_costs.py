@@ -8,6 +8,7 @@ from torch import nn
 
 from coxless.errors import StateLostError
 from coxless.training.elastic import buffers
+from coxless.training.elastic.entry import Entry
 from coxless.training.elastic.tracked.parts import undo
 from coxless.training.elastic.unwinding import Reenter
 from coxless.training.state.delta import probes
@@ -61,6 +62,29 @@ def test_the_moments_stay_in_their_memory_through_a_reentry():
 
     note = addresses.add
     result = disturbed(script, fault=reenter_once)
+    assert len(addresses) == 1
+    assert result == script(untracked, calm)
+
+
+def test_a_reentry_that_begins_at_a_savepoint_copies_no_moment_either(monkeypatch):
+    """As when a rank returns. The traceback then keeps the loop alive until the function is left."""
+    addresses, keep = set(), Entry.keep
+
+    def keep_and_leave(entry, savepoint):
+        keep(entry, savepoint)
+        if entry.position == 6:
+            reenter_once()
+
+    def script(track, fault):
+        model, optimizer, _ = parts()
+        for _ in track(model, optimizer).range(9):
+            update(model, optimizer, samples()[:])
+            note(optimizer.state[model[0].weight]["exp_avg"].data_ptr())
+        return outcome(model)
+
+    note = addresses.add
+    monkeypatch.setattr(Entry, "keep", keep_and_leave)
+    result = disturbed(script)
     assert len(addresses) == 1
     assert result == script(untracked, calm)
 
