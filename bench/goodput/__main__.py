@@ -1,7 +1,7 @@
 """Trains one model under one schedule of kills with each system, and reports what a failure costs.
 
 All systems run in a network namespace that this command makes, because the servers of torchft listen on every
-interface. That takes `unshare` and `ip`, and root or user namespaces. The default run takes about 11 minutes.
+interface. That takes `unshare` and `ip`, and root or user namespaces. The default run takes about 12 minutes.
 """
 
 import dataclasses
@@ -101,7 +101,7 @@ def publish(raw: dict[str, Any], out: Path) -> None:
     "systems",
     type=click.Choice(KILLED),
     multiple=True,
-    default=[key for key in KILLED if SYSTEMS[key].side != "what-if"],
+    default=list(KILLED),
     help="A system to measure; may be repeated. Undisturbed DDP always runs.",
 )
 @click.option("--kills", type=click.IntRange(min=1), default=6, help="Kills of each system.")
