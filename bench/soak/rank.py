@@ -147,7 +147,7 @@ class TransferFaults:
         self._receives = self._random.choice(("die", "cut", "keep cutting", "", ""))
         self._after = 0
         self.receiving = False
-        pieces.PIECE_BYTES, base.STAGED_BYTES = 100, 0  # as a large state: in many pieces, in place, from all holders
+        pieces.PIECE_BYTES, base.STAGED_BYTES = 32, 0  # as a large state: in many pieces, in place, from all holders
 
     def begins(self, *, receiving: bool) -> None:
         """Called when a transfer begins. Decides whether it gets a fault."""
