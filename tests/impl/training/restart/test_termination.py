@@ -61,14 +61,19 @@ def test_a_rank_that_gets_sigterm_finishes_its_loop_body_and_saves_a_checkpoint(
 
 
 def test_a_rank_that_waits_for_others_ends_at_once(store: Any) -> None:
-    with coxless.join(store, rank=0, world_size=2, join_timeout=timedelta(minutes=5)) as crew:
+    with coxless.join(store, rank=0, world_size=2, join_timeout=timedelta(seconds=15)) as crew:
         trainer = DataParallel(crew, *build(0))
-        soon = threading.Timer(0.1, ask)
-        soon.start()
-        began = time.monotonic()
+
+        def ask_once_it_waits() -> None:
+            deadline = time.monotonic() + 60
+            while not trainer._driver.termination._waits and time.monotonic() < deadline:
+                time.sleep(0.01)
+            ask()
+
+        threading.Thread(target=ask_once_it_waits).start()
         with pytest.raises(Terminated):
             next(trainer.steps(TOTAL))
-    assert time.monotonic() - began < 60
+        assert crew.iteration is None  # it has not waited until it could begin alone
 
 
 def test_after_the_training_sigterm_ends_the_process_as_before(store: Any) -> None:
