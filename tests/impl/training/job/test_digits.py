@@ -151,7 +151,7 @@ def test_the_script_runs_under_torchrun_and_torch_says_nothing(tmp_path: Path) -
         "runpy.run_path(sys.argv[0], run_name='__main__')\n"
     )
     readme = (ROOT / "README.md").read_text()
-    (line,) = (line for line in readme.splitlines() if " torchrun " in line)
+    (line,) = (line for line in readme.splitlines() if " torchrun --" in line)
     variables = dict(shlex.split(word)[0].split("=", 1) for word in re.findall(r"([A-Z_]+=(?:'[^']*'|\S+)) ", line))
     assert "TORCH_CPP_LOG_LEVEL" in variables
     environment = {
