@@ -34,7 +34,8 @@ class Evidence:
     def reports(self, iteration: Iteration) -> dict[int, HealthReport]:
         """The reports of the participants about this iteration or the one before, by rank."""
         found = {m.rank: self.published if m == self.me else self.report_of(m) for m in iteration.participants}
-        oldest = max(1, iteration.number - 1)
+        # What was said of this rank before it came is about an earlier process.
+        oldest = max(1, iteration.number - (not iteration.rejoined))
         return {rank: each for rank, each in found.items() if each is not None and each.iteration >= oldest}
 
     def eviction_of(self, rank: int) -> Eviction | None:
