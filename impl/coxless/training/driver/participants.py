@@ -253,6 +253,8 @@ class Participants:
     def part(self, successor: IterationLike | None, *, flush: float = 0.0) -> None:
         """Drop the group, and wait `flush` seconds at most for its keys to go. successor: whose participants stay."""
         self.drop_averager()
+        if flush and successor is not None and self._current.group is not None:
+            self._current.group.close(last=True)
         if successor is not None:
             self._current.part(successor)
         if flush:

@@ -249,12 +249,15 @@ class EpochGroup:
         if self._sentinel is not None:
             self._sentinel.trip(reason)
 
-    def close(self) -> None:
-        """Drops the group. What is still pending is aborted; with Gloo that happens in the background."""
+    def close(self, *, last: bool = False) -> None:
+        """Drops the group. What is still pending is aborted; with Gloo that happens in the background.
+
+        last: the process may end next, and no thread may be inside of torch then. So an idle group is dropped here.
+        """
         self._closed, abort = True, not all(each.work.is_completed() for each in self._pending)
         self._park()
         owned, self._backend = [self._backend], None
-        if type(owned[0]) is dist.ProcessGroupGloo:
+        if type(owned[0]) is dist.ProcessGroupGloo and (abort or not last):
             drop_gloo(owned, self._background, abort=abort)
 
     def _connect(self, *, guess: bool) -> None:

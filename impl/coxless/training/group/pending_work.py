@@ -127,6 +127,7 @@ def drop_gloo(owned: list[Any], background: Background, *, abort: bool) -> None:
             disconnect(owned[0])
             background.settle(LAST_WORK)  # the process waits for this thread at its end, and not for that one
         owned.clear()
+        background.flush(LAST_WORK / 4)  # it now closes the group's connection to the store
 
     if threading.main_thread().is_alive():  # else the process ends, and no thread can be started
         with suppress(RuntimeError):

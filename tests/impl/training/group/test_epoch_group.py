@@ -24,7 +24,8 @@ from coxless.training.group.current_group import Cleaner
 from coxless.training.group.epoch_group import make_gloo
 from coxless.training.group.sealed_store import NamedPrefix, SealedStore, seal
 from tests.impl.crews import stopped
-from tests.impl.training.ranks import with_groups
+from tests.impl.training.joining import train
+from tests.impl.training.ranks import Harbour, build, together, with_groups
 
 pytestmark = pytest.mark.usefixtures("loopback")
 
@@ -230,3 +231,13 @@ def test_all_gather_puts_the_parts_in_the_order_of_the_participants(store: Any, 
         return output.tolist()
 
     assert with_groups(store, size, body) == [list(range(2 * size))] * size
+
+
+def test_a_rank_that_leaves_drops_its_last_group_itself(store, monkeypatch):
+    """A thread that is still inside of torch when the interpreter ends aborts the process."""
+    left_to_a_thread = []
+    monkeypatch.setattr(groups, "drop_gloo", lambda *arguments, abort: left_to_a_thread.append(abort))
+    harbour = Harbour(store, 2)
+    ranks = together([lambda rank=rank: train(harbour, rank, build, total=2) for rank in (0, 1)])
+    assert [rank.positions for rank in ranks] == [[1, 2]] * 2
+    assert left_to_a_thread == [False] * 2  # the group of the loop, but not that of its end
