@@ -70,8 +70,6 @@ class Assembly:
         self._in_place = base.before_write is not None and manifest.nbytes > STAGED_BYTES
         self._is_torn = False
         self._targets: dict[int, Tensor] = {}
-        self.received = 0
-        """Bytes."""
 
     def new_sizes(self) -> Iterable[int]:
         """The bytes of each tensor that may need memory of its own."""
@@ -89,7 +87,6 @@ class Assembly:
             raise DamagedStateError("the state did not arrive as it was sent: its digest is another one")
         view = self._target(piece.tensor, whole=not piece.place)[piece.place]
         view.copy_(came.view(view.dtype).view(view.shape))
-        self.received += piece.nbytes
 
     def tree(self) -> Any:
         """The state, once all pieces are there."""
