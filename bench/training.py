@@ -105,7 +105,7 @@ def train_torchft(model: nn.Module, batch: Tensor, rank: int, size: int, address
 
 
 METHODS = {"DDP": train_ddp, "coxless": train_coxless}
-if importlib.util.find_spec("torchft"):  # in an environment beside the project's: docs/reference/benchmarks.md says how
+if importlib.util.find_spec("torchft"):  # in an environment of its own: see docs/reference/performance.md
     METHODS["torchft"] = train_torchft
 
 

@@ -20,7 +20,7 @@ from coxless_traces.simulation.scale.crew import Crew
 RANK_DAYS = 16_384 * 54 / 419
 """Between two failures of a rank. Llama 3 had 419 unexpected interruptions in 54 days on 16,384 GPUs."""
 ONE_STORE = 3000
-"""Above so many ranks the job is a crew of hosts: see docs/explanation/scale.md."""
+"""Above so many ranks the job is a crew of hosts: see docs/reference/performance.md."""
 HOST = 8
 """Ranks."""
 HEARTBEAT_TIMEOUT = 30.0

@@ -25,7 +25,7 @@ class Fault:
     """A fault of a rank or of the store.
 
     Attributes:
-        at: seconds from the start. The fault waits where it would break the conditions of docs/explanation/soak.md.
+        at: seconds from the start. The fault waits where it would break the conditions of docs/explanation/testing.md.
         lasts: seconds until the restart (kill, store) or until SIGCONT (stop).
         detail: of a kill: "marked" or "unmarked", and "+POINT" where the next process kills itself there. Of a cut:
             "now", "reply" or "request".

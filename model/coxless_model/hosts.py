@@ -115,7 +115,7 @@ def _round(host: Host, missing: str) -> Step:
 
 
 def broken(host: Host) -> Iterator[str]:
-    """The properties that do not hold. docs/how-to/a-crew-of-hosts.md says them in words."""
+    """The properties that do not hold. docs/how-to/deploy.md says them in words."""
     decided = host.decided
     for rank in host.ranks:
         if rank.at == "train":

@@ -1,4 +1,4 @@
-"""docs/explanation/hostile.md names, for each fault, a test that there is."""
+"""docs/explanation/guarantees.md names, for each fault, a test that there is."""
 
 import ast
 import re

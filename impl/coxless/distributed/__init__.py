@@ -1,7 +1,7 @@
 """What a script for torch's DistributedDataParallel uses, for ranks that may die: `import coxless.distributed as dist`.
 
 The functions have the names that they have in torch.distributed. They speak of the ranks that take part now.
-docs/how-to/port-a-loop.md shows a script before and after.
+docs/how-to/training.md shows a script before and after.
 """
 
 from typing import TYPE_CHECKING

@@ -5,7 +5,7 @@
 
 The ranks of a host are a crew of their own, on a store of that host. Their first rank, the leader, is also a member of
 the crew of hosts. `steps.py` says how the two advance together, `crew.py` carries that out, and `decision.py` is what
-the leader tells the others. docs/how-to/a-crew-of-hosts.md has the guarantees.
+the leader tells the others. docs/how-to/deploy.md has the guarantees.
 """
 
 from coxless.hosts.crew import CrewOfHosts

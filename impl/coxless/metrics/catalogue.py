@@ -1,6 +1,6 @@
 """Every metric: its name, its labels, and the events that add to it.
 
-docs/how-to/watch-with-prometheus.md shows this table.
+docs/how-to/monitoring.md shows this table.
 """
 
 from collections.abc import Iterator, Mapping

@@ -130,7 +130,7 @@ def refuse_unfit(store: Store, *, timeout: timedelta = CONNECT_TIMEOUT) -> None:
         raise UnfitStoreError(
             f"{type(base).__name__} is not known to wake its waiters as the protocol needs; use a TCPStore with "
             "use_libuv=True, an EtcdStore, a HashStore or a FileStore, or a PrefixStore over one of them "
-            "(or register its kind, see docs/how-to/add-a-store.md)"
+            "(or register its kind, see docs/reference/stores.md)"
         )
     if isinstance(store, PrefixStore) and not hasattr(store, "clone"):  # which does not tell its prefix
         raise UnfitStoreError(

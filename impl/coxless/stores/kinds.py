@@ -6,7 +6,7 @@ one as an entry point of the group `coxless.stores`. Its name is the scheme of t
     [project.entry-points."coxless.stores"]
     sqlite = "sqlite_store:SqliteStoreKind"
 
-docs/how-to/add-a-store.md shows a whole one. No module of a kind is imported before an address or a store of that kind
+docs/reference/stores.md shows a whole one. No module of a kind is imported before an address or a store of that kind
 is used.
 """
 
@@ -72,7 +72,7 @@ class StoreKind:
     If so, the conformance tests test every row, and otherwise only what a crew needs."""
 
     def owns(self, store_class: type) -> bool:
-        """Whether stores of this class are of this kind. Such stores have to keep docs/reference/store-contract.md."""
+        """Whether stores of this class are of this kind. Such stores have to keep docs/reference/stores.md."""
         return False
 
     def parse(self, address: str) -> Address:

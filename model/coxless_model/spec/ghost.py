@@ -10,7 +10,7 @@ how its training step went, whether it has the model state, and what the store t
 the process itself knows (`flag`, `holds`, `record`, `join_timeout`), but not its `Truth`. In the correct protocol both
 agree, so the separation adds no states.
 
-docs/explanation/model.md lists what each property reads.
+docs/explanation/verification.md lists what each property reads.
 """
 
 from collections.abc import Callable, Iterator

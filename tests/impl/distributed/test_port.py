@@ -84,7 +84,7 @@ import os, runpy, sys
 import torch.distributed as dist
 
 # DDP's group stays to the end. If torch's reducer drops the last reference, Gloo's destructor joins its threads with
-# the GIL held, and deadlocks with one that needs the GIL to free a tensor. See docs/start/faq.md.
+# the GIL held, and deadlocks with one that needs the GIL to free a tensor. See docs/how-to/troubleshooting.md.
 kept, destroy = [], dist.destroy_process_group
 dist.destroy_process_group = lambda: (kept.append(dist.group.WORLD), destroy())
 for name, script in zip("ab", sys.argv[1:]):

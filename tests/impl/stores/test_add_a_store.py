@@ -1,4 +1,4 @@
-"""Another package can add a kind of store. Here it is the one of docs/how-to/add-a-store.md.
+"""Another package can add a kind of store. Here it is the one of docs/reference/stores.md.
 
 test_behaviour.py and test_waiting.py run on it, too.
 """
@@ -42,7 +42,7 @@ def test_a_crew_agrees_on_it(sqlite_package: Path, tmp_path: Path) -> None:
 @pytest.mark.processes
 @pytest.mark.usefixtures("quick_processes")
 def test_a_crew_trains_on_it_and_survives_a_kill(sqlite_package: Path, tmp_path: Path) -> None:
-    """With the script of docs/how-to/port-a-loop.md. Nothing but the path and the address names the store."""
+    """With the script of docs/how-to/training.md. Nothing but the path and the address names the store."""
     page = (ROOT / "docs" / "how-to" / "port-a-loop.md").read_text()
     script, *_ = re.findall(r"```python\n(.*?)```", page.partition("## A whole script")[2], re.DOTALL)
     loop = "    for step in trainer.steps(200):"

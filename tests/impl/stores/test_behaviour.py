@@ -3,7 +3,7 @@
 These are the rows of docs/reference/stores.md.
 
 Where a store keeps less, the test names it, so that the table cannot promise it. To run these tests on your own store,
-see docs/how-to/add-a-store.md.
+see docs/reference/stores.md.
 """
 
 import json

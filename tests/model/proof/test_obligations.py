@@ -122,7 +122,7 @@ def test_without_a_guard_an_obligation_is_open(guard: str) -> None:
 
 
 def test_the_page_about_the_proof_has_this_table() -> None:
-    page = (Path(__file__).parents[3] / "docs/explanation/proof.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[3] / "docs/explanation/verification.md").read_text(encoding="utf-8")
     for guard, (step, conjunct) in OPENED.items():
         assert f"| `{guard}` | {step} | {conjunct} |" in page
 

@@ -222,6 +222,6 @@ def test_a_schedule_is_done_and_the_model_admits_what_was_recorded(tmp_path: Pat
 
 
 def test_the_page_about_the_simulation_names_every_kind_of_fault() -> None:
-    page = (Path(__file__).parents[3] / "docs/explanation/simulation.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[3] / "docs/explanation/testing.md").read_text(encoding="utf-8")
     for kind, what in KINDS.items():
         assert f"| `{kind}` | {what} |" in page

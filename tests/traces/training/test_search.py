@@ -86,7 +86,7 @@ def test_two_ranks_survive_any_two_faults(script):
 
 @pytest.mark.long
 def test_after_two_faults_an_elastic_function_that_does_not_wait_may_repeat_its_end():
-    """The known violation in docs/explanation/training.md."""
+    """The known violation in docs/explanation/architecture.md."""
     system = Training(2, 2, TWO_FAULTS, scripts=[HASTY])
     assert explore(system, properties=["T1", "T3", "T4", "T5"]).verdict is Verdict.HOLDS
     (found,) = explore(system, properties=["T2"]).counterexamples

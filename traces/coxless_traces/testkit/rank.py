@@ -98,7 +98,7 @@ def main(folder: str) -> None:
 def keep_groups(folder: Path) -> None:
     """Let no process group of plain torch be freed in this process.
 
-    If a DDP drops the last reference, Gloo joins its threads with the GIL held, and may deadlock (docs/start/faq.md).
+    If a DDP drops the last reference, Gloo joins its threads with the GIL held, and may deadlock.
     """
     import torch.distributed  # only after coxless, which sets variables for it
     from torch.distributed import distributed_c10d

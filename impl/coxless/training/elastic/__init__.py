@@ -12,5 +12,5 @@ variables/      the loop-carried variables of a script
 sharded/        FSDP2: replicas that consist of several ranks
 generators.py, buffers.py, ddp_buckets.py   what else a rank needs to repeat a step bit for bit
 
-docs/elastic/how-it-works.md explains it.
+docs/explanation/architecture.md explains it.
 """

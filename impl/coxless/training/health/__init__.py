@@ -9,5 +9,5 @@
     keep_alive.py  tells the watchdogs that a transfer makes progress
     lookout.py     asks the store while the training thread is stuck in a wait for its GPU
 
-docs/reference/sick-hosts.md explains it.
+docs/reference/running.md explains it.
 """

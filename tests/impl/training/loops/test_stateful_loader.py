@@ -1,4 +1,4 @@
-"""The recipe for torchdata's StatefulDataLoader in docs/how-to/load-data.md."""
+"""The recipe for torchdata's StatefulDataLoader in docs/how-to/data.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The scripts of docs/elastic/transformers.md, as they stand there, against their originals."""
+"""The scripts of docs/how-to/frameworks.md, as they stand there, against their originals."""
 
 import re
 from pathlib import Path
@@ -15,7 +15,7 @@ from tests.impl.training.elastic.hugging_face.scripts import PRELOAD, files
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
-PAGE = Path(__file__).parents[5] / "docs/elastic/transformers.md"
+PAGE = Path(__file__).parents[5] / "docs/how-to/frameworks.md"
 WITH_TRAINER, WITH_ACCELERATE = re.findall(r"test_manual.py -->\n```python\n(.*?)```", PAGE.read_text(), re.DOTALL)
 
 
