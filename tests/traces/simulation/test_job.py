@@ -1,6 +1,7 @@
 """A whole script in the simulated world: it survives the death of all ranks, and each of its checks can fail."""
 
 import re
+import traceback
 from pathlib import Path
 
 import pytest
@@ -15,6 +16,7 @@ from coxless.training.restart.saver import Saver
 from coxless.training.state.values import Values
 from coxless.training.trainer import DataParallel
 from coxless_traces.simulation.faults import Fault
+from coxless_traces.simulation.machine import scheduler
 from coxless_traces.simulation.sweep import Task
 from coxless_traces.simulation.world import Setup
 from tests.traces.simulation.apart import apart
@@ -42,6 +44,27 @@ def test_an_undisturbed_job_shows_no_failed_update_and_no_recovery() -> None:
     outcome = apart(Task(QUICK, Setup(2, loop="job"), 8.0, ()).run)
     assert outcome.wrong == []
     assert [line for line in outcome.log if re.search("does not count|failed|recovered|waiting", line)] == []
+
+
+def switches_inside_of_torch() -> tuple[list[str], list[str]]:
+    """Torch's files that were on the stack at a switch, when every other look at the clock allows one."""
+    inside, block = set(), scheduler.Scheduler.block
+
+    def noted(self, seconds=None):
+        inside.update(
+            name for frame, _ in traceback.walk_stack(None) if "/torch/" in (name := frame.f_code.co_filename)
+        )
+        return block(self, seconds)
+
+    scheduler.PREEMPTED, scheduler.Scheduler.block = 0.5, noted
+    outcome = Task(QUICK, Setup(2, loop="job"), 8.0, (Fault(1.5, "kill all", -1, 0.5),)).run()
+    assert any("brings the checkpoint" in line for line in outcome.log)
+    return outcome.wrong, sorted(inside)
+
+
+def test_no_other_thread_runs_while_torch_saves_or_loads_a_checkpoint() -> None:
+    """pybind11 would abort the process when two such calls overlap."""
+    assert apart(switches_inside_of_torch) == ([], [])
 
 
 @pytest.mark.long

@@ -107,7 +107,7 @@ class _Script:
             loss = self._model(rows)
             if not world.computes(place) and unwinds:
                 raise ArithmeticError("a simulated error")
-            backward(world, self._model, step, loss)
+            backward(self._model, step, loss)
             if position % SUMS == 0:
                 world.scheduler.sleep(world.pace.step / 4)
                 total = self._trainer.sum(int(rows.sum()))

@@ -64,11 +64,9 @@ def trainer_of(world: World, crew: Any, model: Tally, **options: Any) -> DataPar
     )
 
 
-def backward(world: World, model: Tally, step: Step, loss: torch.Tensor) -> None:
+def backward(model: Tally, step: Step, loss: torch.Tensor) -> None:
     """Leave the number of times that each sample is in the whole batch as its gradient."""
-    world.scheduler.preempts = False
     loss.backward()
-    world.scheduler.preempts = True
     step.average()
     for parameter in model.parameters():
         if parameter.grad is not None:  # what rounding has done to the mean depends on the participants

@@ -32,7 +32,7 @@ def training(world: World, place: Place, crew: Any) -> bool:
                 loss = model(step.shard(torch.tensor(REFERENCE.batch(step.position))))
                 if not world.computes(place):
                     raise ArithmeticError("a simulated error")
-                backward(world, model, step, loss)
+                backward(model, step, loss)
     except Leaves:
         return False
     check()

@@ -5,6 +5,7 @@ waiting costs nothing, and the same seed gives the same run.
 """
 
 import heapq
+import inspect
 import random
 import signal
 import traceback
@@ -21,6 +22,19 @@ BUSY = 0.002
 LONG = 0.05
 PREEMPTED = 0.02
 """The share of the looks at the clock at which another thread may run first."""
+
+
+def called_by_torch() -> bool:
+    """Whether torch has called the code that runs: a hook of a backward pass, or the file of `torch.save`.
+
+    No other greenlet may run then. Torch's state belongs to the one real thread, and pybind11 aborts the process if
+    the calls of a thread do not return in the reverse of their order.
+    """
+    frame = inspect.currentframe()
+    while frame := frame and frame.f_back:
+        if frame.f_globals.get("__name__", "").startswith("torch."):
+            return True
+    return False
 
 
 class Killed(GreenletExit):  # type: ignore[misc]  # greenlet has no types
@@ -92,8 +106,6 @@ class Scheduler:
         self.now = 0.0
         self.current: Task | None = None
         self.over = False
-        self.preempts = True
-        """False while a thread is inside of torch, whose state belongs to the one real thread."""
         self.turns = 0
         """How many times a thread ran."""
         self.on_block: Callable[[], object] | None = None
@@ -226,9 +238,9 @@ class Scheduler:
 
     def preempt(self) -> None:
         """Perhaps let others run first. Python may do so between any two instructions."""
-        if self.current is None or self.over or not self.preempts:
+        if self.current is None or self.over:
             return
-        if self.random.random() < PREEMPTED:
+        if self.random.random() < PREEMPTED and not called_by_torch():
             self.block(self.random.expovariate(1 / SWITCH))
 
     def handle_signal(self) -> None:
