@@ -25,7 +25,20 @@ class Trainer(pl.Trainer):  # type: ignore[misc]  # Lightning's types are not fo
     """Lightning's Trainer, with its arguments. After a fault, `fit` goes on from the last update, in memory.
 
     Make it inside of a function that is decorated with `coxless.elastic`. That function may call `fit` once, and
-    `validate`, `test` and `predict` as often as it likes. After a fault these are done again.
+    `validate`, `test` and `predict` as often as it likes. After a fault these are done again. The sanity check
+    and `ckpt_path` count only until the first epoch has begun. `devices` times `num_nodes` is the number of ranks that
+    were started, while `world_size` and `global_rank` count those present. For a final test on one rank, use a
+    `lightning.Trainer(devices=1)`.
+
+    `CSVLogger` and `TensorBoardLogger` keep their version, and a CSV file has each row once. `ModelCheckpoint` removes
+    an old file only after the next savepoint, and repeats a save under the same name. For that, a file `.coxless-...`
+    lies in its folder until `fit` ends.
+
+    Each rank's own state goes to all ranks at each update, so a list that grows through an epoch slows each step.
+    Usually a savepoint copies no weights. It keeps a copy of the trained parameters and the optimizer state on the
+    device with your own `on_train_batch_end`, `on_save_checkpoint`, `optimizer_step` or `optimizer_zero_grad`
+    (`WeightAveraging` included), with manual optimization or LBFGS, and with an optimizer or a precision plugin that
+    is not torch's or Lightning's. Your own hooks around epochs and validations cost one copy on the CPU each.
 
     Raises:
         RuntimeError: It is made or used outside of that function, or `fit` is called a second time.

@@ -28,6 +28,15 @@ class Trainer(ResumingLoop):
     """`transformers.Trainer`, which resumes in memory. Make and use it inside of a function with `@elastic`.
 
     It takes the same arguments. For a subclass of the original, derive from both: `class Mine(Trainer, TheirTrainer)`.
+    It has to leave the training loop to `transformers.Trainer`. The package also has `Seq2SeqTrainer`.
+
+    With the same ranks, a fault changes only timings: not the weights, the best model, the checkpoints that stay, the
+    metrics or `log_history`. An interrupted save is made again, with its rotation, and `resume_from_checkpoint=True`
+    skips an incomplete checkpoint. A resume loads three batches of a map-style dataset again; see `replay_workers`.
+
+    The plain attributes of callbacks go to all ranks at each step; see `not_carried`. Callbacks may make collectives
+    and write weights, which are copied before the first write. One with `on_optimizer_step` keeps the gradients alive
+    until the next step. After `train()`, each rank keeps a copy of the final weights in host memory.
 
     Raises:
         RuntimeError: It is made or used outside of an elastic function, or trains twice in one.

@@ -51,21 +51,24 @@ class Batches:
 
     The workers load the next batches in advance. What they have loaded is dropped only when the participants change,
     because the parts of all participants are then other ones. The workers start at once, each with a copy of the
-    dataset. A change of the dataset after that does not reach them.
+    dataset. A change of the dataset after that does not reach them. Where workers are not forked (macOS, and Python
+    3.14 or later), the script needs `if __name__ == "__main__":`, and the dataset must be picklable.
 
     Before each part, the random numbers of torch, Python and numpy are seeded by its position. So a repeated step gets
-    the same augmentation, with any number of workers.
+    the same augmentation, with any number of workers. The rest of the program draws the same numbers as without a
+    dataset, except that without workers numpy may drop a cached normal number.
 
     An IterableDataset is read in its order, and begins again when it ends. Each rank reads all of it, and keeps its
-    part. It has to give the same samples on all ranks.
+    part. It has to give the same samples on all ranks. A rank on which it ends earlier gets StateMismatchError once
+    the others' have ended too.
     """
 
     def __init__(self, dataset: Dataset[Any], *, batch_size: int, seed: int = 0, **options: Any) -> None:
         """Start the workers. Nothing is loaded yet.
 
         Args:
-            dataset: A dataset with a length, whose samples have numbers, or an IterableDataset.
-            batch_size: Samples of all participants together.
+            dataset: A map-style dataset, or an IterableDataset.
+            batch_size: The global batch size: the samples of all participants together.
             seed: Of the random order; the same on all ranks.
             options: For torch's DataLoader, such as `num_workers`, `collate_fn`, `pin_memory`.
 

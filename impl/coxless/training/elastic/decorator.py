@@ -56,7 +56,18 @@ def elastic(
     Inside of it, `torch.distributed` is torch's own. When a rank dies, hangs or returns, all ranks leave the function
     and call it again with the same arguments. It resumes in memory at its last savepoint: name the state with
     `coxless.track`, or use a Trainer of `coxless.integrations`. The call returns once the function has returned on all
-    ranks. Without a launcher it runs in one process.
+    ranks. Without a launcher it runs in one process, with `RANK=0` and `WORLD_SIZE=1`, and raises errors at once.
+    With fewer ranks there is always a rank 0, which continues with the variables of the former one.
+
+    `init_process_group` takes the backends "gloo" and "nccl", or a mix such as "cpu:gloo,cuda:nccl". It ignores
+    `init_method`, `store` and `pg_options`. `rank` and `world_size` must be those of the call. Its `timeout` holds up
+    to 20 days, and torch's default stands for the `timeout` below. Without `device_id`, NCCL connects on the current
+    device if that is above 0, else on that of `LOCAL_RANK`.
+
+    A collective returns its true result or raises a BaseException, also at a timeout. Torch turns that into a
+    RuntimeError in a future made by `then`, and in the first backward pass with `static_graph`. If the script catches
+    it, the next collective raises again, and the step does not count. Gloo cannot cancel a `recv` from any rank, and
+    may miss a closed connection: training goes on, but that group's threads and sockets stay until its timeout.
 
     Args:
         function: It makes its own process group, and does all that has to be done, the final save included.

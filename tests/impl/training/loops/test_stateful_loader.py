@@ -18,7 +18,7 @@ from tests.impl.training.ranks import build
 stateful = pytest.importorskip("torchdata.stateful_dataloader", reason="torchdata is not installed")
 pytestmark = pytest.mark.usefixtures("loopback")
 
-PAGE = Path(__file__).parents[4] / "docs" / "how-to" / "load-data.md"
+PAGE = Path(__file__).parents[4] / "docs" / "how-to" / "data.md"
 BATCH = 6
 
 

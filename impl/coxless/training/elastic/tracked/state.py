@@ -38,7 +38,10 @@ class State:
             object.__setattr__(self, name, value)
 
     def range(self, *arguments: int) -> Counted[int]:
-        """As the builtin, for a `for` statement. After a fault it goes on with the iteration that was interrupted."""
+        """As the builtin, for a `for` statement. After a fault it goes on with the iteration that was interrupted.
+
+        It resumes by number, so its start may come from the script's own checkpoint.
+        """
         numbers = builtins.range(*arguments)
         return Counted(self._link, numbers, numbers.start, numbers.step)
 
@@ -83,11 +86,18 @@ def track(*things: Any, **named: Any) -> State:
 
     After a fault the values are restored at once, and all else by the time the first tracked loop begins. A savepoint
     is taken before each iteration of `State.range`, and after each update in a loop over a tracked loader, unless
-    gradients are being accumulated.
+    gradients are being accumulated. Loops within a pass over a loader take none. Values, metrics and small objects go
+    to all ranks at each step, so keep them small.
+
+    Up to 64 MiB of trained parameters are copied at each savepoint, with their optimizer state. A larger model is
+    copied just before `optimizer.step()`, and the next savepoint frees the copy, so the forward pass needs no room for
+    it. A copy is also made, on the CPU, before `load_state_dict` and when a training loop begins or ends.
+
+    A loader is hooked in place, and without a fault gives the batches that it gives without coxless.
 
     Args:
         things: Modules, optimizers, schedulers, a GradScaler, loaders, random generators, torchmetrics, anything with
-            `state_dict` and `load_state_dict`, or lists of these. None is left out.
+            `state_dict` and `load_state_dict`, or lists and dictionaries of these. None is left out.
         named: The same, or the initial values of plain values. All become attributes of the result.
 
     Raises:

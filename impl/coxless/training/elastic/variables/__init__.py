@@ -1,4 +1,14 @@
-"""The variables that a tracked loop carries from one iteration to the next, saved and restored without being named."""
+"""The variables that a tracked loop carries from one iteration to the next, saved and restored without being named.
+
+A variable is carried if the loop changes it and it is live afterwards, which the function's bytecode tells. That
+includes `global` and `nonlocal` names, also in the script's functions that the loop calls, and the variables of a
+generator that hands the batches on. An object is restored in place, and of `args.step += 1` only that field. A plain
+DDP wrapper that the loop has made is made again with the same options. Nothing is pickled.
+
+A tensor above 1 KiB and the older entries of a long container are sent only when they change. Each rank keeps a copy
+of them on the CPU. The variables of an outer loop cost nothing while an inner loop runs. docs/how-to/elastic.md lists
+what is not carried.
+"""
 
 from coxless.training.elastic.variables.carried import Carried
 from coxless.training.elastic.variables.frames import can_resume, loop_frame

@@ -132,8 +132,10 @@ def test_no_fault_at_a_chosen_point_changes_what_the_job_leaves(differential):
 
 @pytest.mark.long
 def test_the_script_of_the_manual_survives_a_kill_and_leaves_one_best_model(crew, tmp_path):
-    manual = (Path(__file__).parents[5] / "docs" / "elastic" / "lightning.md").read_text()
-    (script := tmp_path / "train.py").write_text(re.findall(r"```python\n(.*?)```", manual, re.DOTALL)[0])
+    manual = (Path(__file__).parents[5] / "docs/how-to/frameworks.md").read_text()
+    (script := tmp_path / "train.py").write_text(
+        re.findall(r"test_faults.py -->\n```python\n(.*?)```", manual, re.DOTALL)[0]
+    )
     ended = crew(2, str(script), kill_at("collective.vote#8", rank=0), cwd=tmp_path, preload=PRELOAD)
     assert [path.name for path in tmp_path.glob("lightning_logs/*/checkpoints/*")] == ["epoch=2-step=12.ckpt"]
     assert "val_loss" in ended.output[0]

@@ -128,7 +128,7 @@ def test_a_line_that_makes_no_replica_is_refused(monkeypatch, flags, complaint):
 @pytest.mark.long
 def test_the_script_of_the_manual_runs_with_its_lines(line, tmp_path):
     page = (Path(__file__).parents[5] / "docs/how-to/frameworks.md").read_text()
-    (tmp_path / "train.py").write_text(re.findall(r"```python\n(.*?)```", page, re.DOTALL)[0])
+    (tmp_path / "train.py").write_text(re.findall(r"test_machines.py -->\n```python\n(.*?)```", page, re.DOTALL)[0])
     with line(0, "train.py") as first, line(1, "train.py") as second:
         assert (first.end(), second.end()) == (0, 0)
     assert (tmp_path / "trained/.metadata").exists()
