@@ -145,10 +145,11 @@ def complaint(line, seconds=False):
     words = words_of(line)
     if is_mention(line, words):
         return None
-    cheap = is_cheap(words, seconds)
+    asks_for_help = "--help" in words
+    cheap = asks_for_help or is_cheap(words, seconds)
     result = outcome(words, cheap)
     if cheap:
-        finds_a_failure = words[0] in ("check", "fuzz")
+        finds_a_failure = words[0] in ("check", "fuzz") and not asks_for_help
         works = result.exit_code == finds_a_failure and isinstance(result.exception, SystemExit | None)
     else:
         works = isinstance(result.exception, Accepted)

@@ -157,7 +157,7 @@ def run(
     Kubernetes Job tell which machine this is.
 
     To stop the run, each rank gets SIGTERM. A second Ctrl-C kills all ranks. SIGUSR1 and SIGUSR2 are forwarded to the
-    ranks; a rank that does not handle them ends.
+    ranks; a rank that does not handle them ends. Only the rank's own process gets a signal, not its DataLoader workers.
     """
     # Check the arguments before the import of torch, which takes seconds.
     if script.startswith("-") and not Path(script).is_file():

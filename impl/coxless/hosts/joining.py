@@ -38,6 +38,11 @@ def join(
     The variables of `coxless.join` win over the arguments here, too. COXLESS_MIN_RANKS counts the ranks of all hosts,
     and is rounded up to whole hosts.
 
+    A host may be any ranks that share a local store, such as a rack. `crew.rank` counts within the job. An iteration
+    costs two advances on the local store, and the leader's on the job's store. Every rank still connects to the job's
+    store, for the process group of all ranks. With COXLESS_TRACE=DIR the leaders record the crew of hosts in DIR/hosts.
+    After Ctrl-C in an advance, a rank has to leave and join again.
+
     Args:
         store: The job's store, or its address: the same for all hosts.
         host: Which host this is, 0 to hosts - 1.

@@ -30,7 +30,11 @@ from coxless_traces.report.run import read_run, reason
 def report(folder: Path, output: Path | None, perfetto: Path | None, quick: bool) -> None:
     """Show what a run did that was recorded with COXLESS_TRACE=FOLDER: who waited for whom, and what went wrong.
 
-    The page also has the verdict of 'coxless validate'. FOLDER may hold the files of several machines.
+    The page also has the verdict of 'coxless validate'. FOLDER may hold the files of several machines. Their clocks
+    are aligned by the decisions that the ranks learned together, so a moment can be off by the time that takes.
+
+    Where no supervisor saw a process end, as under torchrun, it counts as dead if its recording breaks off and the
+    others go on without it, or a new process replaces it. A process that hangs for good looks the same.
 
     Exit code: 0 done, whatever the verdict is; 2 wrong usage, or a folder without recordings.
     """

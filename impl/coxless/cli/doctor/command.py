@@ -26,6 +26,23 @@ if TYPE_CHECKING:
 
 _COLORS = {Level.OK: "green", Level.WARNING: "yellow", Level.FAILED: "red"}
 _LONGEST = 86400.0
+_CHECKS = """\b
+Each check fails if:
+  store       it is unreachable or unfit, a write takes 1 s, or etcd is
+              near its quota; warns of writes that take 50 ms, and of an
+              etcd that was never compacted
+  hosts       a rank has no host or two, or the flags differ; warns of
+              different versions
+  interfaces  GLOO_SOCKET_IFNAME names no interface, or ranks on several
+              hosts would listen on the loopback
+  links       a host cannot connect to another, or large packets are lost
+  checkpoint  the folder hangs, is not writable, cannot rename, has no
+              room, or differs between the hosts
+  backend     no process group forms, or a collective is wrong or hangs
+  recovery    after a kill the others do not go on, the rank does not
+              rejoin, or the weights differ from a run without the kill
+
+"""
 _EXIT_CODES = """\b
 Exit code, the same on all hosts:
   0    nothing has to be fixed; there may be warnings
@@ -46,7 +63,7 @@ def _as_seconds(context: click.Context, parameter: click.Parameter, seconds: flo
     return seconds
 
 
-@click.command(epilog=_EXIT_CODES)
+@click.command(epilog=_CHECKS + _EXIT_CODES)
 @placement_options
 @click.option(
     "--backend",
@@ -100,6 +117,7 @@ def doctor(
 
     It checks the store, the interfaces, the links between the hosts and the checkpoint folder. Then it starts ranks of
     its own on the backend, kills one, lets it rejoin, and compares the weights. A job may use the store meanwhile.
+    Those ranks need torch 2.8, and with a GPU backend room on the GPUs.
     """
     from coxless.cli.doctor.examination import Examination, Job
     from coxless.runtime.run_identity import digest_of, wanted_run

@@ -3,7 +3,8 @@
 A launcher holds a claim in the store for each of its ranks. Nothing is written to keep it. A newcomer marks the claim
 as asked, and a launcher that lives answers. So no clocks are compared.
 
-The crew does not depend on claims: of two processes of one rank it takes the newer (property S6).
+The crew does not depend on claims: of two processes of one rank it takes the newer (property S6). A launcher whose
+rank was taken over logs `rank_replaced`, does not restart it, runs its other ranks on, and ends with 1.
 """
 
 import json

@@ -7,6 +7,9 @@ restarted alone reads old addresses, and nobody would answer at them. So the job
 2. Each launcher ends its ranks, and marks them as down.
 3. When no rank is up, one launcher deletes the keys and begins the next round.
 
+Keys that the script wrote itself stay. A round counts as a restart of each rank. If a rank has ended for good, all
+launchers give up; for a lost launcher they wait --join-timeout.
+
 A launcher stops taking part as soon as one of its ranks has joined a crew.
 """
 

@@ -9,5 +9,13 @@
     keep_alive.py  tells the watchdogs that a transfer makes progress
     lookout.py     asks the store while the training thread is stuck in a wait for its GPU
 
-docs/reference/running.md explains it.
+docs/reference/running.md says what users see. Its times scale with `heartbeat_timeout`, the first quarantine and the
+longest back-off with `heartbeat_interval`.
+
+A rank probes the others when a collective has waited for 2 s, and from the second failed attempt on. Where probes fail
+although the process group works, as behind some firewalls, they are not used. Each rank publishes whom it cannot reach
+and which errors arose on it, and `runtime/peers/culprits.py` names those who abstain from the barrier.
+
+If all other ranks die during a quarantine, the rank's old state counts as a checkpoint does. If the job ends meanwhile,
+the rank ends as one that is restarted too late: with 0, or with UnfinishedJobError if it is rank 0.
 """

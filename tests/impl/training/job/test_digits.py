@@ -139,7 +139,7 @@ def free_port() -> int:
 @pytest.mark.long
 @pytest.mark.processes
 def test_the_script_runs_under_torchrun_and_torch_says_nothing(tmp_path: Path) -> None:
-    """The line of the README.
+    """The line of docs/how-to/deploy.md.
 
     One rank comes late, so that the other waits in the store until its patience runs out, many times.
     """
@@ -150,8 +150,8 @@ def test_the_script_runs_under_torchrun_and_torch_says_nothing(tmp_path: Path) -
         "sys.argv = sys.argv[1:]\n"
         "runpy.run_path(sys.argv[0], run_name='__main__')\n"
     )
-    readme = (ROOT / "README.md").read_text()
-    (line,) = (line for line in readme.splitlines() if " torchrun --" in line)
+    page = (ROOT / "docs" / "how-to" / "deploy.md").read_text()
+    (line,) = (line for line in page.splitlines() if " torchrun --" in line)
     variables = dict(shlex.split(word)[0].split("=", 1) for word in re.findall(r"([A-Z_]+=(?:'[^']*'|\S+)) ", line))
     assert "TORCH_CPP_LOG_LEVEL" in variables
     environment = {
