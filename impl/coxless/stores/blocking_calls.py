@@ -8,22 +8,25 @@ At the end of the process no thread of the library may be inside torch. CPython 
 returns from a call without the interpreter's lock while the interpreter shuts down. Inside torch's C++ frames that is
 std::terminate ("terminate called without an active exception"): a rank that had finished well would end with SIGABRT.
 So at exit the library frees the calls in flight, and waits for those that it cannot free, such as a connection that is
-being made, for up to `EXIT_LIMIT`.
+being made, for up to `EXIT_LIMIT`. One that is still blocked then may return at any moment, as an abandoned rendezvous
+does at its timeout. Its thread is then suspended for good, as CPython 3.14 does by itself.
 """
 
 import atexit
 import ctypes
 import os
+import sys
 import threading
 import time
 import weakref
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Generic, TypeVar
 
 T = TypeVar("T")
 
 EXIT_LIMIT = 2.0
-"""How long (s) the end of the process may be delayed. A call that is blocked for longer most likely stays blocked."""
+"""How long (s) the end of the process may be delayed."""
 
 _threads: "weakref.WeakSet[threading.Thread]" = weakref.WeakSet()
 _lock = threading.Lock()
@@ -95,8 +98,10 @@ def at_end(free: Callable[[], object], in_flight: Callable[[], bool]) -> None:
     def end() -> None:
         deadline = time.monotonic() + EXIT_LIMIT
         free()
-        while in_flight() and time.monotonic() < deadline:
+        while (blocked := in_flight()) and time.monotonic() < deadline:
             time.sleep(0.005)
+        if blocked:
+            _suspend_late_threads()
 
     atexit.register(end)
 
@@ -127,3 +132,12 @@ def _wait_for_threads() -> None:
         threads = list(_threads)
     for thread in threads:
         thread.join(max(0.0, deadline - time.monotonic()))
+    if any(thread.is_alive() for thread in threads):
+        _suspend_late_threads()
+
+
+def _suspend_late_threads() -> None:
+    """std::set_terminate(pause). Only at exit, and only if needed: any other std::terminate would hang as well."""
+    if sys.platform == "linux" and sys.version_info < (3, 14):
+        with suppress(OSError, AttributeError):
+            ctypes.CDLL("libstdc++.so.6", os.RTLD_NOLOAD)["_ZSt13set_terminatePFvvE"](ctypes.CDLL(None).pause)

@@ -33,7 +33,15 @@ def test_an_attempt_ends_with_what_the_action_did_and_nobody_waits_longer_than_h
         failed.result()
 
 
-def test_the_end_of_the_process_waits_for_what_is_in_flight_but_not_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.fixture
+def suspended(monkeypatch):
+    """The real function would change how the test's own process ends."""
+    calls = []
+    monkeypatch.setattr(blocking_calls, "_suspend_late_threads", lambda: calls.append(True))
+    return calls
+
+
+def test_the_end_of_the_process_waits_for_what_is_in_flight_but_not_for_ever(monkeypatch, suspended) -> None:
     ends: list[Any] = []
     monkeypatch.setattr("atexit.register", ends.append)
     clock = Clock().installed(monkeypatch, "stores.blocking_calls")
@@ -50,17 +58,20 @@ def test_the_end_of_the_process_waits_for_what_is_in_flight_but_not_for_ever(mon
     ends[0]()
     assert order == ["free", "look", "look", "look"]
     assert clock.now - began < 0.1
+    assert not suspended
     ends[0]()
     assert clock.now - began == pytest.approx(2, abs=0.1)
+    assert suspended
 
 
-def test_the_end_of_the_process_waits_for_threads_that_are_inside_torch(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_end_of_the_process_waits_for_threads_that_are_inside_torch(monkeypatch, suspended) -> None:
     monkeypatch.setattr(blocking_calls, "EXIT_LIMIT", 0.2)
     go = threading.Event()
     blocking_calls.start_in_torch(lambda: go.wait(30), "slow")
     began = time.monotonic()
     blocking_calls._wait_for_threads()
     assert time.monotonic() - began >= 0.2
+    assert suspended
     go.set()
     monkeypatch.setattr(blocking_calls, "EXIT_LIMIT", 30.0)
     blocking_calls._wait_for_threads()
@@ -107,6 +118,16 @@ client = store.clone()
 store_wait = lambda: client.wait(["never"], timedelta(seconds=1.2))
 Attempt(wait_at_store)
 """
+RENDEZVOUS = """
+from coxless.stores import blocking_calls
+from coxless.training.group.epoch_group import open_group
+from coxless.training.group.pending_work import Background
+blocking_calls.EXIT_LIMIT = 0.05
+try:
+    open_group(store, "e", 0, 2, watch=lambda: "gone", background=Background(), timeout=timedelta(seconds=1.8))
+except coxless.errors.CollectiveError:
+    waiting.set()
+"""
 
 
 def end_of(server: StoreServer, how: str) -> int:
@@ -124,7 +145,11 @@ def test_a_thread_that_comes_back_from_torch_too_late_aborts_the_process(server:
 
 @pytest.mark.long_after_first
 @pytest.mark.processes
-@pytest.mark.parametrize("how", [CONNECTION, ATTEMPT], ids=["an operation", "a connection that is being made"])
+@pytest.mark.parametrize(
+    "how",
+    [CONNECTION, ATTEMPT, RENDEZVOUS],
+    ids=["an operation", "a connection that is being made", "an abandoned rendezvous that times out during the exit"],
+)
 def test_the_process_ends_well_while_the_library_waits(server: StoreServer, how: str) -> None:
     assert end_of(server, how) == 0
 
