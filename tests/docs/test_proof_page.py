@@ -6,7 +6,7 @@ import pytest
 
 from coxless_model.proof import ASSUMED, CONJUNCTS, OUTSIDE
 
-PAGE = Path(__file__).parents[2] / "docs" / "explanation" / "proof.md"
+PAGE = Path(__file__).parents[2] / "docs" / "explanation" / "verification.md"
 
 
 @pytest.mark.parametrize(("name", "text"), [*ASSUMED.items(), *OUTSIDE.items()])

@@ -1,4 +1,4 @@
-"""Hypothesis walks through both protocols: it breaks the one as drawn, and leaves a trace that replays."""
+"""Hypothesis walks through both protocols: it breaks the naive one, and leaves a trace that replays."""
 
 from pathlib import Path
 

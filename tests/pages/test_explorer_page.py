@@ -83,7 +83,7 @@ def test_a_tour_is_taken_left_and_taken_up_again_with_the_keyboard_alone(
     page.goto(f"{own}?token={explorer.token}")
     check(page, own)
     page.keyboard.press("Tab")
-    assert page.evaluate("document.activeElement.textContent") == "The six phases, as they were first drawn"
+    assert page.evaluate("document.activeElement.textContent") == "The naive protocol: six phases"
     page.keyboard.press("Enter")
     page.wait_for_selector("#tour >> text=21 steps")
     page.keyboard.press("n")

@@ -1,6 +1,6 @@
 """The mapping table: for each step of the model, its store operation and the place in the implementation.
 
-Only this module connects the two sides. Replay and validation use it, and docs/reference/mapping.md is printed from it.
+Only this module connects the two sides. Replay and validation use it, and `coxless mapping` prints it.
 A test fails if one side has a step that is missing here, or if a step here exists on neither side.
 """
 
@@ -174,14 +174,13 @@ def variants(note: str) -> frozenset[str]:
 
 
 def page() -> str:
-    """The text of docs/reference/mapping.md."""
+    """What `coxless mapping` prints, as Markdown."""
     rows = "\n".join(_line(row) for row in STEPS)
     mutants = "\n".join(_line(row) for row in ONLY_A_MUTANTS)
     environment = "\n".join(_line(row) for row in ENVIRONMENT)
     notes = "\n".join(f"| {note or '(none)'} | {meaning} |" for note, meaning in VARIANTS.items())
     return f"""# Steps of the model and of the implementation
 
-`coxless mapping` prints this page from `traces/coxless_traces/mapping.py`, and a test compares the two.
 docs/explanation/protocol.md says what each step is for.
 
 ## Steps of a rank

@@ -62,7 +62,7 @@ def explorer() -> Iterator[str]:
 def tour(page: Page, address: str, steps: int) -> None:
     """Take the first steps of a guided tour."""
     page.goto(address)
-    page.click("text=The six phases, as they were first drawn")
+    page.click("text=The naive protocol: six phases")
     for step in range(1, steps + 1):
         page.click("#next")
         page.wait_for_selector(f"#tour >> text=Step {step} of")

@@ -1,4 +1,9 @@
-"""Joining: take an incarnation, find or create the register, sign, raise attention (steps 1 to 6)."""
+"""Joining: take an incarnation, find or create the register, sign, raise attention (steps 1 to 6).
+
+A rank that was left out joins without reading its incarnation counter first. It stops only if it sees a newer
+incarnation of its rank in the list or among the signatures. So a newer process that died before it joined does not end
+the older one. Nobody restores the counters after a store loss: a joiner takes a number above its rival's instead.
+"""
 
 from coxless.errors import CorruptStoreError, SupersededError
 from coxless.protocol import keys

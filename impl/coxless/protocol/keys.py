@@ -1,6 +1,7 @@
 """All keys in the store.
 
-Their names are those of the original diagram, extended by iteration and incarnation.
+The key of a barrier contains its iteration, and that of a heartbeat its incarnation, so a stale key is never taken for
+a current one. The connection puts the prefix of the run before each name (run_identity.py).
 """
 
 import re

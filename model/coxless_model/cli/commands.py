@@ -81,7 +81,7 @@ def _deprecated(context: click.Context, option: click.Parameter, value: object) 
 def check(context: click.Context, /, what: str, **options: Any) -> None:
     """Search all states of a protocol and check its properties.
 
-    The argument is `hardened` (the protocol of the library, the default), `drawn` (the protocol that it replaces),
+    The argument is `hardened` (the protocol of the library, the default), `drawn` (the naive protocol, which fails),
     the name of a mutant, or `two-phase-commit` (to test the checker). If no fault is given, one rank may crash (and
     restart, in the hardened protocol). A violation is printed with a shortest run that leads to it. The run is saved as
     a trace, for `coxless picture`, `coxless replay` and `coxless explore`.
@@ -321,7 +321,7 @@ def trace(
 ) -> None:
     """Generate failure traces as ITF files: random runs with faults, or the corpus.
 
-    --corpus DIR writes the shortest trace of each flaw of the drawn protocol, of each mutant of the hardened
+    --corpus DIR writes the shortest trace of each flaw of the naive protocol, of each mutant of the hardened
     protocol, and of each property that a stale read can violate. It also writes one run for each part of the
     store-loss clause. The files are the same each time. They come with coxless as the named traces, which --list
     shows: `coxless picture`, `coxless replay` and `coxless explore` take such a name in place of a file.

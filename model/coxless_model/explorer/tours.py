@@ -34,7 +34,7 @@ class Entry(NamedTuple):
 
 
 LEARN = "Learn the protocol"
-FAILURES = "More that goes wrong in the drawing"
+FAILURES = "More failures of the naive protocol"
 
 
 @cache
@@ -74,7 +74,7 @@ def _take(history: ScriptedRun, step: str) -> None:
 
 
 def _found(flaw: Flaw) -> Tour:
-    """A failure of the drawn protocol. Each step has its usual sentence, and the last one says why coxless is safe."""
+    """A failure of the naive protocol. Each step has its usual sentence, and the last one says why coxless is safe."""
     file = shortest(flaw)
     run = itf.executed(file.system, file)
     texts = dict.fromkeys(range(1, len(run.actions)), "")

@@ -87,7 +87,7 @@ PHASES = Written(
 )
 CRASH = Written(
     "crash",
-    "Scenario 1 in coxless: a rank crashes",
+    "A crash in coxless",
     "A rank dies while it trains. The other one notices, and goes on without it.",
     hardened(2, 3, crashes=1),
     "Both ranks train iteration 1. Rank 1 will not come to the end of it.",
@@ -134,7 +134,7 @@ CRASH = Written(
 )
 RESTART = Written(
     "restart",
-    "Scenario 2 in coxless: a rank restarts",
+    "A restart in coxless",
     "A rank dies and is back before the iteration advances. Its old arrival does no harm.",
     hardened(2, 3, crashes=1, restarts=1),
     "Both ranks train iteration 1. Rank 1 will die just after it has arrived, and come back at once.",
@@ -149,8 +149,8 @@ RESTART = Written(
         Stop("1 raise_attention", "It raises attention in the register, so that the next decision cannot overlook it."),
         Stop(
             "0 arrive",
-            "Rank 0 arrives. The barrier counts two of two, but one of them is dead. In the drawing, this "
-            "was where it went wrong.",
+            "Rank 0 arrives. The barrier counts two of two, but one of them is dead. This is where the naive "
+            "protocol goes wrong.",
         ),
         Stop(
             "0 propose_same_epoch",

@@ -1,12 +1,12 @@
-"""Tours of the drawn protocol: its six phases, and what a crash and a restart do to it."""
+"""Tours of the naive protocol (`drawn`): its six phases, and what a crash and a restart do to it."""
 
 from coxless_model.explorer.written import Stop, Written
 from coxless_model.spec.drawn import drawn
 
 PHASES = Written(
     "drawn-phases",
-    "The six phases, as they were first drawn",
-    "Two ranks agree that iteration 1 comes next. This is the idea that coxless began with.",
+    "The naive protocol: six phases",
+    "Two ranks agree that iteration 1 comes next. This works as long as nothing goes wrong.",
     drawn(2, 1),
     "Two ranks train together, without a coordinator. They can only write to a store that both can reach. "
     "How do they agree that the next iteration begins?",
@@ -43,7 +43,7 @@ PHASES = Written(
 )
 CRASH = Written(
     "drawn-crash",
-    "Scenario 1, as drawn: a rank crashes",
+    "The naive protocol: a rank crashes",
     "The winner dies before it has told the others. They wait for ever.",
     drawn(2, 1, crashes=1),
     "Both ranks have trained and are ready, and both have seen that the other one is there too. "
@@ -67,7 +67,7 @@ CRASH = Written(
 )
 RESTART = Written(
     "drawn-restart",
-    "Scenario 2, as drawn: a rank restarts",
+    "The naive protocol: a rank restarts",
     "A rank comes back before the iteration advances. The others take it for the process that died.",
     drawn(2, 1, crashes=1, restarts=1),
     "Two ranks train. One of them will crash, and be back before anybody has noticed.",

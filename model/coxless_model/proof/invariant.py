@@ -1,4 +1,4 @@
-"""The inductive invariant: why the protocol works, in named sentences.
+"""The inductive invariant: why the protocol works, in named conjuncts.
 
 Three of them carry the others. `attention_first`: who failed has raised attention before it is counted. `record`: the
 register moves only by an exact compare_set, so who takes part knows the one decision. `lists`: a list is named by its

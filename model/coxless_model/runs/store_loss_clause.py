@@ -2,9 +2,13 @@
 
 In each run one part does not hold, and an iteration is decided twice.
 
-The clause is a condition that the ghost keeps (ghost.py; docs/explanation/protocol.md, "What a store restart does not
-lose"). Each run continues after the condition has failed (`beyond`), up to the second decision. The runs are
-scripted, so that their steps come in an order that is easy to follow.
+The clause is a condition that the ghost keeps (ghost.py; docs/explanation/protocol.md, "The store-loss clause"). Each
+run continues after the condition has failed (`beyond`), up to the second decision. The runs are scripted, so that their
+steps come in an order that is easy to follow. The checker finds shortest runs for three of the parts by itself:
+
+    coxless check hardened --beyond --no-symmetry --property S2 --store-losses 1 --crashes 1 --join-timeouts 0
+    coxless check hardened --beyond --no-symmetry --property S2 --store-losses 1 --suspicions 1 --join-timeouts 0
+    coxless check hardened --beyond --no-symmetry --property S2 --store-losses 1 --join-timeouts 1
 """
 
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""The protocol as it was drawn (Decentralized Global Iteration System), phase by phase, with its flaws.
+"""The naive protocol (`drawn`), phase by phase, with its flaws.
 
 Its keys contain neither the iteration nor the incarnation. A rank is active while its heartbeat is fresh on the clock
 of the *reader*. Consensus may start when every active rank is in `arrived`. Every rank then sets `consensus` to its own
@@ -348,7 +348,7 @@ def nobody_left(state: State) -> bool:
 
 
 def drawn(ranks: int, iterations: int, **budgets: int) -> Drawn:
-    """The drawn protocol within bounds."""
+    """The naive protocol within bounds."""
     return Drawn(ranks, iterations, Budgets(**budgets))
 
 

@@ -10,7 +10,26 @@ how its training step went, whether it has the model state, and what the store t
 the process itself knows (`flag`, `holds`, `record`, `join_timeout`), but not its `Truth`. In the correct protocol both
 agree, so the separation adds no states.
 
-docs/explanation/verification.md lists what each property reads.
+What each property reads, and in brackets the mutants that would pass if it believed the process instead:
+
+- S1: every change of the register, and the store's answer from which a process took its record (`raise_compare`,
+  `restore_as_decided`, `own_proposal`).
+- S2: every change of the register, against the highest iteration decided. A deleted register counts once the job is
+  founded again.
+- S3: which process was counted or signed, and whether its step was over (`own_name`, `finish_step`); what the store
+  told the closer about a heartbeat since it last read `arrived`; whether the join timeout has passed (`await_ranks`).
+- S4: every process that trains, whether or not it says that it takes part (`train_listed`).
+- S5: the iterations in which the processes of a rank took part, by records that S1 has checked.
+- S6: all processes, the lists, and every change of a name (`keep_name`). An older process may come back once the newer
+  one has died and is in no list; S5 holds for it.
+- S7: whether a step of the process has worked, and it has missed no iteration since (`outdated_state`).
+- S8: how each step went, not what was signed (`keep_vote`).
+- L1, L2: whether the record that a finished process saw is the last one (`end_of_run`).
+- L3: every key but the register and the counters. Only deletions lost with a process or a connection are excused
+  (`keep_queue`).
+
+Two things are taken from the process, since nobody else knows them: that it takes part (`member`), and which lists it
+wrote (`wrote`).
 """
 
 from collections.abc import Callable, Iterator

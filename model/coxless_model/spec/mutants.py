@@ -459,7 +459,7 @@ MUTANTS: tuple[Mutant, ...] = (
     ),
     Mutant(
         "fresh_full",
-        "use one `full` key for all iterations (a stale ready key, as the diagram has it)",
+        "use one `full` key for all iterations (a stale ready key, as in the naive protocol)",
         "It decides nothing, but it stays behind for good and wakes every later wait at once: ranks ask "
             "the store without end instead.",
         "L3", 2, 3, {"suspicions": 1},

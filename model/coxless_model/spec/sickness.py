@@ -6,6 +6,11 @@ a suspicion happens, and what the sick member does meanwhile (docs/explanation/p
 
 The model has no clock. `hang` is the moment at which a loop has been quiet for the timeout, and `cut_link` that at
 which the probes have shown a culprit. Before that, the member is only slow, or its step fails (`failed_votes`).
+The environment chooses either end of a link as the culprit. How the library finds it is not in the model.
+
+A member that has stepped aside may vote after all at any time. Fairness promises that only while the others cannot go
+on without it, so L1 shows that the eviction itself lets them go on. S9 and L4 are checked only with a budget for a gray
+failure.
 """
 
 from collections.abc import Callable, Iterator

@@ -1,6 +1,6 @@
 """Real processes are killed on a real store server.
 
-The tests go through the six phases and both scenarios of the drawn protocol, and cases that the drawing forgot.
+The tests go through each phase of an iteration, a crash, a restart, and the cases in which the naive protocol fails.
 """
 
 import os

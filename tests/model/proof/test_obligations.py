@@ -121,10 +121,12 @@ def test_without_a_guard_an_obligation_is_open(guard: str) -> None:
         assert has_small_example(smt2, seconds=1)
 
 
-def test_the_page_about_the_proof_has_this_table() -> None:
+def test_the_page_about_the_proof_quotes_this_table_and_names_its_file() -> None:
     page = (Path(__file__).parents[3] / "docs/explanation/verification.md").read_text(encoding="utf-8")
-    for guard, (step, conjunct) in OPENED.items():
+    for guard in ("attention_first", "compare_set", "content_addressed"):
+        step, conjunct = OPENED[guard]
         assert f"| `{guard}` | {step} | {conjunct} |" in page
+    assert "`OPENED` in `tests/model/proof/test_obligations.py`" in " ".join(page.split())
 
 
 @pytest.mark.slow

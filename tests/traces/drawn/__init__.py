@@ -1,1 +1,1 @@
-"""Tests of the protocol as the original diagram draws it."""
+"""Tests of the naive protocol (`drawn`)."""

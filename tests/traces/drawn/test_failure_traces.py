@@ -1,5 +1,6 @@
 """Each failure trace of the drawn protocol does damage on a real store; the hardened protocol survives its schedule."""
 
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -12,6 +13,7 @@ from coxless_traces.cli.cover_command import cover
 from coxless_traces.cli.replay_command import mapping, replay
 from coxless_traces.drawn.replay import DrawnReplay
 from coxless_traces.drawn.same_schedule import Harm, hardened_on
+from coxless_traces.mapping import ENVIRONMENT, ONLY_A_MUTANTS, STEPS, VARIANTS
 from coxless_traces.replay.targets import Memory, Target, target
 from tests.conftest import needs_etcd
 from tests.traces.replay.library_mutants import MUTANTS, apply
@@ -69,9 +71,20 @@ def test_the_story_is_told() -> None:
     assert "hardened: no harm" in result.output
 
 
-def test_the_page_of_the_mapping_is_what_the_command_prints() -> None:
-    page = Path(__file__).parents[3] / "docs" / "reference" / "mapping.md"
-    assert CliRunner().invoke(mapping).output == page.read_text(), "coxless mapping > docs/reference/mapping.md"
+def test_the_command_prints_every_row_of_the_mapping() -> None:
+    printed = CliRunner().invoke(mapping).output
+    for row in (*STEPS, *ONLY_A_MUTANTS, *ENVIRONMENT):
+        call = f"`{row.call}`" if row.call else ""
+        assert f"| `{row.step}` | {call} | {row.implementation} | {row.remark} |\n" in printed
+    for note, meaning in VARIANTS.items():
+        assert f"| {note or '(none)'} | {meaning} |\n" in printed
+
+
+def test_the_page_of_the_protocol_names_every_step_of_the_mapping() -> None:
+    page = (Path(__file__).parents[3] / "docs" / "explanation" / "protocol.md").read_text(encoding="utf-8")
+    steps = page.partition("\n## Steps\n")[2].partition("\n## ")[0]
+    assert [row.step for row in STEPS if f"`{row.step}`" not in steps] == []
+    assert re.findall(r"^(\d+)\. ", steps, re.MULTILINE) == [str(number) for number in range(1, 23)]
 
 
 def test_cover_reports_its_share() -> None:

@@ -1,4 +1,4 @@
-"""The diagram's protocol on a real TCPStore: it works while nothing goes wrong, and fails otherwise."""
+"""The naive protocol on a real TCPStore: it works while nothing goes wrong, and fails otherwise."""
 
 from datetime import timedelta
 

@@ -64,7 +64,7 @@ def replay(
     In a trace of the hardened protocol the implementation has to do what the model does. If the trace goes beyond the
     store-loss clause, or if a read returns an old value, the implementation has to show the same damage.
 
-    For a trace of the drawn protocol the command shows the damage on the store. Then it tries the same schedule on the
+    For a trace of the naive protocol the command shows the damage on the store. Then it tries the same schedule on the
     hardened protocol. A trace of `coxless check training` needs no store: the library's training machine takes its
     steps.
 
@@ -234,5 +234,5 @@ def _replay_drawn(system: Drawn, trace: itf.TraceFile, run: Trace, store: Target
 
 @click.command()
 def mapping() -> None:
-    """Print the table of the model's steps and the implementation's steps (docs/reference/mapping.md)."""
+    """Print the table of the model's steps and the implementation's steps."""
     click.echo(table.page(), nl=False)

@@ -1,10 +1,9 @@
-"""The protocol exactly as the original diagram draws it.
+"""The naive protocol (`drawn`), as generators that run on a real store.
 
 **It does not work. Do not train with it.** It is here to show how it fails. It has six phases, and its keys carry
 neither iteration nor incarnation. A `set` decides the race. It compares the wall clocks of different hosts. The winner
 has six steps to perform while all others wait for it. traces/*.itf.json are its failures, and tests replay each on a
-real TCPStore. The functions and steps have the names that the diagram gives them. docs/explanation/protocol.md says
-what replaces each of them in the library.
+real TCPStore. docs/explanation/protocol.md says what replaces each of its parts in the library.
 """
 
 import time
@@ -78,7 +77,7 @@ def advance(rank: int, world_size: int, iteration: int) -> Steps:
 
 
 def every_active_rank_has_arrived(rank: int, world_size: int) -> Generator[DrawnOperation, Any, bool]:
-    """The diagram's `get_active_ranks_for_coordination`, and whether all active ranks have arrived.
+    """Whether all active ranks have arrived (`get_active_ranks_for_coordination`).
 
     A rank is active if its heartbeat is fresh by the clock of the host that reads it. So a rank that has sent no
     heartbeat yet is not active, and the first rank that starts is alone.
@@ -134,7 +133,7 @@ class AsDrawnRank:
         self._connection = Connection(self.store)
 
     def advance(self, *, timeout: timedelta) -> int:
-        """Go on to the next iteration, without training. Raises TimeoutError where the diagram would wait for ever."""
+        """Go on to the next iteration, without training. Raises TimeoutError where the protocol would wait for ever."""
         self.iteration = self._run(advance(self.rank, self.world_size, self.iteration), timeout)
         return self.iteration
 
@@ -154,7 +153,7 @@ class AsDrawnRank:
             return number
         raise TimeoutError(
             f"rank {self.rank} has not come past {operation.step} within {timeout.total_seconds():g} s; "
-            "in the drawn protocol it would wait for ever"
+            "in the naive protocol it would wait for ever"
         )
 
     def perform(self, operation: DrawnOperation) -> object:

@@ -98,7 +98,7 @@ class ByTheLibrary:
 
 
 class ByTheDrawing:
-    """The generators that are written as the diagram draws them take the steps."""
+    """The generators of the naive protocol take the steps."""
 
     def __init__(self, system: Drawn, store: Watched) -> None:
         self._store = store

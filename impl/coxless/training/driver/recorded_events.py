@@ -1,7 +1,8 @@
 """Records the events of the machine, and what has really happened to the replica between them.
 
 An event is written with the phase that it leads to: "Applied 6 APPLIED". The entries in lower case are observations
-that do not come from the machine, such as a hook on the optimizer. docs/reference/formats.md lists them.
+that do not come from the machine, such as a hook on the optimizer. docs/reference/schemas/recording.schema.json lists
+them.
 """
 
 from __future__ import annotations

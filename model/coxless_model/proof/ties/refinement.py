@@ -3,6 +3,10 @@
 Each function runs on a process and a reply of symbols. For each path through it, the solvers have to show: where the
 invariant holds, some steps of the proof are possible that leave the same process and the same store. So a change of
 `spec/hardened.py` changes the obligations.
+
+`read_arrived`, `read_heartbeat` and `close` are held to more than safety. A closer has to ask about exactly the members
+that are missing, and may wait only if one of them is beating or too few have come. So a `close` that merely waits at
+some size is not proved either.
 """
 
 from __future__ import annotations
