@@ -63,11 +63,17 @@ class DataParallel:
     position is tried again.
 
     A rank that joins gets the whole state from one that holds it: the model with all its buffers, optimizer, scheduler,
-    position, and what is registered.
+    position, kept values, which parameters are frozen, and what is registered. It checks a digest of all this before it
+    takes part. A transfer that fails affects only that rank.
 
     Ranks compare what they train before they exchange anything. Within `compare_every` updates, and at the end,
     they compare all their weights by digests. A rank that trains something else gets StateMismatchError. Ranks whose
-    weights differ get DivergedError.
+    weights differ get DivergedError, and a weight that is NaN raises NoProgressError.
+
+    A failed step, or an exception that leaves the loop, rolls back what the loop body has changed. A tensor above 1 MiB
+    is snapshotted only once a loop body has written into it: if that first step fails, the change stays, and the log
+    says so. A write through `.data` is seen only if it changes the middle of a tensor, and on a GPU only in the first
+    steps and in every 256th. State that is received or loaded returns to the model's device.
 
     Buffers are those of the lowest rank with samples, as in torch's DistributedDataParallel. The global random
     generators are seeded by the position, so a repeated step is the same step. The weights depend only on the
@@ -116,6 +122,8 @@ class DataParallel:
             scaler: Makes the steps of the optimizers, for mixed precision with float16.
             backend: "gloo", "nccl", or a function that makes a process group. Any group but Gloo's is treated as NCCL
                 needs it: it is aborted after a failure, and an update counts only if every participant has voted yes.
+                The function gets `store, rank, size, timeout`; its group has `allreduce`, `broadcast` and `abort`.
+                A rank that is alone needs no backend, and only logs it if the backend fails.
             timeout: How long a collective may take. Choose it longer than anything that one rank does while the others
                 wait, such as an evaluation: a rank that takes longer is evicted.
                 `coxless run --collective-timeout` wins over it.
@@ -123,7 +131,8 @@ class DataParallel:
             reduce_dtype: The type in which gradients are sent and summed, if it is not their own. With torch.bfloat16,
                 float32 gradients take half the bytes. With torch.float32, bfloat16 gradients lose nothing in the sum.
             max_attempts: After so many failed attempts at one position with the same participants, `steps` raises
-                AttemptsFailedError.
+                AttemptsFailedError, unless one rank is at fault and the others can go on without it. The model is
+                still in memory then: a script that catches the error can save it, or call `steps` again.
             compare_every: Within so many updates the ranks compare each bit of their weights. Above 16 MiB they compare
                 an eighth at a time, and all of it before the first checkpoint after each multiple of this number.
             start_over: Begin again from nothing when every rank that held the state is gone, instead of raising
@@ -154,8 +163,8 @@ class DataParallel:
             raise ValueError(f"reduce_dtype is {reduce_dtype}, and gradients are summed in a floating-point type")
         if crew in _trained or _trainers.get(crew, lambda: None)() is not None:
             raise RuntimeError(
-                "this crew trains with another DataParallel already, and a crew agrees on one update at a time: put "
-                "the models into one nn.ModuleDict with one optimizer, or `register` what else changes; to train on, "
+                "this crew trains with another DataParallel already, and a crew agrees on one update at a time: give "
+                "one DataParallel a list of models and of optimizers, or `register` what else changes; to train on, "
                 "call steps() of the first one again"
             )
         whole = model if isinstance(model, nn.Module) else nn.ModuleList(model)
@@ -223,10 +232,14 @@ class DataParallel:
         """Yields attempts until `total` updates are committed and everybody who takes part has them.
 
         `break` ends the loop for the crew, once all ranks that have been there longest have left it. Nothing is rolled
-        back then. A rank that comes back skips the loops that the crew has ended.
+        back then. To leave alone in any case, call `crew.leave()` in the loop body first.
 
-        May be called again: for another phase, or after an error that may be repeated. A decision that was still to
-        come is waited for (leave the gradients alone until then); an attempt that an error has ended is rolled back.
+        A rank that comes back skips the loops that the crew has ended, and runs the code between them. There `evaluate`
+        and the sums return what they returned then, `once` does nothing, and `first` is false.
+
+        May be called again: with a larger total for another phase, or after an error that may be repeated. A decision
+        that was still to come is waited for (leave the gradients alone until then); an attempt that an error has ended
+        is rolled back.
 
         Errors of the crew (superseded, out of time, the store is gone) pass through, and those of training.
         `TrainingFinishedError`, which ends the process with exit code 0, when the job has ended without this rank.
@@ -293,8 +306,9 @@ class DataParallel:
         """Returns the sum of a number over the participants. It is exact for integers below 2**53.
 
         All participants call this at the same place: after `step.average()`, or after the loop. If one of them has
-        died, it waits until that rank is back and has computed its number again. Inside `with step:` it leaves the
-        block instead, and the attempt fails.
+        died, it waits until that rank is back and has computed its number again, for `coxless run --rejoin-timeout` at
+        most. From the first sum on, `step.average()` waits in the same way. Inside `with step:` it leaves the block
+        instead, and the attempt fails.
 
         Raises:
             IncompleteSumError: The rank has not come back.
@@ -343,7 +357,7 @@ class DataParallel:
         """Adds something to the state: it goes to ranks that join, and into `state_dict`.
 
         Call this before `steps`, on every rank. The thing must change in the same way on all ranks. When a step fails,
-        it is put back, if it is small. Change an average of the weights after each update, in an observer at "applied".
+        it is rolled back if small. Change an average of the weights after each update, in an observer at "applied".
 
         Args:
             name: Under this name it is found again.

@@ -16,7 +16,7 @@ import torch
 
 ROOT = Path(__file__).parents[3]
 DDP, PORTED = ROOT / "examples/port/ddp.py", ROOT / "examples/port/with_coxless.py"
-PAGE = ROOT / "docs/reference/api.md"
+PAGE = ROOT / "docs/how-to/training.md"
 UPDATES = 132
 
 

@@ -208,7 +208,7 @@ def test_a_bad_argument_is_refused_before_anything_runs(differential, script, op
 
 @pytest.mark.long
 def test_the_example_of_the_page_runs(pytester):
-    section = PAGE.read_text().partition("## A fault at every point")[2]
+    section = PAGE.read_text().partition("## Compare with the run without faults")[2]
     code = re.findall(r"```python\n(.*?)```", section, re.DOTALL)[0]
     pytester.makepyfile(code)
     (pytester.path / "train.py").write_text(ALONE + "pathlib.Path('model.pt').write_text(sys.argv[2])\n")

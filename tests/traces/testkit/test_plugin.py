@@ -211,7 +211,8 @@ def test_the_plug_in_imports_nothing_heavy_before_it_is_used() -> None:
 def test_the_page_has_a_first_test_that_passes_and_a_report_has_the_output_of_the_ranks(
     pytester: pytest.Pytester,
 ) -> None:
-    code = re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL)[0]
+    section = PAGE.read_text().partition("## Inject one fault")[2]
+    code = re.findall(r"```python\n(.*?)```", section, re.DOTALL)[0]
     pytester.makepyfile(code + "\n\ndef test_that_fails(crew):\n    crew(2, 'script.py')\n")
     (pytester.path / "script.py").write_text("print('before')\nraise SystemExit('this rank gives up')\n")
     told = pytester.runpytest_subprocess("-p", "coxless_traces.testkit.plugin", "--import-mode=importlib")

@@ -74,7 +74,8 @@ def run_crew(
         processes: Starts the processes.
         ranks: How many ranks the crew has.
         what: What each of them does: a function, a script, or a script with its arguments. A function must be at the
-            top level of its file, and what it returns must be possible to pickle.
+            top level of its file, and what it returns must be possible to pickle. `functools.partial` gives it
+            arguments.
         faults: What happens to them. Each fault strikes once.
         restart: Whether a rank that was killed is started again.
         replica_size: So many ranks are a machine that holds one replica, as under `coxless run --sharded`.

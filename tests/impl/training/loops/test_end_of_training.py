@@ -135,7 +135,7 @@ def test_two_trainers_on_one_crew_are_refused_when_the_second_is_made(store: Any
     crew = Crew(Harbour(store, 1), 0)
     first = DataParallel(crew, *build(0))
     with pytest.raises(
-        RuntimeError, match=r"this crew trains with another DataParallel already.*put the models into one nn.ModuleDict"
+        RuntimeError, match=r"this crew trains with another DataParallel already.*a list of models and of optimizers"
     ):
         DataParallel(crew, *build(0))
     assert first.position == 0

@@ -35,7 +35,7 @@ def code(page: str, number: int) -> str:
 
 def start(folder: Path, total: int, **changes: str) -> subprocess.Popen[str]:
     """Two ranks under `coxless run`."""
-    script = code("port-a-loop.md", 0)
+    script = code("training.md", 0)
     for old, new in {"steps(200)": f"steps({total})", **changes}.items():
         assert old in script
         script = script.replace(old, new)
@@ -97,7 +97,7 @@ def test_a_job_that_is_killed_as_a_whole_goes_on_to_the_bits_of_one_that_was_not
     expected = undisturbed(store, reached + 75)
     names = {"torch": torch, "model": torch.nn.Linear(8, 1)}
     monkeypatch.chdir(tmp_path)
-    exec(code("restart-a-job.md", 1), names)
+    exec(code("checkpoints.md", 0), names)
     assert all(map(torch.equal, names["model"].parameters(), expected.parameters()))
 
 

@@ -51,6 +51,8 @@ def run_differential(
     """Test that a job with a fault leaves what it leaves without: the same files and the same results on each rank.
 
     The fixture `differential` is this function, without the first argument. Each run begins in an empty directory.
+    Files that `torch.load(weights_only=True)` reads are compared by value, and others by their bytes. Each line of the
+    script, or of the function's file, is a point from the join on, in the main thread of a rank's first process.
 
     Args:
         processes: Starts the processes.
