@@ -44,11 +44,12 @@ def copy(entry, model):
 
 
 def train(resume, model=None):
-    dist.init_process_group("gloo")
     entry, model, start = current(), model or build(), 0
+    if entry.resumed is not None:  # noted first: a rank that leaves at once fails the rendezvous of a slower one
+        entries.append("deferred" if is_joiner(entry) else "whole")
+    dist.init_process_group("gloo")
     if entry.resumed is not None:
         saved, start = entry.resumed.shared["model"], entry.resumed.shared["step"]
-        entries.append("deferred" if saved["body"].is_meta else "whole")
         resume(entry, model)
         if all(saved[name].data_ptr() == model[name].data_ptr() for name in model):
             entries[-1] = "in place"
