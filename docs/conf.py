@@ -1,8 +1,11 @@
 """The settings of Sphinx for `make docs`."""
 
 import importlib.metadata
+import re
 import sys
 from pathlib import Path
+
+from sphinx.application import Sphinx
 
 sys.path.insert(0, str(Path(__file__).parent / "pictures"))
 
@@ -38,3 +41,13 @@ html_css_files = ["wide-tables.css", "failures.css"]
 html_copy_source = False
 html_show_copyright = False
 copybutton_prompt_text = "$ "
+
+
+def _unlink_included_files(app: Sphinx, page: str, source: list[str]) -> None:
+    """A page links to each file that it includes, since a repository's viewer shows no includes. The site does."""
+    for file in re.findall(r"^`+\{(?:literal)?include\} (\S+)$", source[0], re.MULTILINE):
+        source[0] = re.sub(rf"\[([^\]]+)\]\({re.escape(file)}\)", r"\1", source[0])
+
+
+def setup(app: Sphinx) -> None:
+    app.connect("source-read", _unlink_included_files)

@@ -61,7 +61,7 @@ def test_the_command_lines_of_the_four_uses_run_from_a_wheel(tmp_path):
     for line, command in re.findall(r"^    ((?:\w+=\S+ )?coxless (\w+).*)$", USES, re.MULTILINE):
         told[command] = told.get(command, "") + run(line, shell=True, cwd=empty, env=environment)
 
-    assert list(told) == ["fuzz", "check", "trace", "picture", "replay", "run", "validate"]
+    assert list(told) == ["run", "fuzz", "check", "trace", "picture", "replay", "validate"]
     assert "no run failed" in told["fuzz"]
     assert "hardened: holds" in told["check"]
     assert re.search(r"^training, .*: holds$", told["check"], re.MULTILINE)
