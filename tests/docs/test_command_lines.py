@@ -195,7 +195,9 @@ def test_command_lines_are_found_in_every_kind_of_code():
     )
     found = [" ".join(line.text.split()) for line in lines_of(page)]
     assert found == ["check --ranks 3", "fuzz --seed 1", "run -n 2 a.py", "mapping"]
-    assert sum(map(len, LINES.values())) > 150
+    named = [line.text.split()[0] for lines in LINES.values() for line in lines]
+    assert len(named) > 120
+    assert set(main.list_commands(click.Context(main))) <= set(named), "the manual leaves out a command"
 
 
 @pytest.mark.usefixtures("checkout")
