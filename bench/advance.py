@@ -17,10 +17,8 @@ import itertools
 import json
 import multiprocessing
 import os
-import platform
 import queue
 import random
-import re
 import shutil
 import statistics
 import sys
@@ -35,6 +33,7 @@ import click
 import torch
 
 import coxless
+from bench import command_line, machine
 from bench.barriers import methods, report
 from bench.barriers.methods import FLOOR, IN_MEMORY, METHODS, ON_ETCD
 from bench.barriers.traffic import traffic
@@ -255,6 +254,7 @@ def in_processes(arguments: list[tuple[Any, ...]], processes: int) -> list[dict[
 def main(processes: str, threads: str, iterations: int, out: Path, name: str) -> None:
     out.mkdir(parents=True, exist_ok=True)
     data: dict[str, Any] = {
+        "command": command_line("bench.advance"),
         "machine": machine(),
         "date": datetime.date.today().isoformat(),
         "latency": {},
@@ -279,7 +279,7 @@ def main(processes: str, threads: str, iterations: int, out: Path, name: str) ->
         save()
     for size in numbers(threads):
         # gloo connects every pair of ranks. Recording sends nothing to the store.
-        some = [name for name in names if name not in ("gloo barrier", "coxless, recording", "as drawn")]
+        some = [name for name in names if name not in ("gloo barrier", "coxless, recording", "naive protocol")]
         if size > 256:  # each further method would need hundreds of connections, and minutes
             some = [name for name in some if name in (FLOOR, "torch elastic barrier", "Store.barrier", "coxless")]
         elif size > 128:  # over a second for each, which is the time of Python and not of etcd
@@ -296,13 +296,6 @@ def main(processes: str, threads: str, iterations: int, out: Path, name: str) ->
 
 def numbers(text: str) -> list[int]:
     return [int(number) for number in text.split(",") if number]
-
-
-def machine() -> str:
-    model = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
-    processor = model.group(1) if model else platform.machine()
-    python = platform.python_version()
-    return f"{os.cpu_count()} cores ({processor}), Python {python}, torch {torch.__version__}"
 
 
 if __name__ == "__main__":

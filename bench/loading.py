@@ -4,7 +4,6 @@ Both load the same dataset with as many workers, in blocks that take turns. Noth
 what the time is spent on. The ratio of two neighbouring blocks is what counts.
 """
 
-import datetime
 import statistics
 import time
 from collections.abc import Callable, Iterator
@@ -17,7 +16,8 @@ import click
 import torch
 from torch.utils.data import DataLoader, Dataset, TensorDataset
 
-from bench.advance import machine, numbers
+from bench import command_line, provenance
+from bench.advance import numbers
 from bench.barriers.report import spread
 from coxless.training import Batches, Step
 
@@ -111,7 +111,7 @@ def main(datasets: str, workers: str, blocks: int, seconds: float, out: Path) ->
     torch.set_num_threads(1)
     out.mkdir(parents=True, exist_ok=True)
     lines = [
-        f"Measured on {datetime.date.today().isoformat()} on {machine()}, with batches of {BATCH} samples.",
+        f"{provenance(command_line('bench.loading'))}, with batches of {BATCH} samples.",
         "",
         "| dataset | workers | DataLoader, ms | Batches, ms | times as long (95 % interval) |",
         "|---|---|---|---|---|",

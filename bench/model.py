@@ -17,12 +17,12 @@ from typing import Any, NamedTuple
 
 import click
 
+from bench import command_line, provenance
 from coxless_model.checker.naive_search import naive_search
 from coxless_model.checker.results import Limits
 from coxless_model.checker.search import explore
 from coxless_model.checker.simulation import simulate
 from coxless_model.checker.system import System
-from coxless_model.cli.verify import machine
 from coxless_model.spec.environment import hardened
 from coxless_model.spec.two_phase_commit import TwoPhaseCommit
 
@@ -129,32 +129,15 @@ def main(states: int, out: Path) -> None:
     context = multiprocessing.get_context("spawn")
     with ProcessPoolExecutor(1, mp_context=context, max_tasks_per_child=1) as pool:
         rows = [pool.submit(measure, *each).result() for each in plan]
-    say(f"Measured on {time.strftime('%Y-%m-%d')} on {machine()}; CPU seconds.\n")
-    say("| system | search | states | states/s | bytes/state | CPU s | |")
-    say("|---|---|---:|---:|---:|---:|---|")
-    for row in rows:
+    say(f"{provenance(command_line('bench.model'))}. Rates are per second of CPU time.\n")
+    say("| system | search | states | states/s | bytes/state | |")
+    say("|---|---|---:|---:|---:|---|")
+    for row, before in zip(rows, [None, *rows], strict=False):
+        system = "" if before and before.system == row.system else row.system
         size = f"{row.memory / row.states:.0f}" if row.memory else "-"
-        say(
-            f"| {row.system} | {row.method} | {row.states} | {row.rate:.0f} | {size} | {row.seconds:.1f} | "
-            f"{row.remark} |"
-        )
-    say("")
-    for name in (first, second, yardsticks[0]):
-        plain, engine = (next(row for row in rows if row[:2] == (name, method)) for method in ("plain", "engine"))
-        smaller = (engine.memory / engine.states) / max(plain.memory / plain.states, 1)
-        say(
-            f"- {name}: {engine.rate / plain.rate:.1f} times the states per second of plain, {smaller:.2f} of "
-            "its memory"
-        )
-
-    engine, *theirs = (row for row in rows if row.system == WITH_SPIN)
-    for row in theirs:
-        say(
-            f"- {WITH_SPIN}: {engine.seconds / row.seconds:.1f} times Spin's time ({engine.states} and "
-            f"{row.states} states)"
-        )
-    if not theirs:
-        say("- Spin is not installed: apt-get install spin gcc")
+        say(f"| {system} | {row.method} | {row.states} | {row.rate:.0f} | {size} | {row.remark} |")
+    if not compare.installed():
+        say("\nSpin is not installed: apt-get install spin gcc")
     out.mkdir(parents=True, exist_ok=True)
     (out / "model.md").write_text("\n".join(lines) + "\n")
 

@@ -1,142 +1,46 @@
-"""Writes docs/reference/measured.md from the results of the benchmarks: `python -m bench.publish`.
+"""Publishes new results: `python -m bench.publish`.
 
-Each benchmark writes its results to out/bench/NAME.md. This command copies them to bench/results/, where the last
-results of every benchmark are kept, and puts the page together. So a number and its date stand in one place, and
-nobody types them. The README's sentence on the goodput is written here, too.
+Each benchmark writes out/bench/NAME.md. This command copies the new ones to bench/results/, from where the manual
+includes them, and writes the figures of the README. So each figure stands in one place, and nobody types it.
 """
 
 import json
+import re
 import shutil
 import textwrap
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import click
 
-PAGE = Path("docs/reference/measured.md")
+from bench import HARDWARE
+
 RESULTS = Path("bench/results")
 PICTURES = Path("docs/pictures/measured")
-OTHER_FILES = {"advance.svg": PICTURES, "goodput.svg": PICTURES, "goodput.json": RESULTS, "recovery.json": RESULTS}
 README = Path("README.md")
+PAGE = "docs/reference/performance.md"
 BEGIN, END = "<!-- written by `python -m bench.publish` -->\n", "<!-- end -->"
 LINE = 110
+PROVENANCE = {"date": re.compile(r"\d{4}-\d\d-\d\d"), "command": re.compile(r"`[^`]+ [^`]+`"), "hardware": HARDWARE}
+USUAL_STEP = 50
+"""From so many milliseconds on, the overhead of `coxless.elastic` has a target."""
 
 
-class Section(NamedTuple):
-    """A part of the page: a heading, a sentence that links to the explanation, and the names of the results."""
-
-    heading: str
-    text: str
-    names: tuple[str, ...]
+def lacks(result: str) -> list[str]:
+    """Which of date, command and hardware the first paragraph of a result does not name."""
+    head = " ".join(result.partition("\n\n")[0].split())
+    return [name for name, pattern in PROVENANCE.items() if not pattern.search(head)]
 
 
-SECTIONS = (
-    Section(
-        "Goodput under failures",
-        "`python -m bench.goodput` measures it. [benchmarks.md](benchmarks.md#goodput) says how.\n\n"
-        "![goodput and the time lost per failure, for each system](../pictures/measured/goodput.svg)",
-        ("goodput",),
-    ),
-    Section(
-        "Goodput at scale, predicted",
-        "`python -m bench.scale.goodput` predicts it, from [these assumptions](../explanation/scale.md#goodput).",
-        ("goodput_at_scale",),
-    ),
-    Section(
-        "Recovery from a crash",
-        "`python -m bench.recovery` measures it. [benchmarks.md](benchmarks.md#recovery) explains the rows.",
-        ("recovery",),
-    ),
-    Section(
-        "One advance",
-        "`make bench` measures it. [benchmarks.md](benchmarks.md) explains the rows.\n\n"
-        "![latency over the number of ranks](../pictures/measured/advance.svg)",
-        ("advance",),
-    ),
-    Section(
-        "An iteration on etcd",
-        "[Choose a store](../how-to/choose-a-store.md#what-an-etcd-costs) says what follows from it.",
-        ("etcd",),
-    ),
-    Section(
-        "One advance beside torchft",
-        "The commands are in [benchmarks.md](benchmarks.md#beside-torchft). First without torchft's log, then with it.",
-        ("advance_torchft", "advance_torchft_logging"),
-    ),
-    Section(
-        "A training step beside DistributedDataParallel",
-        "`python -m bench.training` measures it. The memory is the peak of one rank.",
-        ("training",),
-    ),
-    Section(
-        "An elastic script beside the unmodified one",
-        "`python -m bench.elastic` measures it. [benchmarks.md](benchmarks.md#an-elastic-script) explains the tables.",
-        ("elastic",),
-    ),
-    Section("Loading data beside a DataLoader", "`python -m bench.loading` measures it.", ("loading",)),
-    Section(
-        "Versions of torch and Python",
-        "[running.md](running.md#which-torch) says what older versions lack.",
-        ("versions",),
-    ),
-    Section("Start-up", "From the first `join` until every rank has iteration 1.", ("startup",)),
-    Section(
-        "Thousands of ranks",
-        "`python -m bench.scale` predicts it. [scale.md](../explanation/scale.md) says what follows from it.",
-        ("scale",),
-    ),
-    Section(
-        "Predicted and measured",
-        "`python -m bench.scale.calibration` compares an advance with what the simulation predicts. "
-        "[scale.md](../explanation/scale.md#how-far-to-trust-it) explains the columns.",
-        ("calibration",),
-    ),
-    Section(
-        "What a command costs a store", "`python -m bench.scale.service` measures it, for the simulation.", ("costs",)
-    ),
-    Section("The checker", "`make bench-model` measures it.", ("model",)),
-    Section(
-        "Verified bounds",
-        "`coxless verify > out/bench/verify.md` searches them. [model.md](../explanation/model.md) explains the terms.",
-        ("verify",),
-    ),
-    Section("The proof", "See [proof.md](../explanation/proof.md).", ("proof",)),
-    Section("The simulation", "See [simulation.md](../explanation/simulation.md).", ("simulation", "guided")),
-    Section("The soak", "A long run under faults: see [soak.md](../explanation/soak.md).", ("soak",)),
-    Section(
-        "Cuts at every point of a short run",
-        "One cut in each run: see [soak.md](../explanation/soak.md#every-point-of-a-short-run).",
-        ("cut_points",),
-    ),
-    Section("Faults that the tests notice", "See [Add a fault](../how-to/add-a-fault.md).", ("faults",)),
-    Section("Transitions that were replayed", "See [conformance.md](../explanation/conformance.md).", ("cover",)),
-    Section(
-        "Random steps, and steps that are new",
-        "`python -m tests.traces.fuzz.compare > out/bench/fuzz.md` measures it. "
-        "[fuzz.md](../how-to/fuzz.md#why-by-chance) says what follows from it.",
-        ("fuzz",),
-    ),
-    Section(
-        "Validation of recordings",
-        "See [conformance.md](../explanation/conformance.md).",
-        ("validation", "validation_growth"),
-    ),
-    Section("The cost of recording", "See [conformance.md](../explanation/conformance.md).", ("recording",)),
-)
-INTRODUCTION = """<!-- Written by `python -m bench.publish`. Do not edit. -->
-# Measured
-
-These are the last results of all benchmarks and long test runs, each with its date."""
-
-
-def page(results: Path = RESULTS) -> str:
-    """The whole page. Raises FileNotFoundError where the results of a section are missing."""
-    parts = [INTRODUCTION]
-    for section in SECTIONS:
-        parts += [f"## {section.heading}", section.text]
-        parts += [(results / f"{name}.md").read_text(encoding="utf-8").strip() for name in section.names]
-    return "\n\n".join(map(_wrapped, parts)) + "\n"
+def column(result: str, title: str) -> list[float]:
+    """The first number in each cell of the column whose title begins so. Raises ValueError if there is none."""
+    for block in result.split("\n\n"):
+        header, *rows = ([cell.strip() for cell in line.split("|")] for line in block.splitlines() or [""])
+        for place, cell in enumerate(header):
+            if place and cell.startswith(title):
+                return [float(row[place].split()[0]) for row in rows[1:]]
+    raise ValueError(f"a result has no column {title!r}")
 
 
 def headline(goodput: Mapping[str, Any]) -> str:
@@ -152,30 +56,50 @@ def headline(goodput: Mapping[str, Any]) -> str:
         "torchft": "with its defaults",
         "torchrun": "with torchrun and checkpoints",
     }
-    cores = goodput["machine"].partition(" (")[0]
-    return _wrapped(
-        f"With {goodput['ranks']} ranks and {goodput['state_mib']} MiB of state on {cores}, "
-        f"a killed rank cost `DataParallel` under `coxless run --standby` {lost['coxless']} of training. It cost "
-        f"{', '.join(f'{lost[key]} {words}' for key, words in others.items() if key in lost)} "
-        "([intervals and plot](docs/reference/measured.md#goodput-under-failures))."
+    return (
+        f"[A killed rank]({PAGE}#goodput) costs {lost['coxless']} of training with `DataParallel` and "
+        f"`coxless run --standby`, {', '.join(f'{lost[key]} {words}' for key, words in others.items() if key in lost)} "
+        f"({goodput['ranks']} ranks, {goodput['state_mib']} MiB of state, {goodput['machine'].partition(' (')[0]})."
     )
 
 
-def readme(results: Path = RESULTS) -> str:
-    """The README, with the headline between its markers."""
+def advance(result: str) -> str:
+    ranks, ratios = column(result, "ranks"), column(result, "times the raw floor")
+    commands = re.search(r"^\| coxless \| ([\d.]+) \|", result, re.MULTILINE)
+    if commands is None:
+        raise ValueError("the commands of an advance are not counted: run python -m bench.advance in full")
+    return (
+        f"[Agreeing on a step]({PAGE}#one-advance) takes {float(commands[1]):.1f} store commands per rank, and "
+        f"{min(ratios):.1f} to {max(ratios):.1f} times as long as the simplest barrier over a store "
+        f"({min(ranks):.0f} to {max(ranks):.0f} ranks on one machine)."
+    )
+
+
+def elastic(result: str) -> str:
+    steps = sorted(zip(column(result, "unmodified"), column(result, "times as long"), strict=True))
+    usual = [(step, ratio) for step, ratio in steps if step >= USUAL_STEP]
+    if not usual:
+        raise ValueError(f"no step takes {USUAL_STEP} ms: run python -m bench.elastic in full")
+    ratios, (shortest, its_ratio) = [ratio for _, ratio in usual], steps[0]
+    return (
+        f"[Without faults]({PAGE}#training-overhead), `coxless.elastic` makes a step of {usual[0][0]:.0f} to "
+        f"{usual[-1][0]:.0f} ms {min(ratios):.2f} to {max(ratios):.2f} times as long, and one of {shortest:.0f} ms "
+        f"{its_ratio:.1f} times."
+    )
+
+
+def readme(new: Mapping[str, Path]) -> str:
+    """The README with its figures between the markers: from these files, and otherwise from the published ones."""
+
+    def read(name: str) -> str:
+        return new.get(name, RESULTS / name).read_text(encoding="utf-8")
+
     before, _, rest = README.read_text(encoding="utf-8").partition(BEGIN)
-    sentence = headline(json.loads((results / "goodput.json").read_text(encoding="utf-8")))
-    return f"{before}{BEGIN}{sentence}\n{rest[rest.index(END) :]}"
-
-
-def _wrapped(text: str) -> str:
-    """The text with long lines wrapped, except in tables and code."""
-    lines = []
-    for line in text.split("\n"):
-        indent = "  " if line.startswith("- ") else ""
-        whole = len(line) <= LINE or line.startswith(("|", "    "))
-        lines += [line] if whole else textwrap.wrap(line, LINE, subsequent_indent=indent, break_on_hyphens=False)
-    return "\n".join(lines)
+    if END not in rest:
+        raise ValueError(f"{README} lacks the markers {BEGIN.strip()} and {END}")
+    items = headline(json.loads(read("goodput.json"))), advance(read("advance.md")), elastic(read("elastic.md"))
+    lines = (textwrap.fill(f"- {item}", LINE, subsequent_indent="  ", break_on_hyphens=False) for item in items)
+    return before + BEGIN + "".join(f"{line}\n" for line in lines) + rest[rest.index(END) :]
 
 
 @click.command(help=__doc__)
@@ -187,16 +111,19 @@ def _wrapped(text: str) -> str:
     help="Folder with new results. What was not measured again stays as it is.",
 )
 def main(out: Path) -> None:
-    new = [name for section in SECTIONS for name in section.names if (out / f"{name}.md").exists()]
+    published = [path for folder in (RESULTS, PICTURES) for path in sorted(folder.glob("*.*"))]
+    new = {path: out / path.name for path in published if (out / path.name).exists()}
     try:
-        README.write_text(readme(out if "goodput" in new else RESULTS), encoding="utf-8")
+        for source in new.values():
+            if source.suffix == ".md" and (missing := lacks(source.read_text(encoding="utf-8"))):
+                raise ValueError(f"{source} names no {' and no '.join(missing)}")
+        text = readme({source.name: source for source in new.values()})
     except (ValueError, FileNotFoundError) as error:
         raise click.ClickException(f"{error}. Nothing is published") from None
-    for name, folder in ({f"{name}.md": RESULTS for name in new} | OTHER_FILES).items():
-        if (out / name).exists():
-            shutil.copyfile(out / name, folder / name)
-    PAGE.write_text(page(), encoding="utf-8")
-    click.echo(f"{PAGE}: new results of {', '.join(new) or 'no benchmark'}")
+    for target, source in new.items():
+        shutil.copyfile(source, target)
+    README.write_text(text, encoding="utf-8")
+    click.echo(f"new: {', '.join(path.name for path in new) or 'nothing'}")
 
 
 if __name__ == "__main__":

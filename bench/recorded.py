@@ -4,7 +4,6 @@ The ranks are forked processes on a TCPStore. They do not train: they vote, some
 killed and rejoin. Each recording is validated as it is, and with another offset and drift on each rank's clock.
 """
 
-import datetime
 import json
 import logging
 import multiprocessing
@@ -26,9 +25,10 @@ from typing import Any, NamedTuple
 import click
 
 import coxless
-from bench.advance import machine, numbers
+from bench import command_line, provenance
+from bench.advance import numbers
 from coxless.stores.server import start_server
-from coxless_traces.validate.mutation import mutation_table, try_mutations
+from coxless_traces.validate.mutation import WORDS, mutation_table, try_mutations
 from coxless_traces.validate.verdict import validate
 
 ITERATION, SIZE, STOP = range(3)
@@ -157,7 +157,7 @@ def _campaign(plans: list[Plan], work: Path, out: Path) -> Iterator[str]:
     _, _, iterations, kills, losses, _ = plans[0]
     yield f"Each run has {iterations} iterations or more, a failed vote in one of eight, {kills} kills with a rejoin,"
     yield f"and {losses} store losses. Other clocks are up to {OFFSET:,.0f} s apart, and drift by up to {DRIFT:.1%}."
-    yield "Times are processor time, reading the files included.\n"
+    yield "Times are CPU time, reading the files included.\n"
     yield "| ranks | runs | lines | verdicts | ms a line: median, most | with other clocks | ms a line: median, most |"
     yield "|---|---|---|---|---|---|---|"
     for ranks in sorted({plan.ranks for plan in plans}):
@@ -175,10 +175,20 @@ def _campaign(plans: list[Plan], work: Path, out: Path) -> Iterator[str]:
 
 
 def _teeth(plans: list[Plan], work: Path, each: int) -> Iterator[str]:
+    """The totals, and why each admitted mutation was admitted. The table by kind of mutation goes to stderr."""
+    if not each:
+        return
     middle = plans[len({plan.ranks for plan in plans}) // 2]
-    for name, clocks in (("", "one clock"), ("-clocks", "other clocks")) if each else ():
-        yield f"\nMutations of a run of {middle.ranks} ranks, with {clocks}:\n"
-        yield mutation_table(list(try_mutations(work / f"seed{middle.seed}{name}", each)))
+    yield f"\n| mutations of a run of {middle.ranks} ranks | tried | {' | '.join(WORDS)} |"
+    yield "|---" * (2 + len(WORDS)) + "|"
+    notes = []
+    for name, clocks in (("", "one clock"), ("-clocks", "other clocks")):
+        table = mutation_table(list(try_mutations(work / f"seed{middle.seed}{name}", each)))
+        click.echo(table, err=True)
+        totals, *reasons = table[table.index("| all |") :].splitlines()
+        yield totals.replace("all", clocks, 1)
+        notes += [reason.replace("- ", f"- {clocks}, ", 1) for reason in reasons if reason]
+    yield from ["", *notes] if notes else []
 
 
 def _growth(short: Plan, work: Path, out: Path) -> Iterator[str]:
@@ -189,7 +199,7 @@ def _growth(short: Plan, work: Path, out: Path) -> Iterator[str]:
     pairs = [[measured(folder, out) for folder in folders] for _ in range(3)]
     ratios = sorted(10 * more.a_line / less.a_line for less, more in pairs)
     (less, more), *_ = pairs
-    yield f"With {short.ranks} ranks, {less.lines:,} lines ({less.word}) beside {more.lines:,} ({more.word}):"
+    yield f"\nWith {short.ranks} ranks, {less.lines:,} lines ({less.word}) beside {more.lines:,} ({more.word}):"
     least, middle, most = ratios
     yield f"ten times the lines cost {middle:.1f} times the time ({least:.1f} to {most:.1f} in three pairs)."
 
@@ -209,22 +219,20 @@ def main(
 ) -> None:
     sizes = numbers(ranks)
     plans = [Plan(seed, sizes[seed % len(sizes)], iterations, kills, losses, cuts) for seed in range(runs)]
-    heading = f"Measured on {datetime.date.today().isoformat()} with `python -m bench.recorded` on {machine()}."
     out.mkdir(parents=True, exist_ok=True)
-
-    def write(name: str, lines: Iterable[str]) -> None:
-        with (out / name).open("w") as file:
-            for line in chain([heading], lines):
-                click.echo(line)
-                print(line, file=file, flush=True)
-
-    with tempfile.TemporaryDirectory(prefix="coxless-recorded-") as temporary:
+    with (
+        tempfile.TemporaryDirectory(prefix="coxless-recorded-") as temporary,
+        (out / "validation.md").open("w") as file,
+    ):
+        work = Path(temporary)
+        parts: list[Iterable[str]] = [[f"{provenance(command_line('bench.recorded'))}."]]
         if plans:
-            write("validation.md", chain(_campaign(plans, Path(temporary), out), _teeth(plans, Path(temporary), teeth)))
+            parts += [_campaign(plans, work, out), _teeth(plans, work, teeth)]
         if growth:
-            write(
-                "validation_growth.md", _growth(Plan(2, growth, iterations, kills, losses, cuts), Path(temporary), out)
-            )
+            parts.append(_growth(Plan(2, growth, iterations, kills, losses, cuts), work, out))
+        for line in chain(*parts):
+            click.echo(line)
+            print(line, file=file, flush=True)
 
 
 if __name__ == "__main__":

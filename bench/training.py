@@ -8,7 +8,6 @@ Each method has processes of its own. In a shared process, the method that began
 """
 
 import contextlib
-import datetime
 import functools
 import importlib.util
 import multiprocessing
@@ -28,7 +27,8 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 import coxless
-from bench.advance import machine, numbers
+from bench import command_line, provenance
+from bench.advance import numbers
 from bench.barriers.methods import manager_of
 from bench.barriers.report import spread
 from coxless.stores.server import start_server
@@ -218,9 +218,8 @@ def compare(case: Case, blocks: int, seconds: float) -> str:
     cells = [
         case.model + (", BatchNorm" if case.batch_norm else ""),
         case.size,
-        *(f"{statistics.median(slowest[method]) * 1e3:.2f}" for method in METHODS),
+        f"{statistics.median(slowest['DDP']) * 1e3:.2f}",
         *times_as_long,
-        *(f"{peak[method] / 2**20:.0f} ({grown[method] / 2**20:.0f})" for method in METHODS),
         *(
             f"{peak[method] / peak['DDP']:.2f} ({grown[method] / grown['DDP']:.2f})"
             for method in METHODS
@@ -243,13 +242,12 @@ def main(ranks: str, models: str, batch_norm: str, blocks: int, seconds: float, 
     others = [method for method in METHODS if method != "DDP"]
     columns = [
         *("parameters", "ranks"),
-        *(f"{method}, ms" for method in METHODS),
-        *(f"{method}: times as long as DDP (95 % interval)" for method in others),
-        *(f"{method}, MiB" for method in METHODS),
-        *(f"{method}: times as much as DDP" for method in others),
+        "DDP, ms",
+        *(f"{method}: times as long" for method in others),
+        *(f"{method}: times the peak memory (without imports)" for method in others),
     ]
     lines = [
-        f"Measured on {datetime.date.today().isoformat()} on {machine()}, one thread for each rank.",
+        f"{provenance(command_line('bench.training'))}, one thread for each rank.",
         "",
         "| " + " | ".join(columns) + " |",
         "|---" * len(columns) + "|",

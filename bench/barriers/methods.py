@@ -73,9 +73,9 @@ def append_and_get(rank: int, size: int, store: Any, tag: str) -> tuple[Meet, Cl
 
 
 def as_drawn(rank: int, size: int, store: Any, tag: str) -> tuple[Meet, Close]:
-    """The six phases of the drawn protocol with its heartbeat reads.
+    """The six phases of the naive protocol with its heartbeat reads.
 
-    Each iteration has keys of its own. On the keys of the drawing the protocol does not keep running.
+    Each iteration has keys of its own. With keys that are reused, the protocol does not keep running.
     """
     beats = [f"{tag}:heartbeat_{r}" for r in range(size)]
 
@@ -234,7 +234,7 @@ METHODS: dict[str, Callable[..., tuple[Meet, Close]]] = {
     "torch elastic barrier": torch_elastic,
     "Store.barrier": native_barrier,
     "append+get barrier (as NVRx)": append_and_get,
-    "as drawn": as_drawn,
+    "naive protocol": as_drawn,
     "gloo barrier": gloo_barrier,
     "coxless": coxless_advance,
     "coxless, recording": coxless_advance,

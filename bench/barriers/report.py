@@ -9,12 +9,10 @@ from typing import Any
 from rich.console import Console
 from rich.table import Table
 
-COMPARED = (
-    ("coxless", "raw floor"),
-    ("coxless", "torch elastic barrier"),
-    ("torchft quorum + commit", "coxless"),
-    ("torchft Manager", "coxless"),
-)
+BARRIERS = ("raw floor", "torch elastic barrier")
+"""coxless is compared with these."""
+VARIANTS = {"coxless, recording": "recording", "coxless on etcd": "etcd", "coxless on etcd, in memory": "etcd in RAM"}
+TORCHFT = ("torchft quorum + commit", "torchft Manager")
 
 
 def times(row: Mapping[str, Any], base: Mapping[str, Any]) -> list[float]:
@@ -50,59 +48,43 @@ def write(data: dict[str, Any], out: Path, name: str) -> None:
 
 
 def markdown(data: dict[str, Any]) -> str:
-    lines = [
-        f"Measured on {data['date']} on {data['machine']}, clients and server on the same machine. Ratio: to "
-        "the raw floor of the same run.",
-        "",
-    ]
-    sizes = [*data["latency"], *data["threads"]]
-    runs = {**data["latency"], **data["threads"]}
-    names = list(next(iter(runs.values())))
-    lines += [
-        "| median latency, µs (ratio) | "
-        + " | ".join(f"{size} {'threads' if size in data['threads'] else 'ranks'}" for size in sizes)
-        + " |"
-    ]
-    lines += ["|---" * (len(sizes) + 1) + "|"]
-    for name in names:
-        cells = [cell(runs[size].get(name)) for size in sizes]
-        lines.append(f"| {name} | " + " | ".join(cells) + " |")
-    lines += [
-        "",
-        "| times as long, median of the blocks (its 95 % interval) | " + " | ".join(map(str, sizes)) + " |",
-        "|---" * (len(sizes) + 1) + "|",
-    ]
-    for name, base in COMPARED:
-        if name in names and base in names:
-            lines.append(
-                f"| {name}, to {base} | "
-                + " | ".join(spread(times(runs[size][name], runs[size][base])) for size in sizes)
-                + " |"
-            )
-    for title, key in (("99th percentile, µs", "p99"), ("server CPU, µs per rank and iteration", "server")):
-        lines += ["", f"| {title} | " + " | ".join(map(str, sizes)) + " |", "|---" * (len(sizes) + 1) + "|"]
-        for name in names:
-            cells = [f"{runs[size][name][key] * 1e6:.0f}" if name in runs[size] else "-" for size in sizes]
-            lines.append(f"| {name} | " + " | ".join(cells) + " |")
-    counted = list(data["traffic"])
-    lines += [
-        "",
-        "| per rank and iteration | "
-        + " | ".join(f"commands, {size} ranks | bytes, {size} ranks" for size in counted)
-        + " |",
-    ]
-    lines += ["|---" * (2 * len(counted) + 1) + "|"]
-    for name in data["traffic"][counted[0]]:
-        cells = [
-            f"{data['traffic'][size][name]['commands']:.2f} | {data['traffic'][size][name]['bytes']:.0f}"
-            for size in counted
-        ]
-        lines.append(f"| {name} | " + " | ".join(cells) + " |")
+    """The figures of coxless; of a run with torchft, only the ratios to it. The JSON file has all."""
+    runs = data["latency"] | {f"{size} threads": rows for size, rows in data["threads"].items()}
+    lines = [f"Measured on {data['date']} with `{data['command']}` on {data['machine']}."]
+    if all(TORCHFT[0] in rows for rows in data["latency"].values()) and data["latency"]:
+        lines += _table(
+            ["ranks", *(f"{name}, times coxless" for name in TORCHFT)],
+            [
+                [size, *(spread(times(rows[name], rows["coxless"])) for name in TORCHFT)]
+                for size, rows in data["latency"].items()
+            ],
+        )
+    else:
+        lines += _table(
+            ["ranks", "median, µs", "p99, µs", *(f"times the {name}" for name in BARRIERS)]
+            + [f"{title}, µs" for title in VARIANTS.values()],
+            [[size, *_latencies(rows)] for size, rows in runs.items()],
+        )
+        size, traffic = max(data["traffic"].items(), key=lambda item: int(item[0]))
+        lines += _table(
+            [f"per rank and iteration, {size} ranks", "commands", "bytes"],
+            [[name, f"{row['commands']:.2f}", f"{row['bytes']:.0f}"] for name, row in traffic.items()],
+        )
     return "\n".join(lines) + "\n"
 
 
-def cell(row: Mapping[str, Any] | None) -> str:
-    return "-" if row is None else f"{row['median'] * 1e6:.0f} ({statistics.median(row['to_floor']):.2f})"
+def _latencies(rows: Mapping[str, Any]) -> list[str]:
+    ours = rows["coxless"]
+    return [
+        *(f"{ours[key] * 1e6:.0f}" for key in ("median", "p99")),
+        *(spread(times(ours, rows[name])) for name in BARRIERS),
+        *(f"{rows[name]['median'] * 1e6:.0f}" if name in rows else "-" for name in VARIANTS),
+    ]
+
+
+def _table(header: list[str], rows: list[list[Any]]) -> list[str]:
+    first, *rest = ("| " + " | ".join(map(str, row)) + " |" for row in (header, *rows))
+    return ["", first, "|---" * len(header) + "|", *rest]
 
 
 def plot(data: dict[str, Any], out: Path, name: str) -> None:
@@ -134,7 +116,7 @@ def plot(data: dict[str, Any], out: Path, name: str) -> None:
     axes.set_xscale("log", base=2)
     axes.set_yscale("log")
     axes.set_xlabel("ranks (processes up to 32, then threads, a connection each)")
-    axes.set_ylabel("median latency of one meeting, µs")
+    axes.set_ylabel("median latency of one barrier, µs")
     axes.grid(visible=True, which="both", alpha=0.25)
     axes.legend(fontsize=8)
     axes.set_title(f"{data['machine']}, {data['date']}", fontsize=8)

@@ -3,7 +3,6 @@
 Connecting is counted; the import of torch is not. Each round has a store server of its own.
 """
 
-import datetime
 import multiprocessing
 import statistics
 import time
@@ -17,7 +16,8 @@ from rich.console import Console
 from rich.table import Table
 
 import coxless
-from bench.advance import machine, numbers
+from bench import command_line, provenance
+from bench.advance import numbers
 from coxless.stores.server import start_server
 
 
@@ -56,7 +56,7 @@ def main(processes: str, rounds: int, out: Path) -> None:
     out.mkdir(parents=True, exist_ok=True)
     table = Table("ranks", "median ms", "largest ms")
     lines = [
-        f"Measured on {datetime.date.today().isoformat()} on {machine()}: {rounds} foundings each.",
+        f"{provenance(command_line('bench.barriers.startup'))}: {rounds} foundings each.",
         "",
         "| ranks | median ms | largest ms |",
         "|---:|---:|---:|",

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import click
 
-from bench.advance import machine
+from bench import command_line, provenance
 from bench.barriers.report import spread
 from bench.elastic import reentries
 from bench.elastic.pacing import pairs
@@ -74,7 +74,7 @@ def _reentries(ranks: int, count: int) -> Iterator[str]:
 @click.option("--out", type=click.Path(path_type=Path, file_okay=False), default=Path("out/bench"), show_default=True)
 def main(ranks: int, only: Sequence[str], seconds: float, block: float, count: int, profile: bool, out: Path) -> None:
     out.mkdir(parents=True, exist_ok=True)
-    lines = [f"Measured on {datetime.date.today().isoformat()} on {machine()}, with {ranks} ranks of one thread."]
+    lines = [f"{provenance(command_line('bench.elastic'))}, with {ranks} ranks of one thread."]
     names = [name for name in WORKLOADS if name in only or not only]
     tables = [_steps(names, ranks, seconds, block, out if profile else None)] if names else []
     tables += [_reentries(ranks, count)] if "reentries" in only or not only else []

@@ -16,6 +16,7 @@ from typing import Any
 
 import click
 
+from bench import machine
 from bench.goodput.analysis import measure, save_seconds, summarize
 from bench.goodput.job import Work
 from bench.goodput.plot import plot
@@ -138,8 +139,6 @@ def main(
             raise click.BadParameter(f"{redo.name} is no goodput.json: {error!r}", param_hint="--redo") from None
     if not in_namespace:
         enter_namespace()
-    from bench.advance import machine  # imports torch
-
     for number in (signal.SIGTERM, signal.SIGHUP):  # as Ctrl-C, which ends the job that runs
         if signal.getsignal(number) is not signal.SIG_IGN:
             signal.signal(number, signal.default_int_handler)

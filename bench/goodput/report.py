@@ -69,7 +69,8 @@ def markdown(results: Mapping[str, Any]) -> str:
     work, gap = results["work"], statistics.fmean(gap for _, gap in results["schedule"]["kills"])
     torchft = f", torchft {results['torchft']}" if results["torchft"] else ""
     head = (
-        f"Measured on {results['date']} on {results['machine']}{torchft}: {results['ranks']} ranks, "
+        f"Measured on {results['date']} with `python -m bench.goodput` on {results['machine']}{torchft}: "
+        f"{results['ranks']} ranks, "
         f"{results['state_mib']} MiB of state, {results['kills']} kills {gap:.0f} s apart (seed {results['seed']}). "
         f"In each step, {work['batch'] * work['sample_seconds']:g} s of sleep stand for the accelerator. "
         "Brackets hold 95 % intervals, and the last two columns are medians."

@@ -1,24 +1,25 @@
 """Measures what the death and the return of a rank cost, and sets each figure beside its target.
 
-The results are written after each job: recovery.md, and all values in recovery.json.
+The results are written after each job: recovery.md, the phases of a recovery in recovery_phases.md, and all values in
+recovery.json.
 """
 
-import datetime
 import itertools
 import json
 import subprocess
 import time
 from pathlib import Path
+from typing import TextIO
 from unittest import mock
 
 import click
 from tests.forked import Forked
 
-from bench.advance import machine
+from bench import command_line, provenance
 from bench.recovery import floor, job, restart
 from bench.recovery.cases import APIS, KINDS, TINY, Case
 from bench.recovery.figures import figures_of
-from bench.recovery.report import Results, markdown
+from bench.recovery.report import Results, markdown, phases
 
 PARTS = ("faults", "heartbeat", "restart")
 SLOW = 512
@@ -40,6 +41,7 @@ SLOW = 512
 @click.option("--only", "parts", type=click.Choice(PARTS), multiple=True, default=PARTS, show_default=True)
 @click.option("--kills", type=click.IntRange(1), help="In each job.  [default: 2 to 5, by the time that each takes]")
 @click.option("--logs", is_flag=True, help="Also write the events of the ranks, a file for each job.")
+@click.option("--redo", type=click.File(), help="Run nothing: write the tables of this recovery.json again.")
 @click.option("--out", type=click.Path(path_type=Path, file_okay=False), default=Path("out/bench"), show_default=True)
 def main(
     apis: tuple[str, ...],
@@ -48,13 +50,15 @@ def main(
     parts: tuple[str, ...],
     kills: int | None,
     logs: bool,
+    redo: TextIO | None,
     out: Path,
 ) -> None:
     out.mkdir(parents=True, exist_ok=True)
-    began, results = time.monotonic(), Results(f"Measured on {datetime.date.today().isoformat()} on {machine()}")
+    began, results = time.monotonic(), Results(provenance(command_line("bench.recovery")))
 
     def save(done: str) -> None:
         (out / "recovery.md").write_text(markdown(results), encoding="utf-8")
+        (out / "recovery_phases.md").write_text(phases(results), encoding="utf-8")
         (out / "recovery.json").write_text(json.dumps(results.as_json()) + "\n", encoding="utf-8")
         click.echo(f"[{time.monotonic() - began:.0f} s] {done}", err=True)
 
@@ -68,6 +72,13 @@ def main(
         results.cases[case] = figures_of(case, rows)
         save(f"{APIS[case.api]}, {case.title}")
 
+    if redo is not None:
+        try:
+            results = Results.from_json(json.load(redo))
+        except (ValueError, KeyError, TypeError) as error:
+            raise click.BadParameter(f"{redo.name} is no recovery.json: {error!r}", param_hint="--redo") from None
+        save(f"written to {out}")
+        return
     # The start of a process is not measured here, so each is a fork of one that has imported torch.
     with mock.patch.object(subprocess, "Popen", Forked):
         if "faults" in parts:

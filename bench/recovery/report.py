@@ -3,7 +3,7 @@
 import statistics
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Self
 
 from bench.recovery.cases import APIS, RANKS, STEP, TINY, Case, size_title
 from bench.recovery.figures import Figures
@@ -21,6 +21,12 @@ class Results:
     def as_json(self) -> dict[str, Any]:
         cases = [case._asdict() | {"figures": figures} for case, figures in self.cases.items()]
         return {"heading": self.heading, "floors": self.floors, "cases": cases, "restarts": self.restarts}
+
+    @classmethod
+    def from_json(cls, data: dict[str, Any]) -> Self:
+        floors = {int(mib): seconds for mib, seconds in data["floors"].items()}
+        cases = {Case(*(each[name] for name in Case._fields)): each["figures"] for each in data["cases"]}
+        return cls(data["heading"], floors, cases, data["restarts"])
 
 
 class Target(NamedTuple):
@@ -42,11 +48,16 @@ class Target(NamedTuple):
     def met(self) -> bool:
         return self.ratio <= self.bound
 
-    def cells(self) -> list[str]:
-        measured, verdict = spread(self.values, self.unit), "met" if self.met else "**missed**"
-        if not self.yardstick_name:
-            return [self.title, measured, "", f"{self.bound:.3g} {self.unit}", verdict]
-        return [self.title, measured, f"{self.ratio:.2f} x {self.yardstick_name}", f"{self.bound:g} x", verdict]
+    @property
+    def row_title(self) -> str:
+        return f"{self.title} ({f'x {self.yardstick_name}' if self.yardstick_name else self.unit})"
+
+    def cell(self) -> str:
+        """The median, its ratio if there is a yardstick, and the bound. Bold if the target is missed."""
+        middle = [statistics.median(self.values)]
+        judged = f"{spread(middle, self.unit)}: {self.ratio:.2f}" if self.yardstick_name else spread(middle, self.unit)
+        text = f"{judged.removesuffix(f' {self.unit}')} {'≤' if self.met else '>'} {self.bound:.3g}"
+        return text if self.met else f"**{text}**"
 
 
 def spread(values: Sequence[float], unit: str = "") -> str:
@@ -92,25 +103,38 @@ PARTS = {
 
 def markdown(results: Results) -> str:
     parts = [
-        f"{results.heading}: {RANKS} ranks, whose steps sleep {STEP:g} s. Medians over the kills, with their range. "
+        f"{results.heading}: {RANKS} ranks, whose steps sleep {STEP:g} s. Each cell has the median over the kills, its "
+        "ratio if the row names a yardstick, and the target. **Bold: missed.** "
         "In every job the ranks ended with equal weights and moments."
     ]
-    if results.floors:
-        floors = (f"{size_title(mib)} in {spread(seconds, 's')}" for mib, seconds in results.floors.items())
-        parts.append(f"The floor: Gloo alone moves {', and '.join(floors)}.")
+    for api, name in APIS.items():
+        cases = [case for case in results.cases if case.api == api and case.mib != TINY]
+        columns = [{each.row_title: each.cell() for each in targets(results, case)} for case in cases]
+        titles = dict.fromkeys(title for column in columns for title in column)
+        rows = [[title, *(column.get(title, "-") for column in columns)] for title in titles]
+        parts += _table([f"`{name}`", *(case.title for case in cases)], rows)
+    rows = [[f"floor, {size_title(mib)}", spread(seconds, "s")] for mib, seconds in results.floors.items()]
+    rows += [
+        [f"a death, `{APIS[case.api]}`, {case.title}", spread(figures["death"], "s")]
+        for case, figures in results.cases.items()
+        if case.mib == TINY and "death" in figures
+    ]
+    if results.restarts.keys() == {"cold", "warm"}:
+        cold, warm = results.restarts["cold"], results.restarts["warm"]
+        target = Target("a restart from the standby", warm, "s", 0.25, statistics.median(cold), "cold")
+        rows += [["a cold restart", spread(cold, "s")], [target.row_title, target.cell()]]
+    return "\n\n".join(parts + _table(["yardsticks and restarts", "median (range)"], rows)) + "\n"
+
+
+def phases(results: Results) -> str:
+    """Where the time of a death and of a return goes: medians over the kills, with their range."""
+    parts = [f"{results.heading}."]
     for api, name in APIS.items():
         cases = [case for case in results.cases if case.api == api]
-        rows = [[case.title, *each.cells()] for case in cases if case.mib != TINY for each in targets(results, case)]
-        parts += _table([f"`{name}`", "", "measured", "ratio", "target: at most", ""], rows)
         columns = [results.cases[case] for case in cases]
         rows = [[title, *_cells(columns, key, spread)] for key, title in PARTS.items()]
         rows.append(["kills", *_cells(columns, "death", lambda values: str(len(values)))])
         parts += _table([f"`{name}`, seconds", *(case.title for case in cases)], rows if cases else [])
-    if results.restarts.keys() == {"cold", "warm"}:
-        cold, warm = results.restarts["cold"], results.restarts["warm"]
-        target = Target("from the standby", warm, "s", 0.25, statistics.median(cold), "cold")
-        header = ["SIGKILL to taking part, `transformers`", "measured", "ratio", "target: at most", ""]
-        parts += _table(header, [["cold", spread(cold, "s"), "", "", ""], target.cells()])
     return "\n\n".join(parts) + "\n"
 
 
@@ -119,5 +143,5 @@ def _cells(columns: list[Figures], key: str, show: Callable[[list[float]], str])
 
 
 def _table(header: list[str], rows: list[list[str]]) -> list[str]:
-    lines = [header, ["---"] * len(header), *rows]
-    return ["\n".join(f"| {' | '.join(line)} |" for line in lines)] if rows else []
+    first, *rest = (f"| {' | '.join(line)} |" for line in (header, *rows))
+    return ["\n".join([first, "|---" * len(header) + "|", *rest])] if rows else []

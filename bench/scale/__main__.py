@@ -14,6 +14,7 @@ from pathlib import Path
 
 import click
 
+from bench import HARDWARE, command_line
 from bench.advance import numbers
 from coxless.runtime.config import LONGEST_PATIENCE
 from coxless_traces.simulation.scale import heartbeat
@@ -80,11 +81,7 @@ class Predictions:
         crew.events.most = math.inf
         crew.events.run(lambda: crew.events.now > heartbeat.INTERVAL)
         each = heartbeat.INTERVAL
-        store = crew.store
-        return (
-            f"{spaced(store.commands.total() / each)} commands and {store.bytes / each / 1e6:.2g} MB each second: "
-            f"{100 * store.busy / each:.2g} % of its time"
-        )
+        return f"{100 * crew.store.busy / each:.2g} % of the store's time"
 
 
 ROWS: dict[str, Callable[[Predictions], str]] = {
@@ -114,9 +111,17 @@ def largest(costs: Costs, patience: timedelta) -> int:
 
 
 def told(spent: Spent) -> str:
-    vain = f", {spaced(spent.ran_out)} waits in vain" if spent.ran_out else ""
     end = "" if spent.over else "not over after "
-    return f"{end}{seconds(spent.seconds)} (store {seconds(spent.busy)}, {size_of(spent.bytes)}{vain})"
+    return f"{end}{seconds(spent.seconds)} ({size_of(spent.bytes)})"
+
+
+def predicted(module: str, costs: str) -> str:
+    """The first words of a prediction. Its hardware is that on which these costs were measured."""
+    hardware = HARDWARE.search(costs)
+    return (
+        f"Predicted on {datetime.date.today().isoformat()} with `{command_line(module)}`, from costs measured on "
+        f"{hardware[0] if hardware else 'unknown hardware'}"
+    )
 
 
 def seconds(value: float) -> str:
@@ -159,8 +164,7 @@ def main(ranks: str, events: int, costs: Path, out: Path) -> None:
             table[title].append(cell)
             click.echo(f"{size} ranks, {title}: {cell} [{time.monotonic() - began:.0f} s]")
     lines = [
-        f"Predicted on {datetime.date.today().isoformat()}. In brackets: the processor time that the store needs, "
-        "what it receives and sends, and how many waits end because the patience has run out.",
+        f"{predicted('bench.scale', costs.read_text(encoding='utf-8'))}. In brackets: the traffic of the store.",
         "",
     ]
     lines += ["| | " + " | ".join(f"{spaced(size)} ranks" for size in sizes) + " |"]

@@ -6,7 +6,6 @@ every client repeats on its own. It shows how many times as long a command takes
 gets these two factors, for the store and for a rank, and nothing else of the run.
 """
 
-import datetime
 import multiprocessing
 import os
 import time
@@ -15,7 +14,8 @@ from typing import Any
 
 import click
 
-from bench.advance import BLOCKS, FEWER_BLOCKS, machine, measure, numbers
+from bench import command_line, provenance
+from bench.advance import BLOCKS, FEWER_BLOCKS, measure, numbers
 from bench.barriers.methods import METHODS, Close, Meet, nothing
 from bench.scale.__main__ import COSTS
 from coxless_traces.simulation.scale.costs import Costs
@@ -48,7 +48,7 @@ def one_command(rank: int, size: int, store: Any, tag: str) -> tuple[Meet, Close
 
 
 def compare(size: int, costs: Costs) -> list[str]:
-    """One row: the two factors, then what is predicted and measured for an advance and for the store's processor."""
+    """One row: the two factors, then the error of the prediction for an advance and for the store's CPU time."""
     threads = size > PROCESSES
     blocks, iterations = (FEWER_BLOCKS, max(4, ITERATIONS * 16 // size)) if threads else (BLOCKS, ITERATIONS)
     USED[:] = [0.0] * len(USED)
@@ -65,7 +65,7 @@ def compare(size: int, costs: Costs) -> list[str]:
     busy = crew.store.busy / others / ITERATIONS / size
     cells = [f"{factor:.1f}" for factor in factors]
     for one, other in ((predicted, measured["median"]), (busy, measured["server"])):
-        cells += [f"{one * 1e6:.0f}", f"{other * 1e6:.0f}", f"{100 * (one / other - 1):+.0f} %"]
+        cells.append(f"{100 * (one / other - 1):+.0f} %")
     return [str(size), *cells]
 
 
@@ -78,11 +78,10 @@ def main(ranks: str, costs: Path, out: Path) -> None:
     METHODS[ALONE] = one_command  # the ranks are forked, and so have it too
     known = Costs.parse(costs.read_text(encoding="utf-8"))
     lines = [
-        f"Measured on {datetime.date.today().isoformat()} on {machine()}.",
+        f"{provenance(command_line('bench.scale.calibration'))}.",
         "",
-        "| ranks | the store is slower | a rank is slower | an advance: predicted, µs | measured, µs | difference "
-        "| store, for each rank: predicted, µs | measured, µs | difference |",
-        "|" + "---:|" * 9,
+        "| ranks | slowdown of the store | of a rank | prediction error: latency | CPU time of the store |",
+        "|" + "---:|" * 5,
     ]
     for size in numbers(ranks):
         lines.append("| " + " | ".join(compare(size, known)) + " |")

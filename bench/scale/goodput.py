@@ -3,7 +3,6 @@
 It takes what `python -m bench.goodput` has measured, and adds what the simulation says of the agreement.
 """
 
-import datetime
 import json
 import math
 from collections.abc import Mapping
@@ -13,7 +12,7 @@ from typing import Any, NamedTuple
 import click
 
 from bench.advance import numbers
-from bench.scale.__main__ import COSTS, STEP, rounded, seconds, spaced
+from bench.scale.__main__ import COSTS, STEP, predicted, rounded, seconds, spaced
 from coxless_traces.simulation.scale.costs import Costs
 from coxless_traces.simulation.scale.crew import Crew
 
@@ -93,10 +92,12 @@ def members_of(ranks: int) -> int:
     return ranks if ranks <= ONE_STORE else math.ceil(ranks / HOST)
 
 
-def markdown(measured: Mapping[str, Any], columns: Mapping[int, Mapping[str, str]], rank_days: float) -> str:
+def markdown(
+    measured: Mapping[str, Any], columns: Mapping[int, Mapping[str, str]], rank_days: float, costs: str
+) -> str:
     torchrun = measured["systems"]["torchrun"]
     lines = [
-        f"**A prediction, not a measurement.** Made on {datetime.date.today().isoformat()} from the run of "
+        f"{predicted('bench.scale.goodput', costs)}, and from the run of "
         f"{measured['ranks']} ranks with {measured['state_mib']} MiB of state on {measured['date']}. There, a "
         f"checkpoint took {seconds(torchrun['checkpoint_seconds'])} and a restart by torchrun "
         f"{seconds(torchrun['restart_seconds'])}. A rank is taken to fail once in {spaced(rank_days)} days.",
@@ -128,7 +129,7 @@ def main(measured: Path, ranks: str, rank_days: float, costs: Path, out: Path) -
             param_hint="--measured",
         )
     columns = {size: predict(results, size, simulate(members_of(size), known), rank_days) for size in numbers(ranks)}
-    text = markdown(results, columns, rank_days)
+    text = markdown(results, columns, rank_days, costs.read_text(encoding="utf-8"))
     out.mkdir(parents=True, exist_ok=True)
     (out / "goodput_at_scale.md").write_text(text, encoding="utf-8")
     click.echo(text)

@@ -7,7 +7,6 @@ needs that time for each command, whatever else the machine does.
 The results are in bench/results/costs.md. The simulation of large crews reads the table from there.
 """
 
-import datetime
 import os
 import resource
 import signal
@@ -25,7 +24,8 @@ from typing import Any
 import click
 
 import coxless
-from bench.advance import machine, numbers, put_first
+from bench import command_line, provenance
+from bench.advance import numbers, put_first
 from coxless.protocol.closing import candidates_of
 from coxless.protocol.values import Member, Signature, parse_signatures
 from coxless.stores.server import StoreServer, start_server
@@ -263,7 +263,7 @@ def main(connections: str, out: Path) -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
     out.mkdir(parents=True, exist_ok=True)
     costs = measure(numbers(connections))
-    text = f"Measured on {datetime.date.today().isoformat()} on {machine()}.\n\n{costs.table()}\n{of_etcd()}"
+    text = f"{provenance(command_line('bench.scale.service'))}.\n\n{costs.table()}\n{of_etcd()}"
     (out / "costs.md").write_text(text, encoding="utf-8")
     click.echo(text)
 

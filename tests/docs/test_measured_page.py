@@ -1,28 +1,73 @@
-"""The page of measurements is generated."""
+"""Each measured figure stands once, generated, with its command, date and hardware."""
 
+import json
+import re
+import shutil
+from collections import Counter
 from pathlib import Path
 
 import pytest
-from bench.publish import PAGE, README, RESULTS, SECTIONS, headline, page, readme
+from bench.publish import README, RESULTS, headline, lacks, main, readme
+from bench.recovery import report as recovery
+from click.testing import CliRunner
+
+from bench import evidence, provenance
+from bench.goodput import report as goodput
+from coxless_model.checker.results import Verdict
+from coxless_model.cli.verify import JOBS, SAFETY, Row
 
 ROOT = Path(__file__).resolve().parents[2]
+NAMES = sorted(path.name for path in (ROOT / RESULTS).glob("*.md"))
 
 
-def test_the_page_is_what_the_results_give(monkeypatch: pytest.MonkeyPatch) -> None:
+def result(name):
+    return (ROOT / RESULTS / name).read_text(encoding="utf-8")
+
+
+def test_every_result_is_included_once():
+    pages = "\n".join(page.read_text(encoding="utf-8") for page in (ROOT / "docs").rglob("*.md"))
+    included = re.findall(r"^```\{include\} \S*bench/results/(\S+)$", pages, re.MULTILINE)
+    assert Counter(included) == Counter(NAMES)
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_a_result_names_its_command_date_and_hardware(name):
+    assert lacks(result(name)) == []
+
+
+def test_the_tables_are_what_their_raw_data_give():
+    assert result("goodput.md") == goodput.markdown(json.loads(result("goodput.json")))
+    assert result("recovery.md") == recovery.markdown(recovery.Results.from_json(json.loads(result("recovery.json"))))
+
+
+def test_the_figures_of_the_readme_are_what_the_results_give(monkeypatch):
     monkeypatch.chdir(ROOT)
-    assert PAGE.read_text(encoding="utf-8") == page(), "to write the page again: python -m bench.publish"
+    assert README.read_text(encoding="utf-8") == readme({}), "to write them again: python -m bench.publish"
 
 
-def test_the_headline_of_the_readme_is_what_the_results_give(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(ROOT)
-    assert README.read_text(encoding="utf-8") == readme(), "to write it again: python -m bench.publish"
-
-
-def test_a_run_without_a_peer_gives_no_headline() -> None:
+def test_a_run_without_a_peer_gives_no_headline():
     with pytest.raises(ValueError, match="missing"):
         headline({"verdict": "met", "missing": {}, "systems": {"coxless": {}, "torchrun": {}}})
 
 
-def test_every_result_is_on_the_page() -> None:
-    shown = {name for section in SECTIONS for name in section.names}
-    assert {path.stem for path in (ROOT / RESULTS).iterdir()} == shown
+def test_a_result_is_published_only_with_its_provenance(tmp_path, monkeypatch):
+    shutil.copytree(ROOT / RESULTS, tmp_path / RESULTS)
+    shutil.copy(ROOT / README, tmp_path)
+    monkeypatch.chdir(tmp_path)
+    new = Path("startup.md")
+    new.write_text("Measured on 2026-01-01.\n")
+    refused = CliRunner().invoke(main, ["--out", "."])
+    assert refused.exit_code == 1 and "no command and no hardware" in refused.output
+    assert (RESULTS / new).read_text() == result(new)
+    new.write_text(provenance("python -m bench.barriers.startup") + ".\n")
+    assert CliRunner().invoke(main, ["--out", "."]).exit_code == 0
+    assert (RESULTS / new).read_text() == new.read_text()
+
+
+def test_the_summary_of_the_searches_shows_what_has_failed():
+    mutant = next(job for job in JOBS if job.kind == "mutant")
+    lines = evidence.searches(
+        [Row(JOBS[2], SAFETY, Verdict.VIOLATED, "S1", 7, 0, 0, 0, 0), Row(mutant, "", Verdict.HOLDS, "", 7, 0, 0, 0, 0)]
+    )
+    assert f"| 2x2: store loss | 7 **{Verdict.VIOLATED}** (S1) |" in lines
+    assert f"| **none** | {mutant.guard} |" in lines

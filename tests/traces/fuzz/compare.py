@@ -1,6 +1,6 @@
 """Would `coxless fuzz` find faults in fewer steps if it preferred what is new?
 
-    python -m tests.traces.fuzz.compare > out/bench/fuzz.md
+    python -m tests.traces.fuzz.compare
 
 Each fault is a guard that the library lacks. It is found when the library differs from the model.
 """
