@@ -24,7 +24,7 @@ FULL = (GIVEN,) if GIVEN else ("TCPStore", "EtcdStore", "SqliteStore")
 """Those that keep the whole contract."""
 BARRING = (GIVEN,) if GIVEN else ("TCPStore", "EtcdStore")
 """Those whose barrier is one operation."""
-PAGE = Path(__file__).parents[3] / "docs" / "how-to" / "add-a-store.md"
+PAGE = Path(__file__).parents[3] / "docs" / "reference" / "stores.md"
 
 
 @pytest.fixture(scope="session")
