@@ -1,11 +1,14 @@
 """Draws the pictures of the documentation: `python docs/pictures/draw.py`.
 
-The text files are the sources. Each picture in them becomes one SVG file in this folder.
+Each picture in the text files of `sources` becomes one SVG file in this folder. The training machine is drawn from the
+library's code.
 """
 
 import textwrap
 from html import escape
 from pathlib import Path
+
+import training_machine
 
 HERE = Path(__file__).parent
 INK, GREY, FILLS = "#1f2933", "#7b8794", {"rank": "#dbeafe", "store": "#fde68a", "other": "#e5e7eb"}
@@ -136,9 +139,11 @@ def layers(title: str, lines: list[str]) -> str:
 
 def pictures() -> dict[str, str]:
     """The text of every picture, by the name of its file."""
-    drawn = {}
+    drawn = {
+        "training-machine.svg": _svg("The phases and transitions of the training machine", *training_machine.drawing())
+    }
     for source, draw in (("runs.txt", run), ("sequences.txt", sequence), ("layers.txt", layers)):
-        for name, (title, lines) in sections((HERE / source).read_text(encoding="utf-8")).items():
+        for name, (title, lines) in sections((HERE / "sources" / source).read_text(encoding="utf-8")).items():
             drawn[f"{name}.svg"] = draw(title, lines)
     return drawn
 

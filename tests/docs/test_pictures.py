@@ -6,18 +6,24 @@ from pathlib import Path
 
 import pytest
 
+from coxless.training.machine.state import Phase
+from coxless.training.machine.steps import STEPS
+from tests.docs.machine_picture import ANY, DUE, drawn_edges, drawn_nodes
+
 ROOT = Path(__file__).parents[2]
 PICTURES = ROOT / "docs" / "pictures"
 _spec = importlib.util.spec_from_file_location("draw", PICTURES / "draw.py")
 assert _spec is not None
 assert _spec.loader is not None
 draw = importlib.util.module_from_spec(_spec)
-_spec.loader.exec_module(draw)
+with pytest.MonkeyPatch.context() as _patch:
+    _patch.syspath_prepend(PICTURES)
+    _spec.loader.exec_module(draw)
 
 
 def rows() -> dict[str, list[list[str]]]:
     """The rows of the architecture picture for each part, the highest first."""
-    _, lines = draw.sections((PICTURES / "layers.txt").read_text(encoding="utf-8"))["layers"]
+    _, lines = draw.sections((PICTURES / "sources" / "layers.txt").read_text(encoding="utf-8"))["layers"]
     found: dict[str, list[list[str]]] = {}
     for line in lines:
         part, _, rest = line.partition(": ")
@@ -39,6 +45,19 @@ def imported(file: Path) -> set[str]:
 def test_every_picture_is_drawn_from_its_source() -> None:
     for name, text in draw.pictures().items():
         assert (PICTURES / name).read_text(encoding="utf-8") == text, f"{name}: run python docs/pictures/draw.py"
+
+
+def test_the_picture_of_the_training_machine_has_exactly_its_phases_and_transitions() -> None:
+    """tests/traces/training/test_search.py checks that it also has each transition that the search takes."""
+    assert sorted(drawn_nodes()) == sorted([*Phase.__members__, DUE, ANY])
+    steps = {(phase.name if phase else ANY, event.__name__) for phase, event in STEPS}
+    assert {(source, event) for source, event, _ in drawn_edges()} == steps | {(DUE, "")}
+    assert drawn_edges() == draw.training_machine.edges()
+
+
+@pytest.mark.long
+def test_other_random_states_show_the_same_transitions() -> None:
+    assert draw.training_machine.edges(seed=1) == drawn_edges(), "raise STATES in docs/pictures/training_machine.py"
 
 
 def test_the_screenshots_are_small() -> None:

@@ -15,6 +15,7 @@ from coxless_model.checker.search import explore
 from coxless_traces.training.mutants import guards
 from coxless_traces.training.system import ONE_FAULT, Training
 from coxless_traces.training.world import SCRIPTS, Budgets, Machine
+from tests.docs.machine_picture import is_drawn
 
 SCHEMA = Path(__file__).parents[3] / "docs" / "reference" / "schemas" / "check.schema.json"
 FAULTS = {
@@ -42,11 +43,12 @@ TWO_FAULTS = ONE_FAULT._replace(crashes=2, failed_votes=2, in_all=2)
 
 @pytest.mark.slow
 def test_two_ranks_survive_any_one_fault_and_come_to_every_phase_verdict_and_fault():
-    phases, verdicts = set(), set()
+    phases, verdicts, edges = set(), set(), set()
 
     # The search takes some steps at once, so its states do not show all phases.
-    def watched(state, event):
-        state = transition(state, event)
+    def watched(before, event):
+        state = transition(before, event)
+        edges.add((before.phase.name, type(event).__name__, state.phase.name))
         phases.add(state.phase)
         if state.plan is not None:
             verdicts.add(state.plan.verdict)
@@ -59,6 +61,7 @@ def test_two_ranks_survive_any_one_fault_and_come_to_every_phase_verdict_and_fau
     assert verdicts == set(events.Verdict)
     assert "fill" in result.taken
     assert FAULTS - result.taken.keys() == set()
+    assert [edge for edge in edges if not is_drawn(*edge)] == [], "run python docs/pictures/draw.py"
 
 
 @pytest.mark.long
@@ -86,7 +89,7 @@ def test_two_ranks_survive_any_two_faults(script):
 
 @pytest.mark.long
 def test_after_two_faults_an_elastic_function_that_does_not_wait_may_repeat_its_end():
-    """The known violation in docs/explanation/architecture.md."""
+    """The known violation in docs/explanation/guarantees.md."""
     system = Training(2, 2, TWO_FAULTS, scripts=[HASTY])
     assert explore(system, properties=["T1", "T3", "T4", "T5"]).verdict is Verdict.HOLDS
     (found,) = explore(system, properties=["T2"]).counterexamples
