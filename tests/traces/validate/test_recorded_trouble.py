@@ -206,7 +206,7 @@ def test_a_store_that_comes_back_empty_is_admitted(folder: Path) -> None:
 def test_a_reply_that_was_lost_with_the_store_is_admitted(folder: Path, watched: bool) -> None:
     """A rank was let through at a full barrier, but the store died before the reply arrived, and came back empty.
 
-    The rank connects once, after the loss, and not twice, before and after it. (A soak found this.)
+    The rank connects once, after the loss, and not twice, before and after it.
     """
     decided = threading.Event()
     lost: list[str] = []
@@ -250,7 +250,7 @@ def test_a_number_taken_by_a_process_that_recorded_nothing_is_inferred_when_it_s
     """A process took an incarnation, and was killed before its first line.
 
     The others go on for long before the next process of its rank gets a number that is one too high. The
-    search must not try all orders of what they did until then. (In a soak it did, and gave up.)
+    search must not try all orders of what they did until then.
     """
 
     def event(n: int, what: str, **more: Any) -> str:

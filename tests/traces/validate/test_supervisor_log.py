@@ -68,7 +68,7 @@ def test_a_plausible_recording_has_no_flaw(tmp_path: Path) -> None:
 
 
 def test_a_process_that_has_the_number_of_an_earlier_one_is_another_one(tmp_path: Path) -> None:
-    """It was taken for the process that had died half an hour before, in a soak."""
+    """In a long run the system gives out a process id again."""
     log = read_supervisors(written(tmp_path, *EVENTS[:3], {"what": "restarted"}, {"what": "exited", "code": 0}))
     both = [recording(9), recording(35, members=("0.2-cd",))._replace(begin=31)]
     assert [process.seen_dead for process in map(log.process_of, both) if process is not None] == [10, 40]
