@@ -115,6 +115,8 @@ def is_cheap(words, seconds):
         return bool(rest) and rest[0] in GUARDS
     if name == "mutants":
         return "--list" in rest
+    if name == "simulate":
+        return "--list-faults" in rest
     if name == "trace":
         return "--kind" in rest or (seconds and "--list" in rest)
     if name == "replay":

@@ -78,7 +78,8 @@ def _budgets(command: Any) -> Any:
 @click.option(
     "--against",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="Replay only transitions that are not in this file: those that a change of the model has added.",
+    help="Replay only transitions that are not in this file: those that a change of the model has added. "
+    "After a change of the library, replay all.",
 )
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @click.pass_context

@@ -5,6 +5,7 @@ checked alone, so a fault does not depend on what the crew did.
 
 What nobody can have recorded counts in the store's favour: the last operation of a process, a deletion in
 flight, whatever a process without a recording did, and a loss that no supervisor could see.
+Nothing is claimed of heartbeats, of which only the conclusion is recorded, nor of a wait that ends without success.
 """
 
 from bisect import bisect_left

@@ -1,7 +1,11 @@
 """Judges a folder of recordings: could the model have done what each run in it did?
 
 `validate` reads the files, checks what the store replied (store_check), finds an order of all lines that the model can
-follow (search.py), and checks the steps of the training machine (training/recorded.py).
+follow (search.py), and checks the steps of the training machine (training/recorded/).
+
+In two places more is admitted than the model does. The vote of a failed step may say that the rank holds the state,
+which it has received in that same step. And the last rank at a barrier, or one that waits for a key which is there, may
+get its reply when its patience has run out.
 """
 
 from pathlib import Path

@@ -1,7 +1,8 @@
 """Which slices of the weights a rank compares in an attempt.
 
 A small model is compared whole every `compare_every` positions. A large one is compared in slices that are spread over
-those positions, so that no step waits for all of it. It is compared whole where a checkpoint depends on that.
+those positions, so that no step waits for all of it. It is compared whole where a checkpoint depends on that, and where
+a loop begins and ends. A rendezvous within a loop compares only a sample.
 
 The ranks do not negotiate. Nearly always they come to the same slices, since those follow from the position. Where they
 do not, all see that by the kinds of their digests, and all compare the whole in the next step. That happens when only

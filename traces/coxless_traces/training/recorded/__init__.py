@@ -5,6 +5,10 @@ decisions.py  reads the votes and decisions of a rank file
 replay.py     each event is a step of `transition`, and each ballot is the vote that the crew got
 ledger.py     what one process does with each decision, judged without `transition`
 history.py    the updates of all processes, one after the other
+
+The positions need not join after an iteration without a holder, nor after `load_state_dict` on a holder: the updates
+that are made again count as repeated. Steps that the script makes outside of the driver are not judged. Nothing is
+claimed of what the files lack, such as the end of a killed process or all beyond COXLESS_TRACE_LIMIT.
 """
 
 from collections.abc import Sequence

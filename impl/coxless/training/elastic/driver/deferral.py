@@ -1,7 +1,8 @@
 """Large parameters reach a rank that joins within its entry: only then it has built a model to compare and to fill.
 
 The rest of the state comes before the entry, and is kept beside the replica. So a deferral that fails leaves the rank
-what it was, and the next transfer is a whole one.
+what it was, and the next transfer is a whole one. It fails if a rank does not come to its loop in time, if the
+set-up raises, or if it writes the loaded parameters before the resume point. That does not count for `max_attempts`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,10 @@
-"""The collective that brings receivers to the state of their sources."""
+"""The collective that brings receivers to the state of their sources.
+
+A receiver hashes its tensors before it is admitted. The sources hash theirs anew each time, because a write through
+`.data` leaves no trace. Hashing happens on the host, so a model on a GPU passes through it piece by piece. The pieces
+that differ go to that receiver alone, by all-to-all; with NCCL, or many receivers, they are broadcast. Each is verified
+in a staging buffer, and then copied into place.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""docs/explanation/guarantees.md names, for each fault, a test that there is."""
+"""docs/explanation/testing.md names, for each fault, a test that there is."""
 
 import ast
 import re
@@ -9,7 +9,7 @@ import pytest
 pytestmark = pytest.mark.slow
 
 HERE = Path(__file__).parents[1]
-PAGE = HERE.parent / "docs" / "explanation" / "hostile.md"
+PAGE = HERE.parent / "docs" / "explanation" / "testing.md"
 NAME = re.compile(r"`([a-z0-9_/]+\.py)::([a-z0-9_]+)`")
 
 
@@ -18,7 +18,8 @@ def functions_of(file: Path) -> set[str]:
 
 
 def test_each_fault_names_a_test_that_there_is() -> None:
-    rows = [line for line in PAGE.read_text(encoding="utf-8").splitlines() if line.startswith("| ")][1:]
+    section = PAGE.read_text(encoding="utf-8").partition("\n## Real faults\n")[2].partition("\n## ")[0]
+    rows = [line for line in section.splitlines() if line.startswith("| ")][1:]
     assert len(rows) > 15
     for row in rows:
         named = NAME.findall(row.rsplit("|", 2)[1])
