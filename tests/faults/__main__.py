@@ -1,16 +1,15 @@
 """Puts each fault into a copy of the library, runs its tests there, and prints how many were noticed.
 
-    python -m tests.faults                     every fault, and a table by module
+    python -m tests.faults                     every fault, and a table by package
     python -m tests.faults driver trainer      those whose place or description contains one of the words
     python -m tests.faults --tests impl driver    not the tests that are named with them, but these
 
 With --out FOLDER it writes the table to faults.md there, for `python -m bench.publish`.
 
-Exit code: 0 every fault was noticed or is explained, 1 not so, 2 a fault's place is not in the library any more.
+Exit code: 0 every fault was noticed, 1 not so, 2 a fault's place is not in the library any more.
 """
 
 import argparse
-import os
 import shutil
 import sys
 import tempfile
@@ -20,12 +19,19 @@ from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from enum import Enum
 from functools import partial
+from importlib.util import cache_from_source
 from pathlib import Path
 from typing import NamedTuple
 
+from bench import command_line, provenance
 from tests.faults.catalogue import FAULTS
 from tests.faults.fault import LIBRARY, Fault
 from tests.faults.running import run
+
+PATIENCE = 45.0
+"""Seconds after which the tests of a fault are suspected to hang."""
+LONGEST = 600.0
+"""Seconds for the same tests without the fault."""
 
 
 class Verdict(Enum):
@@ -33,7 +39,6 @@ class Verdict(Enum):
 
     KILLED = "killed"
     SURVIVED = "SURVIVED"
-    EXPLAINED = "explained"
 
 
 class Result(NamedTuple):
@@ -45,47 +50,58 @@ class Result(NamedTuple):
     output: str
 
 
-def tried(fault: Fault, tests: Sequence[str] = ()) -> Result:
-    """Run the fault's tests, or these tests, on a copy of the library that has the fault."""
-    chosen = tests or fault.killed_by
-    if not chosen:
-        return Result(fault, Verdict.EXPLAINED if fault.survives else Verdict.SURVIVED, 0.0, "no test is named")
-    began = time.monotonic()
+def tried(fault: Fault, tests: Sequence[str] = (), *, patience: float = PATIENCE) -> Result:
+    """Run the fault's tests, or these tests, on a copy of the library that has the fault.
+
+    Tests that do not end within `patience` seconds have noticed a hang, provided that they pass in half of that time
+    without the fault. If they are slower than that, they get more time.
+
+    Raises:
+        RuntimeError: The tests did not run, or do not pass without the fault either.
+    """
+    chosen, began = tests or fault.killed_by, time.monotonic()
+    source = (LIBRARY / fault.path).read_text()
+    code, output = _run_with(fault.path, fault.applied(source), chosen, patience)
+    if code is None:
+        control = time.monotonic()
+        without, said = _run_with(fault.path, source, chosen, LONGEST)
+        if without != 0:
+            raise RuntimeError(f"{fault.name}: the tests do not pass without the fault\n{said}")
+        if (needed := 2 * (time.monotonic() - control)) > patience:
+            code, output = _run_with(fault.path, fault.applied(source), chosen, needed)
+    if code is not None and code > 1:
+        raise RuntimeError(f"{fault.name}: the tests did not run (exit code {code})\n{output}")
+    # The code is negative if a signal has ended the process. Gloo does so if it receives too much data.
+    return Result(fault, Verdict.SURVIVED if code == 0 else Verdict.KILLED, time.monotonic() - began, output)
+
+
+def _run_with(path: Path, source: str, tests: Sequence[str], seconds: float) -> tuple[int | None, str]:
     with tempfile.TemporaryDirectory(prefix="coxless-fault-") as folder:
         copy = Path(folder) / "coxless"
-        shutil.copytree(LIBRARY, copy, ignore=shutil.ignore_patterns("__pycache__"))
-        (copy / fault.path).write_text(fault.applied((LIBRARY / fault.path).read_text()))
-        code, output = run(chosen, folder)
-    # The code is negative if a signal has ended the process. Gloo does so if it receives too much data.
-    verdict = Verdict.KILLED if code == 1 or code < 0 else Verdict.SURVIVED
-    if code > 1:
-        raise RuntimeError(f"{fault.name}: the tests did not run (exit code {code})\n{output}")
-    return Result(fault, verdict, time.monotonic() - began, output)
+        # The bytecode comes along, or each process would compile the library. "*.pyc.*" is being written just now.
+        shutil.copytree(LIBRARY, copy, ignore=shutil.ignore_patterns("*.pyc.*"))
+        Path(cache_from_source(str(copy / path))).unlink(missing_ok=True)
+        (copy / path).write_text(source)
+        return run(tests, folder, seconds)
 
 
 def table(results: Iterable[Result]) -> Iterator[str]:
-    """The results by module, as a Markdown table."""
-    by_module: dict[str, list[Verdict]] = defaultdict(list)
+    """The results by package, as a Markdown table."""
+    by_package: dict[str, list[Verdict]] = defaultdict(list)
     for result in results:
-        by_module[result.fault.module].append(result.verdict)
-    yield "| module | faults | killed | explained | survived |"
-    yield "|---|---:|---:|---:|---:|"
-    every = [verdict for verdicts in by_module.values() for verdict in verdicts]
-    for name, verdicts in [*sorted(by_module.items()), ("all", every)]:
-        counts = (verdicts.count(verdict) for verdict in (Verdict.KILLED, Verdict.EXPLAINED, Verdict.SURVIVED))
-        yield f"| `{name}` | {len(verdicts)} | " + " | ".join(map(str, counts)) + " |"
+        by_package[f"`{result.fault.package}`"].append(result.verdict)
+    yield "| package | mutants | killed | survived |"
+    yield "|---|---:|---:|---:|"
+    every = [verdict for verdicts in by_package.values() for verdict in verdicts]
+    for name, verdicts in [*sorted(by_package.items(), key=lambda row: row[0].strip("`")), ("all", every)]:
+        yield f"| {name} | {len(verdicts)} | {verdicts.count(Verdict.KILLED)} | {verdicts.count(Verdict.SURVIVED)} |"
 
 
-def written(results: Sequence[Result], minutes: float) -> Iterator[str]:
-    """The results as Markdown: the table, and why some faults cannot be noticed."""
-    command = f"{os.cpu_count()} cores with `python -m tests.faults`"
-    yield f"Measured on {time.strftime('%Y-%m-%d')} on {command}, in {minutes:.0f} minutes."
-    yield ""
-    yield from table(results)
-    yield from ("", "No test can notice these:", "")
-    yield from (
-        f"- `{each.fault.place}`, {each.fault.wrong}: {each.fault.survives}" for each in results if each.fault.survives
-    )
+def written(results: Sequence[Result], command: str, minutes: float) -> Iterator[str]:
+    """The results as Markdown: the table, and each survivor."""
+    yield from (f"{provenance(command)}, in {minutes:.0f} minutes.", "", *table(results))
+    if survivors := [each.fault for each in results if each.verdict is Verdict.SURVIVED]:
+        yield from ("", "These survived:", "", *(f"- `{each.place}`: {each.wrong}" for each in survivors))
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -118,7 +134,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if given.out is not None:
         given.out.mkdir(parents=True, exist_ok=True)
         minutes = (time.monotonic() - began) / 60
-        (given.out / "faults.md").write_text("\n".join(written(results, minutes)) + "\n", encoding="utf-8")
+        lines = written(results, command_line("tests.faults"), minutes)
+        (given.out / "faults.md").write_text("\n".join(lines) + "\n", encoding="utf-8")
     return 1 if any(result.verdict is Verdict.SURVIVED for result in results) else 0
 
 

@@ -24,18 +24,22 @@ class Fault(NamedTuple):
     """The new code: an expression, statements, or `pass`."""
     wrong: str
     """What a user would notice, in one sentence."""
-    killed_by: tuple[str, ...] = ()
+    killed_by: tuple[str, ...]
     """The tests that fail with it, below `tests`: "impl/runtime/test_crew.py::test_name".
 
     The fastest ones are enough.
     """
-    survives: str = ""
-    """Why no test can notice it, if that is so: it changes nothing that a user could see."""
 
     @property
     def module(self) -> str:
         """The module below `coxless`, such as "training.trainer"."""
         return self.place.partition(":")[0]
+
+    @property
+    def package(self) -> str:
+        """The row of the report: the package below `coxless`, or below `training`, which is as large as the rest."""
+        folders = self.path.parent.parts
+        return ".".join(("coxless", *folders[: 2 if folders[:1] == ("training",) else 1]))
 
     @property
     def path(self) -> Path:

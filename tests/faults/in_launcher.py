@@ -194,4 +194,14 @@ FAULTS: tuple[Fault, ...] = (
         "not all((_thread_is_exiting(pid, thread, gone=True) for thread in threads))", "False",
         "a process whose first thread has ended is killed and marked dead while it trains",
         ("impl/launcher/watch/test_exits.py::test_a_process_whose_first_thread_has_ended_is_not_exiting_until_it_is_killed",)),
+    Fault("launcher.standby.gate:Gate._check",
+        "package.exported.keys() & changes(self._at_start, environment := dict(os.environ))",
+        "(environment := dict(os.environ)).keys() & set()",
+        "in a warm rank, a variable that an import sets keeps the script's value",
+        (f"{LIKE_COLD}test_variables_that_the_script_sets_before_or_between_its_imports_hold",)),
+    Fault("launcher.standby.gate:Gate._check",
+        "differing |= {variable for variable, _ in news} & self._read_lazily", "pass",
+        "a submodule keeps a variable's old value in a restarted rank",
+        (f"{LIKE_COLD}test_a_script_that_imports_under_other_variables_starts_cold_and_one_line_says_why"
+         "[before a lazy part]",)),
 )

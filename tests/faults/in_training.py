@@ -17,6 +17,9 @@ TRAINING_PARTS = "impl/training/test_training_parts.py::"
 TRAINING_STATE = "impl/training/state/test_training_state.py::"
 WHAT_IS_TRAINED = "impl/training/state/test_what_is_trained.py::"
 UPDATES = "impl/training/update/test_updates.py::"
+CULPRITS = "impl/training/health/test_culprits.py::"
+EVIDENCE = "impl/training/health/test_evidence.py::"
+KEEP_ALIVE = "impl/training/health/test_keep_alive.py::"
 
 # The formatter would need twice as many lines.
 # fmt: off
@@ -163,7 +166,7 @@ FAULTS: tuple[Fault, ...] = (
     Fault("training.driver.step_effects:roll_back",
         "rank.state.optimizer.zero_grad()", "pass",
         "the gradients of a failed step stay in memory until the next one",
-        survives="each step drops the gradients again before its loop body; here it only frees their memory earlier"),
+        (f"{BUFFERS}test_a_step_that_is_rolled_back_frees_its_gradients",)),
     Fault("training.driver.step_effects:roll_back",
         "rank.snapshot.roll_back()", "pass",
         "running means keep the changes of a step in which the loop was left",
@@ -295,4 +298,20 @@ FAULTS: tuple[Fault, ...] = (
         "rank.budget.void(position, _EMPTY)", "pass",
         "a training without any gradient ends with exit code 0",
         (f"{UPDATES}test_too_many_updates_without_any_gradient_end_the_training",)),
+    Fault("training.health.verdict:verdict",
+        "len(ranks - guilty) >= attempt.min_ranks", "True",
+        "ranks step aside although too few are left, and the job waits for them",
+        (f"{CULPRITS}test_after_a_failed_attempt",)),
+    Fault("training.health.verdict:verdict",
+        "bool(holders) and rank not in holders", "True",
+        "the only holder of the state steps aside for a failure that nothing explains",
+        (f"{CULPRITS}test_after_a_failed_attempt",)),
+    Fault("training.health.quarantine:SumCadence.after",
+        "math.gcd(self.period, position - self.last)", "position - self.last",
+        "a sum in the loop body misses the part of a rank in quarantine",
+        (f"{CULPRITS}test_a_sum_is_expected_wherever_it_fits_the_earlier_ones",)),
+    Fault("training.health.keep_alive:KeepAlive.__call__",
+        "self._must_end()", "None",
+        "a rank that has to end goes on with a long transfer",
+        (f"{KEEP_ALIVE}test_it_gives_a_sign_each_second_publishes_only_a_long_transfer_and_ends_on_demand",)),
 )

@@ -18,6 +18,10 @@ TERMINATION = "impl/training/restart/test_termination.py::"
 TRAINING_STATE = "impl/training/state/test_training_state.py::"
 WHAT_IS_TRAINED = "impl/training/state/test_what_is_trained.py::"
 KEPT = "impl/training/state/test_kept_values.py::"
+PIECES = "impl/training/state/delta/test_pieces.py::"
+ROOMS = "impl/training/state/delta/test_rooms.py::"
+JOINING = "impl/training/state/delta/test_joining.py::"
+DIGESTS = "impl/training/update/test_digests.py::"
 
 # The formatter would need twice as many lines.
 # fmt: off
@@ -270,7 +274,7 @@ FAULTS: tuple[Fault, ...] = (
     Fault("training.state.transfer:broadcast_state",
         '"cpu" if cpu else home or device', "home or device",
         "an optimizer's counters that belong on the CPU arrive on the GPU",
-        survives="without a GPU every tensor lies on the CPU, and nothing changes"),
+        (f"{STATE_TRANSFER}test_what_the_source_has_on_the_cpu_arrives_there_whatever_the_receivers_device",)),
     Fault("training.state.transfer:_parts",
         "offset += view.numel()", "offset += last - first",
         "a state larger than one piece arrives damaged",
@@ -418,4 +422,28 @@ FAULTS: tuple[Fault, ...] = (
         "vars(self).update(loaded)", "pass",
         "keep() after load_state_dict drops the loaded values",
         (f"{KEPT}test_a_loaded_value_wins_over_the_initial_one_which_serves_where_a_state_has_none",)),
+    Fault("training.state.delta.transfer:_recruit",
+        "able = all(manifest.entries[at].fits(tensor) for at, tensor in tensors.items())", "able = True",
+        "a holder whose tensors have other shapes sends parts of the state",
+        (f"{DELTA}test_a_holder_that_cannot_help_is_left_out",)),
+    Fault("training.state.delta.transfer:_Receiver.tree",
+        "self._failure is not None", "False",
+        "a rank that could not take a piece trains on with a part of the state",
+        (f"{DELTA}test_a_receiver_without_memory_says_so_and_the_other_one_gets_the_state",)),
+    Fault("training.state.delta.rooms:copy_on_write",
+        "torch._lazy_clone(tensor)", "tensor",
+        "a write to a large tensor reaches the savepoint that it was loaded from",
+        (f"{ROOMS}test_a_copy_on_write_shares_the_memory_and_no_write_reaches_its_source",)),
+    Fault("training.state.delta.replica:base_of",
+        "len(path) == 3 and path[1] in modules", "True",
+        "a registered object that clears itself before it loads wipes what has arrived",
+        (f"{JOINING}test_a_registered_object_that_clears_itself_before_it_loads_gets_the_values",)),
+    Fault("training.divergence.schedule:Schedule.guards_checkpoint",
+        "due > 0", "False",
+        "weights that have diverged get into all checkpoints that are kept",
+        (f"{DIGESTS}test_the_first_checkpoint_after_each_multiple_of_compare_every_is_guarded",)),
+    Fault("training.divergence.schedule:Schedule.sized",
+        "self.small == (not small)", "False",
+        "a model that has grown is not compared for a whole period",
+        (f"{DIGESTS}test_a_model_that_has_grown_or_shrunk_is_compared_whole",)),
 )

@@ -9,13 +9,12 @@ import os
 import sys
 import traceback
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 TESTS = Path(__file__).parents[1]
-LONGEST = 300.0
-"""Seconds for the tests of one fault. Tests that take longer have noticed it, because they end without the fault."""
 
 NOT_RUN = 70
 """The exit code if the tests did not begin. Those of pytest go up to 5."""
@@ -26,22 +25,24 @@ _processes = multiprocessing.get_context("forkserver")
 _processes.set_forkserver_preload(["torch.distributed", "torch._dynamo", "pytest", "hypothesis"])
 
 
-def run(tests: Sequence[str], folder: str) -> tuple[int, str]:
+def run(tests: Sequence[str], folder: str, seconds: float) -> tuple[int | None, str]:
     """Run these tests with the library in `folder` instead of the installed one.
 
-    Returns pytest's exit code and output.
+    Returns pytest's exit code, which is None if the tests did not end within so many seconds, and its output.
     """
     output = Path(folder) / "output"
     output.touch()
     process = _processes.Process(target=_pytest, args=([str(TESTS / test) for test in tests], folder, str(output)))
     process.start()
-    process.join(LONGEST)
+    process.join(seconds)
     if process.exitcode is not None:
         return process.exitcode, output.read_text(errors="replace")
     assert process.pid is not None
-    os.killpg(process.pid, 9)
+    with suppress(ProcessLookupError):  # it has not made its session yet
+        os.killpg(process.pid, 9)
+    process.kill()
     process.join()
-    return 1, f"{output.read_text(errors='replace')}\nThe tests did not end in {LONGEST:g} s."
+    return None, f"{output.read_text(errors='replace')}\nThe tests did not end in {seconds:.0f} s."
 
 
 def _pytest(tests: Sequence[str], folder: str, output: str) -> None:

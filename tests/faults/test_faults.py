@@ -1,19 +1,20 @@
-"""Each fault fits the source, and a fixed share of them is noticed. `python -m tests.faults` tries them all."""
+"""Each fault fits the source, and a fixed sample of them is noticed. `python -m tests.faults` tries them all."""
 
 import ast
 import textwrap
+import zlib
 from functools import cache
 from pathlib import Path
 
 import pytest
 
-from tests.faults.__main__ import Verdict, table, tried
+from tests.faults.__main__ import Result, Verdict, table, tried, written
 from tests.faults.catalogue import FAULTS
 from tests.faults.fault import LIBRARY, Fault
 from tests.faults.running import NOT_RUN, run
 
-SHARE = 16
-"""One in this many faults is tried here."""
+SAMPLE = sorted(FAULTS, key=lambda each: zlib.crc32(each.wrong.encode()))[:32]
+"""The faults that are tried here. A new fault replaces at most one of them, and code that moves replaces none."""
 SOURCE = """
 def first(a):
     return a + 1  # more
@@ -29,7 +30,7 @@ class Second:
 
 
 def fault(place: str, old: str, new: str) -> Fault:
-    return Fault(f"some.module:{place}", old, new, "something is wrong")
+    return Fault(f"some.module:{place}", old, new, "something is wrong", ())
 
 
 def test_a_fault_takes_the_place_of_the_same_code_however_it_is_laid_out() -> None:
@@ -62,7 +63,7 @@ def syntax(code: str) -> str:
 def test_each_fault_can_be_put_into_the_library(each: Fault) -> None:
     assert syntax(each.new) != syntax(each.old)
     ast.parse(each.applied(source_of(each.path)))  # what is around the new code is still Python
-    assert bool(each.killed_by) != bool(each.survives)
+    assert each.killed_by
 
 
 def test_no_fault_is_there_twice() -> None:
@@ -71,7 +72,7 @@ def test_no_fault_is_there_twice() -> None:
 
 @pytest.mark.long
 @pytest.mark.processes
-@pytest.mark.parametrize("each", [each for each in FAULTS if each.killed_by][::SHARE], ids=lambda each: each.name)
+@pytest.mark.parametrize("each", SAMPLE, ids=lambda each: each.name)
 def test_a_share_of_the_faults_is_noticed(each: Fault) -> None:
     result = tried(each)
     assert result.verdict is Verdict.KILLED, result.output
@@ -89,12 +90,31 @@ def test_a_fault_that_nobody_notices_survives() -> None:
     """Its tests run and pass. So a killed fault was noticed, and its tests did not just fail to run."""
     result = tried(Fault(*HARMLESS, "nothing", ("impl/protocol/test_values.py",)))
     assert "[100%]" in result.output
-    assert "| `runtime.failure_detector` | 1 | 0 | 0 | 1 |" in list(table([result]))
+    assert "| `coxless.runtime` | 1 | 0 | 1 |" in list(table([result]))
+
+
+@pytest.mark.long
+def test_slow_tests_are_not_taken_for_a_hang() -> None:
+    result = tried(Fault(*HARMLESS, "nothing", ("impl/protocol/test_values.py",)), patience=0.01)
+    assert result.verdict is Verdict.SURVIVED, result.output
+
+
+def test_the_report_has_a_row_for_each_package_and_names_each_survivor() -> None:
+    places = ("errors", "stores.etcd.store:Store", "training.state.delta.base", "training.state.copies")
+    verdicts = (Verdict.KILLED, Verdict.KILLED, Verdict.KILLED, Verdict.SURVIVED)
+    results = [Result(Fault(at, "", "", "it is wrong", ()), it, 0, "") for at, it in zip(places, verdicts, strict=True)]
+    assert list(written(results, "python -m tests.faults", 1))[4:] == [
+        "| `coxless` | 1 | 1 | 0 |",
+        "| `coxless.stores` | 1 | 1 | 0 |",
+        "| `coxless.training.state` | 2 | 1 | 1 |",
+        "| all | 4 | 3 | 1 |",
+        *("", "These survived:", "", "- `training.state.copies`: it is wrong"),
+    ]
 
 
 @pytest.mark.slow
 def test_tests_that_do_not_begin_have_noticed_nothing(tmp_path: Path) -> None:
     with pytest.raises(RuntimeError, match="the tests did not run"):
         tried(Fault(*HARMLESS, "nothing", ("impl/no_such_file.py",)))
-    code, _ = run(["impl/protocol/test_values.py"], str(tmp_path))  # there is no library
+    code, _ = run(["impl/protocol/test_values.py"], str(tmp_path), 60)  # there is no library
     assert code == NOT_RUN

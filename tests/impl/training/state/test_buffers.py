@@ -241,6 +241,17 @@ def test_a_checkpoint_that_is_written_in_the_loop_body_goes_on_as_if_nothing_had
     assert whole.model.seen.item() == 6
 
 
+def test_a_step_that_is_rolled_back_frees_its_gradients(store: Any) -> None:
+    """A handler of an error such as a lack of memory needs that memory."""
+    trainer = DataParallel(Crew(Harbour(store, 1), 0), *make(0))
+    with suppress(KeyError):
+        for step in trainer.steps(2):
+            learn(trainer, step, 0)
+            assert any(each.grad is not None for each in trainer.model.parameters())
+            raise KeyError
+    assert all(each.grad is None for each in trainer.model.parameters())
+
+
 @pytest.mark.parametrize("by_error", [True, False], ids=["by an exception", "by break"])
 def test_what_is_done_to_the_buffers_after_a_loop_was_left_stays(store: Any, by_error: bool) -> None:
     """An exception rolls its step back at once, and a `break` rolls nothing back. The next loop does neither."""

@@ -51,6 +51,12 @@ def test_a_source_with_tensors_on_two_devices_cuts_them_as_its_receivers_do(stor
                 assert torch.equal(got[name], sent[name].as_subclass(torch.Tensor))
 
 
+def test_what_the_source_has_on_the_cpu_arrives_there_whatever_the_receivers_device(store: Any) -> None:
+    tree = {"step": torch.tensor(7.0)}
+    _, got = with_groups(store, 2, lambda group: broadcast_state(group, tree, 0, home=torch.device("meta")))
+    assert (got["step"].device.type, got["step"].item()) == ("cpu", 7.0)
+
+
 def test_a_tensor_larger_than_a_piece_arrives(store: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transfer, "CHUNK_BYTES", 7)
     tree = {"a": torch.arange(20), "b": torch.tensor([True, False, True]), "c": torch.randn(3, 3).to(torch.complex64)}

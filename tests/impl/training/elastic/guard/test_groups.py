@@ -1,5 +1,6 @@
 """Within `Groups`, torch.distributed computes what it computes without, and no wait outlasts a failure."""
 
+from datetime import timedelta
 from functools import partial
 
 import pytest
@@ -8,6 +9,7 @@ from torch.distributed import distributed_c10d as c10d
 
 from coxless.training.elastic.guard import Groups
 from coxless.training.elastic.guard.spares import Spares
+from coxless.training.elastic.unwinding import Reenter
 from tests.impl.training.elastic.guard import lifetimes, on_nccl, results, waits
 
 processes = pytest.mark.processes
@@ -129,6 +131,16 @@ def test_with_nccl_results_are_true_and_stale_numbers_never_reach_the_script(tor
         "alone": [1, 1],
         "tidy": True,
     }
+
+
+@pytest.mark.usefixtures("loopback")
+def test_a_wait_for_a_key_ends_for_the_reason_that_the_watch_gives():
+    groups = Groups(torch.distributed.HashStore(), "entry", 0, 1, watch=lambda: "rank 1 is gone")
+    with groups:
+        torch.distributed.init_process_group("gloo")
+        with pytest.raises(Reenter):
+            c10d._get_default_store().wait(["never"], timedelta(seconds=5))
+    assert groups.failure == "rank 1 is gone"
 
 
 def test_a_torch_without_what_the_guard_needs_is_refused_at_the_start(monkeypatch):

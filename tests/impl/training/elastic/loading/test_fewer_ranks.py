@@ -2,8 +2,9 @@
 
 import pytest
 import torch
-from torch.utils.data import DataLoader, DistributedSampler
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 
+from coxless.training.elastic.loading.resplit import Resplit, layout_of
 from coxless_traces.testkit import kill_at
 from tests.impl.training.elastic.loading import rank_with_fewer
 from tests.impl.training.elastic.loading import scripts as s
@@ -161,6 +162,30 @@ def test_a_rank_that_is_back_does_not_shuffle_as_the_one_whose_state_it_got():
 
     updates, _ = changing(make, {0: 3, 1: 2, 2: 3}, [])
     assert all(batches[0] != batches[2] for batches in updates[2:])
+
+
+class Global(DistributedSampler):
+    """Shuffles with the generator of the process, which all ranks have seeded alike."""
+
+    def __iter__(self):
+        return iter(torch.randperm(len(self.dataset))[self.rank :: self.num_replicas].tolist())
+
+
+def test_a_sampler_that_shuffles_with_the_global_generator_keeps_its_global_batches():
+    def chain(rank, size):
+        sampler = Global(range(48), size, rank)
+        return [BatchSampler(sampler, 4, drop_last=False), sampler]
+
+    def updates(batch_samplers):
+        of_ranks = []
+        for each in batch_samplers:
+            torch.manual_seed(0)
+            of_ranks.append(list(each))
+        return joined(zip(*of_ranks, strict=True))
+
+    full, fewer = layout_of(chain(0, FULL), FULL), layout_of(chain(0, 2), 2)
+    resplit = [Resplit(chain(rank, 2), full, fewer, rank, pytest.fail) for rank in range(2)]
+    assert updates(resplit) == updates(chain(rank, FULL)[0] for rank in range(FULL))
 
 
 def test_a_closed_cursor_leaves_the_scripts_sampler_in_the_loader():
