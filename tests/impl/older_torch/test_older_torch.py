@@ -16,6 +16,7 @@ import pytest
 import torch
 from torch.distributed import FileStore, HashStore, PrefixStore, Store, TCPStore
 
+import coxless
 from coxless.errors import UnfitStoreError
 from coxless.stores import listening as binding
 from coxless.stores.connect import refuse_unfit
@@ -95,6 +96,14 @@ def test_what_cannot_be_cloned_is_refused(open_server: TCPStore) -> None:
     refuse_unfit(open_server)
     with pytest.raises(UnfitStoreError, match="give join the store under it, or its address"):
         refuse_unfit(PrefixStore("p", open_server))
+
+
+def test_an_elastic_function_is_refused_before_it_joins(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(torch.distributed.distributed_c10d, "_register_pg_in_world", raising=False)
+    monkeypatch.setattr("coxless.training.elastic.joining.is_launched", lambda: pytest.fail("it is about to join"))
+    with pytest.raises(RuntimeError, match=r"install torch 2\.13.*or use coxless\.training") as refusal:
+        coxless.elastic(print)()
+    assert f"torch {torch.__version__} does not have" in str(refusal.value)
 
 
 def test_a_server_that_knows_less_than_the_client_is_named(

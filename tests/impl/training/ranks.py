@@ -15,6 +15,7 @@ import torch
 from torch import nn
 
 import coxless
+from coxless.stores.torch_stores import fresh_clone
 from coxless.training import Background, DataParallel, EpochGroup, Step, batch_at, open_group, shard
 
 TIMEOUT = timedelta(seconds=20)
@@ -87,7 +88,7 @@ class Crew:
     def __init__(self, harbour: Harbour, rank: int, number: int = 1) -> None:
         self.harbour = harbour
         self.waits: list[float] = []
-        self.store = harbour.store.clone()
+        self.store = fresh_clone(harbour.store)
         self.member = Member(rank, number, "x")
         with harbour.lock:
             harbour.joining.append(self.member)

@@ -18,6 +18,7 @@ from coxless.errors import UnfinishedJobError
 from coxless.training import DataParallel, Step, TrainingFinishedError, batch_at
 from coxless.training.group.current_group import Cleaner
 from coxless.training.group.epoch_group import make_gloo
+from tests.impl.older_torch.marks import CAN_LIST_KEYS
 from tests.impl.training.ranks import (
     BATCH,
     OVERHEAD,
@@ -49,7 +50,8 @@ def test_a_crew_trains_like_one_process(store: Any, size: int) -> None:
     assert harbour.number == OVERHEAD + 12
     crews: list[Any] = [run.trainer.crew for run in runs]
     assert [len(crew.waits) for crew in crews] == [12] * size, "each tells how long it has waited for the others"
-    assert [key for key in store.list_keys() if "epoch" in key] == []
+    if CAN_LIST_KEYS:
+        assert [key for key in store.list_keys() if "epoch" in key] == []
 
 
 @pytest.mark.parametrize("bucket", [0, 1])
@@ -111,7 +113,8 @@ def test_a_restarted_rank_receives_the_state(store: Any) -> None:
     # The averaged update of iteration 4 counts although a rank died between averaging and voting.
     assert runs[0].history[3] == (3, 3, 4)
     assert len(runs[-1].history) < 15
-    assert [key for key in store.list_keys() if "epoch" in key] == []
+    if CAN_LIST_KEYS:
+        assert [key for key in store.list_keys() if "epoch" in key] == []
 
 
 def test_the_first_that_is_left_deletes_the_addresses_of_the_dead(store: Any, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -18,6 +18,7 @@ from coxless.training.elastic import entry, joining
 from coxless.training.elastic.driver.driver import ElasticDriver
 from coxless.training.elastic.driver.inputs import Inputs
 from coxless.training.elastic.driver.results import ends_script
+from coxless.training.elastic.guard import check_torch
 from coxless.training.elastic.options import Options
 
 P = ParamSpec("P")
@@ -87,6 +88,7 @@ def elastic(
     Raises:
         TypeError: An argument has a wrong type, or the function is a generator or a coroutine.
         ValueError: A number is out of range.
+        RuntimeError: At the call, if this version of torch lacks a private function that is needed.
     """
     options = Options(wait, timeout, max_attempts, checkpoint, every, keep, compare_every, start_over)
 
@@ -101,6 +103,8 @@ def elastic(
 
         @functools.wraps(function)
         def call(*arguments: P.args, **named: P.kwargs) -> R:
+            if not entry.is_inside():  # there it would pass for an error of the script, and be tried again
+                check_torch()
             exits: list[SystemExit] = []
             inputs = Inputs(function, (*arguments, *named.values()))
 

@@ -24,6 +24,7 @@ from coxless.training.group.current_group import Cleaner
 from coxless.training.group.epoch_group import make_gloo
 from coxless.training.group.sealed_store import NamedPrefix, SealedStore, seal
 from tests.impl.crews import stopped
+from tests.impl.older_torch.marks import needs_list_keys
 from tests.impl.training.joining import train
 from tests.impl.training.ranks import Harbour, build, together, with_groups
 
@@ -155,6 +156,7 @@ def test_the_store_of_a_gloo_group_lives_as_long_as_the_group(store: Any, monkey
     ("backend", "left"),
     [("gloo", ["process_group:e/0/1", "process_group:e2/0/0"]), ("other", ["process_group:e2/0/0"])],
 )
+@needs_list_keys
 def test_clean_up_deletes_what_the_meeting_left_and_nothing_else(store: Any, backend: str, left: list[str]) -> None:
     for key in ("process_group:e/0/0", "process_group:e/0/1", "process_group:e2/0/0", "global_iteration"):
         store.set(key, "x")
@@ -163,6 +165,7 @@ def test_clean_up_deletes_what_the_meeting_left_and_nothing_else(store: Any, bac
 
 
 @pytest.mark.slow
+@needs_list_keys
 def test_clean_up_goes_on_over_a_new_connection_when_the_old_one_has_broken(
     address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -13,6 +13,7 @@ import torch
 import coxless
 from coxless.errors import CollectiveError, IterationTimeoutError
 from coxless.protocol.notes import TRANSFER
+from coxless.stores.torch_stores import fresh_clone
 from coxless.training.driver import participants
 from coxless.training.health import keep_alive
 from coxless.training.health.keep_alive import KeepAlive
@@ -62,7 +63,7 @@ def test_a_rank_waits_to_be_admitted_for_as_long_as_the_transfer_of_another_goes
         late = rank == 2 and began.wait(30)
         own = {"timeout": 2.5 * SECOND} if late else {"stall_timeout": None if stuck else 2.5 * SECOND}
         options = QUICK | {"join_timeout": SECOND} | own
-        with coxless.join(store.clone(), rank=rank, world_size=3, min_ranks=2, **options) as crew:
+        with coxless.join(fresh_clone(store), rank=rank, world_size=3, min_ranks=2, **options) as crew:
             trainer = trainer_of(crew)
             try:
                 for _ in trainer.steps(5):

@@ -13,6 +13,7 @@ import coxless
 from coxless.errors import AttemptsFailedError, IterationTimeoutError, PeerUnreachableError, TrainingFinishedError
 from coxless.runtime import peers
 from coxless.stores.listening import bind, listen
+from coxless.stores.torch_stores import fresh_clone
 from coxless.training import DataParallel
 from coxless.training.group.epoch_group import make_gloo
 from coxless.training.health import quarantine
@@ -36,7 +37,7 @@ def run(script, ranks=3, **options):
     store = listen(bind("127.0.0.1", 0), "127.0.0.1")
 
     def life(rank):
-        with coxless.join(store.clone(), rank=rank, **{"world_size": ranks, **TIMING, **options}) as crew:
+        with coxless.join(fresh_clone(store), rank=rank, **{"world_size": ranks, **TIMING, **options}) as crew:
             return script(crew)
 
     return together([partial(life, rank) for rank in range(ranks)], timeout=120)
@@ -128,7 +129,7 @@ def test_a_rank_without_the_state_does_not_evict_the_only_holder(caplog):
     store, hangs, given_up = listen(bind("127.0.0.1", 0), "127.0.0.1"), threading.Event(), threading.Event()
 
     def holder():
-        with coxless.join(store.clone(), rank=0, world_size=1, **TIMING) as crew:
+        with coxless.join(fresh_clone(store), rank=0, world_size=1, **TIMING) as crew:
             trainer = trainer_of(crew)
             for step in trainer.steps(TOTAL):
                 if step.position == 3:
@@ -140,7 +141,7 @@ def test_a_rank_without_the_state_does_not_evict_the_only_holder(caplog):
     def newcomer():
         hangs.wait()
         try:
-            with coxless.join(store.clone(), rank=1, world_size=2, **TIMING | {"timeout": 5 * SECOND}) as crew:
+            with coxless.join(fresh_clone(store), rank=1, world_size=2, **TIMING | {"timeout": 5 * SECOND}) as crew:
                 list(trainer_of(crew, timeout=SECOND).steps(TOTAL))
         finally:
             given_up.set()

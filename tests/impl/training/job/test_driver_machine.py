@@ -15,6 +15,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_stat
 
 import coxless
 from coxless.stores.listening import bind, listen
+from coxless.stores.torch_stores import fresh_clone
 from coxless.training import DataParallel
 from coxless.training.driver import context
 from coxless.training.machine.steps import transition
@@ -95,7 +96,7 @@ class Job(RuleBasedStateMachine):
     def supervise(self, rank):
         while True:
             try:
-                with coxless.join(self.store.clone(), rank=rank, world_size=len(RANKS), **TIMING) as crew:
+                with coxless.join(fresh_clone(self.store), rank=rank, world_size=len(RANKS), **TIMING) as crew:
                     self.script(crew, rank)
                 return
             except Killed:

@@ -13,6 +13,7 @@ from coxless.training.divergence.digests import weights_digest
 from coxless.training.state.training_state import TrainingState
 from coxless_traces.testkit import CrewFailed, kill_at
 from coxless_traces.testkit.gpu import blocking_copies, gpu
+from tests.impl.older_torch.marks import needs_elastic, needs_imitated_gpu
 from tests.impl.training.joining import learn, same, train, with_a_joiner
 from tests.impl.training.ranks import Harbour, build, together
 
@@ -156,13 +157,16 @@ class TestWithProcesses:
         assert sound(tmp_path) == {}
 
     @pytest.mark.parametrize(("steps", "position"), [(40, "22"), (12, "1[23]")], ids=["in the loop", "at its end"])
+    @needs_elastic
     def test_an_elastic_function_catches_it(self, crew, steps, position):
         with pytest.raises(CrewFailed, match=rf"DivergedError.*rank 1 at position {position} "):
             crew(2, partial(run_elastic, steps, 6, 3), restart=False)
 
+    @needs_elastic
     def test_a_death_makes_no_rank_of_an_elastic_function_hash_its_whole_model(self, crew):
         survivor, _ = crew(2, hashed_whole, kill_at("arrive@7", rank=1)).results
         assert [position for position in survivor if 2 < position < 12] == []
 
+    @needs_imitated_gpu
     def test_a_device_reduces_its_weights_and_sends_the_host_only_the_result(self, crew):
         assert crew(1, on_a_device).results == ((["to the host"], True, False),)

@@ -8,6 +8,7 @@ import torch
 
 import coxless
 from coxless.stores.listening import bind, listen
+from coxless.stores.torch_stores import fresh_clone
 from coxless.training import DataParallel
 from coxless_traces.recordings.files import read_folder
 from coxless_traces.training.recorded import check_updates
@@ -25,7 +26,7 @@ def record(folder, script, ranks=2, **variables):
     def supervise(rank):
         for life in range(3):
             try:
-                with coxless.join(store.clone(), rank=rank, world_size=ranks, **TIMING) as crew:
+                with coxless.join(fresh_clone(store), rank=rank, world_size=ranks, **TIMING) as crew:
                     return script(crew, life)
             except Killed:
                 continue

@@ -31,19 +31,24 @@ _place: list[int] = []
 """The rank and the size of the entry before."""
 
 
-def check_torch() -> None:
-    """Raises RuntimeError if this torch lacks something that the guard relies on."""
+def missing_in_torch() -> str | None:
+    """The first thing that the guard relies on and this torch lacks."""
     missing = [name for owner, names in _NEEDED for name in names.split() if not hasattr(owner, name)]
     if not missing and list(inspect.signature(c10d._new_process_group_helper).parameters)[: len(_HELPER)] != _HELPER:
         missing = [f"_new_process_group_helper({', '.join(_HELPER)})"]
-    if missing:
-        raise _untested(missing[0])
+    return missing[0] if missing else None
+
+
+def check_torch() -> None:
+    """Raises RuntimeError if this torch lacks something that the guard relies on."""
+    if missing := missing_in_torch():
+        raise _untested(missing)
 
 
 def _untested(missing: str) -> RuntimeError:
     return RuntimeError(
         f"coxless.elastic needs {missing}, which torch {torch.__version__} does not have: install torch {TESTED}, "
-        "with which it is tested"
+        "with which it is tested, or use coxless.training or coxless.distributed, which work from torch 2.6 on"
     )
 
 

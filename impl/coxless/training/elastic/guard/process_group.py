@@ -55,6 +55,7 @@ class GuardedGroup(dist.ProcessGroup):  # type: ignore[misc]  # torch's types ar
     barrier = _operation("barrier")
     broadcast = _operation("broadcast")
     gather = _operation("gather")
+    gather_single = gather_into_tensor = _operation("gather_single")  # not in torch 2.13
     recv = _operation("recv")
     recv_anysource = _operation("recv_anysource")
     reduce = _operation("reduce")
@@ -140,6 +141,8 @@ class GuardedGroup(dist.ProcessGroup):  # type: ignore[misc]  # torch's types ar
 
     def _get_backend(self, device: torch.device) -> Any:
         return self._channel(torch.device(device).type).backend
+
+    get_backend = _get_backend
 
     def _has_hooks(self) -> bool:
         return False

@@ -37,6 +37,11 @@ def tensors():
     dist.all_gather(out.setdefault("list", [torch.empty(2) for _ in range(size)]), numbers(2))
     dist.all_gather_single(out.setdefault("flat", torch.empty(2 * size)), numbers(2))
     dist.gather(numbers(2), out.setdefault("gathered", [torch.empty(2) for _ in range(size)] if rank == 0 else None))
+    if hasattr(dist, "gather_single"):
+        try:
+            dist.gather_single(numbers(2), out.setdefault("at root", torch.zeros(2 * size) if rank == 0 else None), 0)
+        except RuntimeError as error:  # in torch 2.16 only NCCL has it
+            out["at root"] = str(error)
     dist.scatter(out.setdefault("scattered", torch.empty(2)), list(numbers(size, 2)) if rank == 0 else None, 0)
     dist.reduce_scatter(out.setdefault("part", torch.empty(2)), list(numbers(size, 2)))
     dist.reduce_scatter_single(out.setdefault("flat part", torch.empty(2)), numbers(2 * size), dist.ReduceOp.AVG)
@@ -85,7 +90,8 @@ def point_to_point():
 
 def subgroups():
     rank, size, out = dist.get_rank(), dist.get_world_size(), []
-    groups = [dist.new_group([0, 1], use_local_synchronization=True)] if rank < 2 else []
+    # Each rank makes one: torch 2.16 counts these groups, too, and names the later ones by that count.
+    groups = [dist.new_group([0, 1] if rank < 2 else [rank], use_local_synchronization=True)]
     groups += [
         dist.new_group([0, size - 1], backend="gloo", timeout=timedelta(days=10_000)),
         dist.new_group([1]),

@@ -1,0 +1,21 @@
+"""Marks for tests of what the installed torch may lack."""
+
+import pytest
+import torch
+from torch.distributed import TCPStore
+from torch.utils import backend_registration
+
+from coxless.training.elastic.guard.internals import missing_in_torch
+
+CAN_LIST_KEYS = hasattr(TCPStore, "list_keys")
+needs_list_keys = pytest.mark.skipif(not CAN_LIST_KEYS, reason=f"torch {torch.__version__} cannot list a store's keys")
+
+_missing = missing_in_torch()
+needs_elastic = pytest.mark.skipif(
+    _missing is not None, reason=f"coxless.elastic refuses torch {torch.__version__}, which has no {_missing}"
+)
+
+needs_imitated_gpu = pytest.mark.skipif(
+    not hasattr(backend_registration, "_setup_privateuseone_for_python_backend"),
+    reason=f"torch {torch.__version__} cannot register a device from Python",
+)
