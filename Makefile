@@ -75,7 +75,7 @@ soak: $(STAMP)
 
 bench: $(STAMP)
 	$(BIN)/python -m bench.advance
-	$(BIN)/python -m bench.recording
+	$(BIN)/python -m bench.barriers.failover
 	$(BIN)/python -m bench.recovery
 	$(BIN)/python -m bench.barriers.startup
 	$(BIN)/python -m bench.training
