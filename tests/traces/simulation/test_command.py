@@ -10,8 +10,10 @@ from click.testing import CliRunner
 
 from coxless.cli import main
 from coxless_traces.cli import simulate_command
+from coxless_traces.simulation import campaign
 from coxless_traces.simulation.run import Outcome
 from coxless_traces.simulation.sweep import Task
+from coxless_traces.simulation.world import Setup
 from tests.traces.report.small_run import small_run
 
 
@@ -37,3 +39,16 @@ def test_the_page_of_a_failing_seed_is_one_command_away(tmp_path: Path, monkeypa
     drawn = CliRunner().invoke(main, shlex.split(shown[1]))
     assert drawn.exit_code == 0, drawn.output
     assert (out / "seed-1" / "report.html").is_file()
+
+
+def test_a_campaign_counts_the_faults_and_names_the_seed_that_fails(tmp_path, monkeypatch):
+    def run(task):
+        return Outcome(task.seed, faults={"kill": 2}, wrong=["S2"] if task.setup == Setup(4, hosts=2) else [])
+
+    monkeypatch.setattr(Task, "run", run)
+    result = CliRunner().invoke(campaign.main, ["--minutes", "0", "--seed", "5", "--out", str(tmp_path)])
+    assert result.exit_code == 1
+    assert "coxless simulate --seed 5 --seeds 1 --minutes 5 --ranks 4 --hosts 2: S2" in result.output
+    text = (tmp_path / "simulation.md").read_text()
+    assert f"`kill` {2 * len(campaign.all_series())}, `die` 0" in text
+    assert "| seeds with a violation | 1 |" in text

@@ -9,7 +9,7 @@ from coxless_traces.simulation.run import Outcome
 from coxless_traces.simulation.sweep import Task
 from coxless_traces.simulation.world import Setup
 from tests.traces.simulation.apart import apart
-from tests.traces.simulation.old_bugs import Bug
+from tests.traces.simulation.mutants import Mutant
 
 pytestmark = pytest.mark.slow
 
@@ -51,10 +51,10 @@ def test_a_hung_rank_is_evicted_and_its_supervisor_starts_it_again() -> None:
 
 
 CHECKS = {
-    "L4: the crew has not gone on": Bug(
+    "L4: the crew has not gone on": Mutant(
         Monitor._step_aside, "self._abstain(mark)", "False", lambda _: struck("refuse peers", 200.0)
     ),
-    "has not hung for the timeout": Bug(
+    "has not hung for the timeout": Mutant(
         Evictions._look_at_the_loop,
         "may_write and is_hung(note, self._waited, self.policy.hung_after)",
         "is_hung(note, self._waited, 10)",
@@ -65,7 +65,7 @@ CHECKS = {
 
 
 def complaint(words: str) -> str:
-    with CHECKS[words].put_back():
+    with CHECKS[words].applied():
         return " ".join(CHECKS[words].task(SEED).run().wrong)
 
 

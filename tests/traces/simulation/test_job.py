@@ -10,6 +10,7 @@ from click.testing import CliRunner
 from coxless.cli import main
 from coxless.training.driver import step_effects
 from coxless.training.driver.attempt import sum_of
+from coxless.training.driver.driver import Driver
 from coxless.training.driver.evaluation import Evaluation
 from coxless.training.machine.steps import counts
 from coxless.training.restart.saver import Saver
@@ -20,7 +21,7 @@ from coxless_traces.simulation.machine import scheduler
 from coxless_traces.simulation.sweep import Task
 from coxless_traces.simulation.world import Setup
 from tests.traces.simulation.apart import apart
-from tests.traces.simulation.old_bugs import Bug
+from tests.traces.simulation.mutants import Mutant
 from tests.traces.simulation.test_runs import QUICK, outcomes
 
 pytestmark = pytest.mark.slow
@@ -44,6 +45,14 @@ def test_an_undisturbed_job_shows_no_failed_update_and_no_recovery() -> None:
     outcome = apart(Task(QUICK, Setup(2, loop="job"), 8.0, ()).run)
     assert outcome.wrong == []
     assert [line for line in outcome.log if re.search("does not count|failed|recovered|waiting", line)] == []
+
+
+@pytest.mark.long
+def test_a_large_state_survives_a_preemption_and_a_disk_that_hangs() -> None:
+    faults = (Fault(4.0, "kill", 1, 0.3), Fault(9.0, "preempt", -1, 0.5), Fault(12.0, "hang disk", -1, 50.0))
+    outcome = apart(Task(10, Setup(3, loop="job"), 30.0, faults).run)
+    assert (outcome.wrong, outcome.faults) == ([], {"preempt": 1, "kill": 1, "hang disk": 1})
+    assert outcome.in_place
 
 
 def switches_inside_of_torch() -> tuple[list[str], list[str]]:
@@ -79,23 +88,32 @@ def first_dies(message: int) -> Task:
     return Task(QUICK, Setup(2, loop="training"), 3.0, (Fault(0.5, "kill", 0, 0.1, message),))
 
 
+def behind_a_slow_disk(seed: int) -> Task:
+    return Task(seed, Setup(2, loop="job"), 24.0, (Fault(1.0, "slow disk", -1, 9.0), Fault(3.0, "kill all", -1, 0.5)))
+
+
+def preempted(seed: int) -> Task:
+    return Task(seed, Setup(2, loop="job"), 24.0, (Fault(1.7, "preempt", -1, 0.5),))
+
+
 CHECKS = {
-    "sees a sum": Bug(sum_of, "participants.group.all_reduce", "id", job),
-    "sees an evaluation": Bug(Evaluation.total, "group.all_reduce(flat)", "pass", job),
-    "sees kept values": Bug(Values.__setattr__, "pack(value)", "(value := min(value, 1))", job),
-    "sees a draw": Bug(step_effects.begin, "rank.seed()", "pass", job),
-    "falls back": Bug(Saver.keep_up, "writing is None", "True", job),
-    "without the final save": Bug(DataParallel.once, "driver.machine.first", "False", job),
+    "has left no checkpoint": Mutant(Driver._goes_on_after, "isinstance(error, Terminated)", "False", preempted),
+    "sees a sum": Mutant(sum_of, "participants.group.all_reduce", "id", job),
+    "sees an evaluation": Mutant(Evaluation.total, "group.all_reduce(flat)", "pass", job),
+    "sees kept values": Mutant(Values.__setattr__, "pack(value)", "(value := min(value, 1))", job),
+    "sees a draw": Mutant(step_effects.begin, "rank.seed()", "pass", job),
+    "falls back": Mutant(Saver.keep_up, "writing is None", "True", behind_a_slow_disk),
+    "without the final save": Mutant(DataParallel.once, "driver.machine.first", "False", job),
 }
 """What a check says -> a mistake that it has to notice."""
 
 
 def complaints() -> dict[str, str]:
     said = {}
-    for words, bug in CHECKS.items():
-        with bug.put_back():
-            said[words] = " ".join(bug.task(QUICK).run().wrong)
-    with Bug(counts, "state.witnesses <= decided.stayed", "True", first_dies).put_back():
+    for words, mutant in CHECKS.items():
+        with mutant.applied():
+            said[words] = " ".join(mutant.task(QUICK).run().wrong)
+    with Mutant(counts, "state.witnesses <= decided.stayed", "True", first_dies).applied():
         said["S8"] = next((wrong[0] for message in range(1, 30) if (wrong := first_dies(message).run().wrong)), "")
     return said
 

@@ -2,6 +2,7 @@
 
 import hashlib
 import os
+import re
 import subprocess
 import sys
 from dataclasses import replace
@@ -23,7 +24,7 @@ from coxless_traces.simulation.run import Outcome
 from coxless_traces.simulation.sweep import Guide, Task
 from coxless_traces.simulation.world import Setup
 from tests.traces.simulation.apart import apart
-from tests.traces.simulation.old_bugs import BUGS, Bug, found_by
+from tests.traces.simulation.mutants import MUTANTS, Mutant, found_by
 
 pytestmark = pytest.mark.slow
 
@@ -89,7 +90,7 @@ def test_a_run_that_the_model_rejects_becomes_a_trace(tmp_path: Path) -> None:
 
 def with_a_wrong_commit(folder: Path) -> str:
     task = Task(QUICK, Setup(2), 3.0, (Fault(1.0, "fail", 1, 2.0),))
-    with Bug(committed_by, "all", "any", lambda seed: task).put_back():
+    with Mutant(committed_by, "all", "any", lambda seed: task).applied():
         return " ".join(task.run(folder).wrong)
 
 
@@ -111,7 +112,7 @@ def test_the_same_seed_gives_the_same_bytes_with_another_hash_seed(tmp_path: Pat
 def found_at_some_message(name: str, task: Task) -> bool:
     """The last fault strikes at one message after the other, so that this does not rest on the luck of a seed."""
     *others, last = task.schedule
-    return any(found_by(BUGS[name], replace(task, faults=(*others, last._replace(message=n)))) for n in range(1, 40))
+    return any(found_by(MUTANTS[name], replace(task, faults=(*others, last._replace(message=n)))) for n in range(1, 40))
 
 
 def test_a_key_that_is_read_while_it_is_deleted_is_found() -> None:
@@ -129,19 +130,23 @@ def training(seed: int) -> Task:
 
 
 CHECKS = {
-    "has a wrong model": Bug(Snapshot.restore, "put_buffers(self._contents.model, self._values())", "pass", training),
-    "a wrong model at position 1": Bug(Bucket.copy_out, "self._views", "[2 * view for view in self._views]", training),
-    "still has coxless-background": Bug(Background.end, "self._ending = True", "pass", training),
-    "and may take 8 s": Bug(Crew._advance, "began + seconds", "began + 10 * seconds", training),
+    "has a wrong model": Mutant(
+        Snapshot.restore, "put_buffers(self._contents.model, self._values())", "pass", training
+    ),
+    "a wrong model at position 1": Mutant(
+        Bucket.copy_out, "self._views", "[2 * view for view in self._views]", training
+    ),
+    "still has coxless-background": Mutant(Background.end, "self._ending = True", "pass", training),
+    "and may take 8 s": Mutant(Crew._advance, "began + seconds", "began + 10 * seconds", training),
 }
 """What a check says -> a mistake that it has to notice."""
 
 
 def complaints() -> dict[str, str]:
     said = {}
-    for words, bug in CHECKS.items():
-        with bug.put_back():
-            said[words] = " ".join(bug.task(QUICK).run().wrong)
+    for words, mutant in CHECKS.items():
+        with mutant.applied():
+            said[words] = " ".join(mutant.task(QUICK).run().wrong)
     assert training(QUICK).run().wrong == []
     return said
 
@@ -223,5 +228,7 @@ def test_a_schedule_is_done_and_the_model_admits_what_was_recorded(tmp_path: Pat
 
 def test_the_page_about_the_simulation_names_every_kind_of_fault() -> None:
     page = (Path(__file__).parents[3] / "docs/explanation/testing.md").read_text(encoding="utf-8")
-    for kind, what in KINDS.items():
-        assert f"| `{kind}` | {what} |" in page
+    listed = CliRunner().invoke(main, ["simulate", "--list-faults"])
+    assert listed.exit_code == 0, listed.output
+    assert [kind for kind in KINDS if f"`{kind}`" not in page] == []
+    assert dict(re.split("  +", line) for line in listed.output.splitlines()) == KINDS

@@ -32,6 +32,13 @@ EVERY = 10.0
 """Seconds between two lines that tell how far it is."""
 
 
+def _list_faults(context: click.Context, _: click.Parameter, asked: bool) -> None:
+    if asked:
+        width = max(map(len, schedules.KINDS))
+        click.echo("\n".join(f"{kind:{width}}  {what}" for kind, what in schedules.KINDS.items()))
+        context.exit()
+
+
 @click.command()
 @click.option("--seed", type=click.IntRange(min=0), default=1, show_default=True, help="The first seed.")
 @click.option("--seeds", type=click.IntRange(min=1), default=20, show_default=True, help="How many seeds to run.")
@@ -65,6 +72,14 @@ EVERY = 10.0
     "schedule",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
     help="A file with the faults to do. Without it each seed draws its own.",
+)
+@click.option(
+    "--list-faults",
+    is_flag=True,
+    is_eager=True,
+    expose_value=False,
+    callback=_list_faults,
+    help="Print the kinds of fault and what each does, and exit.",
 )
 @click.option(
     "--validate",

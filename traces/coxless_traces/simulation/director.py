@@ -40,6 +40,8 @@ class Director:
         """A store has lost its data, and not all ranks train again yet."""
         self._lost_at = 0
         """The iteration at which it did."""
+        self._alone = False
+        """The latest fault found all ranks training, and no other fault."""
         world.scheduler.call_at(0.0, self._look)
 
     def situation(self) -> tuple[str, ...]:
@@ -75,7 +77,8 @@ class Director:
         """Whether it takes part, holds the state, and nothing keeps it from answering."""
         iteration, now = place.iteration, self._world.scheduler.now
         current = iteration is not None and iteration.number >= self._world.observer.last - 1 and iteration.holds
-        return place.runs and not place.leaves and current and now >= place.touched
+        stays = not place.leaves and place.process is not place.preempted
+        return place.runs and stays and current and now >= place.touched
 
     def _allows(self, fault: Fault) -> bool:
         world = self._world
@@ -90,6 +93,8 @@ class Director:
             return all_train
         if fault.kind == "kill all":
             return world.disk.newest > 0
+        if fault.kind == "preempt":
+            return world.disk.newest > 0 and any(map(self._trains, places))
         if fault.kind in (*NOBODYS, "slow rank", "fail", "clock"):
             return True
         if fault.kind in GRAY and all_train:
@@ -122,6 +127,7 @@ class Director:
         over = world.scheduler.now + fault.lasts
         if fault.kind in GRAY and world.setup.loop == "training" and world.calm < world.scheduler.now:
             self._expect_progress(fault)
+        self._alone = world.calm < world.scheduler.now and all(map(self._trains, world.places))
         world.calm = max(world.calm, over)
         self._acting.append((fault.kind, over))
         self._changes = 0.0
@@ -159,6 +165,9 @@ class Director:
     def _to_the_job(self, fault: Fault, over: float) -> Iterator[Callable[[], object]]:
         """Do the fault, and yield what ends it."""
         world = self._world
+        if fault.kind == "preempt":
+            self._preempt(fault)
+            return
         if fault.kind != "kill all":
             condition = fault.kind.removesuffix(" disk")
             setattr(world.disk, condition, True)
@@ -172,6 +181,31 @@ class Director:
             place.restart = fault.lasts * world.scheduler.random.uniform(0.5, 1.0)
             if place.process is not None:
                 world.scheduler.kill(place.process)
+
+    def _preempt(self, fault: Fault) -> None:
+        world, scheduler = self._world, self._world.scheduler
+        stopped = {host: each for host, each in world.supervisors.items() if each.code is None}
+        ranks, faults = [place.process for place in world.places], self.done.total()
+
+        def ended() -> None:
+            if any(each.code is None for each in stopped.values()):
+                return
+            in_time = all(each is not None and each.code == 128 + signal.SIGTERM for each in ranks)
+            if in_time and self._alone and self.done.total() == faults:
+                world.disk.check_saved(ranks)
+            world.observer.all_died = world.observer.last
+            world.orphaned.update(world.server.held())
+            world.calm = max(world.calm, scheduler.now + fault.lasts)
+            for host in (host for host, each in stopped.items() if each.code):
+                scheduler.call_at(scheduler.now + fault.lasts, partial(world.start, host))
+
+        world.disk.all_died(ranks)
+        world.observer.all_died = world.observer.last
+        for place in world.places:
+            place.preempted = place.process
+        for supervisor in stopped.values():
+            supervisor.at_end.append(ended)
+            scheduler.send_signal(supervisor, signal.SIGTERM)
 
     def _to_the_store(self, fault: Fault, over: float) -> Iterator[Callable[[], object]]:
         """Do the fault, and yield what ends it."""

@@ -1,13 +1,13 @@
 """The disk of a job: real checkpoints that take simulated time or fail, and the check that no progress is lost."""
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from errno import ENOSPC
 from pathlib import Path
 from typing import Any
 
 from coxless.training.restart.checkpoints import Checkpoints
 from coxless.training.state.structure import Words
-from coxless_traces.simulation.machine.scheduler import Scheduler
+from coxless_traces.simulation.machine.scheduler import Process, Scheduler
 from coxless_traces.simulation.observer import Observer
 
 EVERY = 4
@@ -23,7 +23,9 @@ class Disk:
         """folder: for the checkpoints. step: the time (s) of a step, and about that of a checkpoint."""
         self._scheduler, self._observer, self._step = scheduler, observer, step
         self.folder = folder
-        self.slow = self.full = False
+        self.slow = self.full = self.hang = False
+        self.in_loop = False
+        """Whether the job is in a training loop, where a SIGTERM leads to a checkpoint."""
         self.newest = 0
         """The position of the furthest checkpoint."""
         self.result: list[float] | None = None
@@ -34,6 +36,10 @@ class Disk:
         """The latest iteration with a known position, and that position."""
         self._floor: int | None = None
         """After the death of all ranks: the lowest position from which they may go on."""
+        self._begun: dict[Process | None, int] = {}
+        """The position of the last step of each process."""
+        self._ending: Collection[Process | None] = ()
+        """The processes that were asked to end. They may still begin a step."""
 
     def standins(self) -> list[tuple[object, object]]:
         """What the library has to find in place of its own."""
@@ -50,20 +56,36 @@ class Disk:
         else:
             self._failed = max(self._failed, position)
 
-    def all_died(self) -> None:
-        """Note that nobody holds the state any more."""
+    def waits_while_it_hangs(self, position: int) -> None:
+        """The training goes on without such a checkpoint, so it counts as failed until it is complete."""
+        while self.hang:
+            self.written(position, whole=False)
+            self._scheduler.sleep(0.5)
+
+    def all_died(self, ending: Collection[Process | None] = ()) -> None:
+        """Note that nobody holds the state any more, but for processes that are about to end."""
         promised = self._position - EVERY if self._failed <= self.newest else 0
-        self._floor = max(self.newest, promised)
+        self._floor, self._ending = max(self.newest, promised), ending
+
+    def check_saved(self, ranks: Collection[Process | None]) -> None:
+        """After an undisturbed SIGTERM of these, the last step that all have begun has a checkpoint."""
+        position = min(self._begun.get(each, 0) for each in ranks)
+        if self.in_loop and self.newest < position and not self._observer.void:
+            told = f"SIGTERM at position {position} has left no checkpoint beyond {self.newest}"
+            self._observer.say(self._scheduler.now, told)
 
     def reached(self, iteration: int, position: int) -> None:
         """Note the position of a rank in an iteration, and check that the job has not fallen back."""
+        self._begun[self._scheduler.running()] = position
         if iteration <= self._iteration:
             return
         floor = self._position if self._floor is None else self._floor
         if position < floor and not self._observer.void:
             told = f"the job falls back from position {self._position} to {position}, and may go back to {floor}"
             self._observer.say(self._scheduler.now, told)
-        self._iteration, self._position, self._floor = iteration, position, None
+        self._iteration, self._position, self.in_loop = iteration, position, True
+        if self._scheduler.running() not in self._ending:
+            self._floor = None
 
 
 class _Checkpoints(Checkpoints):
@@ -72,6 +94,8 @@ class _Checkpoints(Checkpoints):
     def write(self, state: Mapping[str, Any], trains: Words) -> None:
         disk = self.disk
         disk.takes_time()
+        if self.folder == disk.folder:
+            disk.waits_while_it_hangs(state["position"])
         if not (full := disk.full):
             super().write(state, trains)
         if self.folder == disk.folder:  # and not a supervisor's rescue folder

@@ -32,8 +32,10 @@ KINDS = {
     "fail": "the steps of a rank fail",
     "clock": "the wall clock of a rank jumps",
     "kill all": "in a job: all ranks are killed at once, and started again",
+    "preempt": "in a job: all supervisors get SIGTERM, and are started again when all have ended",
     "slow disk": "in a job: a checkpoint takes up to 20 s",
     "full disk": "in a job: no checkpoint can be written",
+    "hang disk": "in a job: the write of a checkpoint neither ends nor fails",
     "hang store": "the store does not answer",
     "lose store": "the store is killed, and comes back empty",
     "lose store at will": "the same at any moment, also where the store-loss clause does not hold",
@@ -49,7 +51,7 @@ KINDS = {
 """The kinds of faults, and what they do."""
 GRAY = ("hang", "drop peers", "refuse peers", "cut pair", "cut host")
 """Those after which every rank is alive, and reaches the store."""
-OF_A_JOB = ("kill all", "slow disk", "full disk")
+OF_A_JOB = ("kill all", "preempt", "slow disk", "full disk", "hang disk")
 """Those that need checkpoints."""
 NOBODYS = ("slow network", "hang store", "lose store", "lose store at will", "lose leader", "stale member", *OF_A_JOB)
 """Those that strike no single rank. Their `rank` only says at whose message they strike."""
@@ -129,7 +131,7 @@ def mutated(faults: Sequence[Fault], times: Sequence[float], setup: Setup, chanc
 def _drawn(chance: random.Random, at: float, kind: str, rank: int) -> Fault:
     # Most faults are short; some outlast every time limit but the heartbeat timeout, and a few that one, too.
     lasts = round(chance.choice((0.01, 0.3, 3.0, 12.0, 45.0)) * chance.uniform(0.3, 1.0), 3)
-    if kind in GRAY and chance.random() < 0.5:  # it outlasts the timeout of a collective
+    if kind in (*GRAY, "hang disk") and chance.random() < 0.5:  # it outlasts the timeout of a collective
         lasts = round(chance.uniform(100.0, 400.0), 3)
     return Fault(round(at, 3), kind, rank, lasts, chance.choice((0, chance.randrange(1, 16), RARE)))
 

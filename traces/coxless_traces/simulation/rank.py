@@ -12,7 +12,7 @@ from coxless import CrewEndedError, Iteration, IterationTimeoutError, StoreUnrea
 from coxless.errors import PeerUnreachableError, UnfinishedJobError
 from coxless.runtime.crew import LEAVE_PATIENCE, Crew
 from coxless.stores.torch_stores import CONNECT_TIMEOUT, close_store
-from coxless.training.restart import saver
+from coxless.training.restart import mount, saver
 from coxless_traces.simulation.machine.scheduler import Process
 from coxless_traces.simulation.world import RUN, Place, World
 
@@ -172,7 +172,8 @@ def _leaves_nothing(world: World) -> None:
         # Nothing can end torch's attempt to connect to a host that has vanished: see stores/blocking_calls.py.
         stuck = [link.reader for link in world.links_of(process) if link.silent]
         threads = (task for task in process.tasks if not (task in stuck and task.name == "coxless-connect"))
-        left = [task.name for task in threads if not task.done and task.name not in OF_THE_PROCESS]
+        stay = OF_THE_PROCESS | ({mount.THREAD} if world.disk.hang else set())  # nor a call of a folder that hangs
+        left = [task.name for task in threads if not task.done and task.name not in stay]
         left += ["a connection" for link in world.links_of(process) if not link.silent]
         left += ["a file"] * len(process.files)
         if not left:

@@ -9,9 +9,12 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
+from typing import Any
+from unittest.mock import patch
 
 from coxless.runtime.recording import Recorder, recorder_from_env
 from coxless.runtime.run_identity import wanted_run
+from coxless.training.state.delta import base, pieces
 from coxless_traces.simulation.coverage import Line, Point, lines_of_this_thread, noting
 from coxless_traces.simulation.director import Director
 from coxless_traces.simulation.faults import Fault
@@ -49,6 +52,8 @@ class Outcome:
     iterations: int = 0
     committed: int = 0
     rejoined: int = 0
+    in_place: int = 0
+    """The state transfers that wrote into the receiver's own tensors."""
     turns: int = 0
     faults: dict[str, int] = field(default_factory=dict)
     covered: dict[Point | Line, float] = field(default_factory=dict)
@@ -102,6 +107,7 @@ def run(
     with (
         _collected(scheduler),
         _finalizers_watched(world),
+        _as_a_large_state(outcome) if has_a_large_state(seed) else contextlib.nullcontext(),
         simulated(scheduler, [*world.standins, *instead]),
         _logged(scheduler, outcome.log),
     ):
@@ -141,6 +147,28 @@ def _watch(world: World) -> list[str]:
     if len(left) > KEYS * len(world.places) and not observer.void:
         return [f"L3: {len(left)} keys are left after {observer.last} iterations, such as {left[len(left) // 2]}"]
     return []
+
+
+def has_a_large_state(seed: int) -> bool:
+    """Whether the library transfers the tiny model as it does a large one: in pieces, and in place."""
+    return seed % 5 < 2
+
+
+@contextlib.contextmanager
+def _as_a_large_state(outcome: Outcome) -> Iterator[None]:
+    put = base.Assembly.put
+
+    def counted(assembly: base.Assembly, *arguments: Any) -> None:
+        torn = assembly._is_torn
+        put(assembly, *arguments)
+        outcome.in_place += assembly._is_torn and not torn
+
+    with (
+        patch.object(base, "STAGED_BYTES", 0),
+        patch.object(pieces, "PIECE_BYTES", 32),
+        patch.object(base.Assembly, "put", counted),
+    ):
+        yield
 
 
 @contextlib.contextmanager

@@ -89,6 +89,8 @@ class Place:
     """The process whose loop hung last, and since when."""
     silenced: Process | None = None
     """The last process that a fault has kept from sending heartbeats."""
+    preempted: Process | None = None
+    """The last process whose supervisor got SIGTERM."""
     cut_until: float = -math.inf
     """When the last cut link is over for which it may be blamed."""
 
@@ -186,11 +188,21 @@ class World:
             where = {"store": self.address, "run_id": RUN, "first_rank": places[0].rank, "world_size": len(self.places)}
         self.scheduler.running().idle = lambda: all(place.runs for place in places)
         restart = RestartPolicy(1 << 20, lambda exited: timedelta(seconds=self.place_of(host, exited.rank).restart))
-        while True:
+        stopped = False
+
+        def stop(*_: object) -> None:
+            nonlocal stopped
+            stopped = True
+            supervisor.request_stop()
+
+        self.scheduler.running().handlers[signal.SIGTERM] = stop
+        while not stopped:
+            supervisor = Supervisor(["train"], ranks=len(places), restart=restart, **where)
             try:
-                raise SystemExit(Supervisor(["train"], ranks=len(places), restart=restart, **where).run())
+                raise SystemExit(supervisor.run())
             except StoreUnreachableError:
                 continue  # whoever starts it tries again
+        raise SystemExit(128 + signal.SIGTERM)
 
     def place_of(self, host: int, rank: int) -> Place:
         """The place of what the supervisor of this host calls `rank`."""

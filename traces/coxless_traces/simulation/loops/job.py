@@ -131,6 +131,7 @@ class _Script:
     def _between(self, position: int) -> None:
         """The code after a call. Only the first participant is promised the state of that moment."""
         world = self._world
+        world.disk.in_loop = False
         self._expect("the position", self._trainer.position, position)
         if self._trainer.first:
             self._check(position, stopped=True)

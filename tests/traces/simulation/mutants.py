@@ -1,4 +1,4 @@
-"""Two bugs that a soak once found, put back. `python -m tests.traces.simulation.old_bugs` lets seeds find them."""
+"""Mutants that the simulation must find. `python -m tests.traces.simulation.mutants` runs seeds until it does."""
 
 import contextlib
 import inspect
@@ -16,7 +16,7 @@ from coxless_traces.validate import explain
 from tests.faults.fault import replaced
 
 
-class Bug(NamedTuple):
+class Mutant(NamedTuple):
     function: Callable[..., Any]
     old: str
     new: str
@@ -24,7 +24,7 @@ class Bug(NamedTuple):
     """What to run with a seed."""
 
     @contextlib.contextmanager
-    def put_back(self) -> Iterator[None]:
+    def applied(self) -> Iterator[None]:
         function, code, made = self.function, self.function.__code__, dict[str, Any]()
         exec(replaced(textwrap.dedent(inspect.getsource(function)), "", self.old, self.new), function.__globals__, made)
         function.__code__ = made[function.__name__].__code__
@@ -34,15 +34,15 @@ class Bug(NamedTuple):
             function.__code__ = code
 
 
-BUGS = {
-    "a key is read while it is deleted": Bug(
+MUTANTS = {
+    "a key is read while it is deleted": Mutant(
         Connection.peek,
         "text if text or self._call(self.store.check, [self.prefix + key]) else None",
         "text",
         lambda seed: Task(seed, Setup(ranks=3), 300.0),
     ),
-    # This one was in the validator, which rejected a run that was right.
-    "a reply is lost together with the store": Bug(
+    # A mutant of the validator: it rejects a correct run.
+    "a reply is lost together with the store": Mutant(
         explain._connected_after_loss,
         "not losses or losses[-1].begin <= items[following - 2].end",
         "False",
@@ -51,17 +51,17 @@ BUGS = {
 }
 
 
-def found_by(bug: Bug, task: Task) -> bool:
-    """Whether the run fails with the bug, and only with it."""
-    with bug.put_back():
+def found_by(mutant: Mutant, task: Task) -> bool:
+    """Whether the run fails with the mutant, and only with it."""
+    with mutant.applied():
         wrong = task.run().wrong
     return bool(wrong) and not task.run().wrong
 
 
 if __name__ == "__main__":
-    print("| the bug that was put back | the first seed that finds it | processor time |\n|---|---:|---:|")
-    for name, bug in BUGS.items():
+    print("| mutant | first seed that finds it | CPU time |\n|---|---:|---:|")
+    for name, mutant in MUTANTS.items():
         if all(word in name for word in sys.argv[1:]):
             began = time.process_time()
-            seed = next(seed for seed in count(1) if found_by(bug, bug.task(seed)))
+            seed = next(seed for seed in count(1) if found_by(mutant, mutant.task(seed)))
             print(f"| {name} | {seed} | {time.process_time() - began:.0f} s |", flush=True)
