@@ -8,7 +8,6 @@ from __future__ import annotations
 import bisect
 import itertools
 import json
-import os
 import statistics
 import sys
 import tempfile
@@ -20,10 +19,12 @@ import click
 from rich.console import Console
 from rich.table import Table
 
+from bench import provenance
 from bench.soak.checks import stand_still, violations
+from bench.soak.elastic.run import ElasticSoak
 from bench.soak.history import History
 from bench.soak.run import Soak
-from bench.soak.schedule import Schedule, load, plan
+from bench.soak.schedule import COLLECTIVE_TIMEOUT, Schedule, load, plan
 from bench.soak.shrink import shrink
 from coxless_model.runs import itf
 from coxless_traces.validate.verdict import prefix, validate
@@ -63,25 +64,29 @@ def report(history: History, soak: Soak, folder: Path) -> tuple[dict[str, str], 
     for done in history.done:
         counts[done.kind] += done.count
     times = recoveries(history) or [0.0]
+    hangs = [line["seconds"] > COLLECTIVE_TIMEOUT for life in history.lives for line in life.of("hang")]
     rows = {
-        "SIGKILL of a rank": f"{counts['kill'] + counts['self-kill']} ({counts['self-kill']} of them by "
-        "itself at a chosen point)",
+        "SIGKILL of a rank": f"{counts['kill'] + counts['self-kill']} ({counts['self-kill']} at a chosen "
+        "protocol step)",
+        "SIGTERM of a rank": str(counts["term"]),
         "SIGSTOP of a rank": f"{counts['stop'] + counts['long stop']} ({counts['long stop']} longer than the "
         "heartbeat timeout)",
+        "exceptions in a step": str(sum(len(life.of("error")) for life in history.lives)),
+        "hangs with live heartbeats": f"{len(hangs)} ({sum(hangs)} longer than the collective timeout)",
         "SIGKILL of the store": str(counts["store"]),
-        "cut connections": str(counts["cut"]),
-        "cut transfers of the state": _struck(history),
+        "store connections cut": str(counts["cut"]),
+        "state transfers cut": _struck(history),
         "evictions": str(len(history.evictions())),
-        "faults left out": str(len(soak.left_out)),
+        "faults skipped": str(len(soak.left_out)),
         "iterations": str(len(history.records())),
         "committed": str(len(history.committed())),
         "processes that joined": str(sum(bool(life.of("decided")) for life in history.lives)),
-        "from a fault to the end of the next whole iteration": (
-            f"median {statistics.median(times):.2f} s, 95 % {quantile(times, 0.95):.2f} s, longest {max(times):.2f} s"
+        "recovery time (fault to the end of the next full iteration)": (
+            f"median {statistics.median(times):.2f} s, p95 {quantile(times, 0.95):.2f} s, max {max(times):.2f} s"
         ),
-        "longest stand-still": f"{stand_still(history)[0]:.1f} s",
+        "longest stall": f"{stand_still(history)[0]:.1f} s",
         "keys left in the store": str(history.keys),
-        "recording": f"{verdict.explained} of {verdict.lines} lines explained by the model, in {took:.1f} s",
+        "trace validation": f"{verdict.explained} of {verdict.lines} lines admitted by the model, in {took:.1f} s",
         "violations": str(sum(map(len, wrong.values()))),
     }
     return rows, wrong
@@ -89,24 +94,26 @@ def report(history: History, soak: Soak, folder: Path) -> tuple[dict[str, str], 
 
 def _struck(history: History) -> str:
     ways = Counter(line["what"] for life in history.lives for line in life.of("struck"))
-    return f"{ways.total()} ({ways['die']} by the death of the rank that received it)"
+    return f"{ways.total()} ({ways['die']} by the death of the receiver)"
 
 
-def publish(folder: Path, rows: dict[str, str], command: str) -> None:
-    """Write the table as Markdown to soak.md in this folder, for `python -m bench.publish`."""
-    folder.mkdir(parents=True, exist_ok=True)
-    lines = [
-        f"Measured on {time.strftime('%Y-%m-%d')} on {os.cpu_count()} cores: `{command}`.",
-        "",
-        "| | |",
-        "|---|---|",
-    ]
-    lines += [f"| {name} | {value} |" for name, value in rows.items()]
-    (folder / "soak.md").write_text("\n".join(lines) + "\n", encoding="utf-8")
+def markdown(rows: dict[str, str], elastic: dict[str, str], command: str) -> str:
+    """The text of soak.md, for `python -m bench.publish`."""
+    lines = [f"{provenance(command)}."]
+    for title, table in ("`DataParallel`, 4 ranks", rows), ("`@coxless.elastic`, 3 ranks, standby", elastic):
+        if table:
+            lines += ["", f"| {title} | |", "|---|---|", *(f"| {name} | {value} |" for name, value in table.items())]
+    return "\n".join(lines) + "\n"
 
 
 @click.command(help=__doc__)
 @click.option("--minutes", type=click.FloatRange(min=0, min_open=True), default=1.0, show_default=True)
+@click.option(
+    "--elastic-minutes",
+    type=click.FloatRange(min=0),
+    default=0.0,
+    help="Then run an elastic script under `coxless run --standby` for so long. Its whole job is killed, too.",
+)
 @click.option("--seed", type=int, default=7, show_default=True)
 @click.option(
     "--schedule",
@@ -128,10 +135,11 @@ def publish(folder: Path, rows: dict[str, str], command: str) -> None:
 @click.option(
     "--out",
     type=click.Path(file_okay=False, path_type=Path),
-    help="If nothing is wrong, write the table to soak.md in this folder.",
+    help="Write the results to soak.md in this folder.",
 )
 def main(
     minutes: float,
+    elastic_minutes: float,
     seed: int,
     file: Path | None,
     only_plan: bool,
@@ -151,34 +159,36 @@ def main(
         raise click.ClickException(f"{folder} exists already: name a new folder")
     folder = (folder or Path(tempfile.mkdtemp(prefix="coxless-soak-")) / "run").absolute()
     command = f"python -m bench.soak {f'--schedule {file}' if file else f'--minutes {minutes:g} --seed {seed}'}"
+    command += f" --elastic-minutes {elastic_minutes:g}" if elastic_minutes else ""
     began = time.monotonic()
     try:
         history, rows, wrong = once(schedule, folder)
+        rows["wall time"] = f"{history.ended - began:.0f} s"
+        elastic, also = ElasticSoak(elastic_minutes, seed, folder / "elastic").run() if elastic_minutes else ({}, {})
     except KeyboardInterrupt:
         click.echo(f"\n{command} was interrupted; its output is in {folder}", err=True)
         raise SystemExit(130) from None
-    rows["the run lasted"] = f"{history.ended - began:.0f} s"
+    found = wrong | {f"elastic: {name}": what for name, what in also.items()}
     if as_json:
-        click.echo(
-            json.dumps({"command": command, "folder": str(folder), "table": rows, "violations": wrong}, indent=1)
-        )
+        told = {"command": command, "folder": str(folder), "table": rows, "elastic": elastic, "violations": found}
+        click.echo(json.dumps(told, indent=1))
     else:
         table = Table(title=command, show_header=False)
-        for name, value in rows.items():
+        for name, value in (rows | {f"elastic: {name}": value for name, value in elastic.items()}).items():
             table.add_row(name, value)
         Console().print(table)
-        for name, what in wrong.items():
+        for name, what in found.items():
             for each in what[:10]:
                 click.echo(f"{name}: {each}")
-    if wrong:
-        click.echo(
-            f"{command} failed; everything is in {folder}, and --schedule {folder}/{SCHEDULE} repeats it", err=True
-        )
-        if shrink_minutes:
+    if out is not None:
+        out.mkdir(parents=True, exist_ok=True)
+        (out / "soak.md").write_text(markdown(rows, elastic, command), encoding="utf-8")
+    if found:
+        again = f", and --schedule {folder}/{SCHEDULE} repeats it" if wrong else ""
+        click.echo(f"{command} failed; everything is in {folder}{again}", err=True)
+        if wrong and shrink_minutes:
             smaller(schedule, folder, shrink_minutes * 60)
         raise SystemExit(1)
-    if out is not None:
-        publish(out, rows, command)
 
 
 def once(schedule: Schedule, folder: Path) -> tuple[History, dict[str, str], dict[str, list[str]]]:

@@ -83,7 +83,7 @@ def barrier(history: History) -> Iterator[str]:
 def _kept_failing(history: History, life: Life, iteration: int) -> bool:
     """Whether this attempt and the one before it failed for a process, and the soak had a part in that streak.
 
-    No loop hangs in the soak and no link between ranks stays down, so nothing else justifies an eviction.
+    A long hang counts as a silence, and no link between ranks stays down, so nothing else justifies an eviction.
     """
     failed = {line["iteration"] for line in life.of("failed")}
     streak = list(takewhile(failed.__contains__, range(iteration, 0, -1)))
@@ -199,9 +199,9 @@ def bounded_store(history: History) -> Iterator[str]:
 
 
 def endings(history: History) -> Iterator[str]:
-    """Processes end only by SIGKILL, or by themselves when they have finished; and all four ranks finish."""
+    """Processes end only by the signal that they got, or when they have finished; and all four ranks finish."""
     for life in history.lives:
-        if life.code not in (0, -9):
+        if life.code not in (0, -9, *((143, -15) if life.terminated else ())):
             yield f"{life.name} ended with {life.code}"
     finished = {life.rank for life in history.lives if life.of("finished")}
     if missing := {life.rank for life in history.lives} - finished:

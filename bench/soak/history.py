@@ -22,7 +22,9 @@ class Life:
     code: int | None = None
     """The exit code, or minus the number of the signal."""
     silences: tuple[tuple[float, float], ...] = ()
-    """The intervals in which it was stopped or cut off."""
+    """The intervals in which it was stopped or cut off, or hung for longer than the collective timeout."""
+    terminated: bool = False
+    """Whether it got SIGTERM."""
 
     def of(self, event: str) -> list[Line]:
         return [line for line in self.lines if line["event"] == event]
@@ -36,7 +38,8 @@ class Life:
 class Done:
     """A fault that happened.
 
-    `kind` is "kill", "self-kill", "stop", "long stop", "cut" or "store". `count` says how many times it counts.
+    `kind` is "kill", "self-kill", "stop", "long stop", "cut", "store", "term", "error" or "hang". `count` says how many
+    times it counts.
     """
 
     at: float

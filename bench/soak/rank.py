@@ -29,7 +29,8 @@ from coxless.training.trainer import IterationLike
 import torch
 from torch import Tensor, nn
 
-from bench.soak.schedule import RANKS
+from bench.soak import orders
+from bench.soak.schedule import COLLECTIVE_TIMEOUT, RANKS
 
 FOLDER, STOP = "SOAK_FOLDER", "stop"
 SAMPLES, BATCH, WIDTH = 96, 12, 64
@@ -231,10 +232,11 @@ def main() -> None:
         timeout=timedelta(seconds=120),
     )
     with crew:
+        timeout = timedelta(seconds=COLLECTIVE_TIMEOUT)
         # Compared at each position.
-        trainer = DataParallel(crew, model, optimizer, timeout=timedelta(seconds=20), compare_every=1, observer=observe)
+        trainer = DataParallel(crew, model, optimizer, timeout=timeout, compare_every=1, observer=observe)
         trainer.register("ledger", ledger)
-        stop = folder / STOP
+        stop, order = folder / STOP, folder / f"order{rank}-{restarts}"
         last: int | None = None
         for step in trainer.steps(1 << 40):
             iteration, member = step.iteration.number, str(step.iteration.participants[step.index])
@@ -249,6 +251,8 @@ def main() -> None:
             rows = step.shard(batch_at(step.position, samples=SAMPLES, batch_size=BATCH))
             model.touch(rows)
             model.weights.grad = gradient(model.weights, rows, iteration, member, step.size)
+            with step:
+                orders.obey(order, lambda kind, seconds: log.write(kind, seconds=seconds))
         closing = True  # the vote on leaving the crew commits an iteration, too, and no update
     log.write("finished", position=trainer.position, weights=digest(model, ledger))
 

@@ -15,8 +15,9 @@ from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path
 
+from bench.soak import orders
 from bench.soak.history import Done, History, Life, lines_of
-from bench.soak.schedule import HEARTBEAT_TIMEOUT, RANKS, Fault, Schedule
+from bench.soak.schedule import COLLECTIVE_TIMEOUT, HEARTBEAT_TIMEOUT, RANKS, Fault, Schedule
 from coxless.launcher.dead_marks import DeadMarker
 from coxless.launcher.output import OutputForwarder
 from coxless.launcher.rank_process import RankProcess, rank_environment
@@ -49,6 +50,8 @@ class Place:
         self.thaw_at: float | None = None
         self.silences: list[tuple[float, float]] = []
         self.killed = False
+        self.terminated = False
+        self.hangs_until = 0.0
         self.finished = False
         self.seen = 0.0  # when its process last began an iteration
         self.iteration = 0
@@ -72,6 +75,7 @@ class Place:
 
     def forget(self) -> None:
         self.seen, self._read, self.silences, self.killed, self.thaw_at = 0.0, 0, [], False, None
+        self.terminated, self.hangs_until = False, 0.0
 
 
 class Soak:
@@ -148,7 +152,7 @@ class Soak:
 
     def _takes_part(self, place: Place) -> bool:
         alive = place.process is not None and not place.killed and place.thaw_at is None
-        return alive and time.monotonic() - place.seen < FRESH
+        return alive and place.seen > place.hangs_until and time.monotonic() - place.seen < FRESH
 
     def _pending(self, place: Place) -> bool:
         """Whether its process may still kill itself."""
@@ -174,8 +178,10 @@ class Soak:
         place = self.places[fault.rank]
         if place.process is None or place.killed or place.thaw_at is not None:
             return False
-        if fault.kind == "cut":
+        if fault.kind in ("cut", "error"):
             return self._takes_part(place)
+        if fault.kind == "hang" and not self._takes_part(place):
+            return False
         # A holder of the state must stay alive, or the training would have to start over.
         return any(self._takes_part(other) and not self._pending(other) for other in self.places if other is not place)
 
@@ -194,6 +200,18 @@ class Soak:
             count = self._proxy.cut_rank(place.rank, CUTS[fault.detail])
             place.silences.append((now, now + HEARTBEAT_TIMEOUT))
             self.done.append(Done(now, "cut", place.rank, count))
+        elif fault.kind in ("error", "hang"):
+            orders.give(self.folder / f"order{place.rank}-{place.restarts}", fault.kind, fault.lasts)
+            place.hangs_until = now + fault.lasts
+            if fault.lasts > COLLECTIVE_TIMEOUT:
+                place.silences.append((now + COLLECTIVE_TIMEOUT, place.hangs_until + HEARTBEAT_TIMEOUT))
+            self.done.append(Done(now, fault.kind, place.rank))
+        elif fault.kind == "term":
+            place.killed = place.terminated = True
+            place.restart_at = now + fault.lasts
+            place.process.signal(signal.SIGTERM)
+            place.silences.append((now, now + HEARTBEAT_TIMEOUT))  # it leaves the crew some time before it ends
+            self.done.append(Done(now, "term", place.rank))
         elif fault.kind == "stop":
             place.process.signal(signal.SIGSTOP)
             place.thaw_at = now + fault.lasts
@@ -291,9 +309,8 @@ class Soak:
         process.forget()
         if code == -signal.SIGKILL and not place.killed:
             self.done.append(Done(now, "self-kill", place.rank))
-        self.lives.append(
-            Life(place.rank, place.restarts, lines_of(self._log(place)), now, code, tuple(place.silences))
-        )
+        lines = lines_of(self._log(place))
+        self.lives.append(Life(place.rank, place.restarts, lines, now, code, tuple(place.silences), place.terminated))
         place.process, place.marked, place.fault = None, True, ""
         place.finished = code == 0
         if place.restart_at is None and not self._over:

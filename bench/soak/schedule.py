@@ -18,6 +18,11 @@ BARRIERS = ("arrive", "propose_same_epoch", "won")
 WARM_UP = 8.0  # seconds: the crew is founded meanwhile
 EVERY = {"kill": 4.4, "stop": 14.0, "cut": 11.0, "store": 72.0}
 """The average number of seconds between two faults of a kind."""
+RARE = {"term": 25.0, "error": 20.0, "hang": 70.0}
+"""The same for SIGTERM, an exception in a step, and a loop that hangs while its heartbeats go on."""
+RARE_FROM = 2.0
+"""Only a run of at least so many minutes has these."""
+COLLECTIVE_TIMEOUT = 20.0
 
 
 @dataclass(frozen=True)
@@ -26,7 +31,7 @@ class Fault:
 
     Attributes:
         at: seconds from the start. The fault waits where it would break the conditions of docs/explanation/testing.md.
-        lasts: seconds until the restart (kill, store) or until SIGCONT (stop).
+        lasts: seconds until the restart (kill, term, store), until SIGCONT (stop), or of the hang.
         detail: of a kill: "marked" or "unmarked", and "+POINT" where the next process kills itself there. Of a cut:
             "now", "reply" or "request".
     """
@@ -63,7 +68,7 @@ def plan(minutes: float, seed: int) -> Schedule:
     random_ = random.Random(seed)
     end = minutes * 60
     faults = []
-    for kind, every in EVERY.items():
+    for kind, every in (EVERY | RARE if minutes >= RARE_FROM else EVERY).items():
         at = WARM_UP + random_.uniform(0.2, 1.0) * min(every, end / 3)
         while at < end:
             faults.append(_fault(random_, kind, at))
@@ -87,6 +92,12 @@ def _fault(random_: random.Random, kind: str, at: float) -> Fault:
         long = random_.random() < 0.35
         lasts = random_.uniform(1, 3) + HEARTBEAT_TIMEOUT if long else random_.uniform(0.1, 2)
         return Fault(at, kind, rank, round(lasts, 2))
+    if kind == "hang":
+        long = random_.random() < 0.5
+        lasts = COLLECTIVE_TIMEOUT + random_.uniform(2, 8) if long else random_.uniform(1, 6)
+        return Fault(at, kind, rank, round(lasts, 2))
+    if kind in RARE:
+        return Fault(at, kind, rank, round(random_.uniform(0, 1.5), 2) if kind == "term" else 0.0)
     if kind == "cut":
         return Fault(at, kind, rank, 0.0, random_.choice(("now", "reply", "request")))
     return Fault(at, kind, -1, round(random_.uniform(0, 1.5), 2))
@@ -101,6 +112,6 @@ def load(path: Path) -> Schedule:
     except (KeyError, TypeError, AttributeError, UnicodeDecodeError, json.JSONDecodeError) as error:
         raise ValueError(f"{path} is no schedule: {error}") from None
     for fault in faults:
-        if fault.kind not in EVERY or (fault.kind != "store" and not 0 <= fault.rank < RANKS):
+        if fault.kind not in EVERY | RARE or (fault.kind != "store" and not 0 <= fault.rank < RANKS):
             raise ValueError(f"{path} is no schedule: {fault} is no fault of a crew of {RANKS} ranks")
     return schedule

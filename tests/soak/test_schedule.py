@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from bench.soak.__main__ import main
-from bench.soak.schedule import RANKS, Fault, Schedule, load, plan
+from bench.soak.schedule import RANKS, RARE, RARE_FROM, Fault, Schedule, load, plan
 from bench.soak.shrink import compressed, shrink
 from click.testing import CliRunner
 
@@ -24,6 +24,11 @@ def test_thirty_minutes_are_planned_to_do_what_was_asked_for() -> None:
     assert counts["store"] >= 20
     assert counts["long stop"] >= 30
     assert 2 * counts["cut"] >= 200, "a rank has more than two connections, and a cut is one of them all"
+
+
+def test_only_a_long_run_has_the_rare_faults() -> None:
+    assert set(RARE) <= set(plan(RARE_FROM, 7).counts())
+    assert set(RARE).isdisjoint(plan(0.8, 7).counts())
 
 
 def test_a_schedule_comes_back_as_it_was_written(tmp_path: Path) -> None:

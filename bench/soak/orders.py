@@ -1,0 +1,29 @@
+"""Faults that a rank does to itself in its next step, because the soak has left it an order."""
+
+import os
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+
+class InjectedError(ArithmeticError):
+    """The exception in a step."""
+
+
+def give(path: Path, kind: str, seconds: float) -> None:
+    """Order an "error", or a "hang" of so many seconds."""
+    new = path.with_suffix(".new")
+    new.write_text(f"{kind} {seconds}")
+    os.replace(new, path)
+
+
+def obey(path: Path, tell: Callable[[str, float], object]) -> None:
+    """Raise or hang, once, if there is an order. `tell` is called first, with its kind and its seconds."""
+    if not path.exists():
+        return
+    kind, seconds = path.read_text().split()
+    path.unlink()
+    tell(kind, float(seconds))
+    if kind == "error":
+        raise InjectedError("the soak has ordered this")
+    time.sleep(float(seconds))
