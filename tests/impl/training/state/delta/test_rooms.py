@@ -47,7 +47,7 @@ def test_many_copies_take_few_allocations():
 def test_a_copy_on_write_shares_the_memory_and_no_write_reaches_its_source(write):
     source = torch.ones(8)
     address, copy = source.data_ptr(), rooms.copy_on_write(source, "cpu")
-    assert copy.const_data_ptr() == address
+    assert torch._C._data_address(copy) == address  # data_ptr() counts as a write
     write(copy)
     assert (copy.sum(), source.sum(), source.data_ptr()) == (0, 8, address)
 
