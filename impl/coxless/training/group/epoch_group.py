@@ -154,7 +154,7 @@ class EpochGroup:
 
     def start_all_reduce(self, tensor: torch.Tensor) -> None:
         """Begins what `all_reduce` does. Nobody may touch `tensor` until `finish` returns."""
-        self._start_in_place(lambda backend, sent: backend.allreduce([sent]), tensor)
+        self._start_in_place(lambda backend, sent: backend.allreduce([sent]), _as_real(tensor))
 
     def direct_sum(self, tensor: torch.Tensor) -> DirectSum | None:
         """Returns a quicker way than `start_all_reduce` to sum this flat tensor, if there is one."""
@@ -182,7 +182,7 @@ class EpochGroup:
         """Begins what `broadcast` does. Nobody may touch `tensor` until `finish` returns."""
         options = dist.BroadcastOptions()
         options.rootRank, options.rootTensor = source, 0
-        self._start_in_place(lambda backend, sent: backend.broadcast([sent], options), tensor)
+        self._start_in_place(lambda backend, sent: backend.broadcast([sent], options), _as_real(tensor))
 
     def all_gather(self, output: torch.Tensor, input: torch.Tensor) -> None:
         """Fills the flat tensor `output` with the flat `input` of every participant, in their order."""
@@ -515,3 +515,8 @@ def reason_of(error: BaseException) -> str:
     if cause := str(error).partition("\nLast error:\n")[2].partition("\n")[0]:  # NCCL names it last
         line = f"{line}: {cause}"
     return re.sub(r"^\[[^\]]*:\d+\] ", "", line) or type(error).__name__
+
+
+def _as_real(tensor: torch.Tensor) -> torch.Tensor:
+    """The same memory. The Gloo of torch 2.6 takes no complex numbers."""
+    return torch.view_as_real(tensor) if tensor.is_complex() and not tensor.is_conj() else tensor
