@@ -74,10 +74,7 @@ class Timing:
             value = getattr(self, name)
             if name == "stall_timeout" and value is None:
                 continue
-            if not isinstance(value, timedelta):
-                raise TypeError(f"{name} must be a datetime.timedelta, not {value!r}")
-            if value <= timedelta(0):
-                raise ValueError(f"{name} must be longer than zero, not {value}")
+            check_duration(name, value)
         if self.patience > LONGEST_PATIENCE:
             raise ValueError(
                 f"patience must be at most {LONGEST_PATIENCE}, not {self.patience}: "
@@ -161,6 +158,14 @@ def _integer(argument: str, variable: str, environ: Mapping[str, str]) -> int:
 
 
 # --- Settings from the launcher.
+
+
+def check_duration(name: str, value: object) -> None:
+    """Raises TypeError for an argument that is no timedelta, and ValueError for one that is not positive."""
+    if not isinstance(value, timedelta):
+        raise TypeError(f"{name} must be a datetime.timedelta, not {value!r}")
+    if value <= timedelta(0):
+        raise ValueError(f"{name} must be longer than zero, not {value}")
 
 
 def duration_from_env(name: str, default: timedelta, *, zero: bool = False) -> timedelta:

@@ -19,7 +19,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 import coxless_deprecated as deprecated
 from coxless.errors import TrainingFinishedError
-from coxless.runtime.config import COLLECTIVE_TIMEOUT, Settings, duration_from_env
+from coxless.runtime.config import COLLECTIVE_TIMEOUT, Settings, check_duration, duration_from_env
 from coxless.runtime.fault_injection import observers_of_training
 from coxless.training.driver.attempt import OnError, barrier, sum_of
 from coxless.training.driver.context import Policy
@@ -151,14 +151,16 @@ class DataParallel:
                 the seeds that the script has given them before its first loop.
 
         Raises:
-            ValueError: A number is below 1, `reduce_dtype` is no floating-point type, `checkpoint` is a file, or a
-                parameter has no shape yet.
+            ValueError: A number is below 1, `timeout` is not positive, `reduce_dtype` is no floating-point type,
+                `checkpoint` is a file, or a parameter has no shape yet.
             RuntimeError: Another DataParallel trains with this crew.
-            TypeError: An optimizer needs a closure, or the state cannot be sent to a rank that joins.
+            TypeError: `timeout` is no timedelta, an optimizer needs a closure, or the state cannot be sent to a rank
+                that joins.
         """
         for name, value in (("max_attempts", max_attempts), ("compare_every", compare_every), ("every", every)):
             if value < 1:
                 raise ValueError(f"{name} is {value}: it must be at least 1")
+        check_duration("timeout", timeout)
         if reduce_dtype is not None and not reduce_dtype.is_floating_point:
             raise ValueError(f"reduce_dtype is {reduce_dtype}, and gradients are summed in a floating-point type")
         if crew in _trained or _trainers.get(crew, lambda: None)() is not None:

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from datetime import timedelta
 from typing import Any
 
 import pytest
@@ -129,6 +130,15 @@ def test_an_optimizer_that_needs_a_closure_is_refused(store: Any) -> None:
     model, _ = build(0)
     with pytest.raises(TypeError, match="LBFGS computes the loss several times in one update"):
         trainer_of(store, model, torch.optim.LBFGS(model.parameters()))
+
+
+@pytest.mark.parametrize(
+    ("timeout", "error", "told"),
+    [(600, TypeError, "a datetime.timedelta, not 600"), (timedelta(0), ValueError, "longer than zero, not 0:00:00")],
+)
+def test_a_timeout_that_is_no_positive_timedelta_is_refused(store, timeout, error, told):
+    with pytest.raises(error, match=f"timeout must be {told}"):
+        DataParallel(Crew(Harbour(store, 1), 0), *build(0), timeout=timeout)
 
 
 def test_a_model_without_all_its_shapes_is_refused(store: Any) -> None:
