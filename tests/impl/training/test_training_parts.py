@@ -20,6 +20,7 @@ from coxless.training import (
     shard,
     unpack,
 )
+from coxless.training.data.generators import Generators, generators_kept
 from coxless.training.group.bucket import buckets
 from tests.impl.training.ranks import seeding, with_groups
 
@@ -53,6 +54,17 @@ def test_the_order_is_another_one_for_each_seed_and_each_pass() -> None:
     assert len({tuple(order) for order in passes}) == 4
     with pytest.raises(ValueError, match="position -1, samples 100 and batch_size 1 do not describe a batch"):
         batch_at(-1, samples=100, batch_size=1)
+
+
+def test_the_seeded_global_generator_repeats_itself_and_not_the_scripts_own():
+    torch.manual_seed(0)
+    generators, draws = Generators(torch.device("cpu")), []
+    with generators_kept():
+        for position in (3, 4, 3):
+            generators.seed(position)
+            draws.append(torch.rand(4).tolist())
+    assert draws[0] == draws[2] != draws[1]
+    assert draws[0] != torch.rand(4, generator=generator(0, 3)).tolist()
 
 
 def test_generator_depends_only_on_its_arguments() -> None:

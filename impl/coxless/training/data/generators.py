@@ -32,7 +32,7 @@ class Generators:
 
     def seed(self, *place: int | str) -> None:
         """Seed all generators for this place."""
-        salt = seed_of(0, *place)
+        salt = seed_of(0, "global", *place)  # or after manual_seed(0) this would be `generator(0, position)`
         of_torch, of_python, of_numpy = self._seeds
         torch.default_generator.manual_seed(of_torch ^ salt)
         if self._device is not None:
