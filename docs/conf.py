@@ -45,7 +45,7 @@ copybutton_prompt_text = "$ "
 
 def _unlink_included_files(app: Sphinx, page: str, source: list[str]) -> None:
     """A page links to each file that it includes, since a repository's viewer shows no includes. The site does."""
-    for file in re.findall(r"^`+\{(?:literal)?include\} (\S+)$", source[0], re.MULTILINE):
+    for file in re.findall(r"^`+\{include\} (\S+)$", source[0], re.MULTILINE):
         source[0] = re.sub(rf"\[([^\]]+)\]\({re.escape(file)}\)", r"\1", source[0])
 
 

@@ -1,4 +1,4 @@
-"""The script `ddp.py` on coxless: kill a rank while it runs, and the others go on.
+"""The script `ddp.py` on coxless: kill a rank while it runs, and the job goes on.
 
 coxless run --ranks 2 examples/port/with_coxless.py
 """

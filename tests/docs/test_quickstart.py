@@ -12,6 +12,11 @@ import pytest
 ROOT = Path(__file__).parents[2]
 
 
+def test_the_tutorial_shows_the_script_as_it_is():
+    script = (ROOT / "examples/quickstart.py").read_text(encoding="utf-8")
+    assert f"```python\n{script}```" in (ROOT / "docs/start/tutorial.md").read_text(encoding="utf-8")
+
+
 @pytest.mark.long
 @pytest.mark.processes
 def test_the_quickstart_survives_the_kill_of_a_rank() -> None:

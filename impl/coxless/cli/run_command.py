@@ -153,7 +153,7 @@ def run(
     --min-ranks, the intervals and timeouts, and --checkpoint win over what the script says. They reach it as
     COXLESS_MIN_RANKS and so on.
 
-    A line of torchrun works here too, with its PET_ variables. Without --ranks, SLURM's variables or the index of a
+    A line of torchrun works here too, with its `PET_` variables. Without --ranks, SLURM's variables or the index of a
     Kubernetes Job tell which machine this is.
 
     To stop the run, each rank gets SIGTERM. A second Ctrl-C kills all ranks. SIGUSR1 and SIGUSR2 are forwarded to the

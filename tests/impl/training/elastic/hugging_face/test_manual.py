@@ -21,7 +21,8 @@ WITH_TRAINER, WITH_ACCELERATE = re.findall(r"test_manual.py -->\n```python\n(.*?
 
 def original(script):
     kept = [line for line in script.splitlines() if not line.endswith("# added")]
-    return re.sub(r"state\.range\(2\):  # was: (.*)", r"\1:", "\n".join(kept))
+    script = re.sub(r"state\.range\(2\):  # was: (.*)", r"\1:", "\n".join(kept))
+    return re.sub(r"from coxless.*  # was: ", "", script)
 
 
 def written(folder, script):
@@ -34,7 +35,7 @@ def written(folder, script):
 def test_the_trainers_script_leaves_the_originals_files_with_a_fault_at_any_point(
     torchrun, crew, differential, tmp_path
 ):
-    assert len(WITH_TRAINER.splitlines()) - len(original(WITH_TRAINER).splitlines()) == 2
+    assert len(set(WITH_TRAINER.splitlines()) - set(original(WITH_TRAINER).splitlines())) == 2
     where, script = written(tmp_path / "usual", original(WITH_TRAINER))
     torchrun(2, script, **where)
     where, script = written(tmp_path / "ported", WITH_TRAINER)
