@@ -19,3 +19,7 @@ needs_imitated_gpu = pytest.mark.skipif(
     not hasattr(backend_registration, "_setup_privateuseone_for_python_backend"),
     reason=f"torch {torch.__version__} cannot register a device from Python",
 )
+
+needs_server_without_libuv = pytest.mark.skipif(
+    torch.__version__ >= (2, 16), reason=f"torch {torch.__version__} ignores use_libuv=False"
+)

@@ -23,6 +23,7 @@ from coxless.stores.server import StoreServer, start_server
 from coxless_traces.testkit.proxy import Point, Proxy
 from tests.forked import Forked
 from tests.impl.crews import QUICK, crew_of, in_threads, stopped
+from tests.impl.older_torch.marks import needs_server_without_libuv
 
 SOON = timedelta(seconds=0.5)
 
@@ -260,6 +261,7 @@ def test_fit_stores_are_accepted(server: StoreServer, tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("client_says", [False, True])
+@needs_server_without_libuv
 def test_a_server_without_libuv_is_refused_whatever_the_client_says(client_says: bool) -> None:
     master = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False, use_libuv=False)
     client = TCPStore("127.0.0.1", master.port, is_master=False, wait_for_workers=False, use_libuv=client_says)

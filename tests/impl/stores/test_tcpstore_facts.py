@@ -23,6 +23,7 @@ from coxless.stores.connect import connect
 from coxless.stores.server import StoreServer, start_server
 from tests.conftest import needs_native_barrier
 from tests.impl.crews import stopped
+from tests.impl.older_torch.marks import needs_server_without_libuv
 
 SOON = timedelta(milliseconds=50)
 LONG = timedelta(seconds=60)
@@ -363,6 +364,7 @@ def listening_addresses(port: int) -> set[str]:
 
 
 @pytest.mark.slow
+@needs_server_without_libuv
 def test_a_server_without_libuv_wakes_no_waiter_by_compare_set() -> None:
     """Why such a store is refused."""
     master = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False, use_libuv=False)
