@@ -204,4 +204,8 @@ FAULTS: tuple[Fault, ...] = (
         "a submodule keeps a variable's old value in a restarted rank",
         (f"{LIKE_COLD}test_a_script_that_imports_under_other_variables_starts_cold_and_one_line_says_why"
          "[before a lazy part]",)),
+    Fault("launcher.standby.server:_learn",
+        "atexit.register(gc.unfreeze)", "pass",
+        "with a CUDA build of torch, a warm rank ends with a report of leaks that hides its error",
+        (f"{LIKE_COLD}test_a_warm_rank_frees_the_objects_that_nanobind_would_report_as_leaks",)),
 )

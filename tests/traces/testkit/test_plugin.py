@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import os
 import re
 import signal
@@ -112,6 +113,16 @@ def test_an_error_of_a_rank_is_in_the_report_with_the_traceback_of_the_users_cod
     lines = [line for line in capsys.readouterr().out.splitlines() if line.startswith("[rank 1] ")]
     assert lines[0] == "[rank 1] Traceback (most recent call last):"
     assert f'File "{__file__}"' in lines[1]
+
+
+def fail_and_report_leaks() -> None:
+    atexit.register(os.write, 2, b'nanobind: leaked 1 types!\n - leaked type "ir.block"\n')
+    raise LookupError("no data")
+
+
+def test_what_triton_prints_at_the_exit_does_not_hide_the_error_of_a_rank(crew: RunCrew) -> None:
+    with pytest.raises(CrewFailed, match=r"LookupError: no data$"):
+        crew(1, fail_and_report_leaks)
 
 
 def outer() -> Callable[[], None]:

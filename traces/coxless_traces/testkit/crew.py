@@ -187,6 +187,13 @@ def _function(what: Callable[[], Any]) -> Function:
     return Function(module, getattr(sys.modules[module], "__file__", None), pickled)
 
 
+_FALSE_LEAKS = (b"nanobind: leaked ", b"nanobind: this is", b" - leaked ", b" - ... skipped", b"See https://nanobind.")
+"""A CUDA build of torch imports Triton, which takes the fork server's frozen objects for leaks when a rank exits.
+
+That report would hide the rank's error, and to collect the objects would cost each rank a second.
+"""
+
+
 class _Output:
     """What a rank prints on one stream, in all its processes. It is passed on at once: pytest shows it."""
 
@@ -203,6 +210,8 @@ class _Output:
             self._file.close()
             lines += [self._unfinished] if self._unfinished else []
         for line in lines:
+            if line.startswith(_FALSE_LEAKS):
+                continue
             self.lines.append(line.decode(errors="replace"))
             self._say(f"[rank {self._rank}] {self.lines[-1]}")
 

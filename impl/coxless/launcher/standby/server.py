@@ -1,5 +1,6 @@
 """The standby process. It answers the supervisor on a socket, one JSON object in each message."""
 
+import atexit
 import builtins
 import ctypes
 import gc
@@ -93,6 +94,9 @@ def _learn(preloader: Preloader, imports: list[journal.Import], named: Sequence[
     sys.stdout.flush()
     sys.stderr.flush()
     gc.freeze()  # or a fork would copy the pages of all these objects when it looks for garbage
+    if any(each.__module__ == "nanobind" for each in type.__subclasses__(type)):
+        # Triton is built with it. At the exit it prints the frozen objects as leaks, after the rank's own error.
+        atexit.register(gc.unfreeze)
     missing = {name: "there is no such module" for name in named if name not in sys.modules}
     return {"spoiled": preloader.spoiled, "unfit": missing | preloader.unfit, "modules": len(sys.modules)}
 

@@ -93,6 +93,31 @@ def test_tracebacks_exit_codes_and_atexit_are_those_of_a_run_without_a_standby(p
     assert (cold.count("File "), len(rest)) == (2, 3)
 
 
+@pytest.mark.long
+def test_a_warm_rank_frees_the_objects_that_nanobind_would_report_as_leaks(project):
+    project.library(
+        "binding",
+        "meta = type('nb_meta', (type,), {'__module__': 'nanobind'}); "
+        "kept = meta('Thing', (), {'__del__': lambda self, write=os.write: write(2, b'freed\\n')})(); kept.me = kept",
+    )
+    project.script(
+        """
+        import binding
+        tell()
+        while not os.path.exists("go"):
+            time.sleep(0.01)
+        """,
+        end="",
+    )
+    project.start(ranks=1)
+    project.ready()
+    assert project.restart(0)["ahead"] == ["binding"]
+    project.write("go", "")
+    project.until(project.supervisor.poll)
+    project.supervisor.stop()
+    assert [line.strip() for _, stream, line in project.lines if stream == "stderr"] == ["freed"]
+
+
 def test_only_installed_modules_that_a_rank_has_imported_are_imported_ahead(project):
     project.write("work/mine.py", "import os, used_by_mine; importer = os.getpid(); version = 1")
     for name in ("used_by_mine", "only_probed", "unused", "late"):
