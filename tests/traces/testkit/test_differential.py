@@ -103,7 +103,8 @@ def test_a_loud_failure_passes_only_if_it_is_allowed(differential, script):
     job = script(ALONE + "if restarts: sys.exit(f'life {restarts}')\n")
     point = ["rank0:job.py:4#1"]
     assert "the job fails: rank 0 ended with exit code 1: life 3" in failure(differential, 1, job, points=point)
-    assert differential(1, job, points=point, allow_failure=True).loud == ("kill at rank0:job.py:4#1",)
+    with pytest.warns(UserWarning, match="job.py leaves no file and returns nothing, so only its exit code is tested"):
+        assert differential(1, job, points=point, allow_failure=True).loud == ("kill at rank0:job.py:4#1",)
 
 
 def test_a_point_that_did_not_strike_is_reported(differential, script):

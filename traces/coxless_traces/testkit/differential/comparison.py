@@ -38,6 +38,10 @@ class Comparison(NamedTuple):
             else:
                 yield from self._of_files(name, left[name], expected[name])
 
+    def has_files(self, folder: Path) -> bool:
+        """Whether anything in the folder is compared."""
+        return bool(self._files(folder))
+
     def _files(self, root: Path) -> dict[str, Path]:
         files = {}
         for folder, folders, names in os.walk(root):

@@ -94,6 +94,9 @@ def run_differential(
         processes = processes.preloading(preload)
         runner = _Runner(processes, ranks, replica_size, job, file, Path(folder), least, timeout, comparison)
         usual = runner.undisturbed()
+        if not comparison.has_files(usual.files) and all(result is None for result in usual.results):
+            told = "leaves no file and returns nothing, so only its exit code is tested: save or return its result"
+            warnings.warn(f"{file.name} {told}", stacklevel=2)
         passed = [point for point in usual.passed if any(Trial(point, kind).is_possible for kind in kinds)]
         trials = _trials(given or chosen(passed, points, seed), kinds, file)[shard[0] :: shard[1]]
         findings, compared = _try(runner, trials, usual, allow_failure=allow_failure)
