@@ -109,6 +109,23 @@ def test_the_same_seed_gives_the_same_bytes_with_another_hash_seed(tmp_path: Pat
     assert again.strip() == str(apart(recorded, tmp_path / "first")) != "{}"
 
 
+@pytest.mark.long
+def test_a_supervisor_reads_in_the_same_order_with_any_hash_seed() -> None:
+    """In this run it looks for a living member while one is dead, and stops at the first that it finds."""
+    code = f"from {__name__} import *; print(Task(2000, Setup(3), 60.0).run().turns)"
+    turns = {
+        subprocess.check_output([sys.executable, "-c", code], env={**os.environ, "PYTHONHASHSEED": n}) for n in "12"
+    }
+    assert len(turns) == 1
+
+
+def test_a_rank_that_was_left_behind_does_not_count_as_the_last_holder() -> None:
+    """It learns that only at its next iteration. Until then the other two must not both be killed."""
+    faults = (Fault(12.0, "partition", 2, 31.0), Fault(48.2, "kill supervisor", 0, 0.2))
+    outcome = apart(Task(2000, Setup(3), 80.0, faults).run)
+    assert outcome.wrong == []
+
+
 def found_at_some_message(name: str, task: Task) -> bool:
     """The last fault strikes at one message after the other, so that this does not rest on the luck of a seed."""
     *others, last = task.schedule

@@ -75,8 +75,10 @@ class Director:
 
     def _trains(self, place: Place) -> bool:
         """Whether it takes part, holds the state, and nothing keeps it from answering."""
-        iteration, now = place.iteration, self._world.scheduler.now
-        current = iteration is not None and iteration.number >= self._world.observer.last - 1 and iteration.holds
+        iteration, now, observer = place.iteration, self._world.scheduler.now, self._world.observer
+        if iteration is None or observer.has_left_behind(iteration):
+            return False
+        current = iteration.number >= observer.last - 1 and iteration.holds
         stays = not place.leaves and place.process is not place.preempted
         return place.runs and stays and current and now >= place.touched
 

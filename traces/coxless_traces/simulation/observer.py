@@ -143,6 +143,11 @@ class Observer:
         witness = self._witness.get(number)
         return following.committed and (witness is None or witness in following.participants)
 
+    def has_left_behind(self, iteration: Iteration) -> bool:
+        """Whether the crew has gone on without the rank that was told this, which may not know it yet."""
+        following = self._agreed.get(iteration.number + 1)
+        return following is not None and iteration.participants[iteration.index] not in following.participants
+
     def state_of(self, number: int) -> tuple[int, ...] | None:
         """The state that a holder has brought into this iteration; None: no holder has come yet."""
         return self._state.get(number)

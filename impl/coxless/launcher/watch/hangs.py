@@ -113,7 +113,8 @@ class CrewView:
     @cached_property
     def ended(self) -> bool:
         """Whether all members have left or are dead."""
-        return all(self.read(keys.heartbeat(member)) in (LEFT, DEAD) for member in self.members or ())
+        members = sorted(self.members or ())  # the reads must not depend on the hash seed: a simulation repeats them
+        return all(self.read(keys.heartbeat(member)) in (LEFT, DEAD) for member in members)
 
 
 class Hangs:

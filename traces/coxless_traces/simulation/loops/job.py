@@ -90,7 +90,7 @@ class _Script:
         world, place, kept, position = self._world, self._place, self._kept, step.position
         number = self._crew.iteration.number
         self._check(position, stopped=stopped)
-        self._expect("a draw", torch.rand(()), torch.rand((), generator=generator(0, position)))
+        self._expect("a draw", torch.rand(()), torch.rand((), generator=generator(0, "global", position)))
         world.observer.trains(world.scheduler.now, world.scheduler.running(), number, (position,), early=True)
         world.disk.reached(number, position)
         if place.leaves:
