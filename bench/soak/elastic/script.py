@@ -78,4 +78,4 @@ if __name__ == "__main__":
     if MODE == "large":
         committed.LARGE = weights.SMALL = base.STAGED_BYTES = 0
         pieces.PIECE_BYTES = 256
-    (train if PLAIN else coxless.elastic(train, every=EVERY, compare_every=5))()
+    (train if PLAIN else coxless.elastic(every=EVERY, compare_every=5)(train))()
