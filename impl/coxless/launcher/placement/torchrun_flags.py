@@ -1,4 +1,4 @@
-"""The flags of torchrun, and what becomes of each in `coxless run`. Each but two has a variable PET_NAME."""
+"""The flags of torchrun, and what becomes of each in `coxless run`. Nearly each has a variable PET_NAME."""
 
 PLACING = {
     "nproc-per-node": ("N", "As --ranks; also gpu, cpu or auto: one rank for each such device."),
@@ -29,6 +29,8 @@ IGNORED = {
     "role": "all ranks have the same role",
     "tee": "the output of all ranks is printed, with the rank before each line",
     "local-ranks-filter": "the output of all ranks is printed, with the rank before each line",
+    "log-line-prefix-template": "each line of output begins with the rank",
+    "exit-barrier-timeout": "coxless does not use the exit barrier of torchrun",
     "event-log-handler": "--events FILE records the events",
     "local-addr": "GLOO_SOCKET_IFNAME and NCCL_SOCKET_IFNAME choose the interface",
     "signals-to-handle": "SIGTERM, SIGINT and SIGHUP stop the run, and SIGUSR1 and SIGUSR2 go to the ranks",
@@ -44,9 +46,10 @@ REFUSED = {
     "duplicate-stderr-filters": _NO_FILES,
     "numa-binding": "it binds no rank to processors: call os.sched_setaffinity in the script, or use numactl",
     "virtual-local-rank": "each rank sees all devices: choose one by LOCAL_RANK in the script",
+    "print-completion": "that script would complete the flags of torchrun: leave the flag out",
 }
 """Name -> why, and the way out. Without these the job would lack files, or run on other devices."""
 
 SWITCHES = ("standalone", "run-path", "virtual-local-rank", "module", "no-python")
 SHORT = {"redirects": "-r", "tee": "-t"}
-WITHOUT_VARIABLE = ("logs-specs", "numa-binding")
+WITHOUT_VARIABLE = ("logs-specs", "numa-binding", "print-completion")
