@@ -147,16 +147,17 @@ def test_an_attempt_that_fails_after_unscaling_can_be_made_again(store: Any) -> 
     scaler = torch.amp.GradScaler("cpu")
     model, optimizer = build_with_sgd(0)
     trainer = DataParallel(Crew(Harbour(store, 1), 0), model, optimizer, scaler=scaler)
-    fails = [2]
+    fails, seen = [2], []
     for step in trainer.steps(TOTAL):
+        seen.append(step.position)
         scaler.scale(loss_of(model, step.shard(rows_at(step.position)))).backward()
         step.average()
         scaler.unscale_(optimizer)
         if step.position in fails:
             fails.clear()
             break_connection(trainer)
-            trainer.sum(1)
-    assert trainer.position == TOTAL
+            assert trainer.all_reduce(torch.ones(1)) is None
+    assert (trainer.position, seen) == (TOTAL, [0, 1, 2, *range(2, TOTAL)])
 
 
 def test_several_models_optimizers_and_schedulers_train_as_each_would_alone(store: Any) -> None:
