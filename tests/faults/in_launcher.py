@@ -33,7 +33,7 @@ FAULTS: tuple[Fault, ...] = (
     Fault("launcher.dead_marks:expect_ranks",
         "RuntimeError", "OSError",
         "`coxless run` ends with a traceback if the store dies at its start",
-        ("traces/simulation/test_runs.py::test_a_store_that_dies_while_a_supervisor_starts_is_a_clear_error",)),
+        ("impl/runtime/test_abandoned_ranks.py::test_a_store_that_dies_while_a_supervisor_starts_is_a_clear_error",)),
     Fault("launcher.dead_marks:_mark",
         "(keys.PROBE, keys.PROBE) if again else ('', DEAD)", "('', DEAD)",
         "each restart leaves a heartbeat in the store, which is never deleted",

@@ -225,7 +225,7 @@ FAULTS: tuple[Fault, ...] = (
     Fault("runtime.housekeeping:Housekeeper._beat_if_due",
         "self._beats_sent.append(beat)", "self._beats_sent = [self._beats_sent[-1], beat]",
         "keys stay for ever after a store has hung twice in a row",
-        ("traces/simulation/test_runs.py::test_heartbeats_that_are_lost_in_a_row_are_not_taken_for_a_loss_of_the_store",)),
+        (f"{KEEPING}test_a_heartbeat_that_did_not_arrive_proves_no_loss",)),
     # --- hosts
     Fault("hosts.steps:advance",
         "_decide(ok=all_ok, holds=all_hold)", "_decide(ok=ok, holds=all_hold)",

@@ -41,7 +41,7 @@ FAULTS: tuple[Fault, ...] = (
     Fault("stores.connection:Connection.close",
         "self._abandon_attempt()", "pass",
         "a rank that has left keeps the keys of its run in etcd alive",
-        ("traces/simulation/test_runs.py::test_an_attempt_to_connect_that_succeeds_too_late_is_closed",)),
+        (f"{CONNECTION}test_an_attempt_that_succeeds_after_the_close_is_closed_too",)),
     Fault("stores.blocking_calls:Attempt.ended",
         "self._ended.wait(max(0.0, limit))", "self._ended.wait()",
         "an attempt to connect to a store that hangs never ends",

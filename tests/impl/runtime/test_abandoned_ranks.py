@@ -7,8 +7,10 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
+import torch.distributed as dist
 
 import coxless
+from coxless.launcher import dead_marks
 from coxless.launcher.dead_marks import DeadMarker
 from coxless.launcher.supervisor import Supervisor
 from coxless.protocol import keys
@@ -133,3 +135,13 @@ def test_await_return_waits_through_an_outage_of_the_store(address: str, server:
             server.start()
         assert waited >= 1
         assert crew.advance(timeout=LONG).number == 2
+
+
+def test_a_store_that_dies_while_a_supervisor_starts_is_a_clear_error(address, monkeypatch):
+    def dies(*arguments):
+        raise dist.DistNetworkError("Connection reset by peer\nException raised from recvBytes")
+
+    monkeypatch.setattr(dead_marks, "unmark_abandoned", dies)
+    told = "failed before any rank was started, so start again: Connection reset by peer$"
+    with pytest.raises(coxless.StoreUnreachableError, match=told):
+        dead_marks.expect_ranks(address, RUN, [0])

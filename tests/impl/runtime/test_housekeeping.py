@@ -238,16 +238,18 @@ def test_what_was_to_be_deleted_is_not_once_the_store_has_lost_its_data(keeping:
 
 
 def test_what_was_to_be_deleted_is_after_the_connection_broke(keeping: Keeping) -> None:
-    """Else it would stay for ever in a run without further trouble. Simulated runs show it (seeds 124 and 130)."""
+    """Else it would stay for ever in a run without further trouble."""
     delete_all_but_lose_the_connection(keeping, and_the_data=False)
     assert not set(DOOMED) & set(keeping.store.data)
 
 
-def test_a_heartbeat_that_did_not_arrive_proves_no_loss(keeping: Keeping) -> None:
-    keeping.clock.now += 5.0
-    keeping.store.breaks = [("set", keys.heartbeat(ME))]
-    with pytest.raises(ConnectionBroken):
-        keeping.round()
+@pytest.mark.parametrize("lost", [1, 3])
+def test_a_heartbeat_that_did_not_arrive_proves_no_loss(keeping: Keeping, lost: int) -> None:
+    for _ in range(lost):
+        keeping.clock.now += 5.0
+        keeping.store.breaks = [("set", keys.heartbeat(ME))]
+        with pytest.raises(ConnectionBroken):
+            keeping.round()
     delete_all_but_lose_the_connection(keeping, and_the_data=False)
     assert not set(DOOMED) & set(keeping.store.data)
 

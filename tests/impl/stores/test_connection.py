@@ -1,10 +1,12 @@
 """One connection: what is an answer, what breaks the connection, what the watchdog ends, and what the log says."""
 
 import logging
+import queue
 import threading
 import time
 from collections.abc import Callable
 from datetime import timedelta
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -209,6 +211,17 @@ def test_an_attempt_that_has_not_ended_is_taken_up_by_the_next_call(
     connection.reconnect(time.monotonic() + 30)
     assert len(attempts) == 1
     assert not connection.broken
+
+
+def test_an_attempt_that_succeeds_after_the_close_is_closed_too(connection, monkeypatch):
+    """An EtcdStore that nobody closes renews the lease of its run."""
+    answers, closed = queue.SimpleQueue(), queue.SimpleQueue()
+    monkeypatch.setattr(module, "fresh_clone", lambda origin: answers.get(timeout=30))
+    with pytest.raises(StoreUnreachableError):
+        connection.reconnect(time.monotonic())
+    connection.close()
+    answers.put(SimpleNamespace(close=lambda: closed.put("the late store")))
+    assert closed.get(timeout=10) == "the late store"
 
 
 def test_a_store_that_is_not_there_yet_is_asked_again_until_the_deadline(

@@ -55,26 +55,8 @@ def test_nothing_goes_wrong(setup: Setup) -> None:
 
 @pytest.mark.long
 def test_an_attempt_to_connect_that_has_vanished_does_not_hold_up_the_housekeeper() -> None:
-    """With this seed, a rank once sent no heartbeats and deleted nothing for half a minute."""
+    """Else a rank sends no heartbeats and deletes nothing for half a minute."""
     assert apart(Task(111, Setup(3), 60.0).run).wrong == []
-
-
-@pytest.mark.long
-def test_an_attempt_to_connect_that_succeeds_too_late_is_closed() -> None:
-    """With this seed, a rank that had left once went on renewing its lease in etcd."""
-    assert apart(Task(13, EVERYTHING, 120.0).run).wrong == []
-
-
-@pytest.mark.long
-def test_heartbeats_that_are_lost_in_a_row_are_not_taken_for_a_loss_of_the_store() -> None:
-    """With this seed, a rank once forgot its deletions, and more than a hundred keys stayed."""
-    assert apart(Task(72, Setup(), 600.0).run).wrong == []
-
-
-@pytest.mark.long
-def test_a_store_that_dies_while_a_supervisor_starts_is_a_clear_error() -> None:
-    """With this seed, a supervisor once ended with a traceback of torch."""
-    assert apart(Task(178, Setup(), 600.0).run).wrong == []
 
 
 def test_a_host_that_loses_a_rank_joins_anew() -> None:
