@@ -36,10 +36,11 @@ def restore(rank: Context) -> Event:
         return behind
     if ending is not None:
         # A rank that comes out of quarantine has a state of the end, and must not do what the others have done since.
-        outlived = (
-            rank.health is not None and rank.health.was_in_quarantine and not ending.is_owed_by(rank.machine.rank)
-        )
-        return machine.Restored(ending.floor + outlived)
+        # It ends before the rendezvous, where it would fail a rank that has to run its code after the loop.
+        outlived = rank.health is not None and rank.health.was_in_quarantine and rank.machine.kind is not Kind.CLOSE
+        if outlived and not ending.is_owed_by(rank.machine.rank):
+            _late(rank, ending)
+        return machine.Restored(ending.floor)
     finished = rank.progress.loop_ending(rank.machine.total) is not None
     floor = int(finished or rank.progress.furthest() > rank.policy.start_over_until)
     restarting, rank.unmet = rank.unmet, frozenset()

@@ -5,6 +5,7 @@ import threading
 import time
 from datetime import timedelta
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -15,8 +16,11 @@ from coxless.runtime import peers
 from coxless.stores.listening import bind, listen
 from coxless.stores.torch_stores import fresh_clone
 from coxless.training import DataParallel
+from coxless.training.driver.progress import Ending
+from coxless.training.driver.recovery import restore
 from coxless.training.group.epoch_group import make_gloo
 from coxless.training.health import quarantine
+from coxless.training.machine.state import Kind, Replica, Restored
 from tests.impl.crews import QUICK
 from tests.impl.training.ranks import Killed, together
 
@@ -223,6 +227,22 @@ def test_a_rank_that_leaves_its_quarantine_after_the_job_has_ended_does_not_save
 
     finished, late = run(script, ranks=2)
     assert (finished, type(late), savers) == (TOTAL, TrainingFinishedError, [0])
+
+
+def test_such_a_rank_ends_before_the_rendezvous_so_that_rank_0_can_resume_from_the_last_checkpoint():
+    """A rendezvous takes the highest floor of all ranks, and no checkpoint is above the last position."""
+
+    def after_a_quarantine(rank):
+        return SimpleNamespace(
+            machine=SimpleNamespace(rank=rank, kind=Kind.LOOP, total=TOTAL, call=0, replica=Replica.FRESH),
+            storage=SimpleNamespace(saver=None, furthest=lambda beyond: None),
+            progress=SimpleNamespace(ending=lambda: Ending(TOTAL, TOTAL, owner=2, roster=frozenset({2}))),
+            health=SimpleNamespace(was_in_quarantine=True),
+        )
+
+    assert restore(after_a_quarantine(0)) == Restored(TOTAL)
+    with pytest.raises(TrainingFinishedError):
+        restore(after_a_quarantine(1))
 
 
 def failing_where(fails, folder=None):
