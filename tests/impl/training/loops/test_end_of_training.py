@@ -29,21 +29,21 @@ pytestmark = pytest.mark.usefixtures("loopback")
 def test_an_evaluation_that_takes_longer_than_the_others_wait_is_not_repeated_for_ever(store: Any) -> None:
     """One rank evaluates at position 2, until the others have given up on it; and again with each attempt."""
     harbour = Harbour(store, 2)
-    gave_up = threading.Semaphore(0)
+    gave_up = [threading.Event() for _ in range(100)]  # by iteration: on a busy machine an earlier one fails, too
 
     def note(name: str, iteration: Any, crew: Crew) -> None:
         if name == "failed" and crew.member.rank == 1:
-            gave_up.release()
+            gave_up[iteration.number].set()
 
     evaluations: list[int] = []
 
     def body(trainer: DataParallel, step: Step, rank: int) -> None:
         if rank == 0 and step.position == 2:
             evaluations.append(step.position)
-            assert gave_up.acquire(timeout=30)
+            assert gave_up[step.iteration.number].wait(30)
         learn(trainer, step, rank)
 
-    options: dict[str, Any] = {"timeout": timedelta(seconds=0.5), "max_attempts": 3}
+    options: dict[str, Any] = {"timeout": timedelta(seconds=1), "max_attempts": 3}
     first, second = together([partial(train, harbour, rank, build, body, at=note, **options) for rank in (0, 1)])
     assert len(evaluations) == 3
     for error in (first, second):
@@ -51,7 +51,7 @@ def test_an_evaluation_that_takes_longer_than_the_others_wait_is_not_repeated_fo
         assert "position 2: 3 attempts in" in str(error)
         assert "failed with the same participants, ranks 0, 1; the last one: " in str(error)
         assert ". the loop body of rank 0 took " in str(error)
-        assert "s at position 2, and the others wait 0.5 s: give DataParallel a longer timeout" in str(error)
+        assert "s at position 2, and the others wait 1 s: give DataParallel a longer timeout" in str(error)
 
 
 def test_attempts_that_fail_while_ranks_come_and_go_are_not_counted(store: Any) -> None:
