@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import weakref
 import zlib
 from collections import Counter
 from collections.abc import Callable, Mapping
@@ -39,10 +40,11 @@ class Storage:
         self.saver = saver
         rescue = path_variable(RESCUE, os.environ)
         self._rescue = Checkpoints(Path(rescue, _name_of(crew)), keep=1) if rescue else None
+        weak = weakref.ref(crew)  # a write that hangs keeps the saver, which must not keep the crew's connection open
         # Waiting for a disk is bounded, and no hang of the loop for which the others should evict this rank.
-        self._waiting: Callable[[], object] = getattr(crew, "send_heartbeat", lambda: None)
+        self._waiting: Callable[[], object] = lambda: getattr(weak(), "send_heartbeat", lambda: None)()
         if saver is not None:
-            saver.report, saver.waiting = partial(_publish, crew), self._waiting
+            saver.report, saver.waiting = lambda trouble: _publish(weak(), trouble), self._waiting
 
     def save(self, state: Callable[[], Mapping[str, Any]], *, wait: bool = True) -> None:
         """Write a checkpoint now, if there is a folder for them. If that is known to fail, rescue the state."""
@@ -110,7 +112,7 @@ class Storage:
 
 def _publish(crew: Any, trouble: str) -> None:
     """Tell `coxless status`. An empty text also replaces what an earlier process of this rank has left."""
-    iteration = crew.iteration
+    iteration = None if crew is None else crew.iteration
     if iteration is not None:
         rank = iteration.participants[iteration.index].rank
         crew.publish(f"training_storage_of_rank_{rank}", trouble[:500].encode("ascii", "backslashreplace").decode())

@@ -7,6 +7,7 @@ import io
 import os
 import threading
 import time
+import weakref
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
@@ -18,6 +19,7 @@ import torch
 
 from coxless.errors import CheckpointError
 from coxless.training import DataParallel
+from coxless.training.driver.storage import Storage
 from coxless.training.restart import mount
 from coxless.training.restart.checkpoints import Checkpoints
 from coxless.training.restart.folder_check import check_folder
@@ -226,3 +228,21 @@ def test_with_default_settings_a_restarted_rank_joins_while_the_folder_hangs(tmp
         told, _ = running.communicate(timeout=120)
     assert running.returncode == 143, told
     assert "checkpoints hangs: reading .runs got no answer" in told
+
+
+def test_a_saver_that_a_hanging_write_keeps_alive_does_not_keep_the_crew_and_its_connection(tmp_path):
+    class Beating:
+        iteration, beats = None, 0
+
+        def send_heartbeat(self):
+            self.beats += 1
+
+    crew, saver = Beating(), Saver(Checkpoints(tmp_path), 2, patience=1.0)
+    Storage(None, saver, crew)
+    saver.waiting()
+    assert crew.beats == 1
+    gone = weakref.ref(crew)
+    del crew
+    saver.waiting()
+    saver.report("the folder hangs")
+    assert gone() is None
