@@ -2,8 +2,11 @@
 
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
+from typing import Any
+
+from bench.soak.schedule import COLLECTIVE_TIMEOUT, HEARTBEAT_TIMEOUT
 
 
 class InjectedError(ArithmeticError):
@@ -27,3 +30,16 @@ def obey(path: Path, tell: Callable[[str, float], object]) -> None:
     if kind == "error":
         raise InjectedError("the soak has ordered this")
     time.sleep(float(seconds))
+
+
+def evictable(lines: Iterable[Mapping[str, Any]]) -> Iterator[tuple[float, float]]:
+    """From when to when (s) a process may be evicted for a long hang, by its log.
+
+    The timeout runs from the loop's last call of the crew, which is before the hang.
+    """
+    advanced = 0.0
+    for line in lines:
+        if line["event"] == "decided":
+            advanced = line["t"]
+        elif line["event"] == "hang" and line["seconds"] > COLLECTIVE_TIMEOUT:
+            yield advanced + COLLECTIVE_TIMEOUT, line["t"] + line["seconds"] + HEARTBEAT_TIMEOUT

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from bench.soak import orders
 from bench.soak.history import Done, History, Life, lines_of
-from bench.soak.schedule import COLLECTIVE_TIMEOUT, HEARTBEAT_TIMEOUT, RANKS, Fault, Schedule
+from bench.soak.schedule import HEARTBEAT_TIMEOUT, RANKS, Fault, Schedule
 from coxless.launcher.dead_marks import DeadMarker
 from coxless.launcher.output import OutputForwarder
 from coxless.launcher.rank_process import RankProcess, rank_environment
@@ -203,8 +203,6 @@ class Soak:
         elif fault.kind in ("error", "hang"):
             orders.give(self.folder / f"order{place.rank}-{place.restarts}", fault.kind, fault.lasts)
             place.hangs_until = now + fault.lasts
-            if fault.lasts > COLLECTIVE_TIMEOUT:
-                place.silences.append((now + COLLECTIVE_TIMEOUT, place.hangs_until + HEARTBEAT_TIMEOUT))
             self.done.append(Done(now, fault.kind, place.rank))
         elif fault.kind == "term":
             place.killed = place.terminated = True
@@ -310,7 +308,8 @@ class Soak:
         if code == -signal.SIGKILL and not place.killed:
             self.done.append(Done(now, "self-kill", place.rank))
         lines = lines_of(self._log(place))
-        self.lives.append(Life(place.rank, place.restarts, lines, now, code, tuple(place.silences), place.terminated))
+        silences = (*place.silences, *orders.evictable(lines))
+        self.lives.append(Life(place.rank, place.restarts, lines, now, code, silences, place.terminated))
         place.process, place.marked, place.fault = None, True, ""
         place.finished = code == 0
         if place.restart_at is None and not self._over:

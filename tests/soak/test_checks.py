@@ -9,7 +9,9 @@ from typing import Any
 import pytest
 from bench.soak.checks import CHECKS, KEYS, violations
 from bench.soak.history import History, Life
+from bench.soak.orders import evictable
 from bench.soak.rank import alone
+from bench.soak.schedule import COLLECTIVE_TIMEOUT, HEARTBEAT_TIMEOUT
 
 Lines = list[dict[str, Any]]
 A, B, C = "0.1-aa", "1.1-bb", "1.2-cc"
@@ -192,3 +194,11 @@ def test_other_participants_lead_to_other_weights() -> None:
     """Otherwise the check `as one process` could not notice a wrong list."""
     made = updates(4)
     assert len({alone(made), alone(made[:3]), alone([*made[:3], (3, 5, [A])]), alone([*made[:3], (3, 6, [A, C])])}) == 4
+
+
+def test_only_a_long_hang_excuses_an_eviction_and_only_a_timeout_after_the_last_advance():
+    def log(seconds):
+        return [{"event": "decided", "t": 100.0}, {"event": "hang", "t": 100.5, "seconds": seconds}]
+
+    assert list(evictable(log(COLLECTIVE_TIMEOUT / 2))) == []
+    assert list(evictable(log(50.0))) == [(100.0 + COLLECTIVE_TIMEOUT, 150.5 + HEARTBEAT_TIMEOUT)]
