@@ -318,7 +318,7 @@ FAULTS: tuple[Fault, ...] = (
     Fault("stores.connection:Connection.read",
         "self._refuses_writes()", "False",
         "while etcd is full, the ranks take each other for dead",
-        ("impl/stores/etcd/test_etcd_space.py::test_a_full_etcd_blames_no_rank_and_the_crew_goes_on_when_there_is_room",)),
+        (f"{CONNECTION}test_nothing_is_read_from_a_store_that_refuses_writes",)),
     Fault("stores.etcd.cluster",
         "'not supported for learner'", "'nothing'",
         "a rank that happens to ask a learner of etcd 3.6 cannot join",

@@ -213,6 +213,18 @@ def test_an_attempt_that_has_not_ended_is_taken_up_by_the_next_call(
     assert not connection.broken
 
 
+def test_nothing_is_read_from_a_store_that_refuses_writes(store):
+    """No heartbeat gets there, so those that it holds would make all ranks look dead."""
+    refusal = []
+    store.refuses_writes = lambda: "".join(refusal)
+    connection = Connection(store)
+    connection.set("beat", "1")
+    assert connection.read("beat") == "1"
+    refusal.append("etcd is full")
+    with pytest.raises(ConnectionBroken):
+        connection.read("beat")
+
+
 def test_an_attempt_that_succeeds_after_the_close_is_closed_too(connection, monkeypatch):
     """An EtcdStore that nobody closes renews the lease of its run."""
     answers, closed = queue.SimpleQueue(), queue.SimpleQueue()

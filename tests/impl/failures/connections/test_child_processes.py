@@ -128,7 +128,7 @@ with ThreadPoolExecutor(2) as pool:
 if not os.fork():
     signal.alarm(20)
     for group in groups:
-        group.close()
+        group.close(last=True)  # else a thread drops it, and the exit does not wait for that
     os._exit(0)
 print(os.wait()[1])
 """
