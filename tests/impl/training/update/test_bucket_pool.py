@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import nn
 
-from coxless.training import CollectiveError
+from coxless.training import Background, CollectiveError
 from coxless.training.update import bucket_pool
 from coxless.training.update.bucket_pool import BucketPool
 from tests.impl.training.elastic.guard.entries import eventually
@@ -67,7 +67,8 @@ def test_reserved_rooms_serve_the_buckets_of_the_trained_parameters_until_they_a
 
 
 def test_a_peer_that_resumes_late_does_not_write_into_a_room_that_is_lent_again(store, allocated):
-    connected, lent_again, resumed = threading.Barrier(2), threading.Event(), threading.Event()
+    background, lent_again, resumed = Background(), threading.Event(), threading.Event()
+    connected = threading.Barrier(2)
 
     def body(group):
         connected.wait(20)
@@ -82,13 +83,14 @@ def test_a_peer_that_resumes_late_does_not_write_into_a_room_that_is_lent_again(
         meanwhile = again(memory)
         assert len(allocated) == 2, "the work holds the first"
         group.close()
+        assert background.settle(10)
         assert eventually(lambda: bucket_pool._is_unused(first))  # Gloo holds the tensor a moment past completion
         room = again(memory).fill_(7)
         lent_again.set()
         assert resumed.wait(20)
         return len(allocated), room.unique().tolist(), room.data_ptr() != meanwhile.data_ptr()
 
-    assert with_groups(store, 2, body) == [(2, [7.0], True), None]
+    assert with_groups(store, 2, body, background=background) == [(2, [7.0], True), None]
 
 
 def test_a_death_makes_the_survivors_allocate_no_bucket(store, allocated):
