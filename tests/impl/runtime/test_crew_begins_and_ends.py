@@ -2,6 +2,7 @@
 
 import gc
 import os
+import sys
 import threading
 import time
 from collections.abc import Callable
@@ -23,6 +24,7 @@ from coxless.stores.connection import Connection
 from coxless.stores.server import StoreServer
 from coxless.stores.watchdog import SignalWakeup
 from tests.conftest import NewRun
+from tests.forked import Forked
 from tests.impl.crews import in_threads, inside
 from tests.impl.virtual import Clock, VirtualStore, driver_on
 
@@ -142,12 +144,17 @@ FAILURES = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("failure", FAILURES)
-def test_a_crew_that_cannot_be_joined_leaves_nothing_open(
-    server: StoreServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, failure: str
-) -> None:
-    store = coxless.connect(server.address)
+def test_a_crew_that_cannot_be_joined_leaves_nothing_open(server: StoreServer, tmp_path: Path, failure: str) -> None:
+    # In a new process: here, an attempt to connect that an earlier test has abandoned opens a socket for each retry.
+    code = f"import sys; from {__name__} import fail_to_join; fail_to_join(*sys.argv[1:])"
+    command = [sys.executable, "-c", code, server.address, str(tmp_path), failure]
+    assert Forked(command, cwd=Path(__file__).parents[3]).wait(60) == 0
+
+
+def fail_to_join(address: str, folder: str, failure: str) -> None:
+    store, monkeypatch = coxless.connect(address), pytest.MonkeyPatch()
     Connection(store).close()  # starts the watchdog, which stays
-    monkeypatch.setenv("COXLESS_TRACE", str(tmp_path))
+    monkeypatch.setenv("COXLESS_TRACE", folder)
     connections, (error, opened, prepare) = Connections(monkeypatch), FAILURES[failure]
     prepare(monkeypatch, connections)
     gc.collect()
@@ -158,8 +165,8 @@ def test_a_crew_that_cannot_be_joined_leaves_nothing_open(
     connections.made.clear()
     gc.collect()  # torch closes the socket of a client when nothing refers to it any more
     after = held()
-    time.sleep(0.05)  # an attempt to connect that an earlier test has abandoned opens a socket for each retry
-    assert after & held() <= before
+    time.sleep(0.05)  # a thread that has made its connection may still be ending
+    assert after & held() <= before, after - before
 
 
 @pytest.mark.parametrize("failure", ["no second connection", "another run"])
