@@ -121,6 +121,7 @@ class Watchdog:
                 if (overdue or signalled) and not connection.broken:
                     # A call that a signal ends says nothing about the store: its reply was still to come.
                     connection.shut_down(ticks * _TICK if overdue else 0.0)
+                del connection  # or the last one would keep its socket open
             del connections  # or the list would keep them alive until the next tick
 
 

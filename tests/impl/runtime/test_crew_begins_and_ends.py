@@ -163,10 +163,9 @@ def fail_to_join(address: str, folder: str, failure: str) -> None:
         coxless.join(store, rank=0, world_size=1)
     assert [connection.broken for connection in connections.made] == [True] * opened
     connections.made.clear()
+    time.sleep(0.05)  # a thread that has made its connection may still be ending, and refer to it
     gc.collect()  # torch closes the socket of a client when nothing refers to it any more
-    after = held()
-    time.sleep(0.05)  # a thread that has made its connection may still be ending
-    assert after & held() <= before, after - before
+    assert held() <= before, held() - before
 
 
 @pytest.mark.parametrize("failure", ["no second connection", "another run"])
