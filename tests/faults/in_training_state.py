@@ -388,13 +388,17 @@ FAULTS: tuple[Fault, ...] = (
         "a launcher that sends SIGTERM twice kills the rank while it saves",
         (f"{TERMINATION}test_a_second_sigterm_or_one_to_a_forked_process_ends_it_at_once",)),
     Fault("training.restart.termination:Termination._note",
-        """
-            if self._waits:
-                self._waits = False
-                raise Terminated
-        """, "pass",
+        "raise Terminated", "pass",
         "a rank that waits for others does not end when the job is stopped, and is killed",
         (f"{TERMINATION}test_a_rank_that_waits_for_others_ends_at_once",)),
+    Fault("training.restart.termination:Termination._retry",
+        "signal.pthread_kill(thread, signal.SIGTERM)", "pass",
+        "a rank that gets SIGTERM during a finalizer goes on waiting, and is killed",
+        (f"{TERMINATION}test_a_wait_ends_although_the_code_that_sigterm_interrupts_drops_the_exception",)),
+    Fault("training.restart.termination:Termination._note",
+        "not isinstance(sys.exception(), Terminated)", "True",
+        "the cleanup of a wait that SIGTERM has ended is interrupted",
+        (f"{TERMINATION}test_the_cleanup_of_an_interrupted_wait_and_what_follows_it_are_not_interrupted",)),
     # --- training.state
     Fault("training.state.training_state:TrainingState.load_state_dict",
         'self._check_groups(state.get("groups"))', "pass",

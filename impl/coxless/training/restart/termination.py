@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
+import _thread
 import os
 import signal
+import sys
 import threading
 import time
+import traceback
 from collections.abc import Callable
-from types import TracebackType
+from contextlib import suppress
+from types import FrameType, TracebackType
 
 EXIT_CODE = 128 + signal.SIGTERM
 PATIENCE = 3.0
 """Seconds after SIGTERM in which a rank still waits for the others in a collective."""
 REPEATED = 1.0
 """Seconds after SIGTERM in which another one is ignored: some launchers send two at once."""
+RETRY = 0.5
+"""Seconds after which a wait that goes on is interrupted again: Python drops an exception that a finalizer raises."""
 
 
 class Terminated(SystemExit):
@@ -34,7 +40,9 @@ class Termination:
         self._asked: float | None = None
         """When the first SIGTERM came, on time.monotonic()."""
         self._process = 0
-        self._waits = False
+        self._waiter: FrameType | None = None
+        """The frame of the `with` block."""
+        self._retrying = False
 
     @property
     def asked(self) -> bool:
@@ -73,24 +81,36 @@ class Termination:
         return reason
 
     def __enter__(self) -> None:
-        self._waits = True
+        self._waiter = sys._getframe(1)
         if self.asked:
-            self._waits = False
+            self._waiter = None
             raise Terminated
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        self._waits = False
+        self._waiter = None
 
-    def _note(self, *_: object) -> None:
+    def _note(self, _: int, frame: FrameType | None) -> None:
         now = time.monotonic()
-        if os.getpid() != self._process or (self._asked is not None and now - self._asked > REPEATED):
+        retrying, self._retrying = self._retrying, False
+        second = self._asked is not None and not retrying
+        if self._asked is None:
+            self._asked = now
+        if os.getpid() != self._process or (second and now - self._asked > REPEATED):
             # A process that this one has forked, a training that is over, or a second SIGTERM.
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
             os.kill(os.getpid(), signal.SIGTERM)
-        if self._asked is None:
-            self._asked = now
-        if self._waits:
-            self._waits = False
+        # The stack tells whether it still waits: `Terminated` may have struck before `__exit__` could say so.
+        if second or not any(caller is self._waiter for caller, _ in traceback.walk_stack(frame)):
+            return
+        with suppress(RuntimeError):  # no thread starts while the interpreter ends
+            _thread.start_new_thread(self._retry, (threading.get_ident(),))  # `threading` would take locks
+        if not isinstance(sys.exception(), Terminated):
             raise Terminated
+
+    def _retry(self, thread: int) -> None:
+        time.sleep(RETRY)
+        if signal.getsignal(signal.SIGTERM) == self._note and self._waiter is not None:
+            self._retrying = True
+            signal.pthread_kill(thread, signal.SIGTERM)

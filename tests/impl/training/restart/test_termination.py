@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import signal
 import subprocess
@@ -66,7 +67,7 @@ def test_a_rank_that_waits_for_others_ends_at_once(store: Any) -> None:
 
         def ask_once_it_waits() -> None:
             deadline = time.monotonic() + 60
-            while not trainer._driver.termination._waits and time.monotonic() < deadline:
+            while trainer._driver.termination._waiter is None and time.monotonic() < deadline:
                 time.sleep(0.01)
             ask()
 
@@ -135,6 +136,65 @@ def test_a_rank_that_was_asked_to_end_does_not_begin_to_wait() -> None:
     ask()
     with pytest.raises(Terminated), asked:
         pytest.fail("it waits")
+
+
+class AsksInItsFinalizer:
+    def __del__(self):
+        ask()
+
+
+def swallow():
+    with contextlib.suppress(BaseException):
+        ask()
+
+
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+@pytest.mark.parametrize("lose", [AsksInItsFinalizer, swallow])
+def test_a_wait_ends_although_the_code_that_sigterm_interrupts_drops_the_exception(lose, monkeypatch):
+    monkeypatch.setattr(termination, "REPEATED", 0.0)  # the rank's own repetition is no second SIGTERM
+
+    def wait():
+        with watching():
+            lose()
+            with contextlib.suppress(Terminated):  # the first repetition is lost, too
+                time.sleep(20)
+            time.sleep(20)
+
+    with pytest.raises(Terminated):
+        wait()
+
+
+def test_the_cleanup_of_an_interrupted_wait_and_what_follows_it_are_not_interrupted(monkeypatch):
+    monkeypatch.setattr(termination, "RETRY", 0.01)
+    finished = []
+
+    def wait():
+        with watching():
+            try:
+                ask()
+            finally:
+                ask()
+                time.sleep(0.1)
+                finished.append("cleanup")
+
+    with pytest.raises(Terminated):
+        wait()
+    time.sleep(0.1)
+    assert finished == ["cleanup"]
+
+
+def test_a_wait_that_sigterm_ended_on_its_way_out_is_over(monkeypatch):
+    monkeypatch.setattr(termination, "RETRY", 0.01)
+    asked = watching()
+
+    def wait():
+        asked.__enter__()
+        ask()  # as on the first instruction of __exit__
+
+    with pytest.raises(Terminated):
+        wait()
+    time.sleep(0.1)
+    assert asked.asked
 
 
 def test_a_rank_that_was_asked_to_end_gives_up_a_collective_in_which_others_are_late(
