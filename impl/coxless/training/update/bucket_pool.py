@@ -51,6 +51,7 @@ class BucketPool:
         place = next((at for at in fitting if _is_unused(self._idle[at])), None)
         if place is None:
             self._lent.append(allocate((size + HEADROOM,), torch.uint8, device).untyped_storage())
+            _raise_trim_threshold(size)
         else:
             self._lent.append(self._idle.pop(place))
         return torch.empty(0, dtype=dtype, device=device).set_(self._lent[-1], 0, (length,))
@@ -62,6 +63,15 @@ class BucketPool:
     def trim(self) -> None:
         """Let go of all that is not lent."""
         self._idle = []
+
+
+def _raise_trim_threshold(size: int) -> None:
+    """Have glibc keep the gradients that each step frees, or the next backward pass faults their pages in again.
+
+    It trims its heap beyond twice the largest block of up to 32 MiB that was freed (mallopt(3)). DDP has the same
+    effect when it rebuilds its buckets. The block is never touched.
+    """
+    torch.empty(size, dtype=torch.uint8, device="cpu")
 
 
 def _is_unused(storage: torch.UntypedStorage) -> bool:
