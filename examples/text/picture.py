@@ -64,7 +64,7 @@ def draw(first: History, second: History, usual: History | None, path: Path) -> 
     for number, kill in enumerate(kills):  # one below the other, so they cannot overlap
         who = "everything" if kill.rank is None else f"rank {kill.rank}"
         mark(f"{who} is killed", kill.updates, 0.95 - 0.08 * number, "left")
-    mark("made\nagain", (resumed + first.reached) / 2, 0.6, "center")
+    mark("repeated", (resumed + first.reached) / 2, 0.6, "center")
     figure.legend(loc="outside upper center", ncols=3)
     figure.savefig(path, metadata={"Date": None} if path.suffix == ".svg" else None, dpi=130)
     pyplot.close(figure)
