@@ -250,7 +250,7 @@ class Scheduler:
         if process.signals and self.current is process.tasks[0]:
             number = process.signals.pop()
             if callable(handler := process.handlers[number]):
-                handler(number, None)
+                handler(number, inspect.currentframe())
 
     def _resume(self, task: Task, turn: int, woken: bool) -> None:
         chance = self.random

@@ -5,6 +5,7 @@ needs no seam of its own, and pays nothing for this one. `simulated` puts other 
 ones back. What is not listed here is the real thing.
 """
 
+import _thread
 import contextlib
 import os
 import queue
@@ -82,6 +83,13 @@ class Threading(Overlay):
         """A simulated rank always leaves its crew, and must not do so again when the real process ends."""
 
 
+class RawThreads(Overlay):
+    """`_thread`, with which a signal handler starts a thread."""
+
+    def start_new_thread(self, target: Callable[..., object], arguments: tuple[object, ...]) -> None:
+        Thread(self._scheduler, target, args=arguments).start()
+
+
 class Os(Overlay):
     """`os`: the number, the environment and the dice of the simulated process. A dead one writes nothing."""
 
@@ -118,6 +126,11 @@ class Signal(Overlay):
 
     def set_wakeup_fd(self, descriptor: int, *, warn_on_full_buffer: bool = True) -> int:
         return -1
+
+    def pthread_kill(self, thread: int, number: int) -> None:
+        """The library signals only its own main thread."""
+        assert thread == self._process.tasks[0].ident
+        self._scheduler.send_signal(self._process, number)
 
     def getsignal(self, number: int) -> object:
         return self._process.handlers.get(number, signal.SIG_DFL)
@@ -187,6 +200,7 @@ def simulated(scheduler: Scheduler, instead: Iterable[tuple[object, object]]) ->
         (time, own_time),
         (time.monotonic_ns, own_time.monotonic_ns),
         (threading, Threading(threading, scheduler)),
+        (_thread, RawThreads(_thread, scheduler)),
         (queue.SimpleQueue, partial(SimpleQueue, scheduler)),
         (os, Os(os, scheduler)),
         (signal, Signal(signal, scheduler)),
