@@ -52,6 +52,13 @@ def test_a_straggler_is_named_once_by_one_rank_within_a_minute(size: int, slow: 
     assert 100 < at <= 160
 
 
+def test_nobody_is_said_to_wait_longer_than_a_step_takes():
+    members = [Member(rank, 1, "ab") for rank in range(3)]
+    measured = [(0.150, 0.149), (0.150, 0.0), (0.160, 0.159)]  # rank 2 has measured other, slower iterations
+    notes = {m.rank: ProcessNote(str(m), "h", step=s, waited=w) for m, (s, w) in zip(members, measured, strict=True)}
+    assert stragglers.stragglers(members, notes) == [(members[1], "h", 0.150, 0.150)]
+
+
 def test_all_ranks_of_a_slow_host_are_named() -> None:
     said = watched(8, lambda now, rank: 0.5 + (now + rank) % 3 / 100 if rank < 4 else 0.1, seconds=600)
     assert sorted(each[1:] for each in said.named) == [(7, 0), (7, 1), (7, 2), (7, 3)]

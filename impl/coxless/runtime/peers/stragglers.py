@@ -38,7 +38,8 @@ def stragglers(members: Sequence[Member], notes: Mapping[int, ProcessNote]) -> l
     known.sort(key=lambda each: each[0].waited)
     usual = median(note.waited for note, _ in known[1:])
     step = median(note.step for note, _ in known)
-    late = [Straggler(member, note.host, usual - note.waited, step) for note, member in known]
+    # The notes are of different iterations, so a wait can exceed the median step.
+    late = [Straggler(member, note.host, min(usual - note.waited, step), step) for note, member in known]
     return [each for each in late if each.waited > MUCH * step]
 
 
