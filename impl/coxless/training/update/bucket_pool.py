@@ -68,8 +68,8 @@ class BucketPool:
 def _raise_trim_threshold(size: int) -> None:
     """Have glibc keep the gradients that each step frees, or the next backward pass faults their pages in again.
 
-    It trims its heap beyond twice the largest block of up to 32 MiB that was freed (mallopt(3)). DDP has the same
-    effect when it rebuilds its buckets. The block is never touched.
+    It trims its heap beyond twice the largest block of up to 32 MiB that was freed (mallopt(3)). This block is
+    never touched.
     """
     torch.empty(size, dtype=torch.uint8, device="cpu")
 

@@ -185,16 +185,17 @@ def test_the_cleanup_of_an_interrupted_wait_and_what_follows_it_are_not_interrup
 
 def test_a_wait_that_sigterm_ended_on_its_way_out_is_over(monkeypatch):
     monkeypatch.setattr(termination, "RETRY", 0.01)
-    asked = watching()
+    send, retried = signal.pthread_kill, threading.Event()
+    monkeypatch.setattr(signal, "pthread_kill", lambda *arguments: (send(*arguments), retried.set()))
 
     def wait():
-        asked.__enter__()
+        watching().__enter__()
         ask()  # as on the first instruction of __exit__
 
     with pytest.raises(Terminated):
         wait()
-    time.sleep(0.1)
-    assert asked.asked
+    assert retried.wait(20)  # and it raises nothing here
+    time.sleep(0.01)
 
 
 def test_a_rank_that_was_asked_to_end_gives_up_a_collective_in_which_others_are_late(
