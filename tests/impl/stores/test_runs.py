@@ -170,8 +170,9 @@ def test_two_launchers_make_one_crew(new_run: NewRun, tmp_path: Path) -> None:
 @pytest.mark.usefixtures("quick_processes")
 def test_under_torchrun_the_address_in_the_environment_counts(new_run: NewRun, tmp_path: Path) -> None:
     program = tmp_path / "train.py"
-    program.write_text(
-        "import coxless\nwith coxless.join_from_env() as crew: print('store', type(crew.store).__name__, flush=True)\n"
+    program.write_text(  # one write: torchrun's ranks share a pipe, and are unbuffered
+        "import os, coxless\n"
+        "with coxless.join_from_env() as crew: os.write(1, f'store {type(crew.store).__name__}\\n'.encode())\n"
     )
     command = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node", "2", str(program)]
     environment = {**os.environ, "COXLESS_STORE": new_run()}
