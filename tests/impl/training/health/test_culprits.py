@@ -13,6 +13,7 @@ from coxless.runtime.peers.culprits import culprits, unreached
 from coxless.runtime.peers.evictions import is_hung
 from coxless.training.health import quarantine
 from coxless.training.health.verdict import FailedAttempt, Verdict, backoff, is_own_error, probe_interval, verdict
+from tests.reach import reached, reaches
 
 HEARTBEAT_TIMEOUT = 30.0
 
@@ -40,6 +41,7 @@ def crews(draw):
     return size, draw(st.sets(st.integers(0, size - 1))), draw(st.sets(st.sampled_from(pairs)))
 
 
+@reaches("no culprit", "one culprit", "several culprits", "no holder", "a holder goes", "three stay, and others go")
 @given(crews())
 @settings(derandomize=True, max_examples=300, deadline=None)
 def test_those_kept_reach_each_other_include_a_holder_and_could_take_in_nobody_else(crew):
@@ -53,6 +55,8 @@ def test_those_kept_reach_each_other_include_a_holder_and_could_take_in_nobody_e
     assert connected(kept)
     assert kept & holders if holders else kept
     assert not any(connected(kept | {rank}) for rank in guilty)
+    reached(("no culprit", "one culprit", "several culprits")[min(len(guilty), 2)], not holders and "no holder")
+    reached(guilty & holders and "a holder goes", guilty and len(kept) > 2 and "three stay, and others go")
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ from unittest import mock
 import pytest
 import torch
 import xxhash
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from torch import nn
 from torch.utils._python_dispatch import TorchDispatchMode
@@ -19,6 +19,7 @@ from coxless.training.divergence import digests
 from coxless.training.divergence.digests import SLICES, WHOLE, kind_of, sampled_digest, weights_digest
 from coxless.training.divergence.schedule import Schedule
 from coxless.training.state.training_state import TrainingState
+from tests.reach import reached, reaches
 
 DTYPES = [torch.uint8, torch.bfloat16, torch.float32, torch.int64, torch.complex128]
 BOTH_WAYS = pytest.mark.parametrize("by_torch", [False, True], ids=["xxh3", "torch"])
@@ -79,6 +80,7 @@ def hashed():
         yield sizes
 
 
+@reaches("by torch", "by xxh3", "caught whole", "caught in a slice", "not contiguous")
 @settings(max_examples=60, deadline=None)
 @given(st.lists(tensors(), min_size=1, max_size=3), st.integers(1, 30), st.booleans(), st.booleans(), st.data())
 def test_a_flipped_bit_is_caught_within_compare_every_positions(weights, every, small, by_torch, data):
@@ -99,16 +101,21 @@ def test_a_flipped_bit_is_caught_within_compare_every_positions(weights, every, 
             if mine != theirs or position >= positions[flipped_at] + every:
                 break
     assert mine != theirs
+    reached("by torch" if by_torch else "by xxh3", "caught whole" if kind_of(mine) == WHOLE else "caught in a slice")
+    reached(not victim.is_contiguous() and "not contiguous")
 
 
+@reaches("copied in several pieces")
 @settings(max_examples=40, deadline=None)
 @given(st.lists(tensors(), max_size=3))
+@example([torch.arange(15.0).view(3, 5).t()])
 def test_the_digest_on_the_cpu_is_xxh3_of_the_sizes_and_the_bytes_in_row_major_order(weights):
     sizes = b"".join(bytes(ctypes.c_int64(each.nbytes)) for each in weights)
     plain = [row_major(each) for each in weights]
     expected = xxhash.xxh3_64_intdigest(sizes + b"".join(ctypes.string_at(t.data_ptr(), t.nbytes) for t in plain))
     with tiny_sizes():
         assert weights_digest(weights) % 2**55 == expected >> 9
+    reached(any(not each.is_contiguous() and each.nbytes > 24 for each in weights) and "copied in several pieces")
 
 
 @BOTH_WAYS

@@ -7,6 +7,7 @@ from hypothesis import HealthCheck, given, seed, settings
 from hypothesis import strategies as st
 
 from tests.impl.training.elastic.variables.replay import Entry, Plain, failed
+from tests.reach import reached, reaches
 
 SCRIPT = """
 import collections, contextlib, random
@@ -127,6 +128,9 @@ def check(script, faults):
         last = Entry((again or entry).savepoint)
         assert (main if again and survives else process(code))(last) == expected
         assert not last.warnings
+        reached("interrupted twice" if again else "interrupted once", "same process" if survives else "new process")
+        reached(max(map(len, entry.savepoint)) > 1 and "in a nested loop")
+        reached(any(index for index, _ in entry.savepoint.values()) and "after a whole iteration")
 
 
 FAULTS = st.lists(st.tuples(st.integers(0, 200), st.integers(1, 8), st.booleans()), min_size=3, max_size=3)
@@ -135,6 +139,7 @@ FAULTS = st.lists(st.tuples(st.integers(0, 200), st.integers(1, 8), st.booleans(
 @pytest.mark.slow
 @pytest.mark.long_after_first
 @pytest.mark.parametrize("examples", [25, 300])
+@reaches("interrupted twice", "same process", "new process", "in a nested loop", "after a whole iteration")
 def test_a_script_that_is_interrupted_twice_returns_what_it_returns_undisturbed(examples):
     limits = settings(max_examples=examples, deadline=None, database=None, suppress_health_check=list(HealthCheck))
     seed(31)(limits(given(SCRIPTS, FAULTS)(check)))()

@@ -6,7 +6,7 @@ from collections import Counter, deque
 
 import pytest
 import torch
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from coxless.errors import CorruptStateError
@@ -15,12 +15,15 @@ from coxless.training.state.delta.loaded import Received
 from coxless.training.state.delta.manifest import announcement, read, tensors_by_path
 from coxless.training.state.delta.memory import HUGE_PAGE, Reserve
 from coxless.training.state.delta.pieces import Piece, cut
+from tests.reach import reached, reaches
 
 QUICK = settings(max_examples=60, deadline=None, derandomize=True)
 
 
+@reaches("several pieces", "a cut within a row")
 @QUICK
 @given(st.lists(st.integers(0, 6), max_size=4), st.integers(1, 300))
+@example([2, 3, 5], 12)
 def test_the_pieces_are_the_elements_in_row_major_order(shape, most):
     tensor = torch.arange(math.prod(shape), dtype=torch.int32).view(shape)
     pieces = list(cut(0, tensor.dtype, shape, most))
@@ -28,8 +31,10 @@ def test_the_pieces_are_the_elements_in_row_major_order(shape, most):
     assert [number for part in parts for number in part] == list(range(tensor.numel()))
     assert [piece.nbytes for piece in pieces] == [4 * len(part) for part in parts]
     assert all(0 < piece.nbytes <= max(most, 4) for piece in pieces)
+    reached(len(pieces) > 1 and "several pieces", len(shape) > 1 and len(pieces) > shape[0] and "a cut within a row")
 
 
+@reaches("several exchanges", "several sources at once", "several pieces in a message")
 @QUICK
 @given(st.lists(st.tuples(st.integers(1, 64), st.booleans(), st.sets(st.sampled_from([3, 4]))), max_size=20))
 def test_each_receiver_gets_what_it_wants_once_and_a_source_sends_one_message_at_a_time(wishes):
@@ -41,7 +46,9 @@ def test_each_receiver_gets_what_it_wants_once_and_a_source_sends_one_message_at
         exchange = schedule.next_exchange(queue, 128)
         assert sum(each.nbytes for each in exchange) <= 128
         assert [each.source for each in exchange] == sorted({each.source for each in exchange})
+        reached(len(exchange) > 1 and "several sources at once", queue and "several exchanges")
         for message in exchange:
+            reached(len(message.pieces) > 1 and "several pieces in a message")
             assert message.checksums == tuple(piece.tensor for piece in message.pieces)
             assert all(wishes[piece.tensor][1] or message.source == 2 for piece in message.pieces)
             came.update((piece.tensor, message.receiver) for piece in message.pieces)
