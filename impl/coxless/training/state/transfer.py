@@ -135,7 +135,7 @@ def _build(left: Iterator[Tensor], node: Any) -> Any:
         case {"counter": list(items), **rest} if not rest:
             return Counter({_build(left, key): _build(left, value) for key, value in map(_pair, items)})
         case {"tuple": list(items), **rest} if not rest:
-            return tuple(_build(left, item) for item in items)
+            return tuple(_build(left, items))  # a generator would turn the StopIteration of `left` into a RuntimeError
     raise _no_state(node)
 
 
