@@ -5,7 +5,7 @@ from contextlib import closing
 from typing import TypeVar
 
 import pytest
-from hypothesis import HealthCheck, given, settings
+from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
 from coxless.stores.etcd.store import EtcdStore
@@ -14,8 +14,9 @@ from coxless_traces.simulation.machine.standins import simulated
 from coxless_traces.simulation.network.etcd import ADDRESS, Etcd
 from coxless_traces.simulation.network.links import Network
 from tests.conftest import NewRun
+from tests.reach import reached, reaches
 from tests.traces.simulation.apart import apart
-from tests.traces.simulation.test_store import COMMANDS, Command, replies
+from tests.traces.simulation.test_store import CASES, PROMPT, SWAPS, Command, outcomes, replies
 
 pytestmark = pytest.mark.slow
 
@@ -42,16 +43,19 @@ def simulated_replies(histories: list[list[Command]]) -> list[list[object]]:
     return list(map(of, histories))
 
 
+@reaches(*CASES)
 def test_a_client_gets_the_same_replies(new_run: NewRun) -> None:
     histories, real = [], []
 
-    @given(commands=st.lists(COMMANDS.filter(lambda each: each[0] not in ("wait", "barrier")), max_size=15))
-    @settings(max_examples=40, deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
+    @given(commands=st.lists(PROMPT, min_size=15, max_size=30))
+    @example(commands=SWAPS)
+    @settings(max_examples=25, deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
     def ask(commands: list[Command]) -> None:
         commands = [*commands, ("barrier", ("c", 1)), ("barrier", ("c", 2)), ("wait", (["c"],)), ("list_keys", ())]
         with closing(EtcdStore(new_run())) as store:
             real.append(replies(store, commands))
         histories.append(commands)
+        reached(*outcomes(commands, real[-1]))
 
     ask()
     assert apart(simulated_replies, histories) == real

@@ -1,11 +1,11 @@
 """The simulated TCPStore does what the real one does: the same commands get the same replies from both."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from datetime import timedelta
 from typing import Any, TypeVar
 
 import pytest
-from hypothesis import HealthCheck, given, settings
+from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 from torch.distributed import DistNetworkError, DistStoreError
 
@@ -14,6 +14,7 @@ from coxless.stores.server import StoreServer
 from coxless_traces.simulation.machine.scheduler import Scheduler
 from coxless_traces.simulation.network.links import Network
 from coxless_traces.simulation.network.tcp_store import Server, SimulatedStore
+from tests.reach import reached, reaches
 
 T = TypeVar("T")
 Command = tuple[str, tuple[Any, ...]]
@@ -21,16 +22,27 @@ SHORT, LONG = timedelta(milliseconds=1), timedelta(seconds=30)
 
 KEYS = st.sampled_from(["a", "b"])
 VALUES = st.sampled_from(["", "x", "12", "-3", "12abc"])
-COMMANDS = st.one_of(
+PROMPT = st.one_of(
     st.tuples(st.just("set"), st.tuples(KEYS, VALUES)),
     st.tuples(st.just("append"), st.tuples(KEYS, VALUES)),
     st.tuples(st.just("compare_set"), st.tuples(KEYS, VALUES, VALUES)),
     st.tuples(st.just("check"), st.tuples(st.lists(KEYS, min_size=1, max_size=2))),
     st.tuples(st.just("delete_key"), st.tuples(KEYS)),
-    st.tuples(st.just("wait"), st.tuples(st.lists(KEYS, min_size=1, max_size=2), st.just(SHORT))),
-    st.tuples(st.just("barrier"), st.tuples(st.just("c"), st.integers(1, 3), st.just(SHORT))),
     st.tuples(st.just("add"), st.tuples(st.just("n"), st.integers(-2, 2))),
 )
+"""The commands that never wait."""
+COMMANDS = st.one_of(
+    PROMPT,
+    st.tuples(st.just("wait"), st.tuples(st.lists(KEYS, min_size=1, max_size=2), st.just(SHORT))),
+    st.tuples(st.just("barrier"), st.tuples(st.just("c"), st.integers(1, 3), st.just(SHORT))),
+)
+SWAPS = [("compare_set", ("a", old, new)) for old, new in (("x", "12"), ("", "x"), ("", "12"), ("x", ""), ("", "-3"))]
+"""Each case of compare_set, and an empty value. A random one seldom wins."""
+CASES = [
+    *(f"{name} of {what} value" for name in ("set", "append", "add", "compare_set") for what in ("a", "no")),
+    *(f"compare_set of {what} value: lost" for what in ("a", "no")),
+    *(f"{name}: {reply}" for name in ("check", "delete_key") for reply in (True, False)),
+]
 
 
 def replies(store: Any, commands: Sequence[Command]) -> list[object]:
@@ -45,6 +57,27 @@ def replies(store: Any, commands: Sequence[Command]) -> list[object]:
     return told
 
 
+def outcomes(commands: Sequence[Command], told: Sequence[object]) -> Iterator[str]:
+    """Which case of each command a history has met."""
+    there: set[str] = set()
+    for (name, arguments), reply in zip(commands, told, strict=False):
+        if name in ("check", "delete_key", "wait", "barrier"):
+            yield f"{name}: {reply}"
+        elif name in ("set", "append", "add", "compare_set"):
+            key, *values = arguments
+            case = f"{name} of {'a' if key in there else 'no'} value"
+            if name == "compare_set":
+                if values[0] == values[1] and (key in there or values[0]):
+                    continue  # the reply does not tell whether it has won
+                if reply != values[1].encode():
+                    yield f"{case}: lost"
+                    continue
+            yield case
+            there.add(key)
+        if name == "delete_key":
+            there.discard(arguments[0])
+
+
 def alone(program: Callable[[Scheduler, Server, Network], T]) -> T:
     """Run a program as the main thread of a simulated process."""
     scheduler = Scheduler(1)
@@ -56,8 +89,10 @@ def alone(program: Callable[[Scheduler, Server, Network], T]) -> T:
     return results[0]
 
 
-@given(commands=st.lists(COMMANDS, max_size=12))
-@settings(max_examples=60, deadline=None, derandomize=True, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@reaches(*CASES, "wait: None", "wait: timeout", "barrier: None", "barrier: timeout")
+@given(commands=st.lists(COMMANDS, min_size=12, max_size=24))
+@example(commands=SWAPS)
+@settings(max_examples=40, deadline=None, derandomize=True, suppress_health_check=[HealthCheck.function_scoped_fixture])
 def test_a_client_gets_the_same_replies(server: StoreServer, commands: list[Command]) -> None:
     real = connect(server.address)
     for key in "abcn":
@@ -69,6 +104,7 @@ def test_a_client_gets_the_same_replies(server: StoreServer, commands: list[Comm
         for (name, arguments), reply in zip(commands, simulated, strict=False)
     ]
     assert simulated == replies(real, patient)
+    reached(*outcomes(commands, simulated))
 
 
 @pytest.mark.parametrize(
