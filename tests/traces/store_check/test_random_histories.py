@@ -1,20 +1,22 @@
 """Random histories of a correct store are explained. With one stale reply in them they are not.
 
 A reply is stale if an acknowledged write had replaced the value: that write had ended before the operation
-began, the key was not deleted or lost in between, and the value was not written again. Each possible stale
-reply is tried, and has to be named.
+began, the key was not deleted or lost in between, and the value was not written again. In each history one
+stale reply is tried for each kind of operation and key, and has to be named.
 """
 
+from collections import defaultdict
 from collections.abc import Iterator
 from random import Random
 
-from hypothesis import event, given, settings
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from coxless.protocol import keys
 from coxless_traces.recordings.ranks import FOREVER
 from coxless_traces.store_check.history import check
 from coxless_traces.store_check.operations import Cut, History, Operation, Process
+from tests.reach import reached, reaches
 
 RANKS = 3
 MEMBERS = tuple(f"{rank}.1-{rank + 10:x}" for rank in range(RANKS))
@@ -163,21 +165,37 @@ def _past(one: Operation, before: list[Operation]) -> Iterator[object]:
             yield token.join(kept) or None
 
 
+@reaches(
+    *(
+        f"{what}, {how}"
+        for what in ("read", "set", "append", "add", "compare_set")
+        for how in ("answered", "reply lost")
+    ),
+    *("delete, answered", "delete, reply lost", "a loss of the store", "over 50 operations"),
+)
 @settings(deadline=None, max_examples=150)
 @given(st.integers(0, 2**32), st.integers(5, 150), st.booleans())
 def test_what_a_dict_replies_is_explained(seed: int, length: int, losses: bool) -> None:
     history = drawn(seed, length, losses)
     assert check(history) == []
     assert check(history._replace(losses=None)) == [], "nobody watched the store"
+    reached(*{f"{one.what}, {'answered' if one.sure else 'reply lost'}" for one in history.operations})
+    reached(history.losses and "a loss of the store", len(history.operations) > 50 and "over 50 operations")
 
 
+@reaches(
+    *(f"read of {key}" for key in (keys.REGISTER, keys.incarnation(0), ARRIVED, LIST)),
+    *(f"compare_set of {keys.REGISTER}", f"add of {keys.incarnation(0)}"),
+)
 @settings(deadline=None, max_examples=150)
 @given(st.integers(0, 2**32), st.integers(5, 100), st.integers(0))
 def test_a_reply_from_the_past_is_named(seed: int, length: int, which: int) -> None:
     history = drawn(seed, length, losses=False)
-    stale = sorted(from_the_past(history))
-    event(f"{'some' if stale else 'no'} reply may be from the past")
-    if stale:
+    kinds = defaultdict(list)
+    for right, wrong in sorted(from_the_past(history)):
+        kinds[f"{wrong.what} of {wrong.key}"].append((right, wrong))
+    for kind, stale in kinds.items():
         right, wrong = stale[which % len(stale)]
         found = check(history._replace(operations=tuple(wrong if one is right else one for one in history.operations)))
         assert [(one.key, one.line) for one in found] == [(wrong.key, wrong.line)], (right, wrong, found)
+        reached(kind)

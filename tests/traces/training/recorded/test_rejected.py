@@ -12,6 +12,7 @@ from coxless.training.machine import state as machine
 from coxless.training.machine.state import Ballot, Phase
 from coxless.training.machine.steps import transition
 from coxless_traces.training.recorded import replay
+from tests.reach import reached, reaches
 from tests.traces.training.recorded.jobs import TOTAL, check, learn, record, trainer_of, troubled
 
 pytestmark = pytest.mark.slow
@@ -132,6 +133,7 @@ def test_successive_updates_have_to_join(files, step):
 # --- What is missing or damaged
 
 
+@reaches("no update", "some updates", "a missing file")
 @settings(max_examples=60, deadline=None)
 @given(data=st.data())
 def test_any_file_may_end_anywhere_or_be_missing(recorded, data):
@@ -139,6 +141,8 @@ def test_any_file_may_end_anywhere_or_be_missing(recorded, data):
     applied, *rest = check([file for file in cut if file.lines or file.rank])
     assert applied <= TOTAL
     assert rest == [0, (), ()]
+    reached("no update" if not applied else "all updates" if applied == TOTAL else "some updates")
+    reached(any(not file.lines and not file.rank for file in cut) and "a missing file")
 
 
 def test_the_training_files_of_earlier_releases_show_nothing(files):
@@ -170,6 +174,14 @@ def test_a_missing_line_or_a_later_version_is_unreadable_and_no_disagreement(fil
 JUNK = st.sampled_from([None, True, -1, 1.5, 10**30, "", "x", "²", "nan", "inf", "-", "0-1", "9", [], [[]], {}])
 
 
+def each_flaw_names_a_line(files):
+    updates = check(files)
+    places = {(file.name, number) for file in files for number, _ in file.lines}
+    assert {flaw[:2] for flaw in (*updates.wrong, *updates.unreadable)} <= places
+    reached("wrong" if updates.wrong else "unreadable" if updates.unreadable else "accepted")
+
+
+@reaches("accepted", "unreadable", "events")
 @settings(max_examples=200, deadline=None)
 @given(data=st.data(), junk=JUNK)
 def test_no_value_raises_and_each_flaw_names_a_line(recorded, data, junk):
@@ -183,9 +195,25 @@ def test_no_value_raises_and_each_flaw_names_a_line(recorded, data, junk):
         words[data.draw(st.integers(0, len(words) - 1))] = junk
         name, junk = "events", "".join(words).split("|")
     lines[index] = number, line | {name: junk}
-    updates = check(files)
-    places = {(file.name, number) for file in files for number, _ in file.lines}
-    assert {flaw[:2] for flaw in (*updates.wrong, *updates.unreadable)} <= places
+    reached(name == "events" and "events")
+    each_flaw_names_a_line(files)
+
+
+@reaches("wrong")
+@settings(max_examples=60, deadline=None)
+@given(data=st.data())
+def test_no_event_in_the_wrong_place_raises_and_each_flaw_names_a_line(recorded, data):
+    """Junk is mostly unreadable or ignored. A well-formed event gets as far as the rules."""
+    files = [file._replace(lines=list(file.lines)) for file in recorded]
+    places = [(file.lines, at) for file in files for at, (_, line) in enumerate(file.lines) if line.get("events")]
+    known = sorted({event for lines, at in places for event in lines[at][1]["events"]})
+    lines, index = places[data.draw(st.integers(0, len(places) - 1))]
+    number, line = lines[index]
+    events = list(line["events"])
+    at = data.draw(st.integers(0, len(events) - 1))
+    events[at : at + data.draw(st.integers(0, 1))] = [data.draw(st.sampled_from(known))]
+    lines[index] = number, line | {"events": events}
+    each_flaw_names_a_line(files)
 
 
 # --- Mutants of the driver

@@ -19,10 +19,11 @@ def events_of(kind):
     return st.builds(kind, **{name: FIELDS.get(name, ...) for name in kind._fields})
 
 
-@given(st.one_of([events_of(kind) for kind in get_args(Event)]))
-def test_an_event_is_read_as_it_was_written(event):
-    read = event_of(*words_of(event).split(" "))
-    assert (type(read), read) == (type(event), event)
+@given(st.tuples(*map(events_of, get_args(Event))))
+def test_an_event_is_read_as_it_was_written(one_of_each_kind):
+    for event in one_of_each_kind:
+        read = event_of(*words_of(event).split(" "))
+        assert (type(read), read) == (type(event), event)
 
 
 def test_a_thousand_ranks_take_a_few_characters():
