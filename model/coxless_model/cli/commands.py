@@ -8,7 +8,7 @@ import json
 import re
 import sys
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -27,13 +27,14 @@ from coxless_model.checker.system import System
 from coxless_model.cli import report
 from coxless_model.cli.bounds import bounds, mutant_named, needs_liveness, spelled, system_asked_for
 from coxless_model.cli.next_commands import as_given, command_line, next_commands
+from coxless_model.cli.scope import Judged, bounds_of, judged, scope
 from coxless_model.cli.trace_files import WrongInput, about_saved, output_option, save_counterexamples
 from coxless_model.cli.values import POSITIVE, Name, Real
 from coxless_model.runs import claims, corpus, itf
 from coxless_model.runs.mutant_runs import MutantResult, check_mutant, unrolled
 from coxless_model.runs.names import advice, find
 from coxless_model.runs.opening import named_traces
-from coxless_model.runs.random_faults import ATTEMPTS, KINDS, fault_scenarios
+from coxless_model.runs.random_faults import ATTEMPTS, KINDS, NO_RECOVERY, fault_scenarios
 from coxless_model.spec.mutants import EQUIVALENT, MUTANTS
 
 EXIT = {Verdict.HOLDS: 0, Verdict.VIOLATED: 1, Verdict.UNDETERMINED: 3}
@@ -85,6 +86,8 @@ def check(context: click.Context, /, what: str, **options: Any) -> None:
     the name of a mutant, or `two-phase-commit` (to test the checker). If no fault is given, one rank may crash (and
     restart, in the hardened protocol). A violation is printed with a shortest run that leads to it. The run is saved as
     a trace, for `coxless picture`, `coxless replay` and `coxless explore`.
+
+    The verdict is followed by the bounds and the faults within which it is valid, and by the verdict on each property.
 
     `training` is the library's training machine, with the properties T1 to T5; `training:GUARD` is one of its mutants.
     If no fault is given, any one may happen. There `--crashes` counts SIGTERM too, and `--failed-votes` counts
@@ -138,14 +141,16 @@ def check(context: click.Context, /, what: str, **options: Any) -> None:
     code = _code(result, lively)
     traces = _traces(system, result, lively, shortest=not options["walks"])
     saved = save_counterexamples(options["output"], f"check-{_file_name(what)}", traces)
+    properties = judged(system, result, safety, lively, asked or None)
     if options["as_json"]:
         whole = {**report.result_json(result), "safety": str(result.verdict), "verdict": VERDICT[code]}
+        whole |= {"bounds": bounds_of(system), "properties": [each._asdict() for each in properties]}
         if lively is not None:
             whole["liveness"] = report.liveness_json(lively)
         whole["traces"] = {name: str(path) for name, path in saved.items()}
         click.echo(json.dumps({**whole, "exit_code": code}, ensure_ascii=False, indent=1))
     else:
-        _show(system, result, lively, actions=options["actions"])
+        _show(system, result, lively, properties, actions=options["actions"])
     if code:
         click.echo(f"To reproduce: {as_given(context)}", err=options["as_json"])
     if code == EXIT[Verdict.VIOLATED] and not traces:
@@ -198,7 +203,9 @@ def _code(result: Result, lively: LivenessResult | None) -> int:
     return EXIT[Verdict.UNDETERMINED if Verdict.UNDETERMINED in verdicts else Verdict.HOLDS]
 
 
-def _show(system: System, result: Result, lively: LivenessResult | None, *, actions: bool) -> None:
+def _show(
+    system: System, result: Result, lively: LivenessResult | None, properties: Sequence[Judged], *, actions: bool
+) -> None:
     meanings = {goal.id: goal.meaning for goal in system.goals} | {each.id: each.meaning for each in system.invariants}
     for found in result.counterexamples:
         named = goal_of(system, found)
@@ -214,6 +221,7 @@ def _show(system: System, result: Result, lively: LivenessResult | None, *, acti
     report.to_console(report.summary(result))
     if lively is not None:
         report.to_console(report.liveness_summary(lively))
+    report.to_console(scope(system, properties))
 
 
 @contextmanager
@@ -326,7 +334,8 @@ def trace(
     store-loss clause. The files are the same each time. They come with coxless as the named traces, which --list
     shows: `coxless picture`, `coxless replay` and `coxless explore` take such a name in place of a file.
 
-    --kind FAULT writes random runs of the hardened protocol with that fault, as input for tests.
+    --kind FAULT writes random runs of the hardened protocol, as input for tests. The fault strikes when all ranks
+    train, and the run goes on until the job has recovered. A warning says if the bounds have no room for that.
 
     Exit code: 0 done, 1 the corpus differs or too few runs were found, 2 wrong usage.
     """
@@ -358,12 +367,16 @@ def trace(
 
 def _write_random_runs(kinds: tuple[str, ...], options: dict[str, Any]) -> None:
     bounds = {name: options[name] for name in ("ranks", "iterations", "length", "seed", "count")}
-    made, hints = 0, []
+    made, cut_short, hints = 0, 0, []
     for name, scenario in fault_scenarios(kinds, **bounds):
         path = options["output"] / f"{name}{itf.SUFFIX}"
         itf.write(path, scenario)
         click.echo(str(path))
+        cut_short += scenario.prose.endswith(NO_RECOVERY)
         made, hints = made + 1, list(next_commands(str(path), scenario.system))
+    if cut_short:
+        advice = "raise --length, --iterations or --ranks"
+        click.echo(f"Warning: {cut_short} of {made} runs end before the job has recovered: {advice}", err=True)
     for line in hints:
         click.echo(line, err=True)  # scripts read the paths from stdout
     if made < options["count"]:

@@ -1,6 +1,7 @@
 """The commands as a user meets them: what they print, and how they exit."""
 
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -33,6 +34,37 @@ def test_what_holds_exits_with_0() -> None:
     assert result.exit_code == 0
     assert "two-phase-commit: holds" in result.output
     assert "314 states" in result.output
+
+
+def verdicts(output: str) -> dict[str, str]:
+    return dict(re.findall(r"^  (\S+(?: \(liveness\))?) +(holds|violated|undetermined) ", output, re.MULTILINE))
+
+
+def test_a_verdict_comes_with_its_bounds_and_its_properties() -> None:
+    bounds = ("--ranks", "1", "--crashes", "1", "--lost-replies", "2", "--join-timeouts", "0")
+    output = run_check(*bounds).output
+    assert "bounds: 1 rank, 2 iterations\nfaults: at most 1 crash, 2 lost replies; no other kind\n" in output
+    safety = ("S1", "S2", "S3", "S4", "S5", "S6", "S7", "S8", "L2", "L3", "deadlock")
+    assert verdicts(output) == dict.fromkeys(safety, "holds")
+    assert "At most one decision per iteration" in output
+    assert "liveness not checked: L1, L2 (add --liveness" in output
+    found = json.loads(run_check(*bounds, "--json").stdout)
+    assert (found["bounds"]["ranks"], found["bounds"]["budgets"]) == (1, {"crashes": 1, "lost_replies": 2})
+    assert [each["id"] for each in found["properties"] if each["verdict"] == "holds"] == list(safety)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "expected"),
+    [
+        ("two-phase-commit --liveness", {"consistent": "holds", "deadlock": "holds", "decided (liveness)": "holds"}),
+        ("two-phase-commit --property decided", {"decided (liveness)": "holds"}),
+        ("two-phase-commit --simulate 2", {"consistent": "undetermined", "deadlock": "undetermined"}),
+        ("hardened --property S1 --max-states 10", {"S1": "undetermined"}),
+        ("drawn --iterations 1 --property S1 --property S5", {"S1": "violated", "S5": "undetermined"}),
+    ],
+)
+def test_only_what_a_whole_search_has_checked_is_said_to_hold(arguments: str, expected: dict[str, str]) -> None:
+    assert verdicts(run_check(*arguments.split()).output) == expected
 
 
 def test_the_full_search_is_asked_for() -> None:
@@ -176,6 +208,41 @@ def test_random_scenarios_have_the_fault_and_replay(kind: str, tmp_path: Path) -
     first = path.read_bytes()
     run_trace("--kind", kind, "--ranks", "2", "--length", "50", "--seed", "3", "--output", str(tmp_path))
     assert path.read_bytes() == first
+
+
+FAULT_OF = {
+    "suspicion": "wrong suspicion",
+    "lost_reply": "reply lost|not applied",
+    "failed_vote": "the step failed",
+    "store_loss": "lose_store",
+    "dead_mark": "mark_dead",
+    "link_fault": "cut_link",
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", KINDS)
+def test_the_fault_strikes_a_job_that_trains_and_the_job_goes_on(kind: str) -> None:
+    result = run_trace("--kind", kind)
+    assert (result.stdout, "Warning" in result.stderr) == (f"{kind}-3x3-60-0-0.itf.json\n", False)
+    scenario = itf.read(Path(result.stdout.strip()))
+    run = itf.executed(scenario.system, scenario)
+    at = next(n for n, each in enumerate(run.actions) if re.search(FAULT_OF.get(kind, kind), each.name + each.note))
+    before, after = (dict(state.shared.store.entries)["register",] for state in (run.states[at], run.states[-1]))
+    assert (before.iteration, before.committed, len(before.epoch.members)) == (2, True, 3)
+    assert after.iteration == 3
+    numbers = sorted(each.member.number for each in after.epoch.members)
+    if kind in ("restart", "second_process"):
+        assert numbers == [1, 1, 2], "the new process takes part"
+    elif kind in ("crash", "leave", "dead_mark", "hang", "link_fault", "suspicion"):
+        assert numbers == [1, 1], "the others go on"
+
+
+@pytest.mark.slow
+def test_bounds_without_room_for_a_recovery_give_a_run_and_a_warning() -> None:
+    result = run_trace("--kind", "crash", "--ranks", "1")
+    assert (result.exit_code, result.stdout) == (0, "crash-1x3-60-0-0.itf.json\n")
+    assert "1 of 1 runs end before the job has recovered: raise --length, --iterations or --ranks" in result.stderr
 
 
 def test_scenarios_may_have_several_faults(tmp_path: Path) -> None:

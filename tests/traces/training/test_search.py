@@ -120,6 +120,12 @@ def test_the_intact_machine_exits_0():
     result = check("training", "--crashes", "0", "--iterations", "1")
     assert result.exit_code == 0
     assert "training, 2 ranks, 1 iterations, no faults: holds" in result.stdout
+    assert "bounds: 2 ranks, 1 iteration\nfaults: none\n  T1        holds  A committed update" in result.stdout
+
+
+def test_the_faults_that_happen_by_default_are_named():
+    faults = "faults: at most 1 crash, 2 restarts, 1 suspicion, 1 failed vote, 1 in all; no other kind"
+    assert faults in check("training", "--max-states", "1").stdout
 
 
 def test_a_mutant_exits_1_with_a_table_of_what_each_step_has_changed():
