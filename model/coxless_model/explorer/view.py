@@ -91,12 +91,13 @@ def aim(system: System, target: str) -> str:
     return "a standstill" if target == DEADLOCK else f"a violation of {target}"
 
 
-def _said(before: State, action: Action, after: State) -> str:
+def said(before: State, action: Action, after: State) -> str:
+    """A step in one line: the operation, its reply, and the fault in it."""
     drawn = step(0, before, action, after)
     return drawn.said + (f" → {drawn.reply}" if drawn.reply else "") + (f" ({drawn.fault})" if drawn.fault else "")
 
 
-def _who(action: Action) -> str:
+def who(action: Action) -> str:
     if action.rank == ENVIRONMENT:
         return "store"
     return f"rank {action.rank}" + (" again" if "second process" in action.note else "")
@@ -107,7 +108,7 @@ def _taken(tree: Tree, number: int) -> str:
     node = tree.node(number)
     if node.action is None:
         return "the beginning"
-    return f"{_who(node.action)}: {_said(tree.node(node.parent).state, node.action, node.state)}"
+    return f"{who(node.action)}: {said(tree.node(node.parent).state, node.action, node.state)}"
 
 
 def _branch(tree: Tree, path: tuple[int, ...], end: int) -> Json:
@@ -122,9 +123,9 @@ def _option(tree: Tree, at: int, number: int, option: tuple[Action, State]) -> J
     return {
         "leads": tree.known(at, action),
         "number": number,
-        "who": _who(action),
+        "who": who(action),
         "name": action.name,
-        "text": meaning(system, action) if action.op is None else _said(state, action, after),
+        "text": meaning(system, action) if action.op is None else said(state, action, after),
         "fault": system.fair(action) is None,
     }
 

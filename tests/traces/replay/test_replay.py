@@ -14,7 +14,8 @@ from coxless_model.runs.random_faults import fault_scenarios
 from coxless_model.spec.environment import hardened
 from coxless_traces.cli.cover_command import cover
 from coxless_traces.cli.replay_command import replay
-from coxless_traces.replay.lockstep import Lockstep, Mismatch
+from coxless_traces.cli.replay_words import mismatch_in_words
+from coxless_traces.replay.lockstep import Difference, Lockstep, Mismatch
 from coxless_traces.replay.targets import Memory, target
 from coxless_traces.replay.walks import replay_walk, replayable, walk
 from tests.conftest import needs_etcd
@@ -61,6 +62,47 @@ def test_a_store_that_lies_is_found_out() -> None:
     system = hardened(2, 2)
     with pytest.raises(Mismatch, match="the store's key global_iteration_barrier:0:full"):
         replay_walk(system, Forgetful(), seed=1, length=300)
+
+
+def test_the_steps_and_the_difference_are_told_in_words_unless_raw_ones_are_asked_for() -> None:
+    words, raw = (
+        CliRunner().invoke(replay, ["without_votes", "--target", "memory", *more]).output for more in ([], ["--raw"])
+    )
+    assert "   9  rank 0: compare_set(register, genesis, 1 by 0) → changed. It is in iteration 1, with 0 and 1" in words
+    assert "- model           compare_set(register, 1 + attention, 2 by 1; update 1 counts)\n" in words
+    assert "+ implementation  compare_set(register, 1 + attention, 2 by 1; update 1 does not count)\n" in words
+    assert "attention: the next decision has to read the signatures first." in words
+    assert "global_iteration" not in words
+    assert "   9  rank 0: propose_new_epoch compare_set(global_iteration_counter, c1 80 0 0 0 1 -, " in raw
+
+
+@pytest.mark.parametrize(
+    ("difference", "lines"),
+    [
+        (
+            Difference("the store's key global_iteration_members:2-ab", "0.1-80.h,1.2-80.j,", None),
+            ["the store's key list 2", "0, 1.2*", "nothing"],
+        ),
+        (Difference("rank 1, flag", "o", "f"), ["what rank 1 knows (vote)", "ok", "failed"]),
+        (Difference("rank 0, member", True, False), ["what rank 0 knows (takes part)", "yes", "no"]),
+        (
+            Difference("rank 0, clean_up", ("global_iteration_barrier:1:full",), ()),
+            ["what rank 0 knows (has to delete)", "full 1", "nothing"],
+        ),
+        # The words would be the same, or there are none.
+        (Difference("the store's key global_iteration_counter", "c1 80 0 0 0 1 -", "c1 81 0 0 0 1 -"), None),
+        (Difference("the store's key global_iteration_counter", "c1 80 0 0 0 1 -", "garbage"), None),
+    ],
+)
+def test_the_words_hide_no_difference(difference: Difference, lines: list[str] | None) -> None:
+    system = hardened(1, 1)
+    before, action, after = next(iter(walk(system, 1, 1)))
+    what, model, library = lines or difference
+    assert list(mismatch_in_words(Mismatch(1, action, [difference], ()), system, before, after))[1:4] == [
+        f"  {what}:",
+        f"    - model           {model}",
+        f"    + implementation  {library}",
+    ]
 
 
 def test_a_replay_is_the_same_every_time() -> None:

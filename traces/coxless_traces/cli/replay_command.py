@@ -14,12 +14,14 @@ from coxless_model.checker.results import Trace
 from coxless_model.cli import report
 from coxless_model.cli.next_commands import argument, command_line, next_commands
 from coxless_model.cli.trace_files import WrongInput, opened_trace
+from coxless_model.pictures.words import explained, shortened
 from coxless_model.runs import itf
 from coxless_model.runs.opening import Opened
 from coxless_model.spec.drawn import Drawn
 from coxless_model.spec.environment import Hardened
 from coxless_traces import mapping as table
 from coxless_traces.cli.options import SHARED, opened, target_options
+from coxless_traces.cli.replay_words import mismatch_in_words, step_in_words
 from coxless_traces.drawn.replay import Differs, DrawnReplay
 from coxless_traces.drawn.same_schedule import Harm, hardened_on
 from coxless_traces.replay.damage import DECIDED_TWICE, Decisions
@@ -52,9 +54,16 @@ The intact library follows the counterexample of the model without such a guard 
 @target_options
 @click.option("--processes", is_flag=True, help="Run each rank as a process of its own. A crash is then a SIGKILL.")
 @click.option("--quiet", is_flag=True, help="Print only the result, not the steps.")
+@click.option("--raw", is_flag=True, help="Print the names of the steps, and keys and values as the store holds them.")
 @click.pass_context
 def replay(
-    context: click.Context, files: tuple[str, ...], kind: str, address: str | None, processes: bool, quiet: bool
+    context: click.Context,
+    files: tuple[str, ...],
+    kind: str,
+    address: str | None,
+    processes: bool,
+    quiet: bool,
+    raw: bool,
 ) -> None:
     """Replay traces on a real store, step by step.
 
@@ -78,7 +87,7 @@ def replay(
         for given in files:
             try:
                 trace = opened_trace(given)
-                differs = _replay_any(trace, store, processes=processes, quiet=quiet)
+                differs = _replay_any(trace, store, processes=processes, quiet=quiet, raw=raw)
             except (RankProcessError, StoreUnreachableError) as error:
                 raise WrongInput(str(error)) from None
             except (Mismatch, Differs, CoxlessError) as error:
@@ -98,7 +107,7 @@ def replay(
     context.exit(code)
 
 
-def _replay_any(trace: Opened, store: Callable[[], Target], *, processes: bool, quiet: bool) -> int:
+def _replay_any(trace: Opened, store: Callable[[], Target], *, processes: bool, quiet: bool, raw: bool) -> int:
     source, file, system, run = trace
     if processes and not isinstance(system, Hardened):
         protocol = file.configuration["protocol"]
@@ -115,9 +124,9 @@ def _replay_any(trace: Opened, store: Callable[[], Target], *, processes: bool, 
     if target is None:
         return _replay_without_store(trace, quiet)
     if isinstance(system, Drawn):
-        return _replay_drawn(system, file, run, target, quiet)
+        return _replay_drawn(system, file, run, target, quiet, raw)
     assert isinstance(system, Hardened)
-    return _replay(system, file, run, target, _in_processes(target) if processes else in_this_process, quiet)
+    return _replay(system, file, run, target, _in_processes(target) if processes else in_this_process, quiet, raw)
 
 
 def _replay_without_store(trace: Opened, quiet: bool) -> int:
@@ -144,12 +153,12 @@ def _in_processes(store: Target) -> NewReplica:
 
 
 def _replay(
-    system: Hardened, trace: itf.TraceFile, run: Trace, store: Target, new_replica: NewReplica, quiet: bool
+    system: Hardened, trace: itf.TraceFile, run: Trace, store: Target, new_replica: NewReplica, quiet: bool, raw: bool
 ) -> int:
     guards = ", ".join(system.setting.missing)
     invisible = _why_invisible(system.setting.missing)
     if trace.wrong:
-        click.echo(f"The model says ({trace.broken}): {trace.wrong}")
+        click.echo(f"The model says ({trace.broken}): {trace.wrong if raw else shortened(trace.wrong)}")
     unused = bool(guards) and invisible is None and first_difference(trace, run) is None
     if unused:
         click.echo(f"A mutant of the model (without {guards}). With the guard the model takes the same steps.")
@@ -160,6 +169,7 @@ def _replay(
     parts = bool(guards) and invisible is None and not unused
     lockstep = Lockstep(system, store, new_replica)
     decisions = Decisions(lockstep)
+    printed: list[str] = []
     try:
         for number, (before, action, after) in enumerate(run.steps, start=1):
             try:
@@ -167,21 +177,25 @@ def _replay(
             except (RankProcessError, StoreUnreachableError):
                 raise
             except (Mismatch, CoxlessError) as error:
-                found = (
-                    str(error).partition(", ")[2]
-                    if isinstance(error, Mismatch)
-                    else f"{told(action)}: {type(error).__name__}: {error}"
-                )
-                if not parts:
-                    raise
-                click.echo(f"{number:4}  this step differs: {found}")
-                click.echo("The library differs from the mutant, as it must")
-                return 0
+                if not isinstance(error, Mismatch):
+                    step = told(action) if raw else step_in_words(before, action, after)
+                    found = f"{step}: {type(error).__name__}: {error}"
+                elif raw:
+                    found = str(error).partition(", ")[2]
+                else:
+                    found = "\n".join(mismatch_in_words(error, system, before, after))
+                click.echo(f"{number:4}  this step differs: {found}" if parts else f"step {number}, {found}")
+                _explain([*printed, found], raw)
+                if parts:
+                    click.echo("The library differs from the mutant, as it must")
+                return int(not parts)
             decisions.look()
             if not quiet:
-                click.echo(f"{number:4}  {told(action)}")
+                printed.append(told(action) if raw else step_in_words(before, action, after))
+                click.echo(f"{number:4}  {printed[-1]}")
     finally:
         lockstep.close()
+    _explain(printed, raw)
     if parts:
         click.echo(
             f"{lockstep.steps} steps, no difference: the library does what the mutant does, so it lacks the guard too"
@@ -197,6 +211,12 @@ def _replay(
     return int(trace.broken in (DECIDED_TWICE if system.beyond else VISIBLE) and not damage)
 
 
+def _explain(printed: list[str], raw: bool) -> None:
+    """Print the legend of the notation in these lines."""
+    for sentence in () if raw else explained(printed):
+        click.secho(f"      {sentence}", dim=True)
+
+
 def _why_invisible(missing: tuple[str, ...]) -> str | None:
     """Why a replay cannot tell the library from a mutant of the model without these guards; None if it can."""
     if not missing or not set(missing) <= INVISIBLE.keys():
@@ -204,11 +224,14 @@ def _why_invisible(missing: tuple[str, ...]) -> str | None:
     return "; ".join(INVISIBLE[guard] for guard in missing)
 
 
-def _replay_drawn(system: Drawn, trace: itf.TraceFile, run: Trace, store: Target, quiet: bool) -> int:
+def _replay_drawn(system: Drawn, trace: itf.TraceFile, run: Trace, store: Target, quiet: bool, raw: bool) -> int:
     replaying = DrawnReplay(system, store)
+    steps = run.steps
     try:
         for number, (rank, step, operation, reply, changed) in enumerate(replaying.story(run), start=1):
-            if not quiet:
+            if not quiet and not raw:
+                click.echo(f"{number:4}  {step_in_words(*steps[number - 1])}")
+            elif not quiet:
                 answer = "" if reply is None else f" -> {reply}"
                 click.echo(
                     f"{number:4}  rank {rank}  {step:32} {operation}{answer}{'   | ' + changed if changed else ''}"
