@@ -133,6 +133,7 @@ def test_a_store_that_most_ranks_could_not_reach_is_named_first(tmp_path):
     small_run(tmp_path)
     assert "store" not in reason(read_run(tmp_path))
     for path in tmp_path.glob("rank*"):
+        number = len(path.read_text().splitlines())
         with path.open("a") as file:
-            file.write(json.dumps({"n": 99, "t": "broken", "b": 10**10, "e": 12 * 10**9}) + "\n")
+            file.write(json.dumps({"n": number, "t": "broken", "b": 10**10, "e": 12 * 10**9}) + "\n")
     assert reason(read_run(tmp_path)).startswith("The ranks could not reach the store for 2.0 s")

@@ -1,8 +1,12 @@
 """A folder as people have it: with several runs, other files, another encoding, or far too much."""
 
+import bz2
+import gzip
 import json
+import lzma
 import os
 import resource
+import shlex
 import shutil
 import subprocess
 import sys
@@ -13,9 +17,10 @@ from click.testing import CliRunner
 from coxless.stores.server import start_server
 from coxless_traces.cli.report_command import report
 from coxless_traces.cli.validate_command import validate as command
+from coxless_traces.recordings import files
 from coxless_traces.recordings.files import MAX_LINE, read_folder
 from coxless_traces.recordings.runs import runs_of
-from coxless_traces.report.run import facts, read_run
+from coxless_traces.report.run import facts, read_run, reason
 from coxless_traces.validate.verdict import validate
 from tests.impl.crews import crew_of, in_threads
 
@@ -116,6 +121,67 @@ def test_how_the_files_were_saved_changes_nothing(folder, how):
     assert before[0] == "admitted"
 
 
+def packed(path, suffix=".gz", compress=gzip.compress, *, keep=False, part=slice(None)):
+    path.with_name(path.name + suffix).write_bytes(compress(path.read_bytes()[part]))
+    if not keep:
+        path.unlink()
+
+
+def cut_gzip(data):
+    return gzip.compress(data)[:-40]
+
+
+PACKED = {
+    "gzip": packed,
+    "bzip2": lambda path: packed(path, ".bz2", bz2.compress),
+    "xz": lambda path: packed(path, ".xz", lzma.compress),
+    "one of them": lambda path: path.name.startswith("rank1") and packed(path),
+    "UTF-16 in gzip": lambda path: packed(path, compress=lambda data: gzip.compress(data.decode().encode("utf-16"))),
+    "unpacked under its name": lambda path: packed(path, compress=bytes),
+    "packed under its name": lambda path: path.write_bytes(gzip.compress(path.read_bytes())),
+    "beside the file": lambda path: packed(path, keep=True),
+    "beside the file, which went on": lambda path: packed(path, keep=True, part=slice(500)),
+    "beside the file, and cut off": lambda path: packed(path, compress=cut_gzip, keep=True),
+    "beside the file, and of a kind that is not read": lambda path: packed(path, ".zst", bytes, keep=True),
+    "beside an earlier copy": lambda path: (packed(path, keep=True), os.truncate(path, 500)),
+}
+
+
+@pytest.mark.parametrize("how", PACKED)
+def test_compressing_the_files_changes_nothing(folder, how):
+    before = outcome(folder)
+    for path in list(folder.iterdir()):
+        PACKED[how](path)
+    assert outcome(folder) == before
+
+
+@pytest.mark.parametrize("form", ["gztar", "zip"])
+def test_an_archive_gets_the_command_that_unpacks_it(folder, tmp_path, form):
+    (tmp_path / "sent to me").mkdir()
+    archive = shutil.make_archive(str(tmp_path / "sent to me/run"), form, folder)
+    unpack = f"{'unzip' if form == 'zip' else 'tar -xf'} {shlex.quote(archive)}"
+    for given in (archive, str(tmp_path / "sent to me")):
+        for each, more in ((command, []), (report, ["-o", str(tmp_path / "page.html")])):
+            done = CliRunner().invoke(each, [given, *more])
+            assert (done.exit_code, unpack in done.output) == (2, True), done.output
+
+
+def test_the_folder_above_a_recording_leads_to_it(folder):
+    assert validate(folder.parent).why.endswith(f"but {folder} has: name that folder")
+
+
+def test_the_limit_is_on_the_uncompressed_size(folder, monkeypatch):
+    monkeypatch.setattr(files, "MAX_BYTES", 1 << 20)
+    packed(folder / names(folder)[0], compress=lambda data: gzip.compress(data + b"\n" * (2 << 20)))
+    assert "have at least 1 MiB, and the limit is 1 MiB" in validate(folder).why
+
+
+def test_a_compressed_file_that_is_cut_off_gives_a_page_that_says_so(folder):
+    packed(folder / (name := names(folder)[0]), compress=cut_gzip)
+    assert outcome(folder)[0] == "unreadable"
+    assert f"damage in {name}.gz" in reason(read_run(folder))
+
+
 def test_other_files_beside_the_recordings_change_nothing(folder):
     before = outcome(folder)
     for name in ("events.jsonl", "rank0.events.jsonl", "supervisor-events.jsonl", "training.jsonl", "notes.txt"):
@@ -139,6 +205,10 @@ UNREADABLE = {
     "it is no regular file": lambda path: (path.unlink(), os.mkfifo(path)),
     "move the copy away": lambda path: shutil.copy(path, path.with_stem(f"{path.stem} (copy)")),
     "give it its name back": lambda path: path.rename(path.with_name("first.jsonl")),
+    "its compressed data is cut off": lambda path: packed(path, compress=cut_gzip),
+    "its compressed data is damaged": lambda path: packed(path, ".xz", lambda data: lzma.compress(data)[:30] + data),
+    "move one of them away": lambda path: packed(path, keep=True, part=slice(1, None)),
+    "unpack each .zst file first: unzstd ": lambda path: packed(path, ".zst", bytes),
     "has no recordings": lambda path: [each.unlink() for each in path.parent.iterdir()],
 }
 

@@ -7,14 +7,14 @@ import click
 
 from coxless.protocol.text import printable
 from coxless_traces.cli.progress import ProgressLine
-from coxless_traces.recordings.files import NO_MEMORY
+from coxless_traces.recordings.files import NO_MEMORY, ranks_in
 from coxless_traces.report.page import page, refuse_many
 from coxless_traces.report.perfetto import trace_events
 from coxless_traces.report.run import read_run, reason
 
 
 @click.command()
-@click.argument("folder", type=click.Path(exists=True, file_okay=False, path_type=Path))
+@click.argument("folder", type=click.Path(exists=True, path_type=Path))
 @click.option(
     "--output",
     "-o",
@@ -36,13 +36,15 @@ def report(folder: Path, output: Path | None, perfetto: Path | None, quick: bool
     Where no supervisor saw a process end, as under torchrun, it counts as dead if its recording breaks off and the
     others go on without it, or a new process replaces it. A process that hangs for good looks the same.
 
+    If files are missing, cut off or damaged, the first sentence says so. They may be compressed (.gz, .bz2, .xz).
+
     Exit code: 0 done, whatever the verdict is; 2 wrong usage, or a folder without recordings.
     """
     if output is None and perfetto is None:
         raise click.UsageError("say what to write: --output FILE for a page, or --perfetto FILE")
     try:
         if output is not None:  # by the names of the files, before any is read
-            refuse_many(len({path.name.partition(".")[0] for path in folder.glob("rank*.jsonl")}))
+            refuse_many(len(ranks_in(folder)))
         with ProgressLine() as progress:
             run = read_run(folder, progress)
             if perfetto is not None:
@@ -53,7 +55,7 @@ def report(folder: Path, output: Path | None, perfetto: Path | None, quick: bool
         raise click.UsageError(printable(str(error))) from None
     except MemoryError:
         raise click.UsageError(printable(NO_MEMORY.format(folder))) from None
-    click.echo(reason(run))
+    click.echo("\n".join((reason(run), *run.limits)))
 
 
 def _write(path: Path, text: str) -> None:

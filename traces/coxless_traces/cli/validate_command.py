@@ -21,7 +21,7 @@ from coxless_traces.validate.verdict import validate as validate_folder
 
 
 @click.command()
-@click.argument("folder", type=click.Path(exists=True, file_okay=False, path_type=Path))
+@click.argument("folder", type=click.Path(exists=True, path_type=Path))
 @click.option(
     "--prefix",
     type=click.Path(dir_okay=False, path_type=Path),
@@ -39,6 +39,7 @@ def validate(context: click.Context, folder: Path, prefix: Path | None, as_json:
     """Tell whether the model could have done what a run has recorded (with COXLESS_TRACE=FOLDER).
 
     FOLDER may hold the files of several machines and of several runs. Each run is judged, and the worst verdict counts.
+    The files may be compressed (.gz, .bz2, .xz). A line names each part of the training that could not be checked.
 
     \b
     Exit code:

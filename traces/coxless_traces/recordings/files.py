@@ -4,16 +4,19 @@ import codecs
 import io
 import json
 import re
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
+
+from coxless_traces.recordings.compression import begins_with, opened, plain_name, size_of, unpack_command
 
 Line = dict[str, Any]
 Progress = Callable[[str, int, int], None]
 """Is told what is being done, how much of it is done, and how much there is."""
 
 MAX_BYTES = 1 << 30
-"""Of all recordings in a folder."""
+"""Of all recordings in a folder, uncompressed."""
 MAX_LINE = 1 << 20
 """Characters in a line."""
 MAX_RANKS = 4096
@@ -74,27 +77,20 @@ def read_folder(folder: Path, progress: Progress = no_progress) -> tuple[list[Re
     """Read the files that ranks and supervisors have recorded, by name. Other files are left alone.
 
     Raises:
-        UnreadableError: The folder cannot be listed, or the recordings are larger than `MAX_BYTES`.
+        UnreadableError: The folder cannot be listed, a recording has to be unpacked first, or the recordings are larger
+            than `MAX_BYTES`.
     """
-    try:
-        paths = sorted(path for path in folder.iterdir() if path.suffix == ".jsonl")
-    except OSError as error:
-        raise UnreadableError(f"{folder} cannot be read: {error.strerror}") from None
-    paths = [path for path in paths if _is_recording(path)]
-    named = {path: match for path in paths if (match := _NAME.match(path.name))}
-    sizes = [path.stat().st_size if path.is_file() else 0 for path in named]
-    if sum(sizes) > MAX_BYTES:
-        raise UnreadableError(
-            f"the recordings in {folder} have {sum(sizes) >> 20:,} MiB, and the limit is {MAX_BYTES >> 20:,} MiB: "
-            "record each run to a folder of its own, or with a lower COXLESS_TRACE_LIMIT"
-        )
+    paths = _recordings_in(folder)
     misnamed = "a recording is named rankRANK.PID.TIME.jsonl: give it its name back, or move it away"
-    flaws = [Flaw(path.name, 1, misnamed, damaged=True) for path in paths if path not in named]
+    flaws = [Flaw(path.name, 1, misnamed, damaged=True) for path in paths if not _NAME.match(path.name)]
+    sizes = _sizes([path for path in paths if _NAME.match(path.name)], folder, flaws)
     files: list[RecordedLines] = []
     texts: dict[str, str] = {}
-    total, done = sum(sizes), 0
-    for (path, match), size in zip(named.items(), sizes, strict=True):
+    total, done = sum(sizes.values()), 0
+    for path, size in sizes.items():
         progress("reading", done, total)
+        match = _NAME.match(path.name)
+        assert match is not None
         kind, rank, pid = match.groups()
         lines = [(number, _shared(fields, texts)) for number, fields in lines_of(path, flaws)]
         files.append(RecordedLines(path.name, kind or "supervisor", int(rank or -1), int(pid or 0), lines))
@@ -102,9 +98,73 @@ def read_folder(folder: Path, progress: Progress = no_progress) -> tuple[list[Re
     return files, flaws
 
 
+def ranks_in(folder: Path) -> set[int]:
+    """The ranks that have a file, by the names alone."""
+    names = (plain_name(path) for path in folder.glob("rank*"))
+    return {int(match[2]) for name in names if name.endswith(".jsonl") and (match := _NAME.match(name))}
+
+
+def no_recordings(folder: Path) -> str:
+    """The error message about a folder without rank files, with the likeliest way out."""
+    if any(plain_name(path).endswith(".jsonl") and _NAME.match(path.name) for path in folder.glob("*")):
+        return f"{folder} has no recordings of ranks: copy the files rank*.jsonl of the run there, too"
+    if below := next((path for path in sorted(folder.glob("*/")) if ranks_in(path)), None):
+        return f"{folder} has no recordings, but {below} has: name that folder"
+    if archive := next(filter(unpack_command, sorted(folder.glob("*"))), None):
+        return f"{folder} has no recordings; if they are in {archive.name}, unpack it first: {unpack_command(archive)}"
+    return f"{folder} has no recordings: run the job with COXLESS_TRACE=FOLDER"
+
+
+def _recordings_in(folder: Path) -> list[Path]:
+    """The files that are to be read. Raises UnreadableError."""
+    try:
+        paths = sorted(path for path in folder.iterdir() if plain_name(path).endswith(".jsonl"))
+    except NotADirectoryError:
+        if command := unpack_command(folder):
+            raise UnreadableError(f"{folder} is packed: unpack it, and name the folder: {command}") from None
+        raise UnreadableError(f"{folder} is a file: name the folder that has all files of the recording") from None
+    except OSError as error:
+        raise UnreadableError(f"{folder} cannot be read: {error.strerror}") from None
+    paths = [path for path in paths if _is_recording(path)]
+    readable = [path for path in paths if not unpack_command(path)]
+    names = set(map(plain_name, readable))
+    if packed := next((path for path in paths if plain_name(path) not in names), None):
+        raise UnreadableError(
+            f"only gzip, bzip2 and xz are read: unpack each {packed.suffix} file first: {unpack_command(packed)}"
+        )
+    return readable
+
+
+def _sizes(paths: list[Path], folder: Path, flaws: list[Flaw]) -> dict[Path, int]:
+    """The uncompressed size of each file. Of a file and its compressed copies, only the longest is kept.
+
+    A copy may be shorter: it was made while the job ran, or the compression was interrupted.
+    """
+    copies: dict[str, list[Path]] = defaultdict(list)
+    for path in paths:
+        copies[plain_name(path)].append(path)
+    sizes: dict[Path, int] = {}
+    total = 0
+    for same in copies.values():
+        own = {path: size_of(path, MAX_BYTES - total) for path in same}
+        longest = max(same, key=own.__getitem__)
+        sizes[longest] = own[longest]
+        total += own[longest]
+        for path in same:
+            if total <= MAX_BYTES and path is not longest and not begins_with(longest, path):
+                flaws.append(Flaw(path.name, 1, f"it differs from {longest.name}: move one of them away", damaged=True))
+    if total > MAX_BYTES:
+        at_least = "at least " if any(path.name != plain_name(path) for path in sizes) else ""
+        raise UnreadableError(
+            f"the recordings in {folder} have {at_least}{total >> 20:,} MiB, and the limit is {MAX_BYTES >> 20:,} MiB: "
+            "record each run to a folder of its own, or with a lower COXLESS_TRACE_LIMIT"
+        )
+    return sizes
+
+
 def _is_recording(path: Path) -> bool:
     """By its name, or else by its first line."""
-    if _NAME.match(path.name) and _AS_RECORDED.fullmatch(path.name):
+    if _NAME.match(path.name) and _AS_RECORDED.fullmatch(plain_name(path)):
         return True
     try:
         text = next((text for _, text in texts_of(path) if text.strip()), "")
@@ -163,9 +223,7 @@ def _parsed(text: str) -> Line | None:
 
 def texts_of(path: Path) -> Iterator[tuple[int, str]]:
     """Each line with its number. One that is longer than `MAX_LINE` is cut off a character later."""
-    if not path.is_file():  # to open a FIFO would block
-        raise OSError("it is no regular file")
-    with path.open("rb") as raw:
+    with opened(path) as raw:
         wide = raw.peek(2)[:2] in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
         with io.TextIOWrapper(raw, encoding="utf-16" if wide else "utf-8-sig", errors="replace") as file:
             yield from enumerate(iter(lambda: file.readline(MAX_LINE + 1), ""), start=1)

@@ -105,15 +105,6 @@ def recordings_of(run: list[RecordedLines], progress: Progress = no_progress) ->
     return sorted(recordings.values(), key=lambda one: (one.first_moment, one.name)), flaws
 
 
-def unrecorded_ranks(recordings: list[Recording]) -> list[int]:
-    """The ranks of which a process took part, and has no recording."""
-    known = {(one.rank, one.nonce) for one in recordings}
-    decisions = (item.result[0] for one in recordings for item in one.main if item.kind == "decision")
-    epochs = {id(record.epoch): record.epoch for record in decisions}.values()
-    listed = {(member.rank, member.nonce) for epoch in epochs for member, _ in epoch.members}
-    return sorted({rank for rank, _ in listed - known})
-
-
 class _Reader:
     """Turns the lines of one file into a Recording."""
 

@@ -2,7 +2,8 @@
 
 `lines.py` reads the files. `turns.py` says what each process did in each iteration, and `waits.py` for whom the others
 waited. `marks.py` has what went wrong, with `deaths.py` and `failures.py`, and `recoveries.py` what each recovery took.
-`page.py` puts all of it into one HTML file, and `notebook.py` shows this file in a notebook.
+`gaps.py` says what the recording lacks. `page.py` puts all of it into one HTML file, and `notebook.py` shows this file
+in a notebook.
 
 This folder may import the library, the model, and the folders `recordings` and `validate`.
 """

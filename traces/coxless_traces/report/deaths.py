@@ -31,7 +31,7 @@ def unended_of(files: Sequence[RecordedFile], decided: Decided) -> list[Unended]
         elif file.kind == "rank":
             began[runs[file.name], file.rank].append(min(_times(file), default=0))
     left_out = _left_out(decided)
-    seen_ending, watched_until = _supervised(files)
+    seen_ending, watched_until = supervised(files)
     found = []
     for file in files:
         if file.kind != "rank" or any(line.get("t") in ("left", "end", "full") for _, line in file.lines):
@@ -72,7 +72,7 @@ def _left_out(decided: Decided) -> Mapping[tuple[str, int], list[int]]:
     return found
 
 
-def _supervised(files: Sequence[RecordedFile]) -> tuple[dict[tuple[int, int], list[int]], dict[int, int]]:
+def supervised(files: Sequence[RecordedFile]) -> tuple[dict[tuple[int, int], list[int]], dict[int, int]]:
     """When a supervisor saw each process end, by rank and pid; and until when that of each rank lived."""
     ends: dict[tuple[int, int], list[int]] = {}
     until: dict[int, int] = {}

@@ -3,11 +3,12 @@
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from coxless.errors import CorruptStoreError
 from coxless_traces.recordings.clocks import Clock, aligned, moved, name_one_clock, one_clock
 from coxless_traces.recordings.files import Progress, RecordedLines, no_progress, read_folder
+from coxless_traces.recordings.missing import unrecorded_ranks
 from coxless_traces.recordings.runs import runs_of
 
 Line = dict[str, Any]
@@ -47,22 +48,40 @@ class RecordedFile:
         return wrong
 
 
-def read_files(folder: Path, progress: Progress = no_progress) -> tuple[list[RecordedFile], bool]:
-    """The files with their times on one axis, and whether some of these are estimated from another clock.
+class RecordedFolder(NamedTuple):
+    """What could be read of a folder."""
+
+    files: list[RecordedFile]
+    """With their times on one axis."""
+    estimated: bool
+    """Some times are estimated from another clock."""
+    missing: set[int]
+    """The ranks of which a process took part and has no rank file."""
+    damaged: list[str]
+    """The files of which lines are lost or cannot be read."""
+
+
+def read_files(folder: Path, progress: Progress = no_progress) -> RecordedFolder:
+    """Read the recordings in a folder.
 
     Raises:
         ValueError: The folder cannot be read, or is too large.
     """
+    files, flaws = read_folder(folder, progress)
     files = [
-        file._replace(lines=[(number, fields) for number, fields in file.lines if _has_times(fields)])
-        for file in read_folder(folder, progress)[0]  # the verdict names the flaws
+        file._replace(lines=[(number, fields) for number, fields in file.lines if _has_times(fields)]) for file in files
     ]
     runs = runs_of(files)
     estimated = not all(map(one_clock, runs)) or not name_one_clock(files)
     if estimated:
         files = list({file.name: file for run in _in_turn(runs) for file in run}.values())
     numbers = {file.name: number for number, run in enumerate(runs) for file in run}
-    return [RecordedFile(*file, numbers[file.name]) for file in sorted(files, key=lambda file: file.name)], estimated
+    return RecordedFolder(
+        [RecordedFile(*file, numbers[file.name]) for file in sorted(files, key=lambda file: file.name)],
+        estimated,
+        {rank for run in runs for rank in unrecorded_ranks(run)},
+        sorted({flaw.file for flaw in flaws if flaw.damaged}),
+    )
 
 
 def _in_turn(runs: list[list[RecordedLines]]) -> Iterator[list[RecordedLines]]:

@@ -12,6 +12,8 @@ from coxless_traces.report.turns import Decided, Turn
 
 TOGETHER = 2_000_000_000
 """Broken operations of one process that are closer (ns) than this make one mark."""
+REAPED = 1_000_000_000
+"""The others may notice a kill at once, and go on up to so long (ns) before the supervisor sees the process end."""
 
 
 class Mark(NamedTuple):
@@ -35,9 +37,11 @@ def marks_of(
         for rank, at, proof in unended
         if proof
     ]
+    changes = ((at, decided.change_at(each)) for each, at in decided.times.items())
+    left_out = [(rank, at) for at, change in changes if change for rank in change[0] - change[1]]
     for file in files:
         if file.kind == "supervisor":
-            _supervised(file, found)
+            _supervised(file, left_out, found)
         elif file.kind == "rank":
             _of_a_rank(file, found)
     begins = {each.run: decided.times[each] for each in reversed(decided.in_order)}
@@ -56,8 +60,8 @@ def marks_of(
     return sorted(found, key=lambda mark: (mark.at, -1 if mark.rank is None else mark.rank))
 
 
-def _supervised(file: RecordedFile, found: list[Mark]) -> None:
-    """What `coxless run` saw of the processes and of its store."""
+def _supervised(file: RecordedFile, left_out: Sequence[tuple[int, int]], found: list[Mark]) -> None:
+    """What `coxless run` saw of the processes and of its store. `left_out`: when the crew went on without a rank."""
     stopping = False
     hung: set[int] = set()
 
@@ -69,6 +73,8 @@ def _supervised(file: RecordedFile, found: list[Mark]) -> None:
             if line.get("pid") in hung:
                 hung.remove(line["pid"])
                 how += ", from its supervisor: it hung"
+            elif line["signal"] is not None:
+                at = min((when - 1 for whom, when in left_out if whom == rank and 0 <= at - when < REAPED), default=at)
             found.append(Mark(at, int(rank), "end" if stopping else "death", f"Rank {int(rank)} ended {how}."))
         elif what == "hung":
             hung.add(line["pid"])

@@ -10,6 +10,7 @@ import hashlib
 import json
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -75,7 +76,10 @@ def _packed(data: bytes) -> str:
 
 
 def _blocks(path: Path) -> Iterator[bytes]:
-    lines = [text.rstrip("\n").encode() for _, text in texts_of(path)]
+    lines = []
+    with suppress(OSError):  # the headline names a file that is cut off
+        for _, text in texts_of(path):
+            lines.append(text.rstrip("\n").encode())
     for at in range(0, len(lines), BLOCK):
         yield b"\n".join(lines[at : at + BLOCK])
 
@@ -92,6 +96,7 @@ def _judged(folder: Path, progress: Progress) -> dict[str, Any]:
     return {
         "word": verdict.word,
         "holds": verdict.holds,
+        "unchecked": verdict.admitted and bool(verdict.unchecked),
         "told": list(told(verdict, seconds)),
         "places": places[:MOST],
     }
@@ -117,7 +122,9 @@ def _facts(run: Run) -> dict[str, Any]:
         epochs.setdefault(run.decided.epochs[iteration], place)
     return {
         "reason": reason(run),
+        "incomplete": bool(run.gaps),
         "facts": facts(run),
+        "limits": " ".join(run.limits),
         "length": moment(run.ended),
         "turns": [{"rank": rank, "turns": list(_turns(turns, places, run.began))} for rank, turns in run.turns.items()],
         "iterations": iterations,

@@ -110,6 +110,7 @@ def _parts(iteration: Iteration, began: int, decided: Decided, steps: Steps) -> 
         "agreement": at,
         "group": last("opened", iteration.number, next_at),
         "transfer": last("shared", iteration.number, next_at),
+        "restart": last("awaited", iteration.number, next_at),
         "update": 0 if iteration in decided.failed or iteration in decided.idle else next_at,
     }
     parts, now = [], began

@@ -6,14 +6,17 @@ from itertools import accumulate
 from pathlib import Path
 from statistics import median_low
 
-from coxless_traces.recordings.files import Progress, no_progress
+from coxless.protocol.text import printable
+from coxless_traces.recordings.files import Progress, no_progress, no_recordings
 from coxless_traces.report.deaths import unended_of
+from coxless_traces.report.gaps import gaps_of, limits_of, unrecorded_of
 from coxless_traces.report.idle import idle_of
 from coxless_traces.report.lines import RecordedFile, read_files
 from coxless_traces.report.marks import Mark, marks_of
 from coxless_traces.report.recoveries import Recovery, recoveries_of, steps_of
 from coxless_traces.report.turns import Decided, Turn, averaged_of, turns_of
 from coxless_traces.report.waits import Blame, Wait, blame, waits_of
+from coxless_traces.report.words import named
 
 MUCH = 0.05
 """A rank is named as the reason when the others waited for it during this part of the training."""
@@ -41,6 +44,10 @@ class Run:
     """How many processes have not said that they end, and are not known to be dead."""
     estimated: bool = False
     """The processes had different clocks, which were fitted to each other."""
+    gaps: tuple[str, ...] = ()
+    """What is missing from the recording."""
+    limits: tuple[str, ...] = ()
+    """What files of these kinds cannot show."""
 
     @property
     def trained(self) -> int:
@@ -55,7 +62,8 @@ def read_run(folder: Path, progress: Progress = no_progress) -> Run:
     Raises:
         ValueError: No rank has recorded anything there, or the folder is too large.
     """
-    files, estimated = read_files(folder, progress)
+    recorded = read_files(folder, progress)
+    files = recorded.files
     decided = Decided()
     turns: dict[int, list[Turn]] = {}
     of_process: dict[tuple[int, int, int], list[Turn]] = {}
@@ -66,25 +74,41 @@ def read_run(folder: Path, progress: Progress = no_progress) -> Run:
             of_process.setdefault(file.process, []).extend(own)
     times = [time for file in files for _, line in file.lines for time in (line.get("b"), line.get("e")) if time]
     if not turns or not times:
-        if files:
+        if any(file.kind == "rank" for file in files):
             raise ValueError(f"no recording in {folder} can be read: 'coxless validate' names the damaged lines")
-        raise ValueError(f"{folder} has no recordings: run the job with COXLESS_TRACE=FOLDER")
+        raise ValueError(no_recordings(folder))
     turns = {rank: sorted(turns[rank], key=lambda turn: turn.began) for rank in sorted(turns)}
     idle = idle_of(files, of_process)
     decided.idle = decided.failed & idle.iterations
     decided.failed -= decided.idle
-    waits = waits_of(turns, decided, idle.restarts)
+    unrecorded = unrecorded_of(turns, decided)
+    waits = waits_of(turns, decided, idle.restarts, unrecorded)
     unended = unended_of(files, decided)
     marks = marks_of(files, turns, decided, unended)
     recoveries = recoveries_of(turns, decided, steps_of(files), marks)
     began, ended = min(times), max(times)
     ended, unfinished = max(ended, began + 1000), sum(not each.proof for each in unended)
     blamed = blame(waits, turns)
-    return Run(files, began, ended, turns, decided, waits, blamed, marks, recoveries, unfinished, estimated)
+    gaps, limits = tuple(gaps_of(recorded, of_process, unrecorded)), tuple(limits_of(files))
+    return Run(
+        files,
+        began,
+        ended,
+        turns,
+        decided,
+        waits,
+        blamed,
+        marks,
+        recoveries,
+        unfinished,
+        recorded.estimated,
+        gaps,
+        limits,
+    )
 
 
 def reason(run: Run) -> str:
-    """A few sentences: whether the store or a rank made the run slow."""
+    """A few sentences: whether the recording is incomplete, and whether the store or a rank made the run slow."""
     slow = max(run.blame, key=lambda each: each.slow)
     gone = max(run.blame, key=lambda each: each.absent)
     outage = _outage(run)
@@ -95,8 +119,15 @@ def reason(run: Run) -> str:
         )
     if gone.absent > MUCH * run.trained:
         told.append(f"Rank {gone.rank} was gone: the others waited for it {_part(run, gone.absent)}.")
+    if run.gaps:
+        found = f"As far as it goes: {' '.join(told)}" if told else "It cannot show who held up the run."
+        return printable(f"The recording is incomplete: {'; '.join(run.gaps)}. {found}")
     total = sum(each.slow + each.absent for each in run.blame)
-    return " ".join(told) or f"No rank held up the others for long: in all, they waited {_part(run, total)}."
+    if told:
+        return " ".join(told)
+    dead = {mark.rank for mark in run.marks if mark.kind == "death" and mark.rank is not None}
+    calm = "No long wait of the ranks is recorded" if run.limits else "No rank held up the others for long"
+    return f"{named(dead).capitalize()} died. " * bool(dead) + f"{calm}: in all, they waited {_part(run, total)}."
 
 
 def _outage(run: Run) -> int:
@@ -115,9 +146,10 @@ def facts(run: Run) -> str:
     silences = sum(mark.kind == "silence" for mark in run.marks)
     losses = sum(mark.kind == "store" for mark in run.marks)
     runs = len({iteration.run for iteration in run.decided.times})
+    ranks = len(set(run.turns).union(*run.decided.members.values()))
     parts = [f"{runs} runs"] if runs > 1 else []
     parts += [
-        _count(len(run.turns), "rank"),
+        _count(ranks, "rank") + (f" ({len(run.turns)} recorded)" if ranks > len(run.turns) else ""),
         _count(len(run.decided.times), "iteration"),
         _time(run.ended - run.began),
         f"{_count(len(run.decided.failed), 'update')} failed",

@@ -22,25 +22,34 @@ class Wait(NamedTuple):
     """When they had waited enough: it was ready, or they went on without it (ns)."""
 
 
-def waits_of(turns: Mapping[int, Iterable[Turn]], decided: Decided, restarts: Mapping[Iteration, Wait]) -> list[Wait]:
+def waits_of(
+    turns: Mapping[int, Iterable[Turn]],
+    decided: Decided,
+    restarts: Mapping[Iteration, Wait],
+    unrecorded: Mapping[Iteration, set[int]],
+) -> list[Wait]:
     """The last rank of each iteration in which somebody waited.
 
     Args:
         turns: For each rank, the iterations of all its processes.
         decided: What the crew agreed on.
         restarts: The waits for a rank that was being restarted.
+        unrecorded: The ranks that were there in an iteration, and have no line of it. They were not gone.
     """
     ready: dict[Iteration, dict[int, int]] = defaultdict(dict)
     for rank, each in turns.items():
         for turn in each:
             if turn.ready is not None:
                 ready[turn.iteration][rank] = turn.ready
-    found = ((_wait(each, ready[each], decided), restarts.get(each)) for each in decided.in_order)
+    found = (
+        (_wait(each, ready[each], decided, unrecorded.get(each, set())), restarts.get(each))
+        for each in decided.in_order
+    )
     return [max(filter(None, both), key=lambda wait: wait.waited) for both in found if any(both)]
 
 
-def _wait(iteration: Iteration, ready: Mapping[int, int], decided: Decided) -> Wait | None:
-    members = decided.members.get(decided.epochs[iteration], ())
+def _wait(iteration: Iteration, ready: Mapping[int, int], decided: Decided, unrecorded: set[int]) -> Wait | None:
+    members = tuple(rank for rank in decided.members.get(decided.epochs[iteration], ()) if rank not in unrecorded)
     end = decided.times.get(iteration.next)
     if end is None or len(members) < 2:
         return None

@@ -55,7 +55,13 @@ def _of_run(verdict: Verdict, took: str, replay: str) -> Iterator[str]:
         yield "the lines named above contradict the run: if nobody has changed them, report it, with this folder"
     elif verdict.admitted and verdict.updates:
         again = f"; {verdict.repeated} of them repeat what a restart of the job had lost" if verdict.repeated else ""
-        yield f"{verdict.updates} updates are recorded: each was applied once{again}"
+        if verdict.savepoints:
+            yield f"{verdict.updates} savepoints are recorded: each was committed once{again}"
+            yield "what the script does between two savepoints, such as a step of its optimizer, is not checked"
+        else:
+            yield f"{verdict.updates} updates are recorded: each was applied once{again}"
+    if verdict.admitted:
+        yield from _at_most([f"training not checked: {why}" for why in verdict.unchecked], "processes")
 
 
 def _unexplained(verdict: Verdict, replay: str) -> Iterator[str]:

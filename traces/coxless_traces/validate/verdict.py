@@ -19,10 +19,12 @@ from coxless_traces.recordings.files import (
     RecordedLines,
     UnreadableError,
     no_progress,
+    no_recordings,
     read_folder,
     text_of,
 )
-from coxless_traces.recordings.ranks import FOREVER, Item, Recording, recordings_of, unrecorded_ranks
+from coxless_traces.recordings.missing import unrecorded_ranks
+from coxless_traces.recordings.ranks import FOREVER, Item, Recording, recordings_of
 from coxless_traces.recordings.runs import runs_of
 from coxless_traces.recordings.supervisors import SupervisorLog, contradictions, missing_recordings, supervisors_of
 from coxless_traces.store_check.fault import Fault
@@ -78,6 +80,10 @@ class Verdict(NamedTuple):
     """The ranks' files that were judged."""
     runs: tuple["Verdict", ...] = ()
     """If the folder has several runs: the verdict on each. This one is the worst of them, with the sums."""
+    savepoints: bool = False
+    """The updates are the savepoints of an elastic function, not steps of an optimizer."""
+    unchecked: tuple[str, ...] = ()
+    """Why the training was not checked, or a part of it. The exit code does not depend on that."""
 
     @property
     def holds(self) -> bool:
@@ -116,7 +122,9 @@ def validate(folder: Path, progress: Progress = no_progress) -> Verdict:
         return verdicts[0]
     summed = ("lines", "explained", "wrong_suspicions", "steps_back", "updates", "repeated")
     sums = {name: sum(getattr(verdict, name) for verdict in verdicts) for name in summed}
-    return min(verdicts, key=lambda one: _WORST_FIRST.index(one.code))._replace(runs=tuple(verdicts), **sums)
+    unchecked = tuple(dict.fromkeys(why for verdict in verdicts for why in verdict.unchecked))
+    worst = min(verdicts, key=lambda one: _WORST_FIRST.index(one.code))
+    return worst._replace(runs=tuple(verdicts), unchecked=unchecked, **sums)
 
 
 def _judged(folder: Path, run: list[RecordedLines], flaws: list[Flaw], progress: Progress) -> Verdict:
@@ -127,7 +135,7 @@ def _judged(folder: Path, run: list[RecordedLines], flaws: list[Flaw], progress:
     recordings, misread = recordings_of(run, progress)
     supervisors = supervisors_of(run)
     flaws += [*misread, *supervisors.flaws, *contradictions(supervisors, recordings, timed=timed)]
-    updates = check_updates(trainings, ranks)
+    updates, scope = check_updates(trainings, ranks)
     told = {flaw[:2] for flaw in flaws}
     flaws += [flaw for flaw in updates.unreadable if flaw[:2] not in told]
     names = tuple(one.name for one in recordings)
@@ -138,12 +146,17 @@ def _judged(folder: Path, run: list[RecordedLines], flaws: list[Flaw], progress:
         why = "a file is damaged or missing, so nothing is claimed: copy the folder again, or record the run again"
         return verdict._replace(unreadable=True, why=why)
     if not recordings:
-        why = f"{folder} has no recordings: run the job with COXLESS_TRACE=FOLDER"
-        return verdict._replace(unreadable=True, why=why)
+        return verdict._replace(unreadable=True, why=no_recordings(folder))
     verdict = _up_to_lost_ends(verdict, folder, run, recordings, supervisors, progress)
     if verdict.faults:
         return verdict
-    return verdict._replace(flaws=(*verdict.flaws, *updates.wrong), updates=updates.applied, repeated=updates.repeated)
+    return verdict._replace(
+        flaws=(*verdict.flaws, *updates.wrong),
+        updates=updates.applied,
+        repeated=updates.repeated,
+        savepoints=scope.savepoints,
+        unchecked=scope.unchecked,
+    )
 
 
 def _run_of(recordings: list[Recording], supervisors: SupervisorLog, timed: bool) -> Run:
@@ -182,7 +195,8 @@ def _of_the_protocol(
     verdict = verdict._replace(lines=lines_of(run))
     # A store that replies falsely can make a line name a list that nobody wrote.
     whole = all(flaw.harmless or flaw.open_end or UNLISTED in flaw.what for flaw in verdict.flaws)
-    if run.timed and whole and not unrecorded_ranks(run.recordings):
+    unrecorded = unrecorded_ranks(files)
+    if run.timed and whole and not unrecorded:
         progress("checking the store's replies", 0, 1)
         history = history_of(files, supervisors)
         if faults := [] if history is None else check(history):
@@ -201,16 +215,16 @@ def _of_the_protocol(
         search=result if broken else None,
     )
     if not result.complete:
-        return _unexplained(verdict, result, folder)
+        return _unexplained(verdict, result, folder, unrecorded)
     if any(flaw.open_end for flaw in verdict.flaws):
         return verdict._replace(undetermined=True, why="a part of the run was not recorded")
     return verdict
 
 
-def _unexplained(verdict: Verdict, result: Result, folder: Path) -> Verdict:
-    """The verdict on a recording that has a line which the search could not explain."""
+def _unexplained(verdict: Verdict, result: Result, folder: Path, ranks: list[int]) -> Verdict:
+    """The verdict on a recording that has a line which the search could not explain. `ranks` lack a file."""
     run = result.run
-    if result.impossible is None and (ranks := unrecorded_ranks(run.recordings)):
+    if result.impossible is None and ranks:
         why = (
             f"a process of rank {', '.join(map(str, ranks))} took part and has no recording, so nothing is claimed: "
             "copy the files of all machines into one folder"

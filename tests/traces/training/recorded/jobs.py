@@ -40,7 +40,7 @@ def record(folder, script, ranks=2, **variables):
 
 
 def check(files):
-    return check_updates(*([file for file in files if file.kind == kind] for kind in ("training", "rank")))
+    return check_updates(*([file for file in files if file.kind == kind] for kind in ("training", "rank")))[0]
 
 
 def trainer_of(crew, optimizer=torch.optim.SGD, **options):

@@ -4,7 +4,9 @@ import copy
 from functools import partial
 
 import pytest
+from click.testing import CliRunner
 
+from coxless_traces.cli.validate_command import validate
 from coxless_traces.recordings.files import read_folder
 from coxless_traces.testkit import kill_at
 from tests.impl.training.elastic.driver import large
@@ -28,9 +30,12 @@ def lines(files):
     return [line for file in files for _, line in file.lines if line["t"] == "events"]
 
 
-def test_a_deferral_is_accepted_and_no_vote_before_the_parameters(record):
+def test_a_deferral_is_accepted_and_no_vote_before_the_parameters(record, tmp_path):
     files = record(large.load)
     assert check(files) == (large.STEPS + 1, 0, (), ())
+    said = CliRunner().invoke(validate, [str(tmp_path / "recording")]).stdout
+    assert f"{large.STEPS + 1} savepoints are recorded" in said, "the script makes fewer updates"
+    assert "training not checked" not in said
     assert sum(line["events"].count("Filled 2 COMPUTE") for line in lines(files)) == 2
     for line in lines(changed := copy.deepcopy(files)):
         line["events"] = [each for each in line["events"] if not each.startswith("Filled")]

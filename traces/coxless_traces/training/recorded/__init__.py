@@ -11,7 +11,7 @@ that are made again count as repeated. Steps that the script makes outside of th
 claimed of what the files lack, such as the end of a killed process or all beyond COXLESS_TRACE_LIMIT.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from coxless_traces.recordings.files import Flaw, RecordedLines
@@ -20,6 +20,9 @@ from coxless_traces.training.recorded.entries import DisagreementError, Start, r
 from coxless_traces.training.recorded.history import History
 from coxless_traces.training.recorded.ledger import Ledger
 from coxless_traces.training.recorded.replay import Replay
+
+IN_FLIGHT = 1
+"""A killed process may lack the events of so many committed iterations."""
 
 
 class Updates(NamedTuple):
@@ -34,18 +37,30 @@ class Updates(NamedTuple):
     unreadable: tuple[Flaw, ...]
 
 
-def check_updates(trainings: Sequence[RecordedLines], ranks: Sequence[RecordedLines]) -> Updates:
+class Scope(NamedTuple):
+    """What that is about, and what it leaves out."""
+
+    savepoints: bool
+    """The updates are the savepoints of an elastic function, whose script makes the optimizer's steps itself."""
+    unchecked: tuple[str, ...]
+    """Why the training of the run, or of some processes, could not be checked."""
+
+
+def check_updates(trainings: Sequence[RecordedLines], ranks: Sequence[RecordedLines]) -> tuple[Updates, Scope]:
     """Check the training files of one run against its rank files. Nothing is claimed about what a file lacks."""
     history = History()
     wrong: list[Flaw] = []
     unreadable: list[Flaw] = []
     by_nonce = {(file.rank, nonce_of(file)): file for file in ranks}
+    followed: dict[tuple[int, str], Decisions] = {}
+    savepoints = False
     for file in trainings:
         entries = read_entries(file, unreadable)
         start = next(entries, None)
         if not isinstance(start, Start):
             continue
-        decisions = Decisions(by_nonce.get((start.rank, start.nonce)))
+        decisions = followed[start.rank, start.nonce] = Decisions(by_nonce.get((start.rank, start.nonce)))
+        savepoints |= not start.optimizers
         replay, ledger = Replay(start), Ledger(start, history)
         for entry in entries:
             assert not isinstance(entry, Start)
@@ -56,4 +71,22 @@ def check_updates(trainings: Sequence[RecordedLines], ranks: Sequence[RecordedLi
             except DisagreementError as error:
                 wrong.append(Flaw(entry.file, entry.line, str(error)))
                 break
-    return Updates(*history.counts(), (*wrong, *history.disagreements()), tuple(unreadable))
+    if followed:
+        unchecked = tuple(_unchecked(by_nonce, followed)) if not wrong else ()
+    elif trainings:
+        unchecked = ("the training files have no events: they are cut off, or an earlier version wrote them",)
+    else:
+        unchecked = ("there is no training file; only DataParallel and coxless.elastic without --sharded write one",)
+    updates = Updates(*history.counts(), (*wrong, *history.disagreements()), tuple(unreadable))
+    return updates, Scope(savepoints, unchecked)
+
+
+def _unchecked(
+    ranks: Mapping[tuple[int, str], RecordedLines], followed: Mapping[tuple[int, str], Decisions]
+) -> Iterator[str]:
+    """The processes that went through committed iterations of which no training file tells."""
+    for process, file in ranks.items():
+        numbers = (followed.get(process) or Decisions(file)).unseen()
+        if len(numbers) > IN_FLIGHT:
+            why = "its training file ends before them" if process in followed else "it has no training file with events"
+            yield f"iterations {numbers[0]} to {numbers[-1]} of {file.name}: {why}"

@@ -105,6 +105,12 @@ class Decisions:
         self._before = decision
         return decision
 
+    def unseen(self) -> list[int]:
+        """The iterations that the process has committed after the last decision that its training has learnt."""
+        learnt = 0 if self._before is None else self._before.record.iteration
+        later = (each for number, known in self._known.items() if number > learnt for each in known)
+        return sorted({each.record.iteration - 1 for each in later if each.record.committed and not each.rejoined})
+
     def _event_of(self, decision: Decision) -> Decided:
         record, listed, before = decision.record, decision.listed, self._before
         same_epoch = before is not None and before.record.epoch == record.epoch
