@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 
 import coxless_deprecated as deprecated
 from coxless.launcher.torch_environment import quiet_torch
+from coxless.protocol.version import __version__ as __version__
 
 quiet_torch()  # before torch is imported
 
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
         CrewEndedError,
         IterationTimeoutError,
         OtherRunError,
+        ReleaseMismatchError,
         StoreUnreachableError,
         SupersededError,
         UnfitStoreError,
@@ -47,6 +49,7 @@ __all__ = [
     "IterationTimeoutError",
     "Member",
     "OtherRunError",
+    "ReleaseMismatchError",
     "StoreUnreachableError",
     "SupersededError",
     "UnfitStoreError",

@@ -48,6 +48,10 @@ class OtherRunError(CoxlessError):
     """Another run uses this store. The message names both runs and what to do. Neither was changed."""
 
 
+class ReleaseMismatchError(CoxlessError):
+    """Ranks of this job have releases of coxless that cannot work together. The message names both."""
+
+
 class AddressError(CoxlessError, OSError):
     """The store server cannot listen at this address. The message says why."""
 

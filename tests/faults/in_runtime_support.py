@@ -6,6 +6,7 @@ ABANDONED_RANKS = "impl/runtime/test_abandoned_ranks.py::"
 CLAIMS = "impl/runtime/test_claims.py::"
 ENDS = "impl/runtime/test_crew_begins_and_ends.py::"
 KEEPING = "impl/runtime/test_housekeeping.py::"
+MIXED = "releases/versions/test_mixed_ranks.py::"
 RECORDED_TROUBLE = "traces/validate/test_recorded_trouble.py::"
 RECORDING = "impl/runtime/test_recording.py::"
 RUN_IDENTITY = "impl/failures/test_run_identity.py::"
@@ -150,6 +151,35 @@ FAULTS: tuple[Fault, ...] = (
         "keys.REGISTER not in held", "False",
         "on a store that cannot list its keys nothing is ever cleaned up",
         (f"{KEEPING}test_a_store_that_names_its_keys_otherwise_has_all_of_them_deleted",)),
+    # --- runtime.peers.releases, and its callers
+    Fault("runtime.crew.crew:Crew.__init__",
+        "self._driver.ask(agree_on_release)", "pass",
+        "an old rank gets in while this one builds its model",
+        (f"{MIXED}test_an_old_rank_that_waits_for_this_one_to_found_the_crew_is_stopped_too",)),
+    Fault("runtime.peers.releases:agree_on_release",
+        "connection.within('')", "connection.within(connection.prefix)",
+        "a rank of 0.1.0 trains apart from the others",
+        (f"{MIXED}test_an_old_rank_that_comes_second_is_told_which_release_to_install",)),
+    Fault("runtime.peers.releases:agree_on_release",
+        "match[2] != OLDEST_PEER", "False",
+        "a later release cannot refuse this one",
+        (f"{MIXED}test_later_releases_that_differ_in_their_oldest_peer_both_name_the_other",)),
+    Fault("runtime.peers.releases:_refuse",
+        "register is None or _FOUNDING.match(register)", "register is None",
+        "an old rank waits for the refused one, and then trains without it",
+        (f"{MIXED}test_an_old_rank_that_waits_for_this_one_to_found_the_crew_is_stopped_too",)),
+    Fault("runtime.driver:Driver._refuse_other_run",
+        "agree_on_release(self.connection)", "pass",
+        "old ranks get in once the store has lost its data",
+        (f"{MIXED}test_old_ranks_stay_out_when_the_store_has_lost_its_data",)),
+    Fault("runtime.driver:Driver._observe",
+        "heed_refusal(self.connection, reply)", "pass",
+        "the refusal of a later release is blamed on another program",
+        (f"{MIXED}test_later_releases_that_differ_in_their_oldest_peer_both_name_the_other",)),
+    Fault("runtime.peers.releases:without_refusals",
+        "_refusal.sub('', signatures)", "signatures",
+        "after a refusal no other run can use the store",
+        (f"{MIXED}test_another_run_of_any_later_release_can_use_the_store_after_a_refusal",)),
     # --- runtime.recording
     Fault("runtime.recording:Recorder.vote",
         "state.is_member", "True",
@@ -203,7 +233,7 @@ FAULTS: tuple[Fault, ...] = (
         "a second job takes the store while one rank of the first job is silent and the others are alive",
         (f"{CLAIMS}test_one_rank_that_died_long_ago_is_not_the_end_of_its_run",)),
     Fault("runtime.run_identity:Claim._heartbeats",
-        "members |= {signature.member for signature in parse_signatures(record.iteration, signed or '')}", "pass",
+        "members |= {signature.member for signature in parse_signatures(record.iteration, signed)}", "pass",
         "a second job takes the store from a job whose crew is being founded",
         (f"{CLAIMS}test_who_has_signed_in_to_found_a_run_lives",)),
     Fault("runtime.run_identity:Claim._delete",

@@ -3,12 +3,22 @@
 import json
 from collections.abc import Iterable
 
-from coxless.errors import CorruptStoreError, CoxlessError, CrewEndedError, OtherRunError, SupersededError
+from coxless.errors import (
+    CorruptStoreError,
+    CoxlessError,
+    CrewEndedError,
+    OtherRunError,
+    ReleaseMismatchError,
+    SupersededError,
+)
 from coxless.protocol.values import Member, corrupt
 from coxless.runtime.iteration import Iteration
 
 KEY = "host_decision"
-_ERRORS = {each.__name__: each for each in (CorruptStoreError, CrewEndedError, OtherRunError, SupersededError)}
+_ERRORS = {
+    each.__name__: each
+    for each in (CorruptStoreError, CrewEndedError, OtherRunError, ReleaseMismatchError, SupersededError)
+}
 
 
 def encode(iteration: Iteration, previous: Iteration | None) -> str:

@@ -7,7 +7,7 @@ a current one. The connection puts the prefix of the run before each name (run_i
 import re
 
 RUN = "coxless_run"
-"""The name of the run that uses this store. The only key that does not begin with the run (run_identity.py)."""
+"""The name of the run that uses this store. This key does not begin with the run (run_identity.py)."""
 
 REGISTER = "global_iteration_counter"
 """The register: the one key at which everything is decided. It is never deleted."""
@@ -15,7 +15,10 @@ REGISTER = "global_iteration_counter"
 PROBE = "?probe?"
 """A value that no key ever holds: compare_set(key, PROBE, PROBE) reads a key in one round trip and never blocks."""
 
-BARRIER_KIND = "global_iteration_barrier_kind"
+RELEASE = "global_iteration_barrier_kind"
+"""The release of the ranks. It is also kept without the prefix of the run; peers/releases.py explains the name."""
+
+BARRIER_KIND = "barrier_kind"
 """How the crew on this store waits at its barriers: COMMAND or EMULATED. The first rank that joins writes it, and the
 others have to do the same."""
 COMMAND, EMULATED = "command", "emulated"

@@ -31,6 +31,7 @@ from coxless.protocol.values import Member, corrupt, parse_counter, parse_record
 from coxless.runtime.failure_detector import FailureDetector
 from coxless.runtime.patience import Patience
 from coxless.runtime.peers import Peers
+from coxless.runtime.peers.releases import agree_on_release, heed_refusal
 from coxless.runtime.recording import Recorder, now
 from coxless.runtime.run_identity import generation_of, prefix_of, refuse_foreign_generation, refuse_other
 from coxless.stores.connection import REPLY_LIMIT, Connection
@@ -45,7 +46,7 @@ _SHORTEST_WAIT = 0.005
 _ANSWER_LIMIT = 0.4
 """How long `ask` may take to reconnect (s)."""
 _WRITES_A_RECORD = frozenset({"create_register", "restore_members", "restore_register"})
-"""Before these steps a rank makes sure that the store still belongs to its run."""
+"""Before these steps a rank makes sure that the store still belongs to its run and its release."""
 
 Observer = Callable[[RankState, Operation, object], None]
 """Called after each store operation, with its reply."""
@@ -112,6 +113,7 @@ class Driver:
     """Says how long each wait for the others may take: at most `patience`."""
     _run_id: str = ""
     """The run that this rank belongs to; "" for a rank that does not check it."""
+    _reconnected: bool = False
     _left: timedelta = timedelta(0)
     """The time until the deadline. No wait is longer."""
     _woken_by: str = ""
@@ -239,6 +241,8 @@ class Driver:
             happened("store_restored", logger, logging.WARNING, message, k, rank=state.rank, iteration=k)
         if operation.step == "create_register" and self._run_id:
             refuse_foreign_generation(parse_record(str(reply)).generation, self._run_id)
+        if operation.step == "read_arrived" and state.record.iteration == 0 and isinstance(reply, str):
+            heed_refusal(self.connection, reply)
         for observer in self.observers:
             observer(state, operation, reply)
 
@@ -288,6 +292,7 @@ class Driver:
         interrupted.in_doubt = self.recover_first = False
 
     def _reconnect(self, deadline: float) -> None:
+        self._reconnected = True
         self.connection.reconnect(deadline)
         self.failure_detector.pause()
 
@@ -295,6 +300,8 @@ class Driver:
         """Another run may have taken the store over while this process was frozen, or after the store lost its data."""
         if self._run_id:
             refuse_other(self.connection.claim("", self._run_id), self._run_id, address(self.connection.store))
+            if self._reconnected:  # else what `join` wrote is still there
+                agree_on_release(self.connection)
 
     def _refuse_foreign_count(self) -> None:
         """Name a count that is not a number.

@@ -30,6 +30,7 @@ from coxless.protocol.values import (
 )
 from coxless.protocol.variables import variable
 from coxless.runtime.failure_detector import FailureDetector
+from coxless.runtime.peers.releases import without_refusals
 from coxless.stores.connection import Connection
 
 logger = logging.getLogger(__name__)
@@ -255,8 +256,8 @@ class Claim:
             record = parse_record(text)
             listed = connection.read(keys.members(record.epoch)) if record.iteration else None
             members = {member for member, _ in parse_members(record.epoch, listed)} if listed else set()
-            signed = connection.read(keys.arrived(record.iteration))
-            members |= {signature.member for signature in parse_signatures(record.iteration, signed or "")}
+            signed = without_refusals(connection.read(keys.arrived(record.iteration)) or "")
+            members |= {signature.member for signature in parse_signatures(record.iteration, signed)}
             return {member: _heartbeat(connection, member) for member in sorted(members)}
 
     def _delete(self, run: str) -> None:

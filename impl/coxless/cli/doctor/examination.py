@@ -1,6 +1,5 @@
 """The checks of `coxless doctor` in their order, as one host makes them."""
 
-import importlib.metadata
 import os
 import socket
 import sys
@@ -20,6 +19,7 @@ from coxless.cli.doctor.ranks import Ranks
 from coxless.cli.doctor.store import judge_latency, latency_of, open_store, room_at
 from coxless.errors import AddressError, CoxlessError, StoreUnreachableError
 from coxless.protocol.variables import set_default, variable
+from coxless.protocol.version import __version__
 from coxless.stores.address import is_local, parse
 from coxless.stores.server import StoreServer
 from coxless.stores.torch_stores import CONNECT_TIMEOUT, close_store
@@ -66,7 +66,7 @@ class Examination:
 
     def __init__(self, job: Job, tell: Callable[[str, Finding], None], notice: Callable[[str], None]) -> None:
         """tell: gets each finding with the name of its check. notice: gets what is waited for."""
-        versions = f"coxless {importlib.metadata.version('coxless')} and torch {torch.__version__}"
+        versions = f"coxless {__version__} and torch {torch.__version__}"
         name, nonce = socket.gethostname(), os.urandom(8).hex()
         self._me = Host(job.first_rank, job.ranks, nonce, name, job.world_size, job.backend, versions)
         self._job, self._tell, self._notice = job, tell, notice

@@ -33,6 +33,7 @@ from coxless.runtime.fast_path import FastPath, fast_path
 from coxless.runtime.fault_injection import observers_of_crew
 from coxless.runtime.housekeeping import Housekeeper
 from coxless.runtime.iteration import Iteration, iteration_from
+from coxless.runtime.peers.releases import agree_on_release
 from coxless.runtime.progress_check import ProgressCheck
 from coxless.runtime.recording import recorder_from_env
 from coxless.runtime.run_identity import (
@@ -138,6 +139,7 @@ class Crew:
             self.run_id = settled
             """The run that this rank belongs to."""
             self._driver.belong_to(settled)
+            self._driver.ask(agree_on_release)
             self._driver.ask(Connection.agree_on_barrier)
             second = Connection(
                 store,
@@ -304,9 +306,11 @@ class Crew:
             IterationTimeoutError: Ranks were missing for `timeout`. The message names them. The call may be repeated:
                 it continues to wait, with the vote that was given first.
             StoreUnreachableError: The store did not answer for `timeout`. The call may be repeated, too.
-            SupersededError: A newer process of this rank has taken over. This error is final, as are the next two.
+            SupersededError: A newer process of this rank has taken over. This error is final, as are those below.
             CrewEndedError: Fewer than min_ranks are here, and nobody else will come.
             CorruptStoreError: The store holds a value that no member wrote.
+            ReleaseMismatchError: A rank of a release that cannot work with this one has come while the crew was being
+                founded, or while the store had lost its data.
         """
         began = time.monotonic()
         if ok is not True or holds is not None:

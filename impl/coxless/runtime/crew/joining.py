@@ -62,6 +62,7 @@ def join(
     Raises:
         ValueError: For a bad argument or variable; TypeError for an argument of a wrong type.
         OtherRunError: Another run uses the store. This is found out within a heartbeat timeout.
+        ReleaseMismatchError: Other ranks of this run have a release of coxless that cannot work with this one.
         StoreUnreachableError: No store answered within ten seconds, or within `timeout` if that is shorter.
         UnfitStoreError: The store cannot carry the protocol.
     """

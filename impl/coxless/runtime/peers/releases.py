@@ -1,0 +1,80 @@
+"""Keeps ranks of releases that cannot work together out of one job.
+
+The first rank names its release under `keys.RELEASE`, by compare-and-swap, and each later one compares its own.
+
+Releases up to 0.3.0 have no such check, but they keep their kind of barrier under that very key, and end with an error
+that quotes any other value. So the same compare-and-swap decides between them and us, and the value is a sentence for
+their users. 0.1.0 knows no runs: it looks for the key without a prefix, so it is written there too.
+"""
+
+import re
+
+from coxless.errors import ReleaseMismatchError
+from coxless.protocol import keys
+from coxless.protocol.values import corrupt
+from coxless.protocol.version import OLDEST_PEER, __version__
+from coxless.stores.connection import Connection
+from coxless.stores.torch_stores import address
+
+# Every release has to read these two texts. Old ones quote only the first 100 characters.
+_MARK = "coxless {} runs this job, and every rank needs {} or later: upgrade this one"
+_REFUSAL = "[coxless {} came to this job: install one release on all ranks, and use a new store]"
+_VERSION = r"([0-9][0-9a-z.+]{0,30})"
+_mark, _refusal = (re.compile(re.escape(text).replace(r"\{\}", _VERSION)) for text in (_MARK, _REFUSAL))
+
+_BARRIER_KINDS = (keys.COMMAND, keys.EMULATED)
+_FOUNDING = re.compile(r"c1 [0-9a-f]+ 0 ")
+
+
+def agree_on_release(connection: Connection) -> None:
+    """Name this rank's release in the store, or check it against the one that is named there.
+
+    Raises:
+        ReleaseMismatchError: The job belongs to a release that cannot work with this one.
+        CorruptStoreError: No rank wrote what is there.
+        ConnectionBroken: The store did not answer.
+    """
+    own = _MARK.format(__version__, OLDEST_PEER)
+    with connection.within(""):  # any other value here is of an earlier run, and keeps 0.1.0 out as well
+        if connection.compare_set(keys.RELEASE, "", own) in _BARRIER_KINDS:
+            raise _refuse(connection, "0.1.0")
+    theirs = connection.compare_set(keys.RELEASE, "", own)
+    if theirs in _BARRIER_KINDS:
+        raise _refuse(connection, "0.2.0 or 0.3.0 (both report 0.1.0)")
+    match = _mark.fullmatch(theirs)
+    if match is None:
+        raise corrupt(keys.RELEASE, theirs, "the name of a release")
+    if match[2] != OLDEST_PEER:
+        raise _refuse(connection, match[1])
+
+
+def heed_refusal(connection: Connection, signatures: str) -> None:
+    """Raise ReleaseMismatchError if a rank of another release has left its refusal among these signatures."""
+    if match := _refusal.search(signatures):
+        raise _mismatch(connection, match[1])
+
+
+def without_refusals(signatures: str) -> str:
+    """The text of these signatures as the ranks of one release wrote it."""
+    return _refusal.sub("", signatures)
+
+
+def _refuse(connection: Connection, theirs: str) -> ReleaseMismatchError:
+    """Stop a crew that is still being founded, and return this rank's error. A crew that trains is left alone.
+
+    The founders would wait for this rank, and then start without it. They read the signatures again and again, and in
+    every release they stop at a text that is none.
+    """
+    register = connection.read(keys.REGISTER)
+    if register is None or _FOUNDING.match(register):
+        connection.append(keys.arrived(0), _REFUSAL.format(__version__))
+        connection.ping()
+    return _mismatch(connection, theirs)
+
+
+def _mismatch(connection: Connection, theirs: str) -> ReleaseMismatchError:
+    return ReleaseMismatchError(
+        f"this rank has coxless {__version__}, and a rank with coxless {theirs} has joined on the store at "
+        f"{address(connection.store)}. They cannot work together: install one release on all ranks, and start the job "
+        "on a new store. Checkpoints carry over to the later release"
+    )
