@@ -8,11 +8,15 @@ import io
 import json
 import os
 import re
+import shutil
 import subprocess
 import sys
 import tarfile
 import tempfile
+from collections import defaultdict
 from pathlib import Path
+
+from tests.releases.programs import running
 
 HERE = Path(__file__).parent
 PARTS = ("impl", "model", "traces")
@@ -31,6 +35,9 @@ with coxless.join(store := HashStore(), rank=0, world_size=1) as crew:
         crew.send_heartbeat()
     print(json.dumps({key: store.get(key).decode() for key in sorted(store.list_keys())}, indent=1))
 """
+VERSION = "import coxless; print(getattr(coxless, '__version__', ''))"
+RESUME_FROM = defaultdict(lambda: 7, lightning_trainer=9)
+"""The first checkpoint from this position on is stored. It is meant to lie within an epoch, and not the first."""
 
 
 def public_names(tree):
@@ -50,6 +57,35 @@ def public_names(tree):
     return sorted(names)
 
 
+def capture_program(script: Path, work: Path, environment: dict[str, str]) -> None:
+    """Store what the script gives, one of its checkpoints, and how many updates follow that one."""
+    recording = {"COXLESS_TRACE": str(script.parents[1] / "elastic_recording")} if script.stem == "tracked" else {}
+    whole = running.run(script, work / "whole", environment | recording)
+    stored = {"whole": whole}
+    saved = {int(path.name.split("-")[1].removesuffix(".pt")): path for path in work.glob("whole/*/position-*")}
+    if saved:
+        chosen = min(position for position in saved if position >= RESUME_FROM[script.stem])
+        others = {path.name for position, path in saved.items() if position != chosen}
+        with tarfile.open(running.checkpoint_of(script), "w:xz") as archive:
+            archive.add(
+                work / "whole" / running.CHECKPOINTS,
+                running.CHECKPOINTS,
+                filter=lambda entry: None if Path(entry.name).name in others else entry,
+            )
+        resumed = running.run(script, work / "resumed", environment, resume=True)
+        stored["updates after the checkpoint"] = left = len(resumed[0]["losses"])
+        running.assert_same(resumed, running.last_updates(whole, left))
+    running.result_of(script).write_text(json.dumps(stored) + "\n")
+
+
+def capture_programs(folder: Path, work: Path, environment: dict[str, str]) -> None:
+    """The release keeps its own copy of the programs, so that a later edit cannot hide a break."""
+    shutil.copytree(HERE / "programs/scripts", folder / "programs", ignore=shutil.ignore_patterns("__pycache__"))
+    (folder / "results").mkdir()
+    for script in running.scripts(folder):
+        capture_program(script, work / script.stem, environment)
+
+
 def capture(commit, tree):
     folder = HERE / commit
     folder.mkdir()
@@ -63,12 +99,15 @@ def capture(commit, tree):
         return subprocess.run([sys.executable, *arguments], stdout=subprocess.PIPE, **options).stdout
 
     (folder / "interface.json").write_text(python("-c", DESCRIBE, given=json.dumps(public_names(tree))))
+    if version := python("-c", VERSION).strip():
+        (folder / "version").write_text(f"{version}\n")
     (folder / "store.json").write_text(python("-c", STORE_RECORDS))
     files = {"COXLESS_TRACE": str(folder / "recording"), "COXLESS_EVENTS": str(folder / "events.jsonl")}
     python("-c", "from coxless.cli import run; run()", "--ranks", "2", str(HERE / "job.py"), str(folder), **files)
     with tarfile.open(folder / "traces.tar.xz", "w:xz") as traces:
         for path in sorted((tree / "traces").rglob("*.itf.json")):
             traces.add(path, path.relative_to(tree / "traces"))
+    capture_programs(folder, tree / "out", environment)
 
 
 if __name__ == "__main__":

@@ -42,6 +42,15 @@ def test_a_recording_with_a_kill_is_admitted_line_by_line_and_gets_its_report(st
     assert done.output.startswith("Rank 1 was gone")
 
 
+@pytest.mark.slow
+@each_stored("elastic_recording")
+def test_the_recording_of_an_elastic_function_is_admitted_and_gets_its_report(stored, tmp_path):
+    assert len(list(stored.glob("training*.jsonl"))) == 2
+    for words in (["validate", str(stored)], ["report", str(stored), "-o", str(tmp_path / "report.html")]):
+        done = CliRunner().invoke(main, words)
+        assert done.exit_code == 0, done.output
+
+
 def assert_goes_on_as_plain_torch(trainer, saved):
     model, optimizer, scheduler = job.build()
     for thing, name in ((model, "model"), (optimizer, "optimizer"), (scheduler, "scheduler")):

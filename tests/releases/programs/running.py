@@ -1,0 +1,61 @@
+"""Runs a stored program under `coxless run`, as a user would, and compares what it gives."""
+
+import json
+import shutil
+import subprocess
+import sys
+import tarfile
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+
+RANKS = 2
+CHECKPOINTS = "checkpoints"
+TOLERANCE = 5e-4
+"""Kernels for another CPU changed a number by at most 3e-5. An update at the lowest learning rate is about 4e-3."""
+
+Result = list[dict[str, Any]]
+"""For each rank: the `losses` of the updates that it has made, and its `final` weights and values."""
+
+
+def scripts(release: Path) -> list[Path]:
+    return sorted(path for path in release.glob("programs/*.py") if path.stem != "common")
+
+
+def result_of(script: Path) -> Path:
+    return script.parents[1] / "results" / f"{script.stem}.json"
+
+
+def checkpoint_of(script: Path) -> Path:
+    return script.parents[1] / "results" / f"{script.stem}.tar.xz"
+
+
+def run(script: Path, folder: Path, environment: Mapping[str, str] | None = None, *, resume: bool = False) -> Result:
+    """Run a copy of the script in `folder`, from its beginning or from its stored checkpoint."""
+    shutil.copytree(script.parent, folder, dirs_exist_ok=True)
+    if resume:
+        with tarfile.open(checkpoint_of(script)) as archive:
+            archive.extractall(folder, filter="data")
+    command = [sys.executable, "-m", "coxless", "run", f"--ranks={RANKS}", "--restarts=0", "--checkpoint", CHECKPOINTS]
+    command += ["--sharded"] * (script.stem == "sharded") + [script.name]
+    done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=280)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return [
+        {
+            "losses": [float(line) for line in (folder / f"losses{rank}.txt").read_text().split()],
+            "final": json.loads((folder / f"final{rank}.json").read_text()),
+        }
+        for rank in range(RANKS)
+    ]
+
+
+def last_updates(whole: Result, count: int) -> Result:
+    """What a run gives that makes only the last updates of `whole`."""
+    return [rank | {"losses": rank["losses"][-count:]} for rank in whole]
+
+
+def assert_same(result: Result, expected: Result) -> None:
+    """The number of updates is compared exactly, since each has a loss."""
+    torch.testing.assert_close(result, expected, rtol=TOLERANCE, atol=TOLERANCE)
