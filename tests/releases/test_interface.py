@@ -1,5 +1,6 @@
 """Programs written against a release keep working. What has moved since gives a DeprecationWarning."""
 
+import dataclasses
 import importlib
 import json
 import pkgutil
@@ -141,11 +142,14 @@ def test_max_restarts_alone_is_a_backoff_and_a_policy_can_be_called():
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
-def test_the_state_of_a_rank_has_its_field_under_both_names():
+def test_the_state_of_a_rank_has_its_field_under_both_names_and_at_its_position():
     state = RankState(0, 1, 1, "", "", looked_at=("a", ()))
     assert state.arrived == state.looked_at == ("a", ())
     state.looked_at = ("b", ())
     assert state.arrived == ("b", ())
+    before = [getattr(state, field.name) for field in dataclasses.fields(state)[:13]]
+    by_position = RankState(*before, ("c", ()))
+    assert by_position.arrived == by_position.looked_at == ("c", ())
     assert Phase().JOIN is Phase(Phase.JOIN.value) is Phase.JOIN
 
 
