@@ -5,7 +5,7 @@ import random
 import threading
 from datetime import timedelta
 from functools import cache
-from itertools import count
+from itertools import count, product
 
 import pytest
 import torch
@@ -25,6 +25,7 @@ from coxless_traces.training.system import ONE_FAULT, Training
 from coxless_traces.training.world import SCRIPTS, Budgets, Machine
 from tests.impl.crews import QUICK
 from tests.impl.training.ranks import Killed
+from tests.reach import reached, reaches
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("loopback")]
 
@@ -38,6 +39,14 @@ SEARCHES = (
     (TWO_FAULTS, ("a sum in the loop body",)),
 )
 """The cheapest first. The recovery from one fault of a job may meet the next fault."""
+FAULTS = [
+    *product(["backward", "bucket", "averaged", "sum", "decided", "applied"], [Killed, InterruptedError]),
+    *product(["backward", "sum"], ["cut"]),
+]
+
+
+def struck(place, fault):
+    return f"{getattr(fault, '__name__', fault)} at {place}"
 
 
 def noting(edges):
@@ -110,6 +119,7 @@ class Job(RuleBasedStateMachine):
     def script(self, crew, rank):
         def strike(place, position):
             fault = self.faults.pop((rank, place, position), None)
+            reached(fault and struck(place, fault))
             if fault == "cut":
                 trainer._driver.participants.group.close()
             elif fault is not None:
@@ -158,6 +168,11 @@ class Job(RuleBasedStateMachine):
             assert not self.errors
             return standing()
 
+    def all_hold(self, seconds=0.5):
+        """Whether all ranks come to the present position. One that has just lost the state does not."""
+        with self.changed:
+            return self.changed.wait_for(lambda: len(self.holders()) == len(RANKS), seconds)
+
     def change(self, **fields):
         with self.changed:
             vars(self).update(fields)
@@ -167,19 +182,17 @@ class Job(RuleBasedStateMachine):
     def update(self):
         self.change(position=self.position + 1)
 
-    @rule(
-        rank=st.sampled_from(RANKS),
-        place=st.sampled_from(["backward", "bucket", "averaged", "sum", "decided", "applied"]),
-        fault=st.sampled_from([Killed, "cut", InterruptedError]),
-    )
-    def update_with_a_fault(self, rank, place, fault):
-        if set(self.holders()) - {rank} and (fault != "cut" or place in ("backward", "sum")):
+    @rule(rank=st.sampled_from(RANKS), strike=st.sampled_from(FAULTS))
+    def update_with_a_fault(self, rank, strike):
+        place, fault = strike
+        if set(self.holders()) - {rank} or self.all_hold():
             self.faults[rank, place, self.position + (place == "applied")] = fault
         self.update()
 
     @rule()
     def end_the_phase(self):
         self.holders()
+        reached("the end of a phase")
         self.change(stops=[*self.stops, self.position])
         self.update()
 
@@ -190,10 +203,8 @@ class Job(RuleBasedStateMachine):
             assert found == reference(position)
 
     def teardown(self):
-        if self.position % 2:
-            with self.changed:  # a rank that has just lost the state does not come, and the last holder has to live
-                if self.changed.wait_for(lambda: len(self.holders()) == len(RANKS), 0.5):
-                    self.faults[self.holders()[0], "after the loop", None] = Killed
+        if self.position % 2 and self.all_hold():  # the last holder has to live
+            self.faults[self.holders()[0], "after the loop", None] = Killed
         self.change(ends=True, stops=[*self.stops, self.position])
         for thread in self.threads:
             thread.join(60)
@@ -218,6 +229,22 @@ def test_the_driver_keeps_the_properties_and_takes_only_transitions_that_are_sea
     )
     run_state_machine_as_test(Job, settings=chosen)
     assert ("VOTE", "Decided", "APPLY") in edges
+    assert not_searched(edges) == set()
+
+
+@pytest.mark.long_after_first
+@pytest.mark.parametrize("rank", RANKS)
+@reaches(*(struck(*each) for each in FAULTS))
+def test_the_driver_keeps_the_properties_through_each_fault_at_each_place(rank, edges):
+    """A few random examples strike only a few of them."""
+    job = Job()
+    for strike in FAULTS:
+        while not job.all_hold(0.05):
+            assert job.position < 10 * len(FAULTS), "a rank does not come back"
+            job.update()
+        job.update_with_a_fault(rank, strike)
+        job.each_rank_has_each_update_once()
+    job.teardown()
     assert not_searched(edges) == set()
 
 
