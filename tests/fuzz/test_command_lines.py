@@ -1,5 +1,7 @@
 """Arbitrary arguments for every command: it works, or prints one sentence about the error, but never a traceback."""
 
+import socket
+from functools import cache, partial
 from http.server import ThreadingHTTPServer
 from typing import Any
 
@@ -9,16 +11,21 @@ from click.testing import CliRunner
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from coxless import cli
 from coxless.cli import main
+from coxless.errors import StoreUnreachableError
 from coxless.launcher import rendezvous, supervisor
 from coxless.launcher.placement import torchrun_flags
 from coxless.launcher.placement.translation import place
+from coxless.launcher.status import command as status
 from coxless.stores import server
+from coxless.stores.address import kind_at
 from coxless.stores.listening import bind
 from coxless_model.cli import commands as model_commands
-from coxless_model.runs import corpus
+from coxless_model.runs import corpus, itf
+from tests.reach import reached, reaches
 
-COSTLY = ("verify", "cover", "mutants", "simulate", "fuzz", "prove", "refinement", "doctor")
+COSTLY = ("verify", "cover", "mutants", "simulate", "fuzz", "hypothesis", "prove", "refinement", "doctor")
 """These commands take minutes, so they only parse their arguments here."""
 
 
@@ -30,9 +37,35 @@ def _interrupted(*_: Any, **__: Any) -> None:
     raise KeyboardInterrupt
 
 
+def _counted(callback: Any, /, **parameters: Any) -> Any:
+    reached("the command runs")
+    return callback and callback(**parameters)
+
+
+def _unreachable(*_: Any, **__: Any) -> None:
+    raise StoreUnreachableError("no store answers")
+
+
+@pytest.fixture(autouse=True)
+def nothing_is_contacted(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Any word may be taken for a host or a store."""
+    look_up = socket.getaddrinfo
+
+    def only_loopback(host: Any, *more: Any, **options: Any) -> Any:
+        if host != "127.0.0.1":
+            raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+        return look_up(host, *more, **options)
+
+    monkeypatch.setattr(socket, "getaddrinfo", only_loopback)
+    for address in ("h:1", "etcd://h/r", "file:///x"):
+        for method in ("connect", "connect_to_read"):
+            monkeypatch.setattr(type(kind_at(address)), method, _unreachable)
+
+
 @pytest.fixture(autouse=True)
 def nothing_lasts(monkeypatch: pytest.MonkeyPatch, tmp_path: Any) -> None:
     monkeypatch.chdir(tmp_path)
+    (tmp_path / "x").touch()
     monkeypatch.setattr(server, "serve", _serve)
     monkeypatch.setattr(supervisor.Supervisor, "run", lambda *_, **__: 0)
     monkeypatch.setattr(rendezvous._Node, "arrive", lambda _: 0)
@@ -41,57 +74,74 @@ def nothing_lasts(monkeypatch: pytest.MonkeyPatch, tmp_path: Any) -> None:
     monkeypatch.setattr(model_commands, "fault_scenarios", lambda *_, **__: iter(()))
     monkeypatch.setattr(ThreadingHTTPServer, "serve_forever", _interrupted)
     monkeypatch.setattr(corpus, "entries", lambda: ())
+    monkeypatch.setattr(itf, "read", cache(itf.read))  # `trace --list` reads all named traces
+    monkeypatch.setattr(status, "reports", lambda _: iter(()))
+    monkeypatch.setattr(cli, "_entry_points", cache(cli._entry_points))  # it reads the metadata of all packages
     context = click.Context(main)
-    for name in COSTLY:
+    for name in NAMES:
         command = main.get_command(context, name)
         assert command is not None
-        monkeypatch.setattr(command, "callback", lambda *_, **__: None)
+        monkeypatch.setattr(command, "callback", partial(_counted, None if name in COSTLY else command.callback))
+
+
+def parameters_of(name: str) -> list[click.Parameter]:
+    command = main.get_command(click.Context(main), name)
+    assert command is not None
+    return command.params
 
 
 def options_of(name: str) -> list[str]:
-    command = main.get_command(click.Context(main), name)
-    assert command is not None
-    return [spelling for parameter in command.params for spelling in parameter.opts if spelling.startswith("-")]
+    return [spelling for parameter in parameters_of(name) for spelling in parameter.opts if spelling.startswith("-")]
 
 
 NAMES = main.list_commands(click.Context(main))
-words = st.one_of(
-    st.sampled_from(
-        [
-            "0",
-            "1",
-            "2",
-            "-1",
-            "hardened",
-            "drawn",
-            "two-phase-commit",
-            "127.0.0.1",
-            "file:///x",
-            "etcd://h/r",
-            "x",
-            ".",
-            "",
-            "nan",
-            "é",
-        ]
-    ),
-    st.text(st.characters(exclude_categories=["Cs"], exclude_characters="\0"), max_size=8),
+usual_words = st.sampled_from(
+    [
+        *("0", "1", "2", "-1", "hardened", "drawn", "two-phase-commit"),
+        *("127.0.0.1", "file:///x", "etcd://h/r", "x", ".", "", "nan", "é"),
+    ]
 )
+words = usual_words | st.text(st.characters(exclude_categories=["Cs"], exclude_characters="\0"), max_size=8)
+
+
+def value_of(parameter: click.Parameter) -> st.SearchStrategy[str]:
+    if isinstance(parameter.type, click.Choice):
+        return st.sampled_from([str(each) for each in parameter.type.choices])
+    if parameter.type.name.startswith(("integer", "float")):
+        return st.sampled_from(["1", "2", "3", "0", *["nan", "inf"] * parameter.type.name.startswith("float")])
+    return st.just("x") | usual_words if parameter.required else usual_words  # x is a file
+
+
+@st.composite
+def well_formed(draw: st.DrawFn, name: str) -> list[str]:
+    """Options with values of their types, and the required arguments. Click itself refuses most other lines."""
+    parameters = parameters_of(name)
+    chosen = draw(st.sets(st.integers(0, len(parameters) - 1), max_size=3)) if parameters else ()
+    options, arguments = [], []
+    for number, parameter in enumerate(parameters):
+        if parameter.required or number in chosen:
+            if isinstance(parameter, click.Option):
+                options += [parameter.opts[0]] if parameter.is_flag else [parameter.opts[0], draw(value_of(parameter))]
+            else:
+                arguments.append(draw(value_of(parameter)))
+    return options + arguments
 
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:--por is deprecated")
 @pytest.mark.parametrize("name", NAMES)
-@settings(settings.get_profile("ci"), max_examples=60)
+@reaches("the command runs", "the line is refused")
+@settings(settings.get_profile("ci"), max_examples=100)
 @given(data=st.data())
 def test_any_arguments_end_in_a_result_or_a_sentence(name: str, data: st.DataObject) -> None:
-    given = data.draw(st.lists(st.one_of(st.sampled_from([*options_of(name), "--help"]), words), max_size=6))
+    given = data.draw(well_formed(name) | st.lists(st.sampled_from([*options_of(name), "--help"]) | words, max_size=6))
     result = CliRunner().invoke(main, [name, *given])
     assert result.exception is None or isinstance(result.exception, SystemExit), (given, result.exception)
     assert result.exit_code in (0, 1, 2, 3), given
     assert "Traceback" not in result.output
+    reached(result.exit_code == 2 and "the line is refused")
     if result.exit_code == 2:
-        assert "Error: " in result.output
+        assert "Error: " in result.output or (name == "validate" and "unreadable" in result.output)
 
 
 @pytest.mark.slow
@@ -113,22 +163,37 @@ values = st.sampled_from(
 )
 
 
+NODES, NODE = st.sampled_from(["2", "3", "2:3"]), st.sampled_from("0123")
+lines = st.one_of(
+    st.just({}),
+    st.fixed_dictionaries({"nnodes": NODES, "node-rank": NODE, "master-addr": st.just("h")}),
+    st.fixed_dictionaries({"nnodes": NODES, "rdzv-backend": st.just("c10d"), "rdzv-endpoint": st.just("h:7")}),
+    st.fixed_dictionaries({"nnodes": NODES, "store": st.just("h:7")}, optional={"node-rank": NODE}),
+)
+"""Random flags are added to one of these. By themselves they hardly ever make a job of several machines."""
+
+
 @pytest.mark.slow
-@settings(settings.get_profile("ci"), max_examples=300)
+@reaches("an error", "no rendezvous", "a rendezvous")
+@settings(settings.get_profile("ci"), max_examples=400)
 @given(
-    st.dictionaries(st.sampled_from(TORCHRUNS), values, max_size=3),
-    st.dictionaries(
+    lines,
+    st.just({}) | st.dictionaries(st.sampled_from(TORCHRUNS), values, max_size=3),
+    st.just({})
+    | st.dictionaries(
         st.sampled_from(["ranks", "first-rank", "world-size", "port"]), st.sampled_from("1246"), max_size=2
     ),
-    st.dictionaries(st.sampled_from(VARIABLES), values, max_size=3),
+    st.just({}) | st.dictionaries(st.sampled_from(VARIABLES), values, max_size=3),
 )
 def test_any_flags_and_variables_give_a_place_or_an_error_that_names_one(
-    theirs: dict[str, str], ours: dict[str, str], variables: dict[str, str]
+    line: dict[str, str], theirs: dict[str, str], ours: dict[str, str], variables: dict[str, str]
 ) -> None:
+    theirs = line | theirs
     try:
         placement, error = place(theirs | ours, variables, lambda device: 2), ""
     except ValueError as wrong:
         placement, error = None, str(wrong)
+    reached("an error" if placement is None else "a rendezvous" if placement.rendezvous else "no rendezvous")
     if placement is None:
         assert any(name in error for name in (*theirs, *ours, *variables, "timeout")), error
     elif placement.rendezvous is not None:

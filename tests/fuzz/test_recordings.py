@@ -17,6 +17,7 @@ from coxless.stores.server import start_server
 from coxless_traces.cli.validate_command import validate as command
 from coxless_traces.validate.verdict import validate
 from tests.impl.crews import crew_of, in_threads
+from tests.reach import reached, reaches
 
 pytestmark = pytest.mark.slow
 
@@ -102,6 +103,31 @@ def other_bytes(draw: st.DrawFn) -> Spoil:
     return lambda lines: lines.insert(line % (len(lines) + 1), garbage)
 
 
+def a_value_of_another_line(line: int, other: int, name: str) -> Spoil:
+    """A line with the arguments or the reply of another one of its kind. It is readable, and so has to be judged."""
+
+    def spoil(lines: list[bytes]) -> None:
+        read = list(map(json.loads, lines))
+        others = {
+            at: [b[name] for b in read if name in b and b.get("o") == a.get("o") and b[name] != a[name]]
+            for at, a in enumerate(read)
+            if name in a
+        }
+        if places := [at for at in others if others[at]]:
+            at = places[line % len(places)]
+            lines[at] = json.dumps(read[at] | {name: others[at][other % len(others[at])]}).encode() + b"\n"
+
+    return spoil
+
+
+borrowed = st.builds(a_value_of_another_line, st.integers(0, 127), st.integers(0, 127), st.sampled_from("ra"))
+
+
+def a_count_too_high(lines: list[bytes]) -> None:
+    at, fields = next((at, each) for at, each in enumerate(map(json.loads, lines)) if each.get("o") == "Add")
+    lines[at] = json.dumps(fields | {"r": 9}).encode() + b"\n"
+
+
 def whole_line(text: str) -> Spoil:
     def spoil(lines: list[bytes]) -> None:
         lines[len(lines) // 2] = text.encode() + b"\n"
@@ -109,8 +135,10 @@ def whole_line(text: str) -> Spoil:
     return spoil
 
 
+@reaches("admitted", "rejected", "unreadable", "the store's fault")
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture], deadline=None, max_examples=150)
-@given(st.integers(0, 2), another_value() | other_text() | other_bytes())
+@given(st.integers(0, 2), another_value() | other_text() | other_bytes() | borrowed)
+@example(0, a_count_too_high)
 @example(0, whole_line("[" * 100_000))
 @example(1, whole_line('{"n":"7","t":"op"}'))
 @example(0, whole_line('{"n":1,"t":"op","s":[],"o":"Add","a":["rank_0_incarnation",1],"r":1,"b":1,"e":2}'))
@@ -135,6 +163,7 @@ def test_a_spoilt_recording_gets_a_verdict(recorded: Path, tmp_path: Path, which
     done: Any = CliRunner().invoke(command, [str(folder)])
     assert done.exit_code == verdict.code, done.output
     assert done.output.endswith(f"verdict: {verdict.word}\n")
+    reached(verdict.word)
 
 
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture], deadline=None, max_examples=30)
