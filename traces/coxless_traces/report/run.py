@@ -10,12 +10,11 @@ from coxless.protocol.text import printable
 from coxless_traces.recordings.files import Progress, no_progress, no_recordings
 from coxless_traces.report.deaths import unended_of
 from coxless_traces.report.gaps import gaps_of, limits_of, unrecorded_of
-from coxless_traces.report.idle import idle_of
 from coxless_traces.report.lines import RecordedFile, read_files
 from coxless_traces.report.marks import Mark, marks_of
 from coxless_traces.report.recoveries import Recovery, recoveries_of, steps_of
 from coxless_traces.report.turns import Decided, Turn, averaged_of, turns_of
-from coxless_traces.report.waits import Blame, Wait, blame, waits_of
+from coxless_traces.report.waits import Blame, Wait, blame, idle_of, waits_of
 from coxless_traces.report.words import named
 
 MUCH = 0.05

@@ -1,10 +1,11 @@
-"""Who waited for whom: the last rank of each iteration, and how long the others waited for it."""
+"""Who waited for whom: the last rank of each iteration, how long the others waited for it, and for restarts."""
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from statistics import median
 from typing import NamedTuple
 
+from coxless_traces.report.lines import Line, RecordedFile
 from coxless_traces.report.turns import Decided, Iteration, Turn
 
 
@@ -86,3 +87,37 @@ def blame(waits: Sequence[Wait], ranks: Iterable[int]) -> list[Blame]:
         slow = sum(wait.waited for wait in own if not wait.absent)
         found.append(Blame(rank, slow, sum(wait.waited for wait in own if wait.absent), len(own)))
     return sorted(found, key=lambda each: (-each.slow - each.absent, each.rank))
+
+
+class Idle(NamedTuple):
+    """The iterations in which no update was due: the ranks had left their loop, or waited for a restart."""
+
+    iterations: set[Iteration]
+    restarts: dict[Iteration, Wait]
+    """The waits for a rank that was no participant then."""
+
+
+def idle_of(files: Iterable[RecordedFile], turns: Mapping[tuple[int, int, int], Iterable[Turn]]) -> Idle:
+    """Find them. `turns`: those of each process."""
+    planned: set[Iteration] = set()
+    attempted: set[Iteration] = set()
+    failed: set[Iteration] = set()
+    awaited: dict[Iteration, list[Wait]] = defaultdict(list)
+    iterations: dict[int, Iteration] = {}
+
+    def read(_: int, line: Line) -> None:
+        if line["t"] == "vote" and line.get("planned") is True:
+            planned.add(iterations[line["k"]])
+        elif line["t"] == "vote" and line["flag"] != "j":
+            attempted.add(iterations[line["k"]])
+        elif line["t"] == "failed":
+            failed.add(iterations[line["k"]])
+        elif line["t"] == "awaited":
+            iteration, rank = iterations[line["k"]], min(map(int, line["ranks"]))
+            awaited[iteration].append(Wait(iteration, rank, line["e"] - line["b"], True, line["e"]))
+
+    for file in files:
+        iterations = {turn.iteration.number: turn.iteration for turn in turns.get(file.process, ())}
+        file.each(read)
+    restarts = {each: sorted(waits, key=lambda wait: wait.waited)[len(waits) // 2] for each, waits in awaited.items()}
+    return Idle(((planned - attempted) | awaited.keys()) - failed, restarts)
