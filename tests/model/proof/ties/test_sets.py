@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 import z3
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from coxless_model.proof.logic import MEMBER, RANK, Formula, equal
@@ -20,9 +20,12 @@ from coxless_model.proof.ties.symbols import Outside, Path, paths, plain
 from coxless_model.spec import hardened
 from coxless_model.spec.process import Process, Setting
 from coxless_model.spec.values import Epoch, Indexed, Listed, Member, Record, Signature
+from tests.reach import reached, reaches
 
 
+@reaches("a member", "no member")
 @given(st.integers(0, 2000), st.integers(1, 5), st.integers(0, 2000))
+@example(2000, 1, 1999)
 def test_indexed_is_a_tuple_at_any_size(size: int, stride: int, rank: int) -> None:
     members = tuple(Member(each * stride, 1, 0) for each in range(size))
     indexed = Indexed(members)
@@ -30,6 +33,7 @@ def test_indexed_is_a_tuple_at_any_size(size: int, stride: int, rank: int) -> No
     assert all(each in indexed for each in members)
     for other in (Member(rank, 1, 0), Member(rank, 2, 0)):
         assert (other in indexed) == (other in members)
+        reached("a member" if other in members else "no member")
 
 
 RANKS = 5
@@ -102,7 +106,14 @@ def same(symbolic: Process | None, q: Process) -> Formula:
     )
 
 
+VOTES = {Signature(MEMBERS[0], "o"), Signature(MEMBERS[2], "o"), Signature(MEMBERS[5], "j")}
+"""Two members agree, and a third has been replaced. Random signatures seldom commit."""
+
+
 @pytest.mark.long
+@reaches("await_full", "founded", "committed", "aborted")
+@example(numbers=[1, 1, 1, 0, 0], signed=VOTES, k=1, full=False, timeout=False, min_ranks=3)
+@example(numbers=[1, 1, 1, 1, 0], signed=VOTES, k=1, full=True, timeout=False, min_ranks=1)
 @settings(max_examples=60, deadline=None)
 @given(
     numbers=st.lists(st.sampled_from((1, 2, 0)), min_size=RANKS, max_size=RANKS),
@@ -123,3 +134,4 @@ def test_close_gives_on_symbols_what_it_gives_on_values_and_nothing_else(
     assert solver.check(z3.Or([z3.And(path, same(result, q)) for path, result in closed_on_symbols()])) == z3.sat
     differs = [z3.And(path, z3.Not(same(result, q))) for path, result in closed_on_symbols()]
     assert solver.check(z3.Or(differs)) == z3.unsat
+    reached(q.at if q.proposal is None else "founded" if not k else "committed" if q.proposal.committed else "aborted")

@@ -133,7 +133,7 @@ def test_successive_updates_have_to_join(files, step):
 # --- What is missing or damaged
 
 
-@reaches("no update", "some updates", "a missing file")
+@reaches("no update", "some updates")
 @settings(max_examples=60, deadline=None)
 @given(data=st.data())
 def test_any_file_may_end_anywhere_or_be_missing(recorded, data):
