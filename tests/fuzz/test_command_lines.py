@@ -23,7 +23,7 @@ from coxless.stores.address import kind_at
 from coxless.stores.listening import bind
 from coxless_model.cli import commands as model_commands
 from coxless_model.runs import corpus, itf
-from tests.reach import reached, reaches
+from tests.fuzz.reach import reached, reaches
 
 COSTLY = ("verify", "cover", "mutants", "simulate", "fuzz", "hypothesis", "prove", "refinement", "doctor")
 """These commands take minutes, so they only parse their arguments here."""

@@ -33,7 +33,7 @@ from coxless_model.checker.results import Trace
 from coxless_model.checker.system import successors
 from coxless_model.runs import itf
 from coxless_model.spec.two_phase_commit import TwoPhaseCommit
-from tests.reach import reached, reaches
+from tests.fuzz.reach import reached, reaches
 
 MANY = settings(settings.get_profile("ci"), max_examples=200)
 

@@ -16,8 +16,8 @@ from coxless.runtime.recording import Recorder
 from coxless.stores.server import start_server
 from coxless_traces.cli.validate_command import validate as command
 from coxless_traces.validate.verdict import validate
+from tests.fuzz.reach import reached, reaches
 from tests.impl.crews import crew_of, in_threads
-from tests.reach import reached, reaches
 
 pytestmark = pytest.mark.slow
 

@@ -21,7 +21,7 @@ from coxless_traces.cli.replay_command import replay
 from coxless_traces.replay.lockstep import Lockstep, Mismatch
 from coxless_traces.replay.targets import Memory, Target, target
 from coxless_traces.replay.walks import ONE_OF_EACH, replayable, shown
-from tests.reach import reached, reaches
+from tests.fuzz.reach import reached, reaches
 from tests.traces.replay.library_mutants import MUTANTS, apply
 
 pytestmark = pytest.mark.slow

@@ -14,7 +14,7 @@ from coxless_traces.simulation.machine.standins import simulated
 from coxless_traces.simulation.network.etcd import ADDRESS, Etcd
 from coxless_traces.simulation.network.links import Network
 from tests.conftest import NewRun
-from tests.reach import reached, reaches
+from tests.fuzz.reach import reached, reaches
 from tests.traces.simulation.apart import apart
 from tests.traces.simulation.test_store import CASES, PROMPT, SWAPS, Command, outcomes, replies
 

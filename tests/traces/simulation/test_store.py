@@ -14,7 +14,7 @@ from coxless.stores.server import StoreServer
 from coxless_traces.simulation.machine.scheduler import Scheduler
 from coxless_traces.simulation.network.links import Network
 from coxless_traces.simulation.network.tcp_store import Server, SimulatedStore
-from tests.reach import reached, reaches
+from tests.fuzz.reach import reached, reaches
 
 T = TypeVar("T")
 Command = tuple[str, tuple[Any, ...]]

@@ -16,7 +16,7 @@ from coxless.protocol import keys
 from coxless_traces.recordings.ranks import FOREVER
 from coxless_traces.store_check.history import check
 from coxless_traces.store_check.operations import Cut, History, Operation, Process
-from tests.reach import reached, reaches
+from tests.fuzz.reach import reached, reaches
 
 RANKS = 3
 MEMBERS = tuple(f"{rank}.1-{rank + 10:x}" for rank in range(RANKS))

@@ -13,7 +13,7 @@ from coxless.runtime.peers.culprits import culprits, unreached
 from coxless.runtime.peers.evictions import is_hung
 from coxless.training.health import quarantine
 from coxless.training.health.verdict import FailedAttempt, Verdict, backoff, is_own_error, probe_interval, verdict
-from tests.reach import reached, reaches
+from tests.fuzz.reach import reached, reaches
 
 HEARTBEAT_TIMEOUT = 30.0
 

@@ -23,9 +23,9 @@ from coxless_model.checker.results import Verdict
 from coxless_model.checker.search import explore
 from coxless_traces.training.system import ONE_FAULT, Training
 from coxless_traces.training.world import SCRIPTS, Budgets, Machine
+from tests.fuzz.reach import reached, reaches
 from tests.impl.crews import QUICK
 from tests.impl.training.ranks import Killed
-from tests.reach import reached, reaches
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("loopback")]
 

@@ -19,7 +19,7 @@ from coxless.training.divergence import digests
 from coxless.training.divergence.digests import SLICES, WHOLE, kind_of, sampled_digest, weights_digest
 from coxless.training.divergence.schedule import Schedule
 from coxless.training.state.training_state import TrainingState
-from tests.reach import reached, reaches
+from tests.fuzz.reach import reached, reaches
 
 DTYPES = [torch.uint8, torch.bfloat16, torch.float32, torch.int64, torch.complex128]
 BOTH_WAYS = pytest.mark.parametrize("by_torch", [False, True], ids=["xxh3", "torch"])

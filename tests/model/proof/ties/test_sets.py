@@ -20,7 +20,7 @@ from coxless_model.proof.ties.symbols import Outside, Path, paths, plain
 from coxless_model.spec import hardened
 from coxless_model.spec.process import Process, Setting
 from coxless_model.spec.values import Epoch, Indexed, Listed, Member, Record, Signature
-from tests.reach import reached, reaches
+from tests.fuzz.reach import reached, reaches
 
 
 @reaches("a member", "no member")

@@ -12,7 +12,7 @@ from coxless.training.machine import state as machine
 from coxless.training.machine.state import Ballot, Phase
 from coxless.training.machine.steps import transition
 from coxless_traces.training.recorded import replay
-from tests.reach import reached, reaches
+from tests.fuzz.reach import reached, reaches
 from tests.traces.training.recorded.jobs import TOTAL, check, learn, record, trainer_of, troubled
 
 pytestmark = pytest.mark.slow

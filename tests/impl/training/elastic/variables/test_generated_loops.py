@@ -6,8 +6,8 @@ import pytest
 from hypothesis import HealthCheck, given, seed, settings
 from hypothesis import strategies as st
 
+from tests.fuzz.reach import reached, reaches
 from tests.impl.training.elastic.variables.replay import Entry, Plain, failed
-from tests.reach import reached, reaches
 
 SCRIPT = """
 import collections, contextlib, random

@@ -15,7 +15,7 @@ from coxless.training.state.delta.loaded import Received
 from coxless.training.state.delta.manifest import announcement, read, tensors_by_path
 from coxless.training.state.delta.memory import HUGE_PAGE, Reserve
 from coxless.training.state.delta.pieces import Piece, cut
-from tests.reach import reached, reaches
+from tests.fuzz.reach import reached, reaches
 
 QUICK = settings(max_examples=60, deadline=None, derandomize=True)
 
