@@ -19,6 +19,7 @@ USES = (ROOT / "README.md").read_text(encoding="utf-8").partition("\n## Use it\n
 def run(*command, **options):
     done = subprocess.run(*command, capture_output=True, text=True, timeout=240, **options)
     assert done.returncode == 0, f"{command}\n{done.stdout}{done.stderr}"
+    assert "NumPy" not in done.stdout + done.stderr, "torch warns if it is imported without numpy"
     return done.stdout
 
 
