@@ -5,14 +5,19 @@ Other packages add commands by entry points "coxless.commands".
 
 import importlib.metadata
 import re
+import sys
+from typing import Any
 
 try:
     import click
 except ModuleNotFoundError:
-    raise SystemExit("coxless: the command line needs the extra 'cli': pip install 'coxless[cli]'") from None
+    print("coxless: the command line needs the extra 'cli': pip install 'coxless[cli]'", file=sys.stderr)
+    raise SystemExit(2) from None
 
 from coxless.cli.run_command import run
 from coxless.cli.store_commands import serve, status
+from coxless.errors import CoxlessError
+from coxless.protocol.version import __version__
 
 ENTRY_POINTS = "coxless.commands"
 
@@ -26,6 +31,7 @@ _USES = {
         "serve": "Run a store server until Ctrl-C or SIGTERM.",
     },
     "Run property tests": {
+        "hypothesis": "Run the Hypothesis state machine, and print what it reached.",
         "fuzz": "Check the properties on random runs, and save a failure.",
         "check": "Check the properties in every state, and save a failure.",
         "verify": "Check the model within large bounds, and print a table.",
@@ -51,6 +57,12 @@ _USES = {
 _DISTRIBUTIONS = {"sklearn": "scikit-learn", "z3": "z3-solver"}
 
 
+class _NotInstalledError(click.ClickException):
+    """A command lacks a module. Exit code 1 would read as its verdict, such as a proof that fails."""
+
+    exit_code = 2
+
+
 class _Commands(click.Group):
     """A group that imports a command only when it is used."""
 
@@ -66,8 +78,18 @@ class _Commands(click.Group):
         try:
             command = entry.load()
         except ModuleNotFoundError as error:
-            raise click.ClickException(_missing(cmd_name, error.name or "")) from None
+            raise _NotInstalledError(_missing(cmd_name, error.name or "")) from None
         return command if isinstance(command, click.Command) else None
+
+    def invoke(self, ctx: click.Context) -> Any:
+        try:
+            return super().invoke(ctx)
+        except ModuleNotFoundError as error:  # commands put off their slow imports
+            raise _NotInstalledError(_missing(ctx.invoked_subcommand or "", error.name or "")) from None
+        except (click.ClickException, CoxlessError) as error:
+            if _lacks_a_module(error):  # an option needs an extra, which the message names
+                raise _NotInstalledError(str(error)) from None
+            raise
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         installed = self.list_commands(ctx)
@@ -86,6 +108,11 @@ def _usual_spelling(token: str) -> str:
 
 def _entry_points() -> dict[str, importlib.metadata.EntryPoint]:
     return {entry.name: entry for entry in importlib.metadata.entry_points(group=ENTRY_POINTS)}
+
+
+def _lacks_a_module(error: BaseException | None) -> bool:
+    """Whether a missing module has led to the error."""
+    return error is not None and (isinstance(error, ModuleNotFoundError) or _lacks_a_module(error.__context__))
 
 
 def _missing(command: str, module: str) -> str:
@@ -107,7 +134,7 @@ def _missing(command: str, module: str) -> str:
 @click.group(
     cls=_Commands, context_settings={"help_option_names": ["-h", "--help"], "token_normalize_func": _usual_spelling}
 )
-@click.version_option(package_name="coxless", message="%(package)s %(version)s")
+@click.version_option(__version__, package_name="coxless", message="%(package)s %(version)s")
 def main() -> None:
     """Fault-tolerant iterations for PyTorch training jobs.
 

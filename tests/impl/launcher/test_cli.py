@@ -71,7 +71,7 @@ def test_a_subcommand_whose_module_is_missing_does_not_spoil_the_rest() -> None:
     assert CliRunner().invoke(cli.main, ["--help"]).exit_code == 0
     ended = CliRunner().invoke(cli.main, ["broken"])
     assert (ended.exit_code, ended.output) == (
-        1, "Error: 'coxless broken' cannot be loaded: the module 'no_such_module' is not installed\n"
+        2, "Error: 'coxless broken' cannot be loaded: the module 'no_such_module' is not installed\n"
     )  # fmt: skip
 
 
@@ -93,9 +93,31 @@ def test_without_click_the_extra_is_named() -> None:
     code = "import sys; sys.modules['click'] = None; import coxless.cli"
     ended = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
     assert (ended.returncode, ended.stderr) == (
-        1,
+        2,
         "coxless: the command line needs the extra 'cli': pip install 'coxless[cli]'\n",
     )
+
+
+@pytest.mark.processes
+@pytest.mark.long_after_first
+@pytest.mark.parametrize(
+    ("line", "module", "extra"),
+    [
+        ("prove", "z3", "prove"),
+        ("refinement", "z3", "prove"),
+        ("cover", "networkx", "model"),
+        ("simulate --seconds 1", "greenlet", "model"),
+        ("status 127.0.0.1:1", "rich", "cli"),
+        ("status etcd://127.0.0.1:1/run", "aetcd", "etcd"),
+        ("doctor --store etcd://127.0.0.1:1/run", "aetcd", "etcd"),
+        ("replay --target etcd two_winners", "aetcd", "etcd"),
+    ],
+)
+def test_a_command_without_its_extra_gives_no_verdict(line: str, module: str, extra: str, tmp_path: Path) -> None:
+    code = f"import sys; sys.modules[{module!r}] = None; from coxless.cli import main; main({line.split()!r})"
+    ended = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, cwd=tmp_path, timeout=120)
+    assert (ended.returncode, ended.stderr.count("\n")) == (2, 1), ended.stderr
+    assert ended.stderr.endswith(f"pip install 'coxless[{extra}]'\n")
 
 
 @pytest.mark.slow
