@@ -1,12 +1,25 @@
 """Whether a run violates the property that its trace file names."""
 
+import re
+
 from coxless_model.checker.results import Trace
 from coxless_model.checker.system import Goal, System, enabled
+from coxless_model.runs import names
+
+OWN = "This property is the author's own. The file does not hold its code, so it was not checked again."
 
 
 def properties(system: System) -> tuple[str, ...]:
     """The names of the system's invariants and goals. One name may stand for both."""
     return tuple(dict.fromkeys((*(each.id for each in system.invariants), *(each.id for each in system.goals))))
+
+
+def is_own(system: System, name: str) -> bool:
+    """Whether the name is that of a user's property, whose code no trace file holds.
+
+    A letter and a number, such as S3, always means one of the model's, so that a typing error is reported.
+    """
+    return not re.fullmatch(r"[A-Za-z]\d+", name.strip()) and names.find(name, properties(system)) is None
 
 
 def objection(system: System, run: Trace, name: str, loop: int | None) -> str | None:

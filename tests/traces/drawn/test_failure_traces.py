@@ -11,9 +11,9 @@ from coxless_model.runs import itf
 from coxless_model.spec.drawn import Drawn
 from coxless_traces.cli.cover_command import cover
 from coxless_traces.cli.replay_command import mapping, replay
-from coxless_traces.drawn.replay import DrawnReplay
-from coxless_traces.drawn.same_schedule import Harm, hardened_on
 from coxless_traces.mapping import ENVIRONMENT, ONLY_A_MUTANTS, STEPS, VARIANTS
+from coxless_traces.replay.drawn.replay import DrawnReplay
+from coxless_traces.replay.drawn.same_schedule import Harm, hardened_on
 from coxless_traces.replay.targets import Memory, Target, target
 from tests.conftest import needs_etcd
 from tests.traces.replay.library_mutants import MUTANTS, apply

@@ -7,7 +7,7 @@ import torch.distributed as dist
 
 import coxless
 from coxless.stores.server import StoreServer
-from coxless_traces.drawn.protocol import AsDrawnRank, Steps, advance, handle_rank_restart
+from coxless_traces.replay.drawn.protocol import AsDrawnRank, Steps, advance, handle_rank_restart
 
 LONG, SHORT = timedelta(seconds=30), timedelta(seconds=0.5)
 

@@ -13,7 +13,7 @@ import pytest
 from coxless.protocol import Decision
 from coxless_model.runs import itf
 from coxless_model.spec.environment import Hardened, hardened
-from coxless_traces.drawn.same_schedule import Harm, Witness
+from coxless_traces.replay.drawn.same_schedule import Harm, Witness
 from coxless_traces.replay.lockstep import Lockstep, Replica
 from coxless_traces.replay.targets import Target, target
 from coxless_traces.replay.walks import ONE_OF_EACH, Step, walk

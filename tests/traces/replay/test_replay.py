@@ -14,10 +14,10 @@ from coxless_model.runs.random_faults import fault_scenarios
 from coxless_model.spec.environment import hardened
 from coxless_traces.cli.cover_command import cover
 from coxless_traces.cli.replay_command import replay
-from coxless_traces.cli.replay_words import mismatch_in_words
 from coxless_traces.replay.lockstep import Difference, Lockstep, Mismatch
 from coxless_traces.replay.targets import Memory, target
 from coxless_traces.replay.walks import replay_walk, replayable, walk
+from coxless_traces.replay.words import mismatch_in_words
 from tests.conftest import needs_etcd
 
 WHOLE = (Path(__file__).parents[3] / "traces" / "two_winners.itf.json").read_text()

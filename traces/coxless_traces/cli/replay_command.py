@@ -15,22 +15,22 @@ from coxless_model.cli import report
 from coxless_model.cli.next_commands import argument, command_line, next_commands
 from coxless_model.cli.trace_files import WrongInput, opened_trace
 from coxless_model.pictures.words import explained, shortened
-from coxless_model.runs import itf
+from coxless_model.runs import claims, itf
 from coxless_model.runs.opening import Opened
 from coxless_model.spec.drawn import Drawn
 from coxless_model.spec.environment import Hardened
 from coxless_traces import mapping as table
 from coxless_traces.cli.options import SHARED, opened, target_options
-from coxless_traces.cli.replay_words import mismatch_in_words, step_in_words
-from coxless_traces.drawn.replay import Differs, DrawnReplay
-from coxless_traces.drawn.same_schedule import Harm, hardened_on
 from coxless_traces.replay.damage import DECIDED_TWICE, Decisions
+from coxless_traces.replay.drawn.replay import Differs, DrawnReplay
+from coxless_traces.replay.drawn.same_schedule import Harm, hardened_on
 from coxless_traces.replay.intact import first_difference
 from coxless_traces.replay.lockstep import Lockstep, Mismatch, NewReplica, in_this_process, told
 from coxless_traces.replay.processes import RankProcessError, in_processes
 from coxless_traces.replay.stale_store import VISIBLE
 from coxless_traces.replay.stale_store import damage as damage_of
 from coxless_traces.replay.targets import Target, Torch
+from coxless_traces.replay.words import mismatch_in_words, step_in_words
 
 MOST_PROCESSES = 16
 """Each of them imports torch."""
@@ -68,7 +68,7 @@ def replay(
     """Replay traces on a real store, step by step.
 
     TRACE is a file, or a name from `coxless trace --list`. It has to be a run of the model, and to violate the property
-    that it names.
+    that it names. A property of your own is not checked again.
 
     In a trace of the hardened protocol the implementation has to do what the model does. If the trace goes beyond the
     store-loss clause, or if a read returns an old value, the implementation has to show the same damage.
@@ -157,7 +157,9 @@ def _replay(
 ) -> int:
     guards = ", ".join(system.setting.missing)
     invisible = _why_invisible(system.setting.missing)
-    if trace.wrong:
+    if trace.broken and claims.is_own(system, trace.broken):
+        click.echo(f"{trace.broken} is violated: {trace.wrong}\n{claims.OWN}")
+    elif trace.wrong:
         click.echo(f"The model says ({trace.broken}): {trace.wrong if raw else shortened(trace.wrong)}")
     unused = bool(guards) and invisible is None and first_difference(trace, run) is None
     if unused:
@@ -176,7 +178,7 @@ def _replay(
                 lockstep.step(before, action, after)
             except (RankProcessError, StoreUnreachableError):
                 raise
-            except (Mismatch, CoxlessError) as error:
+            except Exception as error:  # noqa: BLE001  (whatever the library raises, the model has not)
                 if not isinstance(error, Mismatch):
                     step = told(action) if raw else step_in_words(before, action, after)
                     found = f"{step}: {type(error).__name__}: {error}"

@@ -14,7 +14,7 @@ from coxless_model.checker.results import Trace
 from coxless_model.checker.system import Action
 from coxless_model.spec.drawn import Drawn
 from coxless_model.spec.store import PROBE, THERE, key_text
-from coxless_traces.drawn import protocol as as_drawn
+from coxless_traces.replay.drawn import protocol as as_drawn
 from coxless_traces.replay.targets import Line, Target
 
 ROUNDS = 60

@@ -30,15 +30,20 @@ def step_in_words(before: State, action: Action, after: State) -> str:
 
 
 def mismatch_in_words(mismatch: Mismatch, system: System, before: State, after: State) -> Iterator[str]:
-    """The lines about a step from `before` to `after` in which the library does not follow the model."""
-    yield f"{who(mismatch.action)}: {said(before, mismatch.action, after)}: model and implementation differ"
-    for difference in mismatch.differences:
-        what, ours, theirs = _difference(difference, mismatch.action)
-        yield from (f"  {what}:", f"    - model           {ours}", f"    + implementation  {theirs}")
+    """The lines about a step in which the library does not follow the model, and about the model's other steps."""
+    yield from differences_in_words(mismatch, before, after)
     others = [each for each in successors(system, before) if each[0] != mismatch.action]
     if others:
         yield "  the model could also have gone on with:"
         yield from (f"    {who(action)}: {said(before, action, then)}" for action, then in others[:OFFERED])
+
+
+def differences_in_words(mismatch: Mismatch, before: State, after: State) -> Iterator[str]:
+    """The step from `before` to `after`, and each difference between model and library in it."""
+    yield f"{who(mismatch.action)}: {said(before, mismatch.action, after)}: model and implementation differ"
+    for difference in mismatch.differences:
+        what, ours, theirs = _difference(difference, mismatch.action)
+        yield from (f"  {what}:", f"    - model           {ours}", f"    + implementation  {theirs}")
 
 
 def _difference(difference: Difference, action: Action) -> tuple[str, str, str]:
