@@ -90,6 +90,7 @@ bench-goodput: $(STAMP)
 
 bench-model: $(STAMP)
 	$(BIN)/python -m bench.model
+	$(BIN)/python -m bench.model.strength
 	$(BIN)/python -m bench.recorded
 
 $(STAMP): pyproject.toml constraints.txt

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from bench.soak.schedule import WARM_UP, Fault, Schedule
-from coxless_traces.fuzz.shrink import smallest
+from coxless_model.testing.shrink import smallest
 
 LONGEST_GAP = 10.0
 """Seconds. When faults are removed, the faults before and after them move together, but never closer than this."""

@@ -1,12 +1,52 @@
-"""The protocol as a state machine in plain Python, which is checked exhaustively.
+"""The protocol as a state machine in plain Python, and the property tests that you can write about it.
+
+    Scenario(ranks=3).advance(to=42).crash(1).restart(1).advance()
+    Model(ranks=2, iterations=3, crashes=1, restarts=1, properties=[mine]).run_hypothesis()
 
 - `spec`: what the protocols do, which faults can happen, and which properties must hold.
 - `checker`: searches the states of any system. It knows no protocol.
 - `runs`: reads, writes and generates traces.
+- `testing`: scenarios, and a user's own properties and variants.
+- `hypothesis_machine`: runs the same systems with Hypothesis.
 - `pictures`: draws traces.
 - `explorer`: the model in the browser.
 - `cli`: the commands.
-- `hypothesis_machine`: runs the same systems with Hypothesis.
 
 Imports neither torch nor coxless. Start with `spec/hardened.py`.
 """
+
+from importlib import import_module
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from coxless_model.testing.counterexamples import CounterexampleError
+    from coxless_model.testing.model import Model
+    from coxless_model.testing.reach import Reach
+    from coxless_model.testing.scenario import Scenario
+    from coxless_model.testing.snapshot import Snapshot
+    from coxless_model.testing.strategies import scenarios
+    from coxless_model.testing.variants import ProtocolStep
+
+__all__ = ["CounterexampleError", "Model", "ProtocolStep", "Reach", "Scenario", "Snapshot", "scenarios"]
+
+# Imported at first use, so that the commands start without Hypothesis.
+_HOME = {
+    "CounterexampleError": "counterexamples",
+    "Model": "model",
+    "ProtocolStep": "variants",
+    "Reach": "reach",
+    "Scenario": "scenario",
+    "Snapshot": "snapshot",
+    "scenarios": "strategies",
+}
+
+if not TYPE_CHECKING:  # or a type checker would accept any name
+
+    def __getattr__(name: str) -> object:
+        if name not in _HOME:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}; it exports {', '.join(__all__)}")
+        return getattr(import_module(f"{__name__}.testing.{_HOME[name]}"), name)
+
+
+def __dir__() -> list[str]:
+    return [*globals(), *__all__]

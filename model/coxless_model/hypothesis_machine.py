@@ -1,25 +1,32 @@
-"""The protocols as a Hypothesis state machine: one rule for each action, one invariant for each property.
+"""The protocols as a Hypothesis state machine. It drives the model alone, or the library in lockstep with it.
 
-The exhaustive search finds shorter counterexamples, and misses none within its bounds. Hypothesis adds shrinking for
-bounds that the search cannot reach, and a form in which a real store can be driven beside the model.
+A rule is a burst of steps (`testing/walk.py`), and every property is checked after each step. One rule for each step
+would cost several times the step itself, and an example would end before the first decision. When a run is over, the
+next rule begins another, so no rule of an example is wasted.
 
-A failure is shrunk and written as a trace file. The message names the command that replays it.
+A failure is shrunk step by step, by delta debugging. Hypothesis's own shrinker would get little out of bursts: without
+one of them, all later ones take other steps.
 """
 
-import shlex
 from collections.abc import Callable
-from pathlib import Path
-from typing import Any
+from functools import partial
+from random import Random
+from typing import ClassVar
 
-from hypothesis import HealthCheck, Phase, settings
+import hypothesis
+from hypothesis import HealthCheck, Phase, Verbosity, settings
 from hypothesis import strategies as st
 from hypothesis.database import DirectoryBasedExampleDatabase
-from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule, run_state_machine_as_test
+from hypothesis.stateful import RuleBasedStateMachine, rule, run_state_machine_as_test
 
 from coxless_model.checker.results import Trace
-from coxless_model.checker.simulation import simulate
-from coxless_model.checker.system import Action, Invariant, State, System, expected_actions, successors
-from coxless_model.runs.itf import trace_file, write
+from coxless_model.checker.system import State, System
+from coxless_model.spec.environment import Budgets, Hardened
+from coxless_model.testing.counterexamples import CounterexampleError, Folder, counterexample
+from coxless_model.testing.reach import Reach, count, nothing_yet
+from coxless_model.testing.run import Failure, Run
+from coxless_model.testing.shrink import shrunk
+from coxless_model.testing.walk import Pace, Walk, fault_kinds
 
 CI = settings(
     max_examples=25,
@@ -39,99 +46,152 @@ LONG = settings(
     derandomize=False,
     database=DirectoryBasedExampleDatabase(".hypothesis"),
 )
-"""By hand: different every time, and failures are kept for the next run. `pytest tests/model/test_hypothesis_machine.py
---hypothesis-profile long`
-"""
-FIND = settings(CI, max_examples=300, phases=(Phase.generate, Phase.shrink))
-"""For what is known to break: go on until it does, and do not explain afterwards which draws mattered."""
+"""By hand: different every time, and failures are kept for the next run. `pytest --hypothesis-profile long`"""
+FIND = settings(CI, max_examples=300, phases=(Phase.generate,))
+"""For what is known to break: go on until it does."""
 PROFILES = {"ci": CI, "long": LONG}
 
+EVERY_FAULT = {name: 1 for name in Budgets._fields if name not in ("clock_skews", "stale_reads")}
+"""One of each fault that the protocol notices and tolerates."""
+Broken = CounterexampleError
+BURSTS = st.binary(min_size=4, max_size=4)
+"""A byte for each burst of a rule, which names its fault. Together they seed the choice of the steps."""
+ORIGIN = "Found by Hypothesis, and shrunk. It need not be the shortest."
 
-class Broken(AssertionError):
-    """A property does not hold after the steps that Hypothesis chose."""
+
+def own_profile(max_examples: int) -> settings:
+    """The current settings profile, with so many examples. Raises ValueError."""
+    if type(max_examples) is not int or max_examples < 1:
+        raise ValueError(f"max_examples is {max_examples!r:.60}: give an integer of at least 1")
+    return settings(max_examples=max_examples)
 
 
-def names(system: System) -> tuple[str, ...]:
-    """The names of the actions of the system: the expected ones, or else those that random walks meet.
+def check(
+    system: System,
+    profile: settings,
+    folder: Folder,
+    *,
+    seed: int | None = None,
+    new_run: Callable[[], Run] | None = None,
+    reach: Reach | None = None,
+) -> Reach:
+    """Let Hypothesis look for a run that fails, and return what the runs have reached.
 
-    Any other actions share one rule.
+    Args:
+        system: The model, with its bounds.
+        profile: How many examples there are, whether they are derandomized, and the example database.
+        folder: Where the trace of a failure goes.
+        seed: Makes the same examples again.
+        new_run: Begins a run. By default only the model runs.
+        reach: Is counted up in place of a new one, for a caller that needs it after a failure too.
+
+    Raises:
+        CounterexampleError: A run has failed. It is shrunk and saved.
     """
-    return expected_actions(system) or tuple(simulate(system, seed=0, walks=200, length=200, properties=()).taken)
+    reach = reach or nothing_yet(system)
+    machine = state_machine(system, folder, new_run, reach)
+    quiet = settings(
+        profile,
+        phases=[each for each in profile.phases if each in (Phase.reuse, Phase.generate)],
+        stateful_step_count=_rules(system),
+        deadline=None,
+        print_blob=False,
+        report_multiple_bugs=False,
+        suppress_health_check=tuple(HealthCheck),
+        verbosity=Verbosity.quiet,  # the error lists the shrunk steps, which say more than the rules
+    )
+    try:
+        run_state_machine_as_test(machine if seed is None else hypothesis.seed(seed)(machine), settings=quiet)
+    except Exception:
+        # If a failure does not come again, as when the store has died, Hypothesis reports only that it is flaky.
+        if (error := machine.first_error) is None:
+            raise
+        if isinstance(error, CounterexampleError):
+            error.__traceback__ = None  # the frames of the machine say nothing about the run
+        raise error from error.__cause__
+    return reach
 
 
-def state_machine(system: System, folder: Path) -> type[RuleBasedStateMachine]:
-    """The state machine of a system. Failures are written into the folder."""
-    known = names(system)
-    members: dict[str, Any] = {"system": system, "folder": folder, "known": frozenset(known)}
-    members |= {name: _rule(name) for name in known}
-    members["another_step"] = _rule(None)
-    members |= {f"property_{each.id}": _invariant(each) for each in system.invariants}
-    return type(f"{system.name} as a state machine", (_Walk,), members)
+def _rules(system: System) -> int:
+    """How many rules an example has: enough for a few runs to their end."""
+    iterations = system.setting.iterations if isinstance(system, Hardened) else 3
+    return min(max(3 * len(system.initial().ranks) * iterations, 12), 500)
 
 
-def check(system: System, profile: settings, folder: Path) -> None:
-    """Let Hypothesis look for a run that breaks a property; Broken, with the shortest it shrank to, if there is one."""
-    run_state_machine_as_test(state_machine(system, folder), settings=profile)
+def state_machine(
+    system: System, folder: Folder, new_run: Callable[[], Run] | None = None, reach: Reach | None = None
+) -> type["Machine"]:
+    """The state machine of a system. The arguments are those of `check`."""
+
+    class Protocol(Machine):
+        def __init__(self) -> None:
+            super().__init__(system, folder, new_run or partial(Run, system), reach or nothing_yet(system))
+
+    return Protocol
 
 
-class _Walk(RuleBasedStateMachine):
-    """Where the run has come to, and what is enabled there."""
+class Machine(RuleBasedStateMachine):
+    """One example: run after run, until the rules end or a run fails. `state_machine` binds it to a system."""
 
-    system: System
-    folder: Path
-    known: frozenset[str]
+    first_error: ClassVar[Exception | None] = None
+    """What the first failing example has raised."""
+    _reported: ClassVar[tuple[Trace, CounterexampleError] | None] = None
 
-    def __init__(self) -> None:
+    def __init__(self, system: System, folder: Folder, new_run: Callable[[], Run], reach: Reach) -> None:
         super().__init__()
-        self.states: list[State] = [self.system.initial()]
-        self.actions: list[Action] = []
-        self.offered: dict[str | None, list[tuple[Action, State]]] = {}
-        self.look()
+        self._new_run, self._folder, self._reach = new_run, folder, reach
+        self._faults = fault_kinds(system)
+        self._walk: Walk | None = None
+        self._chance = Random(0)
 
-    def look(self) -> None:
-        self.offered = {}
-        for action, after in successors(self.system, self.states[-1]):
-            name = action.name if action.name in self.known else None
-            self.offered.setdefault(name, []).append((action, after))
+    @property
+    def states(self) -> list[State]:
+        """Those of the latest run."""
+        return [] if self._walk is None else self._walk.run.states
 
-    @precondition(lambda self: not self.offered)
-    @rule()
-    def rest(self) -> None:
-        """Nothing can happen any more."""
+    @rule(bursts=BURSTS)
+    def processes_take_turns(self, bursts: bytes) -> None:
+        self._run(Pace.TURNS, bursts)
 
-    def take(self, name: str | None, which: int) -> None:
-        options = self.offered[name]
-        action, after = options[which % len(options)]
-        self.actions.append(action)
-        self.states.append(after)
-        self.look()
+    @rule(bursts=BURSTS)
+    def one_process_stalls(self, bursts: bytes) -> None:
+        self._run(Pace.STALL, bursts)
 
-    def broken(self, name: str, wrong: str) -> Broken:
-        """Write the run as a trace. Hypothesis ends with the shortest failure, so that one stays."""
-        trace = Trace(tuple(self.states), tuple(self.actions))
-        path = self.folder / f"{self.system.name.replace(' ', '_').replace(',', '')}-{name}.itf.json"
-        prose = "Found by random walking, and shrunk; it need not be the shortest."
-        write(path, trace_file(self.system, trace, title=f"{name} is violated", prose=prose, broken=name, wrong=wrong))
-        replay = shlex.join(["coxless", "replay", str(path)])
-        return Broken(f"{name} is violated after {len(self.actions)} steps: {wrong}. To replay: {replay}")
+    @rule(bursts=BURSTS)
+    def processes_interleave(self, bursts: bytes) -> None:
+        self._run(Pace.MIXED, bursts)
 
+    def _run(self, pace: Pace, bursts: bytes) -> None:
+        # Most of Hypothesis's examples are an earlier one with one change. Chained seeds make all after it new.
+        self._chance.seed(self._chance.randbytes(8) + bursts + pace.name.encode())
+        # Two bursts in three name a fault.
+        faults = [self._faults[each // 3 % len(self._faults)] if each % 3 and self._faults else None for each in bursts]
+        try:
+            if self._walk is None or self._walk.over:
+                self._end_run()
+                self._walk = Walk(self._new_run(), self._chance)
+            self._walk.bursts(pace, faults)
+            if self._walk.run.failure is not None:
+                raise self._report(self._walk.run, self._walk.run.failure)
+        except Exception as error:
+            type(self).first_error = self.first_error or error
+            raise
 
-def _rule(name: str | None) -> Callable[..., None]:
-    def step(self: _Walk, which: int) -> None:
-        self.take(name, which)
+    def teardown(self) -> None:
+        self._end_run()
+        self._reach.examples += 1
 
-    step.__name__ = name or "another_step"
-    enabled = precondition(lambda self: name in self.offered)
-    taken: Callable[..., None] = rule(which=st.integers(0, 15))(enabled(step))
-    return taken
+    def _end_run(self) -> None:
+        if self._walk is not None:
+            run, self._walk = self._walk.run, None
+            run.close()
+            count(self._reach, run)
 
-
-def _invariant(each: Invariant) -> Callable[..., None]:
-    def holds(self: _Walk) -> None:
-        wrong = each.check(self.states[-1])
-        if wrong is not None:
-            raise self.broken(each.id, wrong)
-
-    holds.__name__ = f"property_{each.id}"
-    checked: Callable[..., None] = invariant()(holds)
-    return checked
+    def _report(self, run: Run, failure: Failure) -> CounterexampleError:
+        run.close()  # shrinking needs the store
+        # Hypothesis runs a failing example again, and one shrinking serves for both.
+        if self._reported is not None and self._reported[0] == failure.trace:
+            return self._reported[1]
+        error = counterexample(run.system, shrunk(failure, self._new_run), self._folder, ORIGIN)
+        type(self)._reported = failure.trace, error
+        return error

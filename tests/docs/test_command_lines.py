@@ -48,6 +48,7 @@ WORK = {
     "prove": ["coxless_model.cli.prove.all_obligations"],
     "refinement": [f"coxless_model.cli.refinement.{each}_transitions" for each in ("all", "walked")],
     "fuzz": ["coxless_traces.cli.fuzz_command.Search", "coxless_traces.cli.options.target"],
+    "hypothesis": ["coxless_model.hypothesis_machine.check", "coxless_traces.cli.options.target"],
     "cover": ["coxless_traces.cli.options.target"],
     "replay": ["coxless_traces.cli.options.target"],
     "simulate": ["coxless_traces.cli.simulate_command.sweep"],
@@ -111,7 +112,7 @@ def is_mention(line, words):
 def is_cheap(words, seconds):
     """Whether the line runs to its end. With `seconds`, also those that take a second or two."""
     name, *rest = words
-    if name in ("check", "fuzz"):
+    if name in ("check", "fuzz", "hypothesis"):
         return bool(rest) and rest[0] in GUARDS
     if name == "mutants":
         return "--list" in rest
@@ -151,7 +152,7 @@ def complaint(line, seconds=False):
     cheap = asks_for_help or is_cheap(words, seconds)
     result = outcome(words, cheap)
     if cheap:
-        finds_a_failure = words[0] in ("check", "fuzz") and not asks_for_help
+        finds_a_failure = words[0] in ("check", "fuzz", "hypothesis") and not asks_for_help
         works = result.exit_code == finds_a_failure and isinstance(result.exception, SystemExit | None)
     else:
         works = isinstance(result.exception, Accepted)

@@ -3,11 +3,26 @@
 `mapping.py` ties each step of the model to the library's step and its store operation. `translation.py` translates
 between the model's values and the store's text. `replay` drives the library along a run of the model. `validate` asks
 the model whether it allows a recorded run. `store_check` checks whether the store kept its contract. Start with
-`mapping.py`.
+`mapping.py`. A user's tests drive the library with `Library`.
 """
 
+from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from coxless_traces.fuzz.library import Library
+else:
+
+    def __getattr__(name: str) -> object:
+        # At first use, because it imports torch.
+        if name != "Library":
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return import_module(f"{__name__}.fuzz.library").Library
+
+
+__all__ = ["Library"]
 
 # Deprecated modules of this package. Not by an import: every run of pytest loads this file, with the plug-in.
 if (_deprecated := find_spec("coxless_deprecated")) and _deprecated.origin:

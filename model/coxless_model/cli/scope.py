@@ -79,10 +79,10 @@ def scope(system: System, properties: Sequence[Judged]) -> RenderableType:
             name = each.id + " (liveness)" * (each.kind == "liveness")
             sentence = each.meaning.partition(". ")[0].rstrip(".")
             lines.add_row(Text(f"  {name}"), Text(each.verdict, style=COLORS[each.verdict]), Text(sentence))
-    return Group(*map(Text, _bounds(system)), lines, *map(Text, _unchecked(properties)))
+    return Group(*map(Text, bounds_in_words(system)), lines, *map(Text, _unchecked(properties)))
 
 
-def _bounds(system: System) -> Iterator[str]:
+def bounds_in_words(system: System) -> Iterator[str]:
     bounds = bounds_of(system)
     sizes = [_counted(bounds[name], name) for name in ("ranks", "iterations") if name in bounds]
     if bounds.get("min_ranks", 1) > 1:

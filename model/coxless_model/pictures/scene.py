@@ -9,6 +9,7 @@ from coxless_model.pictures.knowledge import ENDS, known
 from coxless_model.pictures.lanes import lanes
 from coxless_model.pictures.remedies import remedy
 from coxless_model.pictures.words import key, operation, reply, shortened
+from coxless_model.runs.claims import OWN
 from coxless_model.runs.itf import Deviation, TraceFile, execute
 from coxless_model.spec.drawn import Drawn
 from coxless_model.spec.environment import Hardened
@@ -198,4 +199,4 @@ def _broken(system: System, run: Trace, name: str, wrong: str) -> Broken:
     """The first state that breaks the property; the last one if the property is about the whole run."""
     meanings = {each.id: each.meaning for each in system.goals} | {each.id: each.meaning for each in system.invariants}
     broken = (number for number, state in enumerate(run.states) if name in dict(violations(system, state)))
-    return Broken(next(broken, len(run.actions)), name, shortened(wrong), meanings.get(name, ""))
+    return Broken(next(broken, len(run.actions)), name, shortened(wrong), meanings.get(name, OWN))

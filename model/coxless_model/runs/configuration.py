@@ -51,6 +51,8 @@ def configuration(system: System) -> dict[str, Any]:
     """What it takes to build the system again. Budgets of zero are left out."""
     if isinstance(system, Hardened):
         setting = system.setting
+        if setting.variants:
+            raise ValueError(f"a trace file cannot hold the code of the variant of {setting.variants[0][0]}")
         bounds = {
             "ranks": setting.ranks,
             "iterations": setting.iterations,

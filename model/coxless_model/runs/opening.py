@@ -15,7 +15,7 @@ _CHECKED_OUT = Path(__file__).parents[3] / "traces"
 
 
 class Opened(NamedTuple):
-    """A trace that is a run of its system, and violates the property that it names."""
+    """A trace that is a run of its system, and violates the property that it names, unless that is a user's own."""
 
     source: str
     """The path, or the name in the corpus."""
@@ -45,7 +45,7 @@ def open_trace(given: str) -> Opened:
     run = itf.execute(system, file)
     if isinstance(run, itf.Deviation):
         raise itf.CorruptTrace(f"{source}: {run}")
-    if file.broken:
+    if file.broken and not claims.is_own(system, file.broken):
         try:
             file = file._replace(broken=names.named(file.broken, claims.properties(system), "property"))
         except ValueError as error:

@@ -168,6 +168,8 @@ class Hardened(NamedTuple):
     name: str = "hardened"
     beyond: bool = False
     """Continue after the store-loss clause is violated, where the protocol guarantees nothing."""
+    own_invariants: tuple[Invariant, ...] = ()
+    """A user's properties, checked after the guarantees."""
 
     @property
     def gray(self) -> bool:
@@ -176,7 +178,7 @@ class Hardened(NamedTuple):
 
     @property
     def invariants(self) -> tuple[Invariant, ...]:
-        return (*INVARIANTS, *OF_EVICTIONS) if self.gray else INVARIANTS
+        return (*INVARIANTS, *(OF_EVICTIONS if self.gray else ()), *self.own_invariants)
 
     @property
     def situations(self) -> tuple[Situation, ...]:

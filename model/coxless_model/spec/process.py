@@ -20,6 +20,8 @@ class Setting(NamedTuple):
     """
     missing: tuple[str, ...] = ()
     """The guards that a mutant lacks."""
+    variants: tuple[tuple[str, "Callable[[int, Process, Move], Move]"], ...] = ()
+    """A user's changes to the protocol: the name of a step, and what becomes of that move of a rank's process."""
 
     def guards(self, guard: str) -> bool:
         return guard not in self.missing

@@ -52,9 +52,20 @@ STEPS: dict[str, Callable[[Setting, int, Process], Moves]] = {
     "done": finished,
 }
 
+NAMES = (*(name for name in STEPS if name not in ("count_in", "look_at_count", "recover", "done")), "clean_up")
+"""The names of the moves. The four others are places at which a process takes one of these, or only a mutant stands."""
+
 
 def moves(setting: Setting, rank: int, p: Process) -> Moves:
     """Every way in which the process can go on."""
+    usual = _usual_moves(setting, rank, p)
+    if not setting.variants:
+        return usual
+    variants = dict(setting.variants)
+    return (variants[move.name](rank, p, move) if move.name in variants else move for move in usual)
+
+
+def _usual_moves(setting: Setting, rank: int, p: Process) -> Moves:
     if p.at in STEPS and (len(p.queue) <= setting.lag or p.at == "done"):
         yield from STEPS[p.at](setting, rank, p)
     if p.at != "done":

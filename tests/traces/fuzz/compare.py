@@ -16,9 +16,10 @@ import pytest
 from coxless_model.checker.system import State
 from coxless_model.spec.environment import Budgets, Hardened
 from coxless_model.spec.process import Setting
+from coxless_model.testing.run import Option
 from coxless_traces.fuzz.chance import Chance
 from coxless_traces.fuzz.coverage import pairs
-from coxless_traces.fuzz.run import Option, Run
+from coxless_traces.fuzz.run import LockstepRun
 from coxless_traces.replay.targets import Memory
 from coxless_traces.replay.walks import ONE_OF_EACH
 from tests.traces.replay.library_mutants import MUTANTS, apply
@@ -63,7 +64,7 @@ def steps_until_found(seed: int, shown: Shown | None) -> int:
     steps = 0
     while steps < MOST:
         chance.begin()
-        run = Run(SYSTEM, Memory())
+        run = LockstepRun(SYSTEM, Memory())
         for _ in range(LENGTH):
             options = run.options()
             if not options:

@@ -9,9 +9,9 @@ from click.testing import CliRunner, Result
 from coxless.errors import StoreUnreachableError
 from coxless_model.checker.system import violations
 from coxless_model.runs import itf
+from coxless_model.testing.run import Option, Run
 from coxless_traces.cli.fuzz_command import fuzz
 from coxless_traces.cli.replay_command import replay
-from coxless_traces.fuzz.run import Option, Run
 from coxless_traces.replay.targets import Memory
 from tests.conftest import needs_etcd
 from tests.traces.replay.library_mutants import MUTANTS, apply

@@ -17,7 +17,7 @@ from coxless.runtime.crew import Crew
 from coxless.training.group.bucket import Bucket
 from coxless.training.group.pending_work import Background
 from coxless.training.state.buffers import Snapshot
-from coxless_traces.fuzz.shrink import smallest
+from coxless_model.testing.shrink import smallest
 from coxless_traces.simulation.coverage import Line, Point
 from coxless_traces.simulation.faults import KINDS, Fault, plan, read, write
 from coxless_traces.simulation.run import Outcome

@@ -14,22 +14,22 @@ from typing import Any
 import click
 from rich.console import Console
 
-from coxless_model.cli.bounds import FAULTS, bounds, spelled, system_asked_for
-from coxless_model.cli.next_commands import command_line, quoted
+from coxless.errors import StoreUnreachableError
+from coxless_model.cli.bounds import bounds
+from coxless_model.cli.next_commands import quoted
 from coxless_model.cli.trace_files import WrongInput, about_saved, output_option, save_counterexamples
-from coxless_model.cli.values import Name, Real
+from coxless_model.cli.values import Real
 from coxless_model.pictures.scene import scene
 from coxless_model.pictures.svg import svg
 from coxless_model.runs import itf
 from coxless_model.spec.environment import Hardened
-from coxless_traces.cli.options import opened
+from coxless_model.testing.counterexamples import trace_file
+from coxless_model.testing.run import Failure
+from coxless_traces.cli.random_runs import store_beside, subject, subject_options
 from coxless_traces.fuzz.coverage import LATELY
-from coxless_traces.fuzz.run import Failure, StoreGone
 from coxless_traces.fuzz.search import Search
-from coxless_traces.replay.targets import NAMES, Target
 from coxless_traces.replay.walks import ONE_OF_EACH
 
-MODEL = "model"
 LARGE: dict[str, Any] = {"ranks": 4, "iterations": 6}
 """Bounds that no search of all states reaches; and each fault may happen twice."""
 SHORTENING = 60.0
@@ -39,20 +39,7 @@ QUIET = 30.0
 
 
 @click.command()
-@click.argument("what", metavar="[hardened|MUTANT]", default="hardened")
-@click.option(
-    "--target",
-    "kind",
-    type=Name("target", (MODEL, *NAMES)),
-    default=MODEL,
-    show_default=True,
-    help="What runs: the model alone, or also the library, on this store.",
-)
-@click.option(
-    "--address",
-    metavar="ADDRESS",
-    help="The address of a running TCPStore or etcd, which must be empty. Without it, a store is started.",
-)
+@subject_options
 @click.option("--seconds", type=Real(0, min_open=True), default=60, show_default=True)
 @click.option("--max-examples", type=click.IntRange(1), help="At most so many runs.")
 @click.option("--steps", type=click.IntRange(1, 1000), default=300, show_default=True, help="The most steps of a run.")
@@ -71,14 +58,10 @@ def fuzz(context: click.Context, /, what: str, kind: str, address: str | None, o
 
     Exit code: 0 no run failed, 1 one did, 2 wrong usage, or the store does not answer, 130 Ctrl-C.
     """
-    if kind == MODEL and address is not None:
-        raise click.UsageError("--address is for the targets tcp and etcd, not for model")
-    system = _system(spelled(what), kind, options)
+    opening = store_beside(kind, address)
+    system = subject(what, kind, options, LARGE, dict.fromkeys(ONE_OF_EACH, 2))
     seed = random.randrange(1_000_000) if options["seed"] is None else options["seed"]
     started = time.monotonic()
-    opening: contextlib.AbstractContextManager[Target | None] = (
-        contextlib.nullcontext() if kind == MODEL else opened(kind, address)
-    )
     with opening as store, _progress(started) as show:
         search = Search(system, store, seed, length=options["steps"], on_step=show)
         interrupted = False
@@ -89,7 +72,7 @@ def fuzz(context: click.Context, /, what: str, kind: str, address: str | None, o
                 search.shorten(time.monotonic() + SHORTENING)
         except KeyboardInterrupt:
             said, interrupted = f"{_so_far(search, started)}; seed {seed}", True
-        except StoreGone as error:
+        except StoreUnreachableError as error:
             raise WrongInput(str(error)) from None
     click.echo(said)
     for text, names in (
@@ -99,7 +82,7 @@ def fuzz(context: click.Context, /, what: str, kind: str, address: str | None, o
         if names:
             click.echo(f"{text}: {', '.join(names)}")
     if search.failure is not None:
-        _tell(search.failure, output, f"fuzz-{seed}", kind)
+        _tell(system, search.failure, output, f"fuzz-{seed}")
         context.exit(1)
     if interrupted:
         click.echo("interrupted; no run had failed")
@@ -107,31 +90,19 @@ def fuzz(context: click.Context, /, what: str, kind: str, address: str | None, o
     click.echo("no run failed, which proves nothing: `coxless check` searches all states within smaller bounds")
 
 
-def _system(what: str, kind: str, options: dict[str, Any]) -> Hardened:
-    if what == "hardened":
-        options |= {name: value for name, value in LARGE.items() if options[name] is None}
-        if all(options[fault] is None for fault in FAULTS):
-            options |= dict.fromkeys(ONE_OF_EACH, 2)
-    system = system_asked_for(what, options)
-    if not isinstance(system, Hardened):
-        raise click.UsageError(f"{what} is small enough to be searched: {command_line(['check', what])}")
-    if system.setting.missing and kind != MODEL:
-        raise click.UsageError(f"the library is not the mutant {what}, so they differ at once: leave out --target")
-    return system
-
-
-def _tell(failure: Failure, output: Path, name: str, kind: str) -> None:
+def _tell(system: Hardened, failure: Failure, output: Path, name: str) -> None:
     """Write the run as a trace and as a picture, and say how to go on."""
+    trace = trace_file(system, failure, "Found by random steps, and shortened. It need not be the shortest.")
     click.echo()
-    click.echo(f"{failure.trace.title} after {len(failure.actions)} steps: {failure.why}")
-    for path in save_counterexamples(output, name, {"": failure.trace}).values():
+    click.echo(f"{failure.title} after {len(trace.actions)} steps: {failure.why}")
+    for path in save_counterexamples(output, name, {"": trace}).values():
         picture = path.with_name(f"{itf.stem(path)}.svg")
         try:
-            picture.write_text(svg(scene(failure.trace), heading=True), encoding="utf-8")
+            picture.write_text(svg(scene(trace), heading=True), encoding="utf-8")
             click.echo(f"{'Picture:':12} {quoted(str(picture))}")
         except OSError as error:
             click.echo(f"Warning: {quoted(str(picture))} cannot be written ({error.strerror})", err=True)
-        for line in about_saved(path, failure.trace, ["--target", kind] if failure.of_library else []):
+        for line in about_saved(path, trace, ["--target", failure.store] if failure.store else []):
             click.echo(line)
 
 
@@ -159,7 +130,7 @@ def _progress(started: float) -> Iterator[Callable[[Search], None]]:
         due = time.monotonic() + pause
         text = _so_far(search, started)
         if search.failure is not None:
-            text = f"a run failed after {len(search.failure.actions)} steps: looking for a shorter one"
+            text = f"a run failed after {len(search.failure.trace.actions)} steps: looking for a shorter one"
         if status is None:
             click.echo(text, err=True)
         else:

@@ -3,7 +3,7 @@
 import random
 from collections.abc import Sequence
 
-from coxless_traces.fuzz.run import Option
+from coxless_model.testing.run import Option
 
 FAULTS = (0.02, 0.1, 0.5)
 """How often a fault happens if one can. Each run has one of these, so that the budgets are not always used up early."""

@@ -1,14 +1,14 @@
 """Makes run after run until one fails, and then looks for a shorter run that fails, too."""
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
-from coxless_model.checker.system import Action
 from coxless_model.spec.environment import Hardened
+from coxless_model.testing.run import Failure, Run
+from coxless_model.testing.shrink import shrunk
 from coxless_traces.fuzz.chance import Chance
 from coxless_traces.fuzz.coverage import Coverage
-from coxless_traces.fuzz.run import Failure, Option, Run
-from coxless_traces.fuzz.shrink import smallest
+from coxless_traces.fuzz.run import new_run
 from coxless_traces.replay.targets import Target
 
 
@@ -52,12 +52,12 @@ class Search:
         """Make runs until there are so many, or one fails, or `time.monotonic()` is `until`.
 
         Raises:
-            StoreGone: The store does not answer.
+            StoreUnreachableError: The store does not answer.
         """
         while self.runs < runs and self.failure is None and time.monotonic() < until:
             self.runs += 1
             self._chance.begin()
-            run = Run(self._system, self._target)
+            run = new_run(self._system, self._target)
             try:
                 self._walk(run, until)
             finally:
@@ -80,38 +80,12 @@ class Search:
         """Leave out steps of the run that failed, as long as it fails in the same way.
 
         Raises:
-            StoreGone: The store does not answer.
+            StoreUnreachableError: The store does not answer.
         """
         assert self.failure is not None
-        length = self._length + 1
-        while len(self.failure.actions) < length and time.monotonic() < until:
-            length = len(self.failure.actions)
-            smallest(self.failure.actions, self._fails_again, lambda: time.monotonic() >= until)
 
-    def _fails_again(self, actions: Sequence[Action]) -> bool:
-        assert self.failure is not None
-        run = Run(self._system, self._target)
-        try:
-            for action in actions:
-                option = _again(run.options(), action)
-                if option is not None:
-                    run.take(option)
-                    self._on_step(self)
-        finally:
-            run.close()
-        failure = run.failure
-        if failure is None or failure.trace.title != self.failure.trace.title:
-            return False
-        if len(failure.actions) < len(self.failure.actions):
-            self.failure = failure
-        return True
+        def over() -> bool:
+            self._on_step(self)
+            return time.monotonic() >= until
 
-
-def _again(options: Sequence[Option], wanted: Action) -> Option | None:
-    """The same step. Without the steps that were left out, it may read or write other values."""
-    alike = [option for option in options if _kind(option.action) == _kind(wanted)]
-    return next((option for option in alike if option.action == wanted), alike[0] if alike else None)
-
-
-def _kind(action: Action) -> tuple[int, str, str]:
-    return action.rank, action.name, action.note
+        self.failure = shrunk(self.failure, lambda: new_run(self._system, self._target), over)

@@ -12,7 +12,7 @@ from itertools import islice
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from coxless_traces.fuzz.shrink import smallest
+from coxless_model.testing.shrink import smallest
 from coxless_traces.simulation.coverage import Line, Point
 from coxless_traces.simulation.faults import Fault, mutated, plan
 from coxless_traces.simulation.run import Outcome, run

@@ -96,7 +96,7 @@ def _load(path: Path) -> Any:
     return module
 
 
-compare = _load(Path(__file__).parents[1] / "model" / "promela" / "compare.py")
+compare = _load(Path(__file__).parents[2] / "model" / "promela" / "compare.py")
 
 
 @click.command()
@@ -140,7 +140,3 @@ def main(states: int, out: Path) -> None:
         say("\nSpin is not installed: apt-get install spin gcc")
     out.mkdir(parents=True, exist_ok=True)
     (out / "model.md").write_text("\n".join(lines) + "\n")
-
-
-if __name__ == "__main__":
-    main()

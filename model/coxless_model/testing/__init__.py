@@ -1,0 +1,14 @@
+"""Property tests of the protocol: what `coxless_model` exports, and what the Hypothesis machine and the fuzzer share.
+
+model.py            `Model`: bounds, faults, properties and variants; its exhaustive search
+snapshot.py         what a user's property sees of a state
+variants.py         a user's variant of a protocol step
+scenario.py         `Scenario`: a run in the user's words
+scheduler.py        turns one `advance` of a scenario into steps
+strategies.py       scenarios for `@given`
+run.py              one run, step by step, until it fails
+walk.py             schedules a random run for the Hypothesis machine
+shrink.py           delta debugging of a run that fails
+reach.py            what the runs have reached
+counterexamples.py  saves a failure as a trace, and reports it
+"""

@@ -1,0 +1,95 @@
+"""Saves a failure as a trace, and reports it with its steps and the commands that open it."""
+
+import os
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+from coxless_model.checker.results import Trace
+from coxless_model.checker.system import System, describe
+from coxless_model.cli.next_commands import next_commands, quoted, why_undrawable
+from coxless_model.explorer.view import said, who
+from coxless_model.pictures.scene import scene_of
+from coxless_model.pictures.svg import svg
+from coxless_model.pictures.words import shortened
+from coxless_model.runs import files, itf
+from coxless_model.spec.environment import Hardened
+from coxless_model.testing.run import Failure
+
+Folder = str | os.PathLike[str]
+SHOWN = 40
+"""The message lists so many steps, the last ones."""
+
+
+class CounterexampleError(AssertionError):
+    """A run violates a property, or the library differs from the model in it.
+
+    Attributes:
+        property: The name of the violated property; empty if the library differs.
+        steps: The length of the run.
+        path: The saved trace. For a variant it is a picture, since a trace cannot hold the variant's code. None if
+            nothing could be written.
+    """
+
+    def __init__(self, message: str, property: str = "", steps: int = 0, path: Path | None = None) -> None:
+        super().__init__(message)
+        self.property = property
+        self.steps = steps
+        self.path = path
+
+
+def trace_file(system: System, failure: Failure, origin: str) -> itf.TraceFile:
+    """`origin` is a sentence that says how the failure was found."""
+    wrong = failure.why if failure.broken else ""
+    return itf.trace_file(
+        system, failure.trace, title=failure.title, prose=origin, broken=failure.broken, wrong=wrong, loop=failure.loop
+    )
+
+
+def counterexample(system: System, failure: Failure, folder: Folder, origin: str) -> CounterexampleError:
+    """Save the failure in the folder, and return the error that reports it. `origin` is as for `trace_file`."""
+    path: Path | None
+    try:
+        path, following = _save(system, failure, Path(folder), origin)
+    except OSError as error:
+        path, following = None, [f"Not saved: {quoted(str(folder))}: {error.strerror}. Give another `output`."]
+    steps = len(failure.trace.actions)
+    why = "\n".join(map(files.printable, shortened(failure.why).splitlines())) if failure.broken else failure.why
+    lines = [f"{failure.title} after {steps} steps: {why}", *_steps(system, failure.trace)]
+    if failure.loop is not None:
+        lines.append(f"Then the steps after step {failure.loop} repeat for ever.")
+    return CounterexampleError("\n".join([*lines, *following]), failure.broken, steps, path)
+
+
+def _save(system: System, failure: Failure, folder: Path, origin: str) -> tuple[Path | None, list[str]]:
+    """The file, and the lines about it."""
+    name = _name(failure)
+    if not (isinstance(system, Hardened) and system.setting.variants):
+        path = folder / f"{name}{itf.SUFFIX}"
+        itf.write(path, trace_file(system, failure, origin))
+        options = () if failure.store in ("", "tcp") else ("--target", failure.store)
+        return path, [f"{'Trace:':12} {quoted(str(path))}", *next_commands(str(path), system, replay_options=options)]
+    if why := why_undrawable(system):
+        return None, [f"Not saved: {why}"]
+    scene = scene_of(system, failure.trace, failure.broken, failure.why)
+    scene = scene._replace(title=system.name.capitalize(), story=origin, loop=failure.loop)
+    folder.mkdir(parents=True, exist_ok=True)
+    path = folder / f"{name}.svg"
+    path.write_text(svg(scene, heading=True), encoding="utf-8")
+    return path, [f"{'Picture:':12} {quoted(str(path))}"]
+
+
+def _name(failure: Failure) -> str:
+    """Each test has files of its own, and overwrites them while Hypothesis shrinks its example."""
+    test = os.environ.get("PYTEST_CURRENT_TEST", "counterexample").rpartition("/")[2].removesuffix(" (call)")
+    parts = (test.replace(".py::", "-"), failure.broken or "library")
+    return "-".join(re.sub(r"[^\w.-]+", "_", part, flags=re.ASCII).strip("_")[-110:] for part in parts)
+
+
+def _steps(system: System, trace: Trace) -> Iterator[str]:
+    skipped = max(len(trace.actions) - SHOWN, 0)
+    if skipped:
+        yield f"      ({skipped} earlier steps)"
+    for number, (before, action, after) in enumerate(trace.steps[skipped:], start=skipped + 1):
+        words = f"{who(action)}: {said(before, action, after)}" if isinstance(system, Hardened) else describe(action)
+        yield f"{number:4}  {words}"

@@ -1,0 +1,120 @@
+"""The protocol within bounds, with a user's properties and variants: the two ways to test it."""
+
+from collections.abc import Iterable, Mapping
+from datetime import timedelta
+
+from coxless_model import hypothesis_machine
+from coxless_model.checker.liveness import check_liveness
+from coxless_model.checker.results import Limits, Verdict
+from coxless_model.checker.search import explore, goal_of
+from coxless_model.runs import names
+from coxless_model.runs.configuration import configured
+from coxless_model.runs.mutant_runs import unrolled
+from coxless_model.spec.environment import Budgets, Hardened
+from coxless_model.testing.counterexamples import Folder, counterexample
+from coxless_model.testing.reach import Reach
+from coxless_model.testing.run import violation
+from coxless_model.testing.snapshot import Property, invariant
+from coxless_model.testing.variants import Variant, with_variants
+
+_SEARCHED = "Found by the search of all states. No run within these bounds fails sooner."
+_LASSO = "Found by the search of all fair runs."
+
+
+def bounded(ranks: int, iterations: int, min_ranks: int, faults: Mapping[str, int]) -> Hardened:
+    """The protocol within these bounds. Raises ValueError."""
+    bounds = {"ranks": ranks, "iterations": iterations, "min_ranks": min_ranks}
+    system = configured({"protocol": "hardened", **bounds, "budgets": faults})
+    assert isinstance(system, Hardened)
+    return system
+
+
+class Model:
+    """The protocol within bounds. Its guarantees are always checked, and so are your own `properties`.
+
+    Args:
+        ranks: The size of the job.
+        iterations: A run ends when this iteration is decided.
+        min_ranks: No iteration is decided with fewer participants.
+        properties: Functions of a `Snapshot` that have to hold in every state.
+        variants: For the name of a protocol step, a function that changes that step.
+        **faults: How often each kind of fault may happen in a run, such as `crashes=1, restarts=1`. The kinds are the
+            options of `coxless check`. By default none happens, except that each process's join timeout may pass.
+
+    Raises:
+        ValueError: A number is out of range, or a fault or step is unknown.
+        TypeError: A property or variant is no function.
+    """
+
+    def __init__(
+        self,
+        ranks: int = 2,
+        iterations: int = 2,
+        *,
+        min_ranks: int = 1,
+        properties: Iterable[Property] = (),
+        variants: Mapping[str, Variant] | None = None,
+        **faults: int,
+    ) -> None:
+        if not isinstance(properties, Iterable) or isinstance(properties, str):
+            raise TypeError(f"properties is {properties!r:.60}: give a list of functions")
+        budgets = {names.named(name, Budgets._fields, "fault"): most for name, most in faults.items()}
+        system = bounded(ranks, iterations, min_ranks, budgets)
+        # Without its join timeout, a process would wait for ever for a rank that crashed at the start.
+        budgets.setdefault("join_timeouts", ranks + system.budgets.restarts + system.budgets.second_processes)
+        system = with_variants(bounded(ranks, iterations, min_ranks, budgets), {} if variants is None else variants)
+        self._system = system._replace(own_invariants=tuple(invariant(system, each) for each in properties))
+
+    def run_hypothesis(self, *, max_examples: int = 100, seed: int | None = None, output: Folder = ".") -> Reach:
+        """Let the Hypothesis state machine look for a run that violates a property. Finding none proves nothing.
+
+        Args:
+            max_examples: How many examples Hypothesis tries. Each has several runs.
+            seed: Makes the same examples again. By default Hypothesis's settings profile decides, or its option
+                `--hypothesis-seed`.
+            output: The folder for the trace of a counterexample.
+
+        Returns:
+            What the runs have reached.
+
+        Raises:
+            CounterexampleError: A property is violated. The run is shrunk and saved.
+        """
+        return hypothesis_machine.check(self._system, hypothesis_machine.own_profile(max_examples), output, seed=seed)
+
+    def search(self, *, liveness: bool = False, timeout: timedelta = timedelta(minutes=2), output: Folder = ".") -> int:
+        """Check every state within the bounds, as `coxless check` does. It also finds deadlocks.
+
+        Args:
+            liveness: Also check that every fair run makes progress (L1 and L2). This is a second search.
+            timeout: How long each search may take.
+            output: The folder for the trace of a counterexample.
+
+        Returns:
+            The number of states, in all of which the properties hold.
+
+        Raises:
+            CounterexampleError: A property is violated. The run is saved; for a safety property it is a shortest one.
+            TimeoutError: The search has not ended in time, so it has shown nothing.
+        """
+        if not isinstance(timeout, timedelta):
+            raise TypeError(f"timeout is {timeout!r:.60}: give a timedelta, such as timedelta(seconds=60)")
+        system, limits = self._system, Limits(seconds=timeout.total_seconds())
+        # No symmetry reduction: a property or variant may treat the ranks differently.
+        result = explore(system, limits=limits)
+        for found in (goal_of(system, each) for each in result.counterexamples):
+            raise counterexample(system, violation(found.trace, found.property, found.wrong), output, _SEARCHED)
+        verdict, reason = result.verdict, result.reason
+        if liveness and verdict is Verdict.HOLDS:
+            lively = check_liveness(system, limits=limits)
+            for lasso in lively.lassos:
+                trace, loop = unrolled(lasso)
+                failure = violation(trace, lasso.goal, lasso.wrong)._replace(loop=loop)
+                raise counterexample(system, failure, output, _LASSO)
+            verdict, reason = lively.verdict, lively.reason
+        if verdict is not Verdict.HOLDS:
+            raise TimeoutError(
+                f"the search {reason} after {result.states} states, so it has shown nothing: "
+                "give a longer timeout or smaller bounds, or call run_hypothesis()"
+            )
+        return result.states

@@ -1,0 +1,74 @@
+"""What random runs have reached. A test that passes shows no more than that."""
+
+from collections import Counter
+from dataclasses import dataclass, field
+
+from coxless_model.checker.system import Action, State, System
+from coxless_model.spec.environment import Hardened
+from coxless_model.testing.run import Run, budgets
+
+
+@dataclass
+class Reach:
+    """What the runs of a Hypothesis test have reached. `print` shows it."""
+
+    examples: int = 0
+    """Hypothesis's examples."""
+    runs: int = 0
+    """The runs in them, each from the start of a job."""
+    steps: int = 0
+    """The store operations and faults of all runs."""
+    iterations: Counter[int] = field(default_factory=Counter)
+    """For each iteration, how many runs have decided it."""
+    faults: Counter[str] = field(default_factory=Counter)
+    """For each kind of fault that may happen, how often it has, before the last iteration of its run was decided."""
+    rejoins: int = 0
+    """How often a rank took part again, after it had crashed or been left out."""
+    situations: dict[str, bool] = field(default_factory=dict)
+    """For each situation that the bounds allow, such as a lost race, whether a run has met it."""
+
+    def __str__(self) -> str:
+        met = [name for name, whether in self.situations.items() if whether]
+        missed = [name for name, times in (*self.faults.items(), *self.situations.items()) if not times]
+        lines = {
+            "examples": f"{self.examples}, with {self.runs} runs and {self.steps} steps",
+            "iterations": ", ".join(f"{k} in {runs} runs" for k, runs in sorted(self.iterations.items())),
+            "faults": ", ".join(f"{times} {name}" for name, times in self.faults.items() if times),
+            "rejoins": str(self.rejoins),
+            "situations": ", ".join(met),
+            "not reached": ", ".join(missed) or "nothing",
+        }
+        return "\n".join(f"{label + ':':12} {text or 'none'}" for label, text in lines.items())
+
+
+def nothing_yet(system: System) -> Reach:
+    """The reach before the first run: each fault and situation that the system allows, as not met."""
+    faults = Counter({name: 0 for name, most in budgets(system.initial()).items() if most})
+    return Reach(faults=faults, situations={each.name: False for each in system.situations})
+
+
+def count(reach: Reach, run: Run) -> None:
+    """Add a run that has ended."""
+    steps = run.trace.steps
+    last = run.system.setting.iterations if isinstance(run.system, Hardened) else None
+    left = budgets(next((state for state in run.states if _decided(state) == last), run.state))
+    reach.runs += 1
+    reach.steps += len(steps)
+    reach.faults.update({name: most - left[name] for name, most in budgets(run.states[0]).items() if most})
+    for each in run.system.situations:
+        if not reach.situations[each.name]:
+            reach.situations[each.name] = any(each.holds(*step) for step in steps)
+    reach.iterations.update(range(1, _decided(run.state) + 1))
+    if isinstance(run.system, Hardened):
+        reach.rejoins += sum(_rejoins(*step) for step in steps)
+
+
+def _decided(state: State) -> int:
+    return getattr(getattr(state.shared, "ghost", None), "decided", 0)
+
+
+def _rejoins(before: State, action: Action, after: State) -> bool:
+    if action.rank < 0:
+        return False
+    then, now = before.ranks[action.rank], after.ranks[action.rank]
+    return 0 < then.highest < now.highest and not any(p.member for p in then.processes)

@@ -1,0 +1,145 @@
+"""One run of a system: it takes the steps that it is told, and checks the properties after each."""
+
+from collections.abc import Collection
+from functools import lru_cache
+from typing import Any, NamedTuple
+
+from coxless_model.checker.results import Trace
+from coxless_model.checker.system import Action, State, System, successors, violations
+from coxless_model.spec.environment import Budgets, Hardened
+
+REMEMBERED = 1 << 13
+"""States whose next steps are remembered. It helps when parts of one run are tried again and again."""
+
+
+class Option(NamedTuple):
+    """A step that can happen next."""
+
+    action: Action
+    after: State
+    fault: bool
+    """Nobody promises that it happens."""
+    budget: str
+    """The budget that pays for it, such as "crashes"; empty if none does."""
+
+
+class Failure(NamedTuple):
+    """A run whose last step went wrong."""
+
+    trace: Trace
+    title: str
+    """The kind of failure. Shrinking keeps it."""
+    why: str
+    """What is wrong with the last state, or how library and model differ."""
+    broken: str = ""
+    """The property that is violated; empty if the library differs from the model."""
+    store: str = ""
+    """The kind of store on which the library differs."""
+    loop: int | None = None
+    """For a run that goes on for ever: the number of the state to which it returns."""
+
+
+def violation(trace: Trace, name: str, wrong: str) -> Failure:
+    return Failure(trace, f"{name} is violated", wrong, name)
+
+
+class Run:
+    """A run of the model alone. `coxless_traces` has a subclass in which the library takes each step too.
+
+    Attributes:
+        failure: What went wrong. Then the run is over.
+    """
+
+    def __init__(self, system: System) -> None:
+        self.system = system
+        self._key: Any = system  # it is hashable, which its type does not say
+        self.states = [system.initial()]
+        self.actions: list[Action] = []
+        self.failure: Failure | None = None
+        self._check()
+
+    @property
+    def state(self) -> State:
+        return self.states[-1]
+
+    @property
+    def trace(self) -> Trace:
+        return Trace(tuple(self.states), tuple(self.actions))
+
+    def options(self, paid_by: Collection[str] | None = None) -> tuple[Option, ...]:
+        """What can happen next, in a fixed order. Nothing after a failure.
+
+        Args:
+            paid_by: Leave out the faults of all other budgets. Most steps are faults, so this saves most of the time.
+        """
+        if self.failure is not None:
+            return ()
+        if paid_by is None:
+            return _options(self._key, self.state)
+        return _options_paid_by(self._key, self.state, frozenset(paid_by))
+
+    def take(self, option: Option) -> None:
+        """Take one of the options."""
+        self.actions.append(option.action)
+        self.states.append(option.after)
+        self._check()
+
+    def branch(self) -> "Run":
+        """A run of the model alone that goes on from here, and leaves this one as it is."""
+        other = Run(self.system)
+        other.states, other.actions, other.failure = [*self.states], [*self.actions], self.failure
+        return other
+
+    def close(self) -> None:
+        """Release what the run holds."""
+
+    def _check(self) -> None:
+        for name, wrong in _violations(self._key, self.state)[:1]:
+            self.failure = violation(self.trace, name, wrong)
+
+
+def budgets(state: State) -> dict[str, int]:
+    """How often each kind of fault may still happen. Empty for a system without budgets."""
+    left = getattr(state.shared, "budgets", None)
+    return {} if left is None else left._asdict()
+
+
+def option(system: System, before: State, action: Action, after: State) -> Option:
+    then, now = getattr(before.shared, "budgets", None), getattr(after.shared, "budgets", None)
+    spent = () if then == now else (name for name, left in budgets(before).items() if left != getattr(now, name))
+    return Option(action, after, system.fair(action) is None, next(iter(spent), ""))
+
+
+# Typed, because a subclass of a system equals it as a tuple.
+@lru_cache(maxsize=REMEMBERED, typed=True)
+def _options(system: System, state: State) -> tuple[Option, ...]:
+    return tuple(option(system, state, action, after) for action, after in successors(system, state))
+
+
+@lru_cache(maxsize=REMEMBERED, typed=True)
+def _options_paid_by(system: Any, state: State, paid_by: frozenset[str]) -> tuple[Option, ...]:
+    # While stale reads may happen, every write keeps the old value. No other budget changes the steps without faults.
+    if not isinstance(system, Hardened) or state.shared.budgets.stale_reads:
+        return tuple(each for each in _options(system, state) if not each.budget or each.budget in paid_by)
+    left = state.shared.budgets
+    allowed = Budgets(**{name: getattr(left, name) for name in paid_by})
+
+    def restored(each: Option) -> Option:
+        rest = left._replace(**{each.budget: getattr(left, each.budget) - 1}) if each.budget else left
+        return each._replace(after=_with_budgets(each.after, rest))
+
+    return tuple(map(restored, _options(system, _with_budgets(state, allowed))))
+
+
+def _with_budgets(state: State, left: Budgets) -> State:
+    return State(state.shared._replace(budgets=left), state.ranks)
+
+
+_violations = lru_cache(maxsize=REMEMBERED, typed=True)(violations)
+
+
+def forget_states() -> None:
+    """Empty the caches, so that a measurement gains nothing from the one before it."""
+    _options.cache_clear()
+    _options_paid_by.cache_clear()
+    _violations.cache_clear()

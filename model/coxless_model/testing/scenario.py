@@ -1,0 +1,215 @@
+"""A run of the protocol in the user's words: advance, crash, restart, suspect, lose a reply, lose the store."""
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Self
+
+from coxless_model.checker.results import Trace
+from coxless_model.checker.system import ENVIRONMENT
+from coxless_model.runs import itf
+from coxless_model.runs.configuration import MOST
+from coxless_model.spec.environment import Hardened
+from coxless_model.testing.counterexamples import Folder, counterexample
+from coxless_model.testing.model import bounded
+from coxless_model.testing.run import Failure, Run, violation
+from coxless_model.testing.scheduler import ImpossibleError, Scheduler, Strike, faults_of
+from coxless_model.testing.snapshot import Property, Snapshot, invariant, snapshot
+from coxless_model.testing.variants import Variant, step_named, with_variants
+
+_FAULTS = ("crashes", "restarts", "suspicions", "failed_votes", "lost_replies", "store_losses", "join_timeouts")
+
+
+class Scenario:
+    """One run of the model, which you write call by call. It begins before the first decision, in iteration 0.
+
+    Each call changes the scenario and returns it. The protocol's guarantees are checked after every store operation. A
+    call that the job cannot carry out raises ValueError, and leaves the scenario as it was; a failed `advance` also
+    drops the faults that were to strike in it.
+
+    Args:
+        ranks: The size of the job.
+        min_ranks: No iteration is decided with fewer participants.
+        variants: For the name of a protocol step, a function that changes that step.
+        output: The folder for the trace of a counterexample.
+    """
+
+    def __init__(
+        self, ranks: int, *, min_ranks: int = 1, variants: Mapping[str, Variant] | None = None, output: Folder = "."
+    ) -> None:
+        system = bounded(ranks, MOST, min_ranks, dict.fromkeys(_FAULTS, MOST))
+        self._system = with_variants(system, {} if variants is None else variants)
+        self._output = output
+        self._run = Run(self._system)
+        self._iteration = 0
+        self._strikes: list[Strike] = []
+        self._calls = [_call("Scenario", ranks=ranks, min_ranks=None if min_ranks == 1 else min_ranks)]
+
+    def __repr__(self) -> str:
+        return ".".join([*self._calls, *(each.call for each in self._strikes)])
+
+    def __copy__(self) -> Self:
+        other = object.__new__(type(self))
+        lists = {"_strikes": [*self._strikes], "_calls": [*self._calls]}
+        vars(other).update(vars(self), _run=self._run.branch(), **lists)
+        return other
+
+    @property
+    def state(self) -> Snapshot:
+        """The state that the job is in now."""
+        return snapshot(self._system, self._finished()[1].states[-1])
+
+    @property
+    def states(self) -> tuple[Snapshot, ...]:
+        """The first state, and the state after each store operation and each fault."""
+        return tuple(snapshot(self._system, each) for each in self._finished()[1].states)
+
+    def advance(self, times: int = 1, *, to: int | None = None, first: int | None = None) -> Self:
+        """The running ranks finish their step, and agree on the next iteration. Timeouts pass if they have to.
+
+        Args:
+            times: How many iterations to advance by.
+            to: The iteration to advance to, in place of `times`.
+            first: The rank that runs whenever it can, and so wins the decision if it competes. By default it is the
+                lowest rank that a fault is to strike, or else the lowest rank.
+        """
+        if to is not None and times != 1:
+            raise ValueError(f"advance got both times={times!r} and to={to!r}: give one of them")
+        if to is None:
+            target = self._iteration + _number("times", times, 1, MOST - 1 - self._iteration)
+        else:
+            target = _number("to", to, self._iteration + 1, MOST - 1)
+        fastest = () if first is None else (self._running(first),)
+        strikes, self._strikes = self._strikes, []
+        calls = [
+            *(each.call for each in strikes),
+            _call("advance", times=None if times == 1 else times, to=to, first=first),
+        ]
+        run = self._run.branch()
+        for iteration in range(self._iteration + 1, target + 1):
+            struck = sorted(each.rank for each in strikes)
+            order = tuple(dict.fromkeys((*fastest, *struck, *range(self._system.setting.ranks))))
+            self._schedule(run, iteration, order, strikes, calls)
+            strikes = []
+        self._run, self._iteration = run, target
+        self._calls += calls
+        return self
+
+    def crash(self, rank: int, *, before: str | None = None) -> Self:
+        """The rank's process dies: now, or in the next `advance` just `before` it takes the protocol step so named."""
+        self._running(rank)
+        if before is not None:
+            return self._strike("crashes", rank, step_named(before), _call("crash", rank, before=before))
+        self._inject("crashes", rank, _call("crash", rank))
+        return self
+
+    def restart(self, rank: int) -> Self:
+        """A new process of a crashed rank starts now, and asks to join. It takes part after the next `advance`."""
+        if self._is_running(rank):
+            raise ValueError(f"rank {rank} is running: crash({rank}) first; if that has `before`, then advance() too")
+        self._inject("restarts", rank, _call("restart", rank))
+        return self
+
+    def lose_store(self) -> Self:
+        """The store restarts now, without its data. The ranks notice in the next `advance`."""
+        self._inject("store_losses", ENVIRONMENT, _call("lose_store"))
+        return self
+
+    def suspect(self, rank: int) -> Self:
+        """In the next `advance` the rank is frozen, and the others go on without it. Then it wakes and asks to join."""
+        return self._strike("suspicions", self._participant(rank), None, _call("suspect", rank))
+
+    def fail_step(self, rank: int) -> Self:
+        """The rank's training step fails, so the next `advance` commits no update."""
+        return self._strike("failed_votes", self._participant(rank), "arrive", _call("fail_step", rank))
+
+    def lose_reply(self, rank: int, *, of: str | None = None) -> Self:
+        """In the next `advance` the rank's connection breaks, after the store has applied an operation.
+
+        The operation is the rank's next one, or that `of` the protocol step so named. `sign`, `wake` and the steps
+        that write a list have no reply: their operation is lost instead.
+        """
+        step = None if of is None else step_named(of)
+        return self._strike("lost_replies", self._running(rank), step, _call("lose_reply", rank, of=of))
+
+    def check(self, *properties: Property) -> Self:
+        """Check your own properties in every state so far.
+
+        Raises:
+            CounterexampleError: One is violated. The run up to that state is saved.
+        """
+        system, trace = self._finished()
+        invariants = [invariant(system, each) for each in properties]
+        for steps, state in enumerate(trace.states):
+            for each in invariants:
+                if (wrong := each.check(state)) is not None:
+                    prefix = Trace(trace.states[: steps + 1], trace.actions[:steps])
+                    self._fail(violation(prefix, each.id, wrong), repr(self))
+        return self
+
+    def save(self, path: Folder) -> Path:
+        """Write the scenario as a trace file for `coxless picture`, `replay` and `explore`, and return its path.
+
+        Raises:
+            ValueError: The scenario has variants, whose code a trace cannot hold.
+        """
+        itf.write(Path(path), itf.trace_file(*self._finished(), title="a scenario", prose=repr(self)))
+        return Path(path)
+
+    def _finished(self) -> tuple[Hardened, Trace]:
+        """The system and its run. Raises ValueError if a fault has yet to strike."""
+        for strike in self._strikes:
+            raise ValueError(f"{strike.call} strikes in the next advance, and none follows: call advance()")
+        return self._system, self._run.trace
+
+    def _rank(self, rank: int) -> int:
+        return _number("the rank", rank, 0, self._system.setting.ranks - 1)
+
+    def _is_running(self, rank: int) -> bool:
+        return bool(self._run.state.ranks[self._rank(rank)].processes)
+
+    def _running(self, rank: int) -> int:
+        if not self._is_running(rank):
+            raise ValueError(f"rank {rank} has crashed: restart({rank}) first")
+        return rank
+
+    def _participant(self, rank: int) -> int:
+        if not any(p.member for p in self._run.state.ranks[self._running(rank)].processes):
+            raise ValueError(f"rank {rank} does not take part in iteration {self._iteration}: advance() first")
+        return rank
+
+    def _strike(self, budget: str, rank: int, step: str | None, call: str) -> Self:
+        self._strikes.append(Strike(budget, rank, step, call))
+        return self
+
+    def _inject(self, budget: str, rank: int, call: str) -> None:
+        """Take the fault now. A restarted rank then runs until it waits."""
+        run = self._run.branch()
+        run.take(faults_of(run, budget, rank)[0])
+        self._schedule(run, 0, (rank,) if budget == "restarts" else (), (), [call])
+        self._run = run
+        self._calls.append(call)
+
+    def _schedule(
+        self, run: Run, target: int, order: Sequence[int], strikes: Sequence[Strike], calls: Sequence[str]
+    ) -> None:
+        try:
+            Scheduler(self._system, run, target, order, strikes).run()
+        except ImpossibleError as error:
+            raise ValueError(f"{calls[-1]}: {error}") from None
+        if run.failure is not None:
+            self._fail(run.failure, ".".join([*self._calls, *calls]))
+
+    def _fail(self, failure: Failure, calls: str) -> None:
+        raise counterexample(self._system, failure, self._output, f"Found in {calls}")
+
+
+def _number(name: str, value: object, least: int, most: int) -> int:
+    if type(value) is not int or not least <= value <= most:
+        raise ValueError(f"{name} is {value!r:.60}: give an integer from {least} to {most}")
+    return value
+
+
+def _call(name: str, *arguments: object, **options: object) -> str:
+    """A call as Python code. Options that are None are left out."""
+    named = (f"{option}={value!r}" for option, value in options.items() if value is not None)
+    return f"{name}({', '.join((*map(repr, arguments), *named))})"

@@ -1,0 +1,149 @@
+"""Turns a scenario's `advance` into steps: each rank runs until it waits, and only a standstill has timeouts."""
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from coxless_model.checker.system import Action
+from coxless_model.spec.environment import Hardened
+from coxless_model.testing.run import Option, Run
+
+TIMEOUT_ROUNDS = 8
+"""A job is stuck once the patience of every waiting rank has run out so often in one advance."""
+BEGINNING = ("arrive", "read_arrived")
+"""The steps with which a process goes for the next decision: that of a member, and that of a founder."""
+
+
+class Strike(NamedTuple):
+    """A fault that waits for its moment in the next advance."""
+
+    budget: str
+    rank: int
+    step: str | None
+    """It strikes when the rank is about to take this step; None: any step. A suspected rank takes none."""
+    call: str
+    """The call that asked for it, for messages."""
+
+
+class ImpossibleError(ValueError):
+    """The job cannot do what the scenario says."""
+
+
+def faults_of(run: Run, budget: str, rank: int) -> list[Option]:
+    """The faults of this kind that can strike the rank now."""
+    return [each for each in run.options([budget]) if (each.budget, each.action.rank) == (budget, rank)]
+
+
+class Scheduler:
+    """Takes steps until iteration `target` is decided, and every running rank trains or waits to join."""
+
+    def __init__(self, system: Hardened, run: Run, target: int, order: Sequence[int], strikes: Sequence[Strike] = ()):
+        """`order`: the ranks that run. Of two that can take a step, the earlier one does."""
+        self._system, self._run, self._target, self._order = system, run, target, order
+        self._strikes = [each for each in strikes if each.budget != "suspicions"]
+        self._suspected = [each for each in strikes if each.budget == "suspicions"]
+        self._start = len(run.actions)
+        self._timed_out: set[int] = set()
+        self._rounds = 0
+
+    def run(self) -> None:
+        """Ends early if a property is violated. Raises ImpossibleError."""
+        most = self._start + 200 * len(self._order) * (len(self._order) + TIMEOUT_ROUNDS)
+        while self._run.failure is None:
+            if self._run.state.shared.ghost.void:
+                raise ImpossibleError(
+                    "no running rank could restore what the store has lost, and the protocol promises nothing then "
+                    "(the store-loss clause): let a rank that has trained an iteration survive the loss of the store"
+                )
+            if self._rounds > TIMEOUT_ROUNDS or len(self._run.actions) > most:
+                raise ImpossibleError(self._why_stuck())
+            if (step := self._next(self._order)) is not None:
+                self._run.take(self._struck(step))
+            elif self._decided() and not any(map(self._behind, self._order)):
+                self._check_strikes()
+                return
+            else:
+                self._time_out()
+
+    def _decided(self) -> bool:
+        return bool(self._run.state.shared.ghost.decided >= self._target)
+
+    def _behind(self, rank: int) -> bool:
+        return any(p.record is None or p.k < self._target for p in self._run.state.ranks[rank].processes)
+
+    def _next(self, ranks: Sequence[int], *, timeout: bool = False) -> Option | None:
+        """The first step without a fault. `timeout`: one in which the patience runs out, instead of any other."""
+        frozen = () if self._decided() else [each.rank for each in self._suspected]
+        for rank in ranks:
+            if rank in frozen:
+                continue
+            for each in self._run.options(()):
+                if each.action.rank != rank or each.fault or _is_silence(each):
+                    continue
+                allowed = self._behind(rank) or not (timeout or each.action.name in BEGINNING)
+                if allowed and timeout == ("patience ran out" in each.action.note):
+                    return each
+        return None
+
+    def _struck(self, step: Option) -> Option:
+        """The fault that takes the place of this step, or else the step."""
+        action = step.action
+        if any(_reads_heartbeat(action, each.rank) for each in self._suspected):
+            return self._fault("suspicions", action) or step
+        for strike in self._strikes:
+            if (
+                strike.rank == action.rank
+                and strike.step in (None, action.name)
+                and (fault := self._fault(strike.budget, action))
+            ):
+                self._strikes.remove(strike)
+                return fault
+        return step
+
+    def _fault(self, budget: str, instead: Action) -> Option | None:
+        faults = faults_of(self._run, budget, instead.rank)
+        if budget in ("suspicions", "lost_replies"):
+            faults = [each for each in faults if each.action.op == instead.op]
+        # An operation that has a reply is applied. `set` and `append` have none, so they are lost themselves.
+        return min(faults, key=lambda each: "not applied" in each.action.note, default=None)
+
+    def _time_out(self) -> None:
+        """The shortest timeout passes first: the patience of each rank, then the heartbeat and join timeouts."""
+        if step := self._next([rank for rank in self._order if rank not in self._timed_out], timeout=True):
+            self._timed_out.add(step.action.rank)
+            self._run.take(self._struck(step))
+            return
+        self._timed_out.clear()
+        self._rounds += 1
+        while silence := next(filter(_is_silence, self._run.options(())), None):
+            self._run.take(silence)
+        for rank in self._order if self._target == 1 and self._rounds > 1 else ():
+            for each in faults_of(self._run, "join_timeouts", rank):
+                self._run.take(each)
+
+    def _check_strikes(self) -> None:
+        actions = self._run.actions[self._start :]
+        for strike in self._strikes:
+            taken = dict.fromkeys(each.name for each in actions if each.rank == strike.rank and each.op)
+            raise ImpossibleError(
+                f"{strike.call} cannot happen on the way to iteration {self._target}. "
+                f"The steps that rank {strike.rank} takes: {', '.join(taken) or 'none'}"
+            )
+        for strike in self._suspected:
+            if not any(_reads_heartbeat(each, strike.rank) and "wrong suspicion" in each.note for each in actions):
+                raise ImpossibleError(f"{strike.call} cannot happen: nobody waits for rank {strike.rank}")
+
+    def _why_stuck(self) -> str:
+        frozen = [each.rank for each in self._suspected]
+        running = [rank for rank in sorted(self._order) if self._run.state.ranks[rank].processes and rank not in frozen]
+        least = self._system.setting.min_ranks
+        if len(running) < least:
+            return f"iteration {self._target} needs {least} of the ranks, and {len(running)} can take part: restart one"
+        return f"the ranks {running} do not all get to iteration {self._target}: they wait or loop without end"
+
+
+def _reads_heartbeat(action: Action, rank: int) -> bool:
+    return action.name == "read_heartbeat" and action.op is not None and action.op[1][1].rank == rank
+
+
+def _is_silence(each: Option) -> bool:
+    return each.action.name == "go_stale"

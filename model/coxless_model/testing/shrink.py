@@ -1,0 +1,90 @@
+"""Finds a small part of a list, or of a run, that still fails, by delta debugging (Zeller, Hildebrandt 2002)."""
+
+from collections.abc import Callable, Sequence
+from typing import TypeVar
+
+from coxless_model.checker.system import Action
+from coxless_model.testing.run import Failure, Option, Run
+
+T = TypeVar("T")
+
+
+def smallest(items: Sequence[T], fails: Callable[[tuple[T, ...]], bool], over: Callable[[], bool]) -> tuple[T, ...]:
+    """Remove as many items as possible, in their order.
+
+    Args:
+        items: The list that has failed.
+        fails: Whether a part of it still fails.
+        over: Whether there is no more time. At least one part is tried.
+
+    Returns:
+        The smallest list that was seen to fail.
+    """
+    best, parts = tuple(items), 2
+    while len(best) > 1:
+        size = -(-len(best) // parts)
+        starts = range(0, len(best), size)
+        chunks = [best[at : at + size] for at in starts]
+        rests = [best[:at] + best[at + size :] for at in starts if len(starts) > 2]
+        for candidate in [*chunks, *rests]:
+            if fails(candidate):
+                parts = 2 if len(candidate) <= size else max(parts - 1, 2)
+                best = candidate
+                break
+            if over():
+                return best
+        else:
+            if parts >= len(best):
+                return best
+            parts = min(2 * parts, len(best))
+        if over():
+            return best
+    return best
+
+
+def shrunk(failure: Failure, new_run: Callable[[], Run], over: Callable[[], bool] = lambda: False) -> Failure:
+    """Leave out steps of a run, as long as it fails in the same way.
+
+    Args:
+        failure: The run that has failed.
+        new_run: Begins another run of the same kind.
+        over: Whether there is no more time.
+    """
+    best = failure
+
+    def fails(actions: Sequence[Action]) -> bool:
+        nonlocal best
+        again = _repeated(actions, new_run)
+        if again is None or again.title != failure.title:
+            return False
+        if len(again.trace.actions) < len(best.trace.actions):
+            best = again
+        return True
+
+    length = len(best.trace.actions) + 1
+    while len(best.trace.actions) < length and not over():
+        length = len(best.trace.actions)
+        smallest(best.trace.actions, fails, over)
+    return best
+
+
+def _repeated(actions: Sequence[Action], new_run: Callable[[], Run]) -> Failure | None:
+    """Take those of the steps that can still be taken."""
+    run = new_run()
+    try:
+        for action in actions:
+            if (option := _again(run.options(), action)) is not None:
+                run.take(option)
+    finally:
+        run.close()
+    return run.failure
+
+
+def _again(options: Sequence[Option], wanted: Action) -> Option | None:
+    """The same step. Without the steps that were left out, it may read or write other values."""
+    alike = [option for option in options if _kind(option.action) == _kind(wanted)]
+    return next((option for option in alike if option.action == wanted), alike[0] if alike else None)
+
+
+def _kind(action: Action) -> tuple[int, str, str]:
+    return action.rank, action.name, action.note

@@ -1,0 +1,103 @@
+"""What a user's property sees of a state of the model, and how such a property becomes an invariant."""
+
+from collections.abc import Callable, Hashable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from coxless_model.checker.system import Invariant, State, Views
+from coxless_model.runs import claims
+from coxless_model.spec.environment import Budgets, Hardened
+from coxless_model.spec.process import Process
+from coxless_model.spec.store import REGISTER
+from coxless_model.spec.values import genesis
+
+
+@dataclass(frozen=True)
+class Snapshot:
+    """One state of a job, between two store operations.
+
+    The first four fields describe the latest decision: the store's, or after a store loss the latest that a running
+    process knows. Before the first decision they are 0, empty and False.
+    """
+
+    iteration: int
+    """The iteration that was decided."""
+    participants: tuple[int, ...]
+    """The ranks that were listed for it, in ascending order. Some may have crashed since."""
+    holders: tuple[int, ...]
+    """The participants that began it with the model state. None does in iteration 1."""
+    committed: bool
+    """Whether the update of the iteration before it counts."""
+    alive: tuple[int, ...]
+    """The ranks that have a running process."""
+    taking_part: Mapping[int, int]
+    """The iteration in which each rank believes it takes part. A rank that is down or waits to join has no entry."""
+    faults: Mapping[str, int]
+    """How often each kind of fault has happened so far, by the names that `Model` takes, such as `"crashes"`."""
+
+
+Property = Callable[[Snapshot], bool | str | None]
+"""A function that is violated if it fails an `assert`, returns False, or returns a text that says what is wrong."""
+
+
+def snapshot(system: Hardened, state: State) -> Snapshot:
+    running = [(rank, p) for rank, local in enumerate(state.ranks) for p in _running(local)]
+    known = (state.shared.store.get(REGISTER), *(p.record for _, p in running))
+    record = max(filter(None, known), key=lambda each: each.iteration, default=genesis(0))
+    epoch = record.epoch
+    return Snapshot(
+        iteration=record.iteration,
+        participants=tuple(member.rank for member, _ in epoch.members),
+        holders=tuple(member.rank for member, holds in epoch.members if holds or epoch.since < record.iteration),
+        committed=record.committed,
+        alive=tuple(dict.fromkeys(rank for rank, _ in running)),
+        taking_part=dict(sorted((rank, p.k) for rank, p in running if p.member)),
+        faults={name: most - getattr(state.shared.budgets, name) for name, most in system.budgets._asdict().items()},
+    )
+
+
+def invariant(system: Hardened, function: Property) -> Invariant:
+    """The property as an invariant of the system. Raises TypeError or ValueError for what cannot be one."""
+    if not callable(function):
+        raise TypeError(f"a property is a function of a Snapshot, not {function!r:.60}")
+    name = getattr(function, "__name__", type(function).__name__)
+    if not claims.is_own(system, name):
+        raise ValueError(f"the name {name} is kept for the protocol's guarantees: rename your property")
+
+    def check(state: State) -> str | None:
+        seen = snapshot(system, state)
+        try:
+            verdict = function(seen)
+        except AssertionError as error:
+            # pytest appends lines that explain the assertion.
+            return str(error).partition("\n")[0] or _described(seen)
+        if verdict is None or verdict is True:
+            return None
+        if verdict is False:
+            return _described(seen)
+        if isinstance(verdict, str) and verdict:
+            return verdict
+        raise TypeError(f"the property {name} returned {verdict!r:.60}: return True, False or None, or use assert")
+
+    check.__doc__ = function.__doc__ if hasattr(function, "__name__") else None
+    return Invariant(name, check, _VIEWS)
+
+
+def _described(seen: Snapshot) -> str:
+    return f"it fails in iteration {seen.iteration}, with the participants {list(seen.participants)}"
+
+
+def _running(local: Any) -> list[Process]:
+    return [p for p in local.processes if p.at not in ("stopped", "left")]
+
+
+def _shared_view(shared: Any) -> Hashable:
+    return shared.store.get(REGISTER), *(getattr(shared.budgets, name) for name in Budgets._fields)
+
+
+def _local_view(local: Any) -> Hashable:
+    return tuple((p.record, p.member) for p in _running(local))
+
+
+_VIEWS = Views(_shared_view, _local_view)
+"""All that `snapshot` reads, so that the exhaustive search asks a property once for each different snapshot."""

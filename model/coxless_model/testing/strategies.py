@@ -1,0 +1,99 @@
+"""A Hypothesis strategy of scenarios."""
+
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from copy import copy
+from typing import NamedTuple
+
+from hypothesis import strategies as st
+
+from coxless_model.runs import names
+from coxless_model.testing.counterexamples import Folder
+from coxless_model.testing.scenario import Scenario
+
+FAULTS = ("crash", "restart", "suspect", "fail_step", "lose_reply", "lose_store")
+_STEPS = (None, "arrive", "propose_same_epoch", "wake", "sign", "read_arrived", "write_members", "propose_new_epoch")
+"""Where a crash or a lost reply strikes: at once, or at one of the steps that decide an iteration."""
+
+
+class _Fault(NamedTuple):
+    kind: str
+    rank: int
+    step: str | None
+
+
+def scenarios(
+    ranks: int | st.SearchStrategy[int] = 3,
+    *,
+    min_ranks: int = 1,
+    max_iterations: int = 6,
+    faults: Iterable[str] = FAULTS,
+    output: Folder = ".",
+) -> st.SearchStrategy[Scenario]:
+    """A strategy for `@given`: scenarios with up to three faults before each `advance`, which is always the last call.
+
+    A failing scenario shrinks to fewer iterations and faults, and prints as the code that builds it. Only faults that
+    the job can survive are drawn: enough ranks stay, and a lost store can be restored.
+
+    Args:
+        ranks: The size of the job, or a strategy of sizes.
+        min_ranks: No iteration is decided with fewer participants.
+        max_iterations: The most iterations of a scenario. The least is 1.
+        faults: The methods of `Scenario` that may be called between the advances. A restart comes with its crash.
+        output: The folder for the trace of a counterexample.
+
+    Raises:
+        ValueError: A number is out of range, or a fault is unknown.
+    """
+    if type(max_iterations) is not int or max_iterations < 1:
+        raise ValueError(f"max_iterations is {max_iterations!r:.60}: give an integer of at least 1")
+    kinds = [names.named(str(each), FAULTS, "fault") for each in ([faults] if isinstance(faults, str) else faults)]
+    if not isinstance(ranks, st.SearchStrategy):
+        Scenario(ranks, min_ranks=min_ranks)  # refuse wrong bounds here, and not in the first example
+
+    @st.composite
+    def scenario(draw: st.DrawFn) -> Scenario:
+        size = draw(ranks) if isinstance(ranks, st.SearchStrategy) else ranks
+        built = Scenario(size, min_ranks=min_ranks, output=output)
+        rank = st.integers(0, size - 1)
+        fault = st.builds(_Fault, st.sampled_from(kinds), rank, st.sampled_from(_STEPS)) if kinds else st.nothing()
+        before_advance = st.lists(fault, max_size=3 if kinds else 0)
+        for drawn, first in draw(st.lists(st.tuples(before_advance, rank), min_size=1, max_size=max_iterations)):
+            built = _advanced(built, drawn, first)
+        return built
+
+    return scenario()
+
+
+def _advanced(scenario: Scenario, faults: Sequence[_Fault], first: int) -> Scenario:
+    """The scenario after one more advance. Before it come those of the faults with which the job can advance."""
+
+    def advanced(before: Scenario) -> Scenario:
+        return copy(before).advance(first=first if first and before._is_running(first) else None)
+
+    result = None
+    for fault in faults:
+        with suppress(ValueError):
+            struck = _with_fault(copy(scenario), fault)
+            scenario, result = struck, advanced(struck)
+    return result or advanced(scenario)
+
+
+def _with_fault(scenario: Scenario, fault: _Fault) -> Scenario:
+    match fault.kind:
+        case "crash":
+            return scenario.crash(fault.rank, before=fault.step)
+        case "restart":
+            # Few drawn ranks are down, so prefer one that is, and otherwise let the drawn one crash first.
+            down = [rank for rank in range(scenario._system.setting.ranks) if not scenario._is_running(rank)]
+            if down:
+                return scenario.restart(down[fault.rank % len(down)])
+            return scenario.crash(fault.rank).restart(fault.rank)
+        case "suspect":
+            return scenario.suspect(fault.rank)
+        case "fail_step":
+            return scenario.fail_step(fault.rank)
+        case "lose_reply":
+            return scenario.lose_reply(fault.rank, of=fault.step)
+        case _:
+            return scenario.lose_store()
