@@ -123,9 +123,11 @@ def _options_paid_by(system: Any, state: State, paid_by: frozenset[str]) -> tupl
         return tuple(each for each in _options(system, state) if not each.budget or each.budget in paid_by)
     left = state.shared.budgets
     allowed = Budgets(**{name: getattr(left, name) for name in paid_by})
+    hidden = left._replace(**dict.fromkeys(paid_by, 0))
 
     def restored(each: Option) -> Option:
-        rest = left._replace(**{each.budget: getattr(left, each.budget) - 1}) if each.budget else left
+        # One step can spend two budgets: a failed vote whose reply is lost.
+        rest = Budgets(*map(max, hidden, each.after.shared.budgets)) if each.budget else left
         return each._replace(after=_with_budgets(each.after, rest))
 
     return tuple(map(restored, _options(system, _with_budgets(state, allowed))))
