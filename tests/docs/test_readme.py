@@ -12,6 +12,8 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
+from tests.docs.test_property_tests import write_examples
+
 ROOT = Path(__file__).parents[2]
 USES = (ROOT / "README.md").read_text(encoding="utf-8").partition("\n## Use it\n")[2].partition("\n## ")[0]
 
@@ -31,15 +33,19 @@ def required_by(name, extras, own):
             yield from required_by(each.name, each.extras, own)
 
 
-def install(folder, extra):
-    """Install the wheel into a new environment, and link there only what the extra requires. Returns its `bin`."""
+def install(folder, extra, *others):
+    """Install the wheel into a new environment, and link there only what the extra and `others` require.
+
+    Returns its `bin`.
+    """
     run([sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", folder], cwd=ROOT)
     venv.create(folder / "env", symlinks=True)
     pip = [sys.executable, "-m", "pip", "--python", folder / "env/bin/python"]
     run([*pip, "install", "--no-deps", "--no-index", "--no-compile", *folder.glob("*.whl")])
     site = Path(sysconfig.get_path("purelib", "venv", {"base": folder / "env"}))
     (own,) = metadata.distributions(name="coxless", path=[str(site)])
-    for needed in map(metadata.distribution, set(required_by("coxless", [extra], own)) - {"coxless"}):
+    wanted = {*required_by("coxless", [extra], own), *others}.union(*(required_by(each, [], own) for each in others))
+    for needed in map(metadata.distribution, wanted - {"coxless"}):
         for top in {file.parts[0] for file in needed.files} - {"..", "__pycache__"}:
             if not (site / top).exists():
                 (site / top).symlink_to(needed.locate_file(top))
@@ -62,7 +68,8 @@ def test_the_command_lines_of_the_four_uses_run_from_a_wheel(tmp_path):
     for line, command in re.findall(r"^    ((?:\w+=\S+ )?coxless (\w+).*)$", USES, re.MULTILINE):
         told[command] = told.get(command, "") + run(line, shell=True, cwd=empty, env=environment)
 
-    assert list(told) == ["run", "fuzz", "check", "trace", "picture", "replay", "validate"]
+    assert list(told) == ["run", "hypothesis", "fuzz", "check", "trace", "picture", "replay", "validate"]
+    assert told["hypothesis"].count("no run failed") == 2 and "with the library on the store tcp" in told["hypothesis"]
     assert "no run failed" in told["fuzz"]
     assert "hardened: holds" in told["check"]
     assert re.search(r"^training, .*: holds$", told["check"], re.MULTILINE)
@@ -76,3 +83,23 @@ def test_the_command_lines_of_the_four_uses_run_from_a_wheel(tmp_path):
     drawn = run("coxless picture without-founding -o a.svg", shell=True, cwd=empty, env=environment)
     following = re.search(r"^To replay: +(.*)$", drawn, re.MULTILINE)[1]
     assert "differs from the mutant, as it must" in run(following, shell=True, cwd=empty, env=environment)
+
+
+@pytest.mark.long
+@pytest.mark.processes
+def test_the_property_tests_of_the_manual_pass_and_are_typed_from_a_wheel(tmp_path):
+    python = install(tmp_path, "model", "pytest") / "python"
+    (empty := tmp_path / "empty").mkdir()
+    tests = write_examples(empty)
+    environment = {name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "COXLESS"))}
+    assert f"{tests} passed" in run([python, "-m", "pytest", "-q"], cwd=empty, env=environment)
+
+    (empty / "typed.py").write_text(
+        "from coxless_model import Scenario\nfrom coxless_traces import Library\n"
+        "reveal_type(Scenario(2).advance().state.participants)\nreveal_type(Library().replay(Scenario(2)))\n"
+    )
+    (empty / "mypy.ini").write_text("[mypy]\nstrict = true\n[mypy-torch.*,numpy.*]\nfollow_imports = skip\n")
+    revealed = run(
+        [sys.executable, "-m", "mypy", "--python-executable", python, "typed.py"], cwd=empty, env=environment
+    )
+    assert re.findall(r'Revealed type is "(.*)"', revealed.replace("builtins.", "")) == ["tuple[int, ...]", "int"]

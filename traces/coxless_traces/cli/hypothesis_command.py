@@ -26,7 +26,7 @@ SIZES = {"ranks": 3, "iterations": 3}
 @click.option(
     "--max-examples",
     type=click.IntRange(1),
-    help="How many examples Hypothesis tries. Each has several runs.  [default: 100; 25 on a store; 1000 for a mutant]",
+    help="How many examples Hypothesis tries. Each has several runs.  [default: 25; 1000 for a mutant]",
 )
 @click.option("--seed", type=click.IntRange(0), help="Makes the same examples again.  [default: a new one]")
 @click.option(
@@ -54,7 +54,7 @@ def hypothesis(
     opening = store_beside(kind, address)
     system = subject(what, kind, options, SIZES, hypothesis_machine.EVERY_FAULT)
     seed = random.randrange(1_000_000) if options["seed"] is None else options["seed"]
-    usual = 1000 if system.setting.missing else 100 if kind == MODEL else 25
+    usual = 1000 if system.setting.missing else 25
     profile = settings(hypothesis_machine.CI, max_examples=options["max_examples"] or usual)
     click.echo(f"{system.name}{'' if kind == MODEL else f', with the library on the store {kind}'}; seed {seed}")
     click.echo("\n".join(bounds_in_words(system)))
