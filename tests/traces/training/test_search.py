@@ -64,6 +64,10 @@ def test_two_ranks_survive_any_one_fault_and_come_to_every_phase_verdict_and_fau
     assert [edge for edge in edges if not is_drawn(*edge)] == [], "run python docs/pictures/draw.py"
 
 
+def test_a_job_of_one_rank_survives_any_one_fault():
+    assert explore(Training(1, 2, ONE_FAULT)).verdict is Verdict.HOLDS
+
+
 @pytest.mark.long
 def test_every_script_of_two_ranks_ends_after_any_one_fault():
     result = check_liveness(Training(2, 2, ONE_FAULT))

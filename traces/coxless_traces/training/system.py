@@ -304,7 +304,7 @@ class Training:
         if script.breaks == "variable":  # the decision is lost with the last script that knows of it
             wanted = {(total - 1, total), *([(total, total)] if world.ghost.may_fail else [])}
         elif script.uneven and len(kinds) == 1:  # alone in the crew, it decides for it
-            wanted |= {(total - 1, total - 1)} if world.budgets != self._budgets else set()
+            wanted |= {(total - 1, total - 1)} if world.budgets != self._budgets or len(world.processes) == 1 else set()
         for copy in filter(None, results):
             right = not copy.torn and copy[:2] in wanted
             world = world.require(right, "T5", f"the job exits 0 with {copy}")
