@@ -22,7 +22,7 @@ from hypothesis.stateful import RuleBasedStateMachine, rule, run_state_machine_a
 from coxless_model.checker.results import Trace
 from coxless_model.checker.system import State, System
 from coxless_model.spec.environment import Budgets, Hardened
-from coxless_model.testing.counterexamples import CounterexampleError, Folder, counterexample
+from coxless_model.testing.counterexamples import CounterexampleError, Folder, counterexample, folder_named
 from coxless_model.testing.reach import Reach, count, nothing_yet
 from coxless_model.testing.run import Failure, Run
 from coxless_model.testing.shrink import shrunk
@@ -89,7 +89,7 @@ def check(
         CounterexampleError: A run has failed. It is shrunk and saved.
     """
     reach = reach or nothing_yet(system)
-    machine = state_machine(system, folder, new_run, reach)
+    machine = state_machine(system, folder_named(folder), new_run, reach)
     quiet = settings(
         profile,
         phases=[each for each in profile.phases if each in (Phase.reuse, Phase.generate)],

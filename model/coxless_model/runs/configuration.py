@@ -117,7 +117,7 @@ def configured(configuration: Configuration) -> System:
 
 def _check_number(name: str, value: Any) -> None:
     if type(value) is not int:
-        raise ValueError(f"{name} has to be a number, not {value!r:.60}")
+        raise ValueError(f"{name} has to be a {'whole ' if type(value) is float else ''}number, not {value!r:.60}")
     least, most = int(name in ("ranks", "iterations", "min_ranks")), MOST_RANKS if name == "ranks" else MOST
     if not least <= value <= most:
         raise ValueError(f"{name} is {value!r:.60}: give a number from {least} to {most}")

@@ -197,10 +197,10 @@ def observe(
 
     `stores`: before it and after it.
     """
-    match op:
-        case ("barrier", ("count", _), _) if all(one.member != p.me for one in ghost.arrivals):
+    match op:  # only a user's variant counts with `add`, or signs with `set`
+        case ("barrier" | "add", ("count", _), _) if all(one.member != p.me for one in ghost.arrivals):
             return arriving(ghost, p, truth)
-        case ("append", key, _) if key == arrived_key(setting, p.k):
+        case ("append" | "set", key, _) if key == arrived_key(setting, p.k):
             return arriving(replacing(ghost, p), p, truth)
         case ("append", _, _):
             return replacing(ghost, p)

@@ -38,6 +38,21 @@ class CounterexampleError(AssertionError):
         self.path = path
 
 
+def folder_named(output: Folder) -> Path:
+    """The argument `output` as a path. Raises TypeError, before a search has spent its time."""
+    if not isinstance(output, str | os.PathLike):
+        raise TypeError(f"output is {output!r:.60}: give the path of a folder")
+    return Path(output)
+
+
+def why_unreadable(path: Path) -> str:
+    """Why no command opens the trace that was written there; empty if they do."""
+    if (size := path.stat().st_size) <= files.MOST_BYTES:
+        return ""
+    limit = f"{files.MOST_BYTES >> 20} MiB"
+    return f"{quoted(str(path))} has {size:,} bytes, and no command opens a trace above {limit}: shorten the run"
+
+
 def trace_file(system: System, failure: Failure, origin: str) -> itf.TraceFile:
     """`origin` is a sentence that says how the failure was found."""
     wrong = failure.why if failure.broken else ""
@@ -55,7 +70,8 @@ def counterexample(system: System, failure: Failure, folder: Folder, origin: str
         path, following = None, [f"Not saved: {quoted(str(folder))}: {error.strerror}. Give another `output`."]
     steps = len(failure.trace.actions)
     why = "\n".join(map(files.printable, shortened(failure.why).splitlines())) if failure.broken else failure.why
-    lines = [f"{failure.title} after {steps} steps: {why}", *_steps(system, failure.trace)]
+    lines = [f"{failure.title} after {steps} steps: {why}", *_meaning(system, failure.broken)]
+    lines += _steps(system, failure.trace)
     if failure.loop is not None:
         lines.append(f"Then the steps after step {failure.loop} repeat for ever.")
     return CounterexampleError("\n".join([*lines, *following]), failure.broken, steps, path)
@@ -67,6 +83,8 @@ def _save(system: System, failure: Failure, folder: Path, origin: str) -> tuple[
     if not (isinstance(system, Hardened) and system.setting.variants):
         path = folder / f"{name}{itf.SUFFIX}"
         itf.write(path, trace_file(system, failure, origin))
+        if why := why_unreadable(path):
+            return path, [why]
         options = () if failure.store in ("", "tcp") else ("--target", failure.store)
         return path, [f"{'Trace:':12} {quoted(str(path))}", *next_commands(str(path), system, replay_options=options)]
     if why := why_undrawable(system):
@@ -84,6 +102,12 @@ def _name(failure: Failure) -> str:
     test = os.environ.get("PYTEST_CURRENT_TEST", "counterexample").rpartition("/")[2].removesuffix(" (call)")
     parts = (test.replace(".py::", "-"), failure.broken or "library")
     return "-".join(re.sub(r"[^\w.-]+", "_", part, flags=re.ASCII).strip("_")[-110:] for part in parts)
+
+
+def _meaning(system: System, name: str) -> list[str]:
+    """The line that says what the property asks for, if it has a docstring."""
+    meanings = {each.id: each.meaning for each in system.goals} | {each.id: each.meaning for each in system.invariants}
+    return [files.printable(shortened(f"{name}: {meanings[name]}"))] if meanings.get(name) else []
 
 
 def _steps(system: System, trace: Trace) -> Iterator[str]:

@@ -1,5 +1,6 @@
 """The protocol within bounds, with a user's properties and variants: the two ways to test it."""
 
+import warnings
 from collections.abc import Iterable, Mapping
 from datetime import timedelta
 
@@ -11,13 +12,14 @@ from coxless_model.runs import names
 from coxless_model.runs.configuration import configured
 from coxless_model.runs.mutant_runs import unrolled
 from coxless_model.spec.environment import Budgets, Hardened
-from coxless_model.testing.counterexamples import Folder, counterexample
+from coxless_model.testing.counterexamples import Folder, counterexample, folder_named
 from coxless_model.testing.reach import Reach
 from coxless_model.testing.run import violation
 from coxless_model.testing.snapshot import Property, invariant
 from coxless_model.testing.variants import Variant, with_variants
 
 _SEARCHED = "Found by the search of all states. No run within these bounds fails sooner."
+_FAULTS = f"the faults are {', '.join(Budgets._fields)}"
 _LASSO = "Found by the search of all fair runs."
 
 
@@ -58,7 +60,7 @@ class Model:
     ) -> None:
         if not isinstance(properties, Iterable) or isinstance(properties, str):
             raise TypeError(f"properties is {properties!r:.60}: give a list of functions")
-        budgets = {names.named(name, Budgets._fields, "fault"): most for name, most in faults.items()}
+        budgets = {names.named(name, Budgets._fields, "fault", _FAULTS): most for name, most in faults.items()}
         system = bounded(ranks, iterations, min_ranks, budgets)
         # Without its join timeout, a process would wait for ever for a rank that crashed at the start.
         budgets.setdefault("join_timeouts", ranks + system.budgets.restarts + system.budgets.second_processes)
@@ -67,6 +69,8 @@ class Model:
 
     def run_hypothesis(self, *, max_examples: int = 100, seed: int | None = None, output: Folder = ".") -> Reach:
         """Let the Hypothesis state machine look for a run that violates a property. Finding none proves nothing.
+
+        It warns if no run has decided an iteration, or taken a step that has a variant.
 
         Args:
             max_examples: How many examples Hypothesis tries. Each has several runs.
@@ -80,10 +84,18 @@ class Model:
         Raises:
             CounterexampleError: A property is violated. The run is shrunk and saved.
         """
-        return hypothesis_machine.check(self._system, hypothesis_machine.own_profile(max_examples), output, seed=seed)
+        reach = hypothesis_machine.check(self._system, hypothesis_machine.own_profile(max_examples), output, seed=seed)
+        if not reach.iterations:
+            warnings.warn(
+                "no run has decided an iteration, so little was tested: call search(liveness=True)", stacklevel=2
+            )
+        self._warn_of_untested_variants(reach.taken)
+        return reach
 
     def search(self, *, liveness: bool = False, timeout: timedelta = timedelta(minutes=2), output: Folder = ".") -> int:
         """Check every state within the bounds, as `coxless check` does. It also finds deadlocks.
+
+        It warns if no run takes a step that has a variant.
 
         Args:
             liveness: Also check that every fair run makes progress (L1 and L2). This is a second search.
@@ -95,26 +107,36 @@ class Model:
 
         Raises:
             CounterexampleError: A property is violated. The run is saved; for a safety property it is a shortest one.
-            TimeoutError: The search has not ended in time, so it has shown nothing.
+            TimeoutError: The search has run out of time, or the bounds are too large for it. It has shown nothing.
         """
         if not isinstance(timeout, timedelta):
             raise TypeError(f"timeout is {timeout!r:.60}: give a timedelta, such as timedelta(seconds=60)")
-        system, limits = self._system, Limits(seconds=timeout.total_seconds())
+        system, seconds, output = self._system, timeout.total_seconds(), folder_named(output)
+        limits = Limits(seconds=seconds)
         # No symmetry reduction: a property or variant may treat the ranks differently.
         result = explore(system, limits=limits)
         for found in (goal_of(system, each) for each in result.counterexamples):
             raise counterexample(system, violation(found.trace, found.property, found.wrong), output, _SEARCHED)
-        verdict, reason = result.verdict, result.reason
+        verdict, reason, spent = result.verdict, result.reason, result.seconds
         if liveness and verdict is Verdict.HOLDS:
             lively = check_liveness(system, limits=limits)
             for lasso in lively.lassos:
                 trace, loop = unrolled(lasso)
                 failure = violation(trace, lasso.goal, lasso.wrong)._replace(loop=loop)
                 raise counterexample(system, failure, output, _LASSO)
-            verdict, reason = lively.verdict, lively.reason
+            verdict, reason, spent = lively.verdict, lively.reason, lively.seconds
         if verdict is not Verdict.HOLDS:
-            raise TimeoutError(
-                f"the search {reason} after {result.states} states, so it has shown nothing: "
-                "give a longer timeout or smaller bounds, or call run_hypothesis()"
-            )
+            why, way_out = f"{timeout} has passed", "a longer timeout or smaller bounds"
+            if spent < seconds:
+                why, way_out = f"the states do not fit its encoding ({reason})", "smaller bounds"
+            raise TimeoutError(f"the search has shown nothing, since {why}: give {way_out}, or call run_hypothesis()")
+        self._warn_of_untested_variants(result.taken)
         return result.states
+
+    def _warn_of_untested_variants(self, taken: Mapping[str, int]) -> None:
+        if missed := [name for name, _ in self._system.setting.variants if not taken.get(name)]:
+            warnings.warn(
+                f"no run has taken the step {', '.join(missed)}, so its variant was not tested: "
+                "allow the faults and iterations that lead to it",
+                stacklevel=3,
+            )

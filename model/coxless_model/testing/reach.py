@@ -24,6 +24,8 @@ class Reach:
     """For each kind of fault that may happen, how often it has, before the last iteration of its run was decided."""
     rejoins: int = 0
     """How often a rank took part again, after it had crashed or been left out."""
+    taken: Counter[str] = field(default_factory=Counter)
+    """How often each step was taken, by its name."""
     situations: dict[str, bool] = field(default_factory=dict)
     """For each situation that the bounds allow, such as a lost race, whether a run has met it."""
 
@@ -54,6 +56,7 @@ def count(reach: Reach, run: Run) -> None:
     left = budgets(next((state for state in run.states if _decided(state) == last), run.state))
     reach.runs += 1
     reach.steps += len(steps)
+    reach.taken.update(each.name for each in run.actions)
     reach.faults.update({name: most - left[name] for name, most in budgets(run.states[0]).items() if most})
     for each in run.system.situations:
         if not reach.situations[each.name]:

@@ -1,5 +1,6 @@
 """A run of the protocol in the user's words: advance, crash, restart, suspect, lose a reply, lose the store."""
 
+import warnings
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Self
@@ -9,9 +10,9 @@ from coxless_model.checker.system import ENVIRONMENT
 from coxless_model.runs import itf
 from coxless_model.runs.configuration import MOST
 from coxless_model.spec.environment import Hardened
-from coxless_model.testing.counterexamples import Folder, counterexample
+from coxless_model.testing.counterexamples import Folder, counterexample, folder_named, why_unreadable
 from coxless_model.testing.model import bounded
-from coxless_model.testing.run import Failure, Run, violation
+from coxless_model.testing.run import Run, violation
 from coxless_model.testing.scheduler import ImpossibleError, Scheduler, Strike, faults_of
 from coxless_model.testing.snapshot import Property, Snapshot, invariant, snapshot
 from coxless_model.testing.variants import Variant, step_named, with_variants
@@ -38,7 +39,7 @@ class Scenario:
     ) -> None:
         system = bounded(ranks, MOST, min_ranks, dict.fromkeys(_FAULTS, MOST))
         self._system = with_variants(system, {} if variants is None else variants)
-        self._output = output
+        self._output = folder_named(output)
         self._run = Run(self._system)
         self._iteration = 0
         self._strikes: list[Strike] = []
@@ -63,26 +64,26 @@ class Scenario:
         """The first state, and the state after each store operation and each fault."""
         return tuple(snapshot(self._system, each) for each in self._finished()[1].states)
 
-    def advance(self, times: int = 1, *, to: int | None = None, first: int | None = None) -> Self:
+    def advance(self, times: int | None = None, *, to: int | None = None, first: int | None = None) -> Self:
         """The running ranks finish their step, and agree on the next iteration. Timeouts pass if they have to.
 
         Args:
-            times: How many iterations to advance by.
+            times: How many iterations to advance by. One by default.
             to: The iteration to advance to, in place of `times`.
             first: The rank that runs whenever it can, and so wins the decision if it competes. By default it is the
                 lowest rank that a fault is to strike, or else the lowest rank.
         """
-        if to is not None and times != 1:
+        if to is not None and times is not None:
             raise ValueError(f"advance got both times={times!r} and to={to!r}: give one of them")
         if to is None:
-            target = self._iteration + _number("times", times, 1, MOST - 1 - self._iteration)
+            target = self._iteration + (1 if times is None else _number("times", times, 1, MOST - 1 - self._iteration))
         else:
             target = _number("to", to, self._iteration + 1, MOST - 1)
         fastest = () if first is None else (self._running(first),)
         strikes, self._strikes = self._strikes, []
         calls = [
             *(each.call for each in strikes),
-            _call("advance", times=None if times == 1 else times, to=to, first=first),
+            _call("advance", times=times, to=to, first=first),
         ]
         run = self._run.branch()
         for iteration in range(self._iteration + 1, target + 1):
@@ -138,21 +139,25 @@ class Scenario:
             CounterexampleError: One is violated. The run up to that state is saved.
         """
         system, trace = self._finished()
-        invariants = [invariant(system, each) for each in properties]
+        system = system._replace(own_invariants=tuple(invariant(system, each) for each in properties))
         for steps, state in enumerate(trace.states):
-            for each in invariants:
+            for each in system.own_invariants:
                 if (wrong := each.check(state)) is not None:
                     prefix = Trace(trace.states[: steps + 1], trace.actions[:steps])
-                    self._fail(violation(prefix, each.id, wrong), repr(self))
+                    raise counterexample(system, violation(prefix, each.id, wrong), self._output, f"Found in {self}")
         return self
 
     def save(self, path: Folder) -> Path:
         """Write the scenario as a trace file for `coxless picture`, `replay` and `explore`, and return its path.
 
         Raises:
-            ValueError: The scenario has variants, whose code a trace cannot hold.
+            ValueError: The scenario has variants, whose code a trace cannot hold, or the path is that of a picture.
         """
+        if Path(path).suffix.lower() in (".svg", ".html", ".png"):
+            raise ValueError(f"{str(path)!r} names a picture: save a *{itf.SUFFIX}, and draw it with `coxless picture`")
         itf.write(Path(path), itf.trace_file(*self._finished(), title="a scenario", prose=repr(self)))
+        if why := why_unreadable(Path(path)):
+            warnings.warn(why, stacklevel=2)
         return Path(path)
 
     def _finished(self) -> tuple[Hardened, Trace]:
@@ -197,10 +202,8 @@ class Scenario:
         except ImpossibleError as error:
             raise ValueError(f"{calls[-1]}: {error}") from None
         if run.failure is not None:
-            self._fail(run.failure, ".".join([*self._calls, *calls]))
-
-    def _fail(self, failure: Failure, calls: str) -> None:
-        raise counterexample(self._system, failure, self._output, f"Found in {calls}")
+            origin = f"Found in {'.'.join([*self._calls, *calls])}"
+            raise counterexample(self._system, run.failure, self._output, origin)
 
 
 def _number(name: str, value: object, least: int, most: int) -> int:

@@ -137,7 +137,8 @@ class Scheduler:
         running = [rank for rank in sorted(self._order) if self._run.state.ranks[rank].processes and rank not in frozen]
         least = self._system.setting.min_ranks
         if len(running) < least:
-            return f"iteration {self._target} needs {least} of the ranks, and {len(running)} can take part: restart one"
+            way_out = "suspect fewer ranks, or give the job more than min_ranks" if frozen else "restart one"
+            return f"iteration {self._target} needs {least} of the ranks, and {len(running)} can take part: {way_out}"
         return f"the ranks {running} do not all get to iteration {self._target}: they wait or loop without end"
 
 

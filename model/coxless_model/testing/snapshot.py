@@ -2,8 +2,10 @@
 
 from collections.abc import Callable, Hashable, Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
+from coxless_model.checker.search import DEADLOCK
 from coxless_model.checker.system import Invariant, State, Views
 from coxless_model.runs import claims
 from coxless_model.spec.environment import Budgets, Hardened
@@ -60,8 +62,8 @@ def invariant(system: Hardened, function: Property) -> Invariant:
     """The property as an invariant of the system. Raises TypeError or ValueError for what cannot be one."""
     if not callable(function):
         raise TypeError(f"a property is a function of a Snapshot, not {function!r:.60}")
-    name = getattr(function, "__name__", type(function).__name__)
-    if not claims.is_own(system, name):
+    name = _name(function)
+    if name == DEADLOCK or not claims.is_own(system, name):
         raise ValueError(f"the name {name} is kept for the protocol's guarantees: rename your property")
 
     def check(state: State) -> str | None:
@@ -71,6 +73,9 @@ def invariant(system: Hardened, function: Property) -> Invariant:
         except AssertionError as error:
             # pytest appends lines that explain the assertion.
             return str(error).partition("\n")[0] or _described(seen)
+        except Exception as error:
+            error.add_note(f"The property {name} raised this for {seen}")
+            raise
         if verdict is None or verdict is True:
             return None
         if verdict is False:
@@ -81,6 +86,13 @@ def invariant(system: Hardened, function: Property) -> Invariant:
 
     check.__doc__ = function.__doc__ if hasattr(function, "__name__") else None
     return Invariant(name, check, _VIEWS)
+
+
+def _name(function: Any) -> str:
+    if isinstance(function, partial):
+        return _name(function.func)
+    name = getattr(function, "__name__", type(function).__name__)
+    return f"lambda_in_line_{function.__code__.co_firstlineno}" if name == "<lambda>" else name
 
 
 def _described(seen: Snapshot) -> str:

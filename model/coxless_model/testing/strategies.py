@@ -8,7 +8,7 @@ from typing import NamedTuple
 from hypothesis import strategies as st
 
 from coxless_model.runs import names
-from coxless_model.testing.counterexamples import Folder
+from coxless_model.testing.counterexamples import Folder, folder_named
 from coxless_model.testing.scenario import Scenario
 
 FAULTS = ("crash", "restart", "suspect", "fail_step", "lose_reply", "lose_store")
@@ -33,7 +33,7 @@ def scenarios(
     """A strategy for `@given`: scenarios with up to three faults before each `advance`, which is always the last call.
 
     A failing scenario shrinks to fewer iterations and faults, and prints as the code that builds it. Only faults that
-    the job can survive are drawn: enough ranks stay, and a lost store can be restored.
+    the job can survive are drawn: enough ranks stay for another advance, and a lost store can be restored.
 
     Args:
         ranks: The size of the job, or a strategy of sizes.
@@ -48,6 +48,7 @@ def scenarios(
     if type(max_iterations) is not int or max_iterations < 1:
         raise ValueError(f"max_iterations is {max_iterations!r:.60}: give an integer of at least 1")
     kinds = [names.named(str(each), FAULTS, "fault") for each in ([faults] if isinstance(faults, str) else faults)]
+    folder_named(output)
     if not isinstance(ranks, st.SearchStrategy):
         Scenario(ranks, min_ranks=min_ranks)  # refuse wrong bounds here, and not in the first example
 
@@ -69,7 +70,11 @@ def _advanced(scenario: Scenario, faults: Sequence[_Fault], first: int) -> Scena
     """The scenario after one more advance. Before it come those of the faults with which the job can advance."""
 
     def advanced(before: Scenario) -> Scenario:
-        return copy(before).advance(first=first if first and before._is_running(first) else None)
+        after = copy(before).advance(first=first if first and before._is_running(first) else None)
+        # A rank that has signed and then crashed counts for this decision, but not for the next.
+        if len(after.state.alive) < after._system.setting.min_ranks:
+            raise ValueError("too few ranks are left for another advance")
+        return after
 
     result = None
     for fault in faults:

@@ -8,6 +8,7 @@ from coxless_model.runs import names
 from coxless_model.spec.environment import Hardened
 from coxless_model.spec.process import Move, Process
 from coxless_model.spec.step_table import NAMES
+from coxless_model.spec.store import THERE, Operation
 
 _ARGUMENTS = {
     "read": 0,
@@ -21,6 +22,9 @@ _ARGUMENTS = {
     "compare_set": 2,
 }
 """How many arguments follow the key of each store operation."""
+
+_COUNTING = ("add", "barrier", "barrier_reply")
+_HEARTBEATS = ("beating", "silent", "dead", "left")
 
 
 def _unchanged(reply: Any) -> Any:
@@ -81,6 +85,8 @@ def _changing(name: str, variant: Variant) -> Callable[[int, Process, Move], Mov
         def then(reply: Any) -> Process:
             taken = step.reply(reply)
             try:
+                if not _is_reply(move.op, taken):
+                    raise TypeError
                 return move.then(taken)
             except (AttributeError, TypeError) as error:
                 raise TypeError(
@@ -93,6 +99,34 @@ def _changing(name: str, variant: Variant) -> Callable[[int, Process, Move], Mov
     return changed
 
 
+def _is_reply(usual: Operation, reply: object) -> bool:
+    """Whether the operation can give this reply. Records and lists are judged when the process reads them."""
+    match usual:
+        case ("read", ("heartbeat", _)):
+            return reply in _HEARTBEATS
+        case ("add", *_):
+            return type(reply) is int
+        case ("barrier" | "barrier_reply" | "wait", *_):
+            return reply in (THERE, None)
+    return True
+
+
+def _writes_alike(changed: Operation, usual: Operation) -> bool:
+    """Whether the changed operation leaves a value of the kind that the readers of its key expect."""
+    try:
+        hash(changed)
+    except TypeError:
+        return False
+    if changed[0] in _COUNTING and type(changed[-1]) is not int:
+        return False
+    return len(changed) == 2 or len(usual) == 2 or _kinds_written(changed) <= _kinds_written(usual)
+
+
+def _kinds_written(operation: Operation) -> set[object]:
+    value = (operation[-1],) if operation[0] == "append" else operation[-1]
+    return {tuple, *((type(each),) for each in value)} if type(value) is tuple else {type(value)}
+
+
 def _check(name: str, move: Move, step: object) -> None:
     if not isinstance(step, ProtocolStep):
         raise TypeError(f"the variant of {name} returned {step!r:.60}: return the step, or `step.replace(...)`")
@@ -102,6 +136,11 @@ def _check(name: str, move: Move, step: object) -> None:
         case tuple((str(kind), key, *arguments)) if _ARGUMENTS.get(kind) == len(arguments):
             if key != move.op[1]:
                 raise ValueError(f"the variant of {name} uses the key {key!r:.60}: keep that of `step.operation[1]`")
+            if not _writes_alike(step.operation, move.op):
+                raise TypeError(
+                    f"the variant of {name} gives {kind} the value {arguments[-1]!r:.60}, which this key cannot hold: "
+                    f"build it from the arguments of the step's own operation, {move.op!r:.200}"
+                )
         case other:
             known = ", ".join(f"{kind} ({count})" for kind, count in _ARGUMENTS.items())
             raise ValueError(

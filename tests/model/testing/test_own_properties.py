@@ -1,6 +1,8 @@
 """A user's property is checked by each search, and its counterexample can be drawn and replayed."""
 
+import re
 from datetime import timedelta
+from functools import partial
 
 import pytest
 from click.testing import CliRunner
@@ -65,9 +67,29 @@ def test_a_property_may_assert_or_say_what_is_wrong_and_its_text_stays_text(mine
     assert "&lt;b&gt;gone" in (tmp_path / "a.html").read_text(encoding="utf-8")
 
 
-def test_a_lambda_is_a_property_too(tmp_path):
-    error = failure("scenario", lambda job: job.iteration < 2, tmp_path)
-    assert error.path.parent == tmp_path and open_trace(str(error.path)).file.broken == "<lambda>"
+def test_a_lambda_is_named_by_its_line_and_a_partial_by_its_function(tmp_path):
+    error = failure("scenario", mine := lambda job: job.iteration < 2, tmp_path)
+    assert error.path.parent == tmp_path
+    assert open_trace(str(error.path)).file.broken == f"lambda_in_line_{mine.__code__.co_firstlineno}"
+    assert failure("scenario", partial(rank_1_stays), tmp_path).property == "rank_1_stays"
+
+
+def test_the_error_says_what_the_property_asks_for(tmp_path):
+    assert str(failure("scenario", rank_1_stays, tmp_path)).splitlines()[1] == "rank_1_stays: Rank 1 is in every list."
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_a_wrong_folder_is_refused_before_anything_fails(way):
+    with pytest.raises(TypeError, match="output is None: give the path of a folder"):
+        WAYS[way](lambda job: True, None)
+
+
+def test_a_trace_that_is_too_large_to_open_is_kept_and_says_so(tmp_path, monkeypatch):
+    monkeypatch.setattr("coxless_model.runs.files.MOST_BYTES", 1000)
+    error = failure("scenario", rank_1_stays, tmp_path)
+    assert error.path.exists() and "no command opens" in str(error) and "coxless replay" not in str(error)
+    with pytest.warns(UserWarning, match="no command opens"):
+        Scenario(2).advance().save(tmp_path / "large.itf.json")
 
 
 @pytest.mark.long
@@ -81,13 +103,18 @@ def test_the_search_shows_a_property_every_snapshot_that_a_plain_search_has():
 
 @pytest.mark.parametrize("way", WAYS)
 def test_an_error_in_a_property_is_the_users_error(way, tmp_path):
-    with pytest.raises(AttributeError, match="no attribute 'participant'"):
+    with pytest.raises(AttributeError, match="no attribute 'participant'") as caught:
         WAYS[way](lambda job: job.participant, tmp_path)
+    assert re.match(r"The property lambda_in_line_\d+ raised this for Snapshot\(iteration=0", caught.value.__notes__[0])
     with pytest.raises(TypeError, match=r"returned \(\): return True, False or None"):
         WAYS[way](lambda job: job.participants, tmp_path)
 
 
 def S1(job):
+    return True
+
+
+def deadlock(job):
     return True
 
 
@@ -100,6 +127,7 @@ def S1(job):
         ({"properties": rank_1_stays}, TypeError, "give a list of functions"),
         ({"properties": ["S1"]}, TypeError, "a property is a function of a Snapshot, not 'S1'"),
         ({"properties": [S1]}, ValueError, "rename your property"),
+        ({"properties": [deadlock]}, ValueError, "rename your property"),
     ],
 )
 def test_a_wrong_model_is_refused(options, error, message):
@@ -108,5 +136,7 @@ def test_a_wrong_model_is_refused(options, error, message):
 
 
 def test_a_search_that_does_not_end_is_no_pass():
-    with pytest.raises(TimeoutError, match="has shown nothing"):
+    with pytest.raises(TimeoutError, match="has shown nothing, since 0:00:00 has passed: give a longer timeout"):
         Model(3, 3, crashes=1).search(timeout=timedelta(0))
+    with pytest.raises(TimeoutError, match=r"has shown nothing, since the states do not fit .*: give smaller bounds"):
+        Model(4, 4, crashes=2, restarts=2).search()

@@ -101,11 +101,12 @@ def test_a_job_is_founded_without_a_rank_that_never_came():
         ("crash(1).restart(1).suspect(1)", "rank 1 does not take part in iteration 2"),
         ("advance(to=2)", "to is 2: give an integer from 3"),
         ("advance(0)", "times is 0"),
-        ("advance(2, to=9)", "give one of them"),
+        ("advance(1, to=9)", "give one of them"),
+        ("save('never.svg')", "names a picture"),
         ("crash(1, before='wak')", "unknown step 'wak'; did you mean wake"),
         ("crash(1, before='sign').advance()", "cannot happen .* rank 1 takes: arrive, await_barrier, propose_same"),
         ("crash(0).crash(1).advance()", "iteration 3 needs 2 of the ranks, and 1 can take part"),
-        ("suspect(0).suspect(1).advance()", "iteration 3 needs 2 of the ranks, and 1 can take part"),
+        ("suspect(0).suspect(1).advance()", "iteration 3 needs 2 of the ranks, and 1 can take part: suspect fewer"),
         ("crash(0).crash(1).crash(2).lose_store()", "store-loss clause"),
         ("suspect(1).state", r"suspect\(1\) strikes in the next advance, and none follows"),
         ("lose_reply(1).save('never')", "none follows"),
@@ -141,15 +142,14 @@ def test_a_saved_scenario_is_a_trace_that_names_its_calls(tmp_path):
 @pytest.mark.slow
 @reaches("crashes", "restarts", "suspicions", "failed_votes", "lost_replies", "store_losses", "iteration 3", "rejoin")
 @settings(max_examples=100)
-@given(scenarios(ranks=st.integers(2, 3), max_iterations=4))
+@given(st.one_of(scenarios(ranks=st.integers(2, 3), min_ranks=least, max_iterations=4) for least in (1, 2)))
 def test_a_drawn_scenario_prints_as_its_code_and_the_job_can_go_on(scenario):
     job = scenario.state
     reached(*(name for name, times in job.faults.items() if times), job.iteration >= 3 and "iteration 3")
     reached(job.iteration > 1 and job.holders != job.participants and "rejoin")
     assert 1 <= job.iteration <= 4
     assert steps(eval(repr(scenario))) == steps(scenario)
-    if job.alive:
-        assert scenario.advance().state.participants == job.alive
+    assert scenario.advance().state.participants == job.alive
 
 
 @pytest.mark.long

@@ -1,9 +1,11 @@
 """A variant changes one step of the protocol, as a mutant of the model does."""
 
 import pytest
+from hypothesis import settings
 
 from coxless_model import CounterexampleError, Model, Scenario
 from coxless_model.checker.search import explore
+from coxless_model.hypothesis_machine import CI, EVERY_FAULT, check
 from coxless_model.spec.environment import hardened
 from coxless_model.spec.step_table import NAMES
 from coxless_traces.mapping import STEPS
@@ -16,6 +18,10 @@ def blind_write(step):
 
 def hears(beat):
     return lambda step: step.replace(reply=lambda _: beat)
+
+
+def writes(kind, value):
+    return lambda step: step.replace(operation=(kind, step.operation[1], value))
 
 
 def test_every_step_of_the_mapping_can_be_changed():
@@ -40,7 +46,31 @@ def test_a_variant_fails_as_the_mutant_that_makes_the_same_change(variants, guar
 
 
 def test_a_variant_that_changes_nothing_has_the_states_of_the_protocol():
-    assert Model(2, 2, variants=dict.fromkeys(NAMES, lambda step: step)).search() == Model(2, 2).search()
+    with pytest.warns(UserWarning, match="no run has taken the step .*restore_register"):
+        assert Model(2, 2, variants=dict.fromkeys(NAMES, lambda step: step)).search() == Model(2, 2).search()
+
+
+@pytest.mark.filterwarnings("error")
+def test_the_protocols_own_operations_and_replies_pass_the_checks_of_a_variant():
+    model = Model(3, 3, variants=dict.fromkeys(NAMES, lambda step: step), **EVERY_FAULT)
+    reach = check(model._system, settings(CI, max_examples=8), ".")
+    assert {"read_heartbeat", "arrive", "sign", "write_members", "await_full"} <= reach.taken.keys()
+
+
+def test_a_run_that_has_not_tested_the_variant_warns():
+    with pytest.warns(UserWarning, match="no run has taken the step restore_register, so"):
+        Model(variants=dict.fromkeys(["wake", "restore_register"], lambda step: step)).run_hypothesis(max_examples=3)
+    silent = Model(variants={"sign": lambda step: step.replace(operation=("read", step.operation[1]))})
+    with pytest.warns(UserWarning, match="no run has decided an iteration"):
+        silent.run_hypothesis(max_examples=3)
+
+
+def test_a_rank_that_signs_or_counts_itself_with_another_operation_has_arrived():
+    variants = {
+        "sign": lambda step: step.replace(operation=("set", step.operation[1], step.operation[2:])),
+        "arrive": lambda step: step.replace(operation=("add", step.operation[1], 1), reply=lambda _: "there"),
+    }
+    assert Model(1, 3, variants=variants).search() > 10
 
 
 @pytest.mark.long
@@ -77,8 +107,15 @@ def test_a_variant_sees_rank_and_iteration_and_breaks_a_scenario(tmp_path):
         ({"wake": lambda step: step.replace(operation=("set", step.operation[1]))}, ValueError, "has the operation"),
         ({"wake": lambda step: step.replace(operation=("set", "mine", 1))}, ValueError, "uses the key 'mine'"),
         ({"propose_new_epoch": hears(None)}, TypeError, "leaves the process with the reply None"),
+        ({"take_incarnation": hears(None)}, TypeError, "leaves the process with the reply None"),
+        ({"await_full": hears(True)}, TypeError, "leaves the process with the reply True"),
+        ({"read_heartbeat": hears("daed")}, TypeError, "leaves the process with the reply 'daed'"),
+        ({"propose_new_epoch": writes("set", "hi")}, TypeError, "gives set the value 'hi'"),
+        ({"take_incarnation": writes("add", "1")}, TypeError, "gives add the value '1'"),
+        ({"wake": writes("set", [1])}, TypeError, r"gives set the value \[1\]"),
+        ({"sign": writes("append", 1)}, TypeError, "gives append the value 1"),
     ],
 )
 def test_what_is_no_variant_is_refused_with_the_reason(variants, error, message):
     with pytest.raises(error, match=message):
-        Scenario(2, variants=variants).advance()
+        Scenario(2, variants=variants).advance().crash(1).advance()

@@ -10,7 +10,7 @@ from coxless_model.checker.results import Trace
 from coxless_model.runs import names
 from coxless_model.runs.opening import open_trace
 from coxless_model.spec.environment import Hardened
-from coxless_model.testing.counterexamples import Folder, counterexample
+from coxless_model.testing.counterexamples import Folder, counterexample, folder_named
 from coxless_model.testing.model import Model
 from coxless_model.testing.reach import Reach
 from coxless_model.testing.run import option
@@ -65,13 +65,13 @@ class Library:
             StoreUnreachableError: The store does not answer.
         """
         system, trace = _run_of(scenario)
+        usual = scenario._output if isinstance(scenario, Scenario) else "."
+        folder = folder_named(usual if output is None else output)
         with closing(LockstepRun(_unchanged(system), self._opened())) as run:
             for before, action, after in trace.steps:
                 run.take(option(system, before, action, after))
                 # The trace of a violated guarantee goes on to its end: what counts is that the library follows it.
                 if run.failure is not None and not run.failure.broken:
-                    usual = scenario._output if isinstance(scenario, Scenario) else "."
-                    folder = usual if output is None else output
                     raise counterexample(system, run.failure, folder, f"Found in the replay of {scenario}")
         return len(trace.actions)
 
@@ -105,11 +105,13 @@ def _run_of(scenario: Scenario | str | os.PathLike[str]) -> tuple[Hardened, Trac
         raise TypeError(f"replay takes a Scenario or the path of a trace, not {scenario!r:.60}")
     source, _, system, trace = open_trace(os.fspath(scenario))
     if not isinstance(system, Hardened):
-        raise ValueError(f"{source} is a run of {system.name}, not of the library's protocol: take `coxless replay`")
+        raise ValueError(
+            f"{source} is a run of the model {system.name!r}, not of the library's protocol: take `coxless replay`"
+        )
     return system, trace
 
 
 def _unchanged(system: Hardened) -> Hardened:
     if system.setting.variants or system.setting.missing:
-        raise ValueError(f"the library is not {system.name}, so they would differ: test that on the model alone")
+        raise ValueError(f"the library cannot follow a changed protocol ({system.name}): test it on the model alone")
     return system
