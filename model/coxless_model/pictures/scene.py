@@ -95,7 +95,8 @@ def scene(file: TraceFile) -> Scene:
         raise NotDrawable(f"the model does not run like this: at state {run.step}, {run.wrong}")
     drawn = scene_of(system, run, file.broken, file.wrong)
     story = " ".join(file.prose.split())
-    return drawn._replace(title=file.title.capitalize(), story=story, remedy=remedy(file), loop=file.loop)
+    title = file.title if file.broken and file.title.startswith(file.broken) else file.title.capitalize()
+    return drawn._replace(title=title, story=story, remedy=remedy(file), loop=file.loop)
 
 
 def scene_of(system: System, run: Trace, broken: str = "", wrong: str = "") -> Scene:

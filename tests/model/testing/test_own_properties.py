@@ -45,7 +45,8 @@ def test_the_counterexample_ends_where_the_property_fails_and_is_drawn_and_repla
 
     drawn = CliRunner().invoke(main, ["picture", str(error.path), "-o", str(tmp_path / "a.svg")])
     assert drawn.exit_code == 0, drawn.output
-    assert "rank_1_stays is violated" in (tmp_path / "a.svg").read_text(encoding="utf-8")
+    picture = (tmp_path / "a.svg").read_text(encoding="utf-8")
+    assert "rank_1_stays is violated" in picture and "Rank_1_stays" not in picture
     replayed = CliRunner().invoke(main, ["replay", "--target", "memory", str(error.path)])
     assert replayed.exit_code == 0, replayed.output
     assert f"{error.steps} steps, no difference" in replayed.output and "not checked again" in replayed.output
