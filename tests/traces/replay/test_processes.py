@@ -150,9 +150,7 @@ def test_nobody_outlives_a_replay_that_is_interrupted(walks: list[tuple[Step, ..
     )
     assert running.stdout is not None
     try:
-        for line in running.stdout:
-            if "take_incarnation" in line:
-                break
+        assert any(line.startswith("   1  ") for line in running.stdout), "the replay has printed no step"
         os.killpg(running.pid, signal.SIGINT)
         _, errors = running.communicate(timeout=120)
         assert running.returncode == 130, errors

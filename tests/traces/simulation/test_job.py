@@ -109,10 +109,12 @@ CHECKS = {
 
 
 def complaints() -> dict[str, str]:
+    """A mistake can be harmless in one schedule, as when a regular checkpoint falls on the step of the SIGTERM."""
     said = {}
     for words, mutant in CHECKS.items():
         with mutant.applied():
-            said[words] = " ".join(mutant.task(QUICK).run().wrong)
+            runs = (mutant.task(seed).run() for seed in range(QUICK, QUICK + 32))
+            said[words] = next((" ".join(run.wrong) for run in runs if run.wrong), "")
     with Mutant(counts, "state.witnesses <= decided.stayed", "True", first_dies).applied():
         said["S8"] = next((wrong[0] for message in range(1, 30) if (wrong := first_dies(message).run().wrong)), "")
     return said
