@@ -111,7 +111,9 @@ def test_long_work_shows_its_progress_beside_the_json(sixteen, monkeypatch):
 
 @pytest.mark.long
 @pytest.mark.parametrize("clocks", [False, True])
-def test_changed_recordings_of_many_ranks_get_a_verdict_too(sixteen, tmp_path, clocks):
+def test_changed_recordings_of_many_ranks_get_a_verdict_too(sixteen, tmp_path, clocks, monkeypatch):
+    # These files are whole. With no supervisor's log to say so, a change near the kill looks like a file cut short.
+    monkeypatch.setattr(verdicts, "cut_short", lambda run, troubles: set())
     found = list(try_mutations(with_other_clocks(sixteen, tmp_path / "moved", 5) if clocks else sixteen, 3))
     told = mutation_table(found)
     assert all(trial.verdict in ("rejected", "the store's fault") or trial.reason for trial in found), told
