@@ -97,7 +97,6 @@ def preempted(seed: int) -> Task:
 
 
 CHECKS = {
-    "has left no checkpoint": Mutant(Driver._goes_on_after, "isinstance(error, Terminated)", "False", preempted),
     "sees a sum": Mutant(sum_of, "participants.group.all_reduce", "id", job),
     "sees an evaluation": Mutant(Evaluation.total, "group.all_reduce(flat)", "pass", job),
     "sees kept values": Mutant(Values.__setattr__, "pack(value)", "(value := min(value, 1))", job),
@@ -109,12 +108,13 @@ CHECKS = {
 
 
 def complaints() -> dict[str, str]:
-    """A mistake can be harmless in one schedule, as when a regular checkpoint falls on the step of the SIGTERM."""
     said = {}
     for words, mutant in CHECKS.items():
         with mutant.applied():
-            runs = (mutant.task(seed).run() for seed in range(QUICK, QUICK + 32))
-            said[words] = next((" ".join(run.wrong) for run in runs if run.wrong), "")
+            said[words] = " ".join(mutant.task(QUICK).run().wrong)
+    with Mutant(Driver._goes_on_after, "isinstance(error, Terminated)", "False", preempted).applied():
+        runs = (preempted(seed).run() for seed in range(QUICK, QUICK + 32))  # in most, a checkpoint is written anyway
+        said["has left no checkpoint"] = next((" ".join(run.wrong) for run in runs if run.wrong), "")
     with Mutant(counts, "state.witnesses <= decided.stayed", "True", first_dies).applied():
         said["S8"] = next((wrong[0] for message in range(1, 30) if (wrong := first_dies(message).run().wrong)), "")
     return said
