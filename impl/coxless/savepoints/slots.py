@@ -1,0 +1,117 @@
+"""The format of a slot: a header, the bytes of the tensors, and an index as JSON. Nothing in it is pickled.
+
+A slot is a file, usually one in memory. Its header is void while it is written. A tensor that is equal on several ranks
+lies in the slot of one of them, its *owner*, and the others' indexes only name it.
+"""
+
+import json
+import math
+import mmap
+import os
+import struct
+from collections.abc import Mapping, Sequence
+from functools import cached_property
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from coxless.errors import CorruptStateError
+
+FORMAT = 1
+DATA = 4096
+"""The offset of the first tensor."""
+ALIGNMENT = 64
+_MAGIC = b"coxless slot"
+_HEADER = struct.Struct("<12sIQQQ")
+"""The magic, the format, the number of the savepoint, and the offset and length of the index."""
+
+
+class Stored(NamedTuple):
+    """A tensor in the index. Of a DTensor, it describes the local shard."""
+
+    name: str
+    dtype: str
+    shape: list[int]
+    stride: list[int]
+    """Of a dense layout, so the tensor takes `nbytes` in its slot."""
+    device: str
+    owner: int
+    offset: int | None
+    """None: the owner's index has it, under the same name."""
+    dtensor: dict[str, Any] | None = None
+    """The whole tensor's "shape" and "stride"; "mesh", the ranks as nested lists; and "placements", one for each
+    dimension of the mesh: ["Shard", dim], ["_StridedShard", dim, split factor], ["Replicate"] or ["Partial", op]."""
+
+    @property
+    def nbytes(self) -> int:
+        """Its size."""
+        return int(math.prod(self.shape) * getattr(torch, self.dtype).itemsize)
+
+
+class Index(NamedTuple):
+    """What one rank has saved."""
+
+    tree: str
+    """See `trees`."""
+    tensors: dict[str, Stored]
+    weights: dict[str, str]
+    """The keys of the tracked modules' `state_dict`, each with the name of its tensor."""
+
+    def encoded(self) -> bytes:
+        """The index as it lies in a slot."""
+        return json.dumps([self.tree, list(self.tensors.values()), self.weights], separators=(",", ":")).encode()
+
+
+def void(memory: mmap.mmap) -> None:
+    """Mark a slot as being written."""
+    memory[: _HEADER.size] = bytes(_HEADER.size)
+
+
+def seal(memory: mmap.mmap, number: int, offset: int, index: bytes) -> None:
+    """Complete a slot whose tensors are written, and end at `offset`."""
+    memory[offset : offset + len(index)] = index
+    memory[: _HEADER.size] = _HEADER.pack(_MAGIC, FORMAT, number, offset, len(index))
+
+
+def view(memory: Tensor, stored: Stored) -> Tensor:
+    """A tensor within the bytes of its owner's slot."""
+    assert stored.offset is not None
+    flat = memory[stored.offset : stored.offset + stored.nbytes].view(getattr(torch, stored.dtype))
+    return flat.as_strided(stored.shape, stored.stride)
+
+
+class Sealed:
+    """A whole slot, for reading. Its descriptor has to stay open until `memory` was used."""
+
+    def __init__(self, descriptor: int, number: int) -> None:
+        """Raises CorruptStateError unless the slot holds the savepoint with this number."""
+        self.descriptor = descriptor
+        header = os.pread(descriptor, _HEADER.size, 0).ljust(_HEADER.size, b"\0")
+        magic, version, found, self._offset, length = _HEADER.unpack(header)
+        if magic == _MAGIC and version != FORMAT:
+            raise CorruptStateError(f"a savepoint has the format {version}, and this coxless reads {FORMAT}: upgrade it")
+        if (magic, found) != (_MAGIC, number):
+            raise CorruptStateError(f"a slot holds {found if magic == _MAGIC else 'nothing'}, not savepoint {number}")
+        self.size: int = self._offset + length
+        """The bytes that are in use."""
+
+    @cached_property
+    def index(self) -> Index:
+        """Raises CorruptStateError."""
+        try:
+            tree, tensors, weights = json.loads(os.pread(self.descriptor, self.size - self._offset, self._offset))
+            return Index(tree, {each[0]: Stored(*each) for each in tensors}, weights)
+        except (ValueError, TypeError, LookupError) as error:
+            raise CorruptStateError(f"the index of a savepoint is damaged: {error}") from None
+
+    @cached_property
+    def memory(self) -> Tensor:
+        """Its bytes. A write does not reach the slot, but the slot's next savepoint shows here."""
+        return torch.frombuffer(mmap.mmap(self.descriptor, self.size, access=mmap.ACCESS_COPY), dtype=torch.uint8)
+
+
+def tensor_of(slots: Sequence[Sealed] | Mapping[int, Sealed], stored: Stored) -> Tensor:
+    """A view of a tensor of any rank, on the CPU. slots: those of one savepoint, by rank."""
+    owner = slots[stored.owner]
+    return view(owner.memory, owner.index.tensors[stored.name])
