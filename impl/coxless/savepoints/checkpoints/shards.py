@@ -1,0 +1,107 @@
+"""Where the shards of a DTensor lie in the whole tensor, computed from the indexes alone: there is no process group."""
+
+import itertools
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from coxless.savepoints.slots import Stored
+
+
+class Block(NamedTuple):
+    """A box of elements that lies in one rank's local tensor."""
+
+    stored: Stored
+    start: tuple[int, ...]
+    """Its first element in the local tensor."""
+    offsets: tuple[int, ...]
+    """Its first element in the whole tensor."""
+    sizes: tuple[int, ...]
+
+
+class _Cut(NamedTuple):
+    """One placement that divides a dimension of the tensor, as one rank sees it."""
+
+    dim: int
+    split_factor: int
+    parts: int
+    part: int
+
+
+def blocks_of(dtensor: dict[str, Any], shards: Mapping[int, Stored]) -> list[Block]:
+    """Return blocks that cover a DTensor exactly once. Of replicas, the first in the mesh is taken.
+
+    Args:
+        dtensor: See `Stored.dtensor`.
+        shards: The local tensors by rank.
+
+    Raises:
+        ValueError: The shards are not plain parts of the whole tensor.
+    """
+    mesh, placements = np.array(dtensor["mesh"]), dtensor["placements"]
+    for kind, *_ in placements:
+        if kind not in ("Shard", "_StridedShard", "Replicate"):
+            raise ValueError(f"its placement is {kind}")
+    sharding = [axis for axis, (kind, *_) in enumerate(placements) if kind != "Replicate"]
+    mesh = mesh[(*(slice(None) if axis in sharding else 0 for axis in range(mesh.ndim)), ...)]
+    if missing := [int(rank) for rank in mesh.flat if rank not in shards]:
+        raise ValueError(f"rank {missing[0]} does not track its shard")
+    # FSDP2 divides what tensor parallelism left it. With uneven shards, its _StridedShard may describe other sizes.
+    for strided_last in (False, True):
+        blocks: list[Block] = []
+        for coordinate, rank in np.ndenumerate(mesh):
+            cuts = [
+                _Cut(dim % len(dtensor["shape"]), factor[0] if factor else 1, parts, part)
+                for (_, dim, *factor), parts, part in zip(
+                    (placements[axis] for axis in sharding), mesh.shape, coordinate, strict=True
+                )
+            ]
+            if strided_last:
+                cuts = [cut._replace(split_factor=1) for cut in sorted(cuts, key=lambda cut: cut.split_factor)]
+            held = [[range(size)] for size in dtensor["shape"]]
+            for cut in cuts:
+                held[cut.dim] = _divided(held[cut.dim], cut)
+            stored = shards[int(rank)]
+            if [sum(map(len, runs)) for runs in held] != list(stored.shape):
+                break
+            blocks += _blocks(stored, held)
+        else:
+            return blocks
+    raise ValueError(
+        f"the shard of rank {rank} has the shape {stored.shape}, which does not follow from its placements"
+    )
+
+
+def _divided(runs: list[range], cut: _Cut) -> list[range]:
+    """Return the indices that a rank keeps of these: its chunk of each of `split_factor` chunks."""
+    local = range(sum(map(len, runs)))
+    kept = []
+    for group in range(cut.split_factor):
+        wanted = _chunk(_chunk(local, cut.split_factor, group), cut.parts, cut.part)
+        for start, run in zip(_starts(runs), runs, strict=True):
+            kept.append(run[max(wanted.start - start, 0) : max(wanted.stop - start, 0)])
+    return [run for run in kept if run]
+
+
+def _chunk(indices: range, parts: int, part: int) -> range:
+    """As `torch.chunk` divides: the last parts may be shorter, or empty."""
+    size = -(-len(indices) // parts)
+    return indices[part * size : (part + 1) * size]
+
+
+def _starts(runs: list[range]) -> list[int]:
+    return [0, *itertools.accumulate(map(len, runs))][:-1]
+
+
+def _blocks(stored: Stored, held: list[list[range]]) -> list[Block]:
+    """Return a block for each combination of one run of indices per dimension."""
+    return [
+        Block(
+            stored,
+            tuple(start for start, _ in box),
+            tuple(run.start for _, run in box),
+            tuple(len(run) for _, run in box),
+        )
+        for box in itertools.product(*(zip(_starts(runs), runs, strict=True) for runs in held))
+    ]
