@@ -282,7 +282,8 @@ LAYERS: dict[str, set[str]] = {
     },
     "coxless_model.checker": set(),
     "coxless_model.spec": {"coxless_model.checker"},
-    "coxless_model.runs": {"coxless_model.checker", "coxless_model.spec"},
+    "coxless_model.savepoints": {"coxless_model.checker"},
+    "coxless_model.runs": {"coxless_model.checker", "coxless_model.spec", "coxless_model.savepoints"},
     "coxless_model.pictures": {"coxless_model.checker", "coxless_model.spec", "coxless_model.runs"},
     "coxless_model.proof": {"coxless_model.checker", "coxless_model.spec", "coxless_model.runs"},
     "coxless_model.proof.solving": {"coxless_model.spec", "coxless_model.proof"},
@@ -322,6 +323,7 @@ LAYERS: dict[str, set[str]] = {
     "coxless_traces.report": {"coxless_traces.recordings", "coxless_traces.validate"},
     "coxless_traces.explorer": {"coxless_traces", "coxless_traces.replay", "coxless_traces.replay.drawn"},
     "coxless_traces.training": set(),
+    "coxless_traces.training.savepoints": {"coxless_traces.replay"},
     "coxless_traces.training.recorded": {"coxless_traces.recordings"},
     "coxless_traces.simulation": {
         "coxless_traces",
@@ -345,6 +347,7 @@ LAYERS: dict[str, set[str]] = {
         "coxless_traces.report",
         "coxless_traces.simulation",
         "coxless_traces.simulation.loops",
+        "coxless_traces.training.savepoints",
     },
 }
 """Folder -> other folders of its package that it may import."""

@@ -53,7 +53,7 @@ def _deprecated(context: click.Context, option: click.Parameter, value: object) 
 
 
 @click.command()
-@click.argument("what", metavar="[drawn|hardened|training|two-phase-commit|MUTANT]", default="hardened")
+@click.argument("what", metavar="[drawn|hardened|training|savepoints|two-phase-commit|MUTANT]", default="hardened")
 @bounds
 @click.option(
     "--symmetry/--no-symmetry", default=True, help="Treat ranks as interchangeable (safety only).  [default: on]"
@@ -92,6 +92,10 @@ def check(context: click.Context, /, what: str, **options: Any) -> None:
     `training` is the library's training machine, with the properties T1 to T5; `training:GUARD` is one of its mutants.
     If no fault is given, any one may happen. There `--crashes` counts SIGTERM too, and `--failed-votes` counts
     exceptions and failed collectives, transfers and saves. Its traces have no store, so only `replay` opens them.
+
+    `savepoints` is the model of savepoints, with P1 to P5; `savepoints:GUARD` is one of its mutants. `--iterations`
+    counts loop boundaries (3), `--failed-votes` failed copies and rounds that the launcher gives up, and
+    `--store-losses` votes that are lost. If no fault is given, two crashes and one of each other fault may happen.
 
     Exit code: 0 all properties hold, 1 violated, 2 wrong usage, 3 undetermined: a limit or Ctrl-C came first.
     """

@@ -9,6 +9,10 @@ from typing import Any
 
 from coxless_model.checker.system import System
 from coxless_model.runs import names
+from coxless_model.savepoints.ledger import GUARDS as SAVEPOINT_GUARDS
+from coxless_model.savepoints.state import Budgets as SavepointBudgets
+from coxless_model.savepoints.system import PROTOCOL as SAVEPOINTS
+from coxless_model.savepoints.system import Savepoints
 from coxless_model.spec.drawn import Budgets as DrawnBudgets
 from coxless_model.spec.drawn import Drawn, drawn
 from coxless_model.spec.environment import Budgets as HardenedBudgets
@@ -44,7 +48,7 @@ Configuration = Mapping[str, Any]
 
 
 def protocols() -> tuple[str, ...]:
-    return (*BUDGETS, *sorted(entry_points(group=SYSTEMS).names))
+    return (*BUDGETS, SAVEPOINTS, *sorted(entry_points(group=SYSTEMS).names))
 
 
 def configuration(system: System) -> dict[str, Any]:
@@ -90,7 +94,8 @@ def configured(configuration: Configuration) -> System:
         if name in budgets or name in ("ranks", "iterations", "min_ranks", "lag"):
             _check_number(name, value)
     if protocol not in BUDGETS:
-        make: Callable[[str, Configuration], System] = entry_points(group=SYSTEMS)[protocol].load()
+        make: Callable[[str, Configuration], System]
+        make = _savepoints if protocol == SAVEPOINTS else entry_points(group=SYSTEMS)[protocol].load()
         return make(str(given.pop("mutant", "")), {**given, **budgets})
     strange = sorted(set(given) - set(BOUNDS[protocol]))
     if strange:
@@ -113,6 +118,21 @@ def configured(configuration: Configuration) -> System:
         return hardened(**given, **budgets)._replace(beyond=bool(beyond))
     except (TypeError, KeyError) as error:
         raise ValueError(f"the {protocol} protocol cannot be configured so: {error}") from None
+
+
+def _savepoints(mutant: str, options: Configuration) -> Savepoints:
+    known = ("ranks", "iterations", *SavepointBudgets._fields)
+    if unknown := sorted(options.keys() - set(known)):
+        raise ValueError(f"the {SAVEPOINTS} protocol knows no {', '.join(unknown)}; it knows {', '.join(known)}")
+    for name, value in options.items():
+        _check_number(name, value)
+    usual, faults = Savepoints(), {name: options[name] for name in SavepointBudgets._fields if name in options}
+    return Savepoints(
+        options.get("ranks", usual.ranks),
+        options.get("iterations", usual.ticks),
+        SavepointBudgets(**faults) if faults else usual.budgets,
+        mutant and names.named(mutant, SAVEPOINT_GUARDS, "guard", f"known: {', '.join(SAVEPOINT_GUARDS)}"),
+    )
 
 
 def _check_number(name: str, value: Any) -> None:

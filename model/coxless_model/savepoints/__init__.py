@@ -1,0 +1,7 @@
+"""`coxless check savepoints`: the ranks of one machine, their two slots each, and the launcher that commits them.
+
+ledger.py       the launcher's decisions, and the guards that a mutant may lack
+system.py       the steps of the ranks, the launcher, the crew and the checkpoint writer, and the faults
+properties.py   P1 to P5, L1, and the situations that a search has to reach
+state.py        the state, with the contents of the slots as a ghost
+"""
