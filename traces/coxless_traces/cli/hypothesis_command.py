@@ -1,6 +1,8 @@
 """`coxless hypothesis`: the Hypothesis state machine, on the model or with the library in lockstep."""
 
 import random
+from collections.abc import Callable
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -10,19 +12,30 @@ from hypothesis import settings
 
 from coxless.errors import StoreUnreachableError
 from coxless_model import hypothesis_machine
-from coxless_model.cli.bounds import bounds
+from coxless_model.cli.bounds import FAULTS, bounds, spelled, system_asked_for
 from coxless_model.cli.scope import bounds_in_words
 from coxless_model.cli.trace_files import WrongInput
+from coxless_model.savepoints.system import PROTOCOL as SAVEPOINTS
+from coxless_model.savepoints.system import Savepoints
+from coxless_model.spec.environment import Hardened
 from coxless_model.testing.counterexamples import CounterexampleError
 from coxless_model.testing.reach import nothing_yet
+from coxless_model.testing.run import Run
+from coxless_traces.cli.options import with_crew
 from coxless_traces.cli.random_runs import MODEL, store_beside, subject, subject_options
 from coxless_traces.fuzz.run import new_run
+from coxless_traces.replay.targets import Target
+from coxless_traces.training.savepoints.lockstep import Voter
+from coxless_traces.training.savepoints.runs import LockstepRun
 
 SIZES = {"ranks": 3, "iterations": 3}
+SAVEPOINT_SIZES = {"ranks": 3, "iterations": 8}
+SAVEPOINT_FAULTS = {"crashes": 10, "failed_votes": 3, "store_losses": 3}
+"""So many, because a random run spends several before its first commit."""
 
 
 @click.command()
-@subject_options
+@partial(subject_options, subjects="[hardened|savepoints|MUTANT]")
 @click.option(
     "--max-examples",
     type=click.IntRange(1),
@@ -47,22 +60,22 @@ def hypothesis(
     to do what the model does. A run that fails is shrunk, and saved as a trace.
 
     Unless you say otherwise, there are 3 ranks and 3 iterations, and each fault that the protocol tolerates may happen
-    once. A mutant has its own bounds.
+    once. A mutant has its own bounds. `savepoints` and `savepoints:GUARD` have longer runs, with more faults.
 
     Exit code: 0 no run failed, 1 one did, 2 wrong usage, or the store does not answer, 130 Ctrl-C.
     """
     opening = store_beside(kind, address)
-    system = subject(what, kind, options, SIZES, hypothesis_machine.EVERY_FAULT)
+    system = _subject(what, kind, options)
     seed = random.randrange(1_000_000) if options["seed"] is None else options["seed"]
-    usual = 1000 if system.setting.missing else 25
+    usual = 1000 if (system.missing if isinstance(system, Savepoints) else system.setting.missing) else 25
     profile = settings(hypothesis_machine.CI, max_examples=options["max_examples"] or usual)
     click.echo(f"{system.name}{'' if kind == MODEL else f', with the library on the store {kind}'}; seed {seed}")
     click.echo("\n".join(bounds_in_words(system)))
     reach = nothing_yet(system)
     code, verdict = 0, "no run failed, which proves nothing: `coxless check` searches all states within smaller bounds"
     try:
-        with opening as store:
-            begin = partial(new_run, system, store)
+        with opening as store, ExitStack() as stack:
+            begin = _new_runs(system, store, stack)
             hypothesis_machine.check(system, profile, output, seed=seed, new_run=begin, reach=reach)
     except CounterexampleError as error:
         code, verdict = 1, str(error)
@@ -72,3 +85,22 @@ def hypothesis(
         raise WrongInput(str(error)) from None
     click.echo(f"\n{reach}\n\n{verdict}")
     context.exit(code)
+
+
+def _subject(what: str, kind: str, options: dict[str, Any]) -> Hardened | Savepoints:
+    if spelled(what).partition(":")[0] != SAVEPOINTS:
+        return subject(what, kind, options, SIZES, hypothesis_machine.EVERY_FAULT)
+    usual = SAVEPOINT_SIZES | (SAVEPOINT_FAULTS if all(options[fault] is None for fault in FAULTS) else {})
+    system = system_asked_for(what, options | {name: value for name, value in usual.items() if options[name] is None})
+    assert isinstance(system, Savepoints)
+    if system.missing and kind != MODEL:
+        raise click.UsageError(f"the library is not the mutant {what}, so they differ: leave out --target")
+    return system
+
+
+def _new_runs(system: Hardened | Savepoints, store: Target | None, stack: ExitStack) -> Callable[[], Run]:
+    if isinstance(system, Hardened):
+        return partial(new_run, system, store)
+    if store is None:
+        return partial(Run, system)
+    return partial(LockstepRun, system, stack.enter_context(Voter(with_crew(store))))

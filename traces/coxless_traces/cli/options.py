@@ -9,7 +9,7 @@ import click
 from coxless.errors import CoxlessError
 from coxless_model.cli.trace_files import WrongInput
 from coxless_model.cli.values import Name
-from coxless_traces.replay.targets import NAMES, Target, target
+from coxless_traces.replay.targets import NAMES, Target, Torch, target
 
 TARGETS = Name("target", NAMES)
 SHARED = ("tcp", "etcd")
@@ -29,6 +29,13 @@ def target_options(command: Any) -> Any:
     ):
         command = option(command)
     return command
+
+
+def with_crew(store: Target) -> Torch:
+    """The target, for a replay that joins a crew on it. Raises WrongInput if it cannot carry one."""
+    if not isinstance(store, Torch):
+        raise WrongInput(f"savepoints are committed by a crew, which cannot run on {store.name}: use --target tcp")
+    return store
 
 
 @contextlib.contextmanager

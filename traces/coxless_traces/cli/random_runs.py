@@ -16,7 +16,7 @@ from coxless_traces.replay.targets import NAMES, Target
 MODEL = "model"
 
 
-def subject_options(command: Callable[..., Any]) -> Callable[..., Any]:
+def subject_options(command: Callable[..., Any], subjects: str = "[hardened|MUTANT]") -> Callable[..., Any]:
     for parameter in (
         click.option(
             "--address",
@@ -31,7 +31,7 @@ def subject_options(command: Callable[..., Any]) -> Callable[..., Any]:
             show_default=True,
             help="What runs: the model alone, or also the library, on this store.",
         ),
-        click.argument("what", metavar="[hardened|MUTANT]", default="hardened"),
+        click.argument("what", metavar=subjects, default="hardened"),
     ):
         command = parameter(command)
     return command

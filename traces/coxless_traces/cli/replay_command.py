@@ -17,10 +17,12 @@ from coxless_model.cli.trace_files import WrongInput, opened_trace
 from coxless_model.pictures.words import explained, shortened
 from coxless_model.runs import claims, itf
 from coxless_model.runs.opening import Opened
+from coxless_model.savepoints.ledger import DUTIES
+from coxless_model.savepoints.system import Savepoints
 from coxless_model.spec.drawn import Drawn
 from coxless_model.spec.environment import Hardened
 from coxless_traces import mapping as table
-from coxless_traces.cli.options import SHARED, opened, target_options
+from coxless_traces.cli.options import SHARED, opened, target_options, with_crew
 from coxless_traces.replay.damage import DECIDED_TWICE, Decisions
 from coxless_traces.replay.drawn.replay import Differs, DrawnReplay
 from coxless_traces.replay.drawn.same_schedule import Harm, hardened_on
@@ -31,6 +33,8 @@ from coxless_traces.replay.stale_store import VISIBLE
 from coxless_traces.replay.stale_store import damage as damage_of
 from coxless_traces.replay.targets import Target, Torch
 from coxless_traces.replay.words import mismatch_in_words, step_in_words
+from coxless_traces.training.savepoints.lockstep import Voter
+from coxless_traces.training.savepoints.runs import first_mismatch
 
 MOST_PROCESSES = 16
 """Each of them imports torch."""
@@ -75,7 +79,7 @@ def replay(
 
     For a trace of the naive protocol the command shows the damage on the store. Then it tries the same schedule on the
     hardened protocol. A trace of `coxless check training` needs no store: the library's training machine takes its
-    steps.
+    steps. A trace of `coxless check savepoints` runs on the library's ledger, on slots in memory and on a crew of one.
 
     Exit code: 0 they agree, 1 they differ, 2 wrong usage, or a trace or store that cannot be used, 130 Ctrl-C.
     """
@@ -118,11 +122,13 @@ def _replay_any(trace: Opened, store: Callable[[], Target], *, processes: bool, 
         raise WrongInput(
             f"{source} has {len(run.states[0].ranks)} ranks, and --processes takes {MOST_PROCESSES}: leave it out"
         )
-    target = store() if isinstance(system, Drawn | Hardened) else None
+    target = store() if isinstance(system, Drawn | Hardened | Savepoints) else None
     click.secho(file.title, bold=True)
     click.echo(file.prose)
     if target is None:
         return _replay_without_store(trace, quiet)
+    if isinstance(system, Savepoints):
+        return _replay_savepoints(system, trace, target, quiet)
     if isinstance(system, Drawn):
         return _replay_drawn(system, file, run, target, quiet, raw)
     assert isinstance(system, Hardened)
@@ -145,6 +151,27 @@ def _replay_without_store(trace: Opened, quiet: bool) -> int:
         return 0
     click.echo(f"{len(run.actions)} steps: the library's training machine does just this")
     return int(bool(file.broken))
+
+
+def _replay_savepoints(system: Savepoints, trace: Opened, store: Target, quiet: bool) -> int:
+    _, file, _, run = trace
+    with Voter(with_crew(store)) as voter:
+        mismatch = first_mismatch(system.ranks, run.steps, voter)
+    if not quiet:
+        report.to_console(report.table(run))
+    if file.broken:
+        click.echo(f"The model says ({file.broken}): {file.wrong}")
+    click.echo(mismatch or f"{len(run.actions)} steps, no difference")
+    if not system.missing:
+        return int(bool(mismatch or file.broken))
+    if system.missing in DUTIES:
+        click.echo(f"{system.missing} is a duty of the machine's callers, which a replay does not run")
+        return 0
+    if first_difference(file, run) is None:
+        click.echo(f"With the guard {system.missing} the model takes the same steps")
+        return int(bool(mismatch))
+    click.echo("The library differs from the mutant, as it must" if mismatch else "The library lacks the guard too")
+    return int(not mismatch)
 
 
 def _in_processes(store: Target) -> NewReplica:

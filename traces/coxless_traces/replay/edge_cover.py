@@ -19,7 +19,7 @@ import networkx as nx
 
 from coxless_model.checker.interning import LOCAL_BITS, Packed, Steps
 from coxless_model.checker.symmetry import Symmetry
-from coxless_model.checker.system import Action, State
+from coxless_model.checker.system import Action, State, System
 from coxless_model.spec.environment import Hardened
 from coxless_traces.replay.lockstep import Lockstep
 from coxless_traces.replay.targets import Target
@@ -95,7 +95,7 @@ class Coverage(NamedTuple):
 Wanted = Callable[[Edge], bool]
 
 
-def state_graph(system: Hardened, on_progress: Callable[[int], None] | None = None) -> Graph:
+def state_graph(system: System, on_progress: Callable[[int], None] | None = None) -> Graph:
     """Every transition of the system that the implementation can take (see `replayable`).
 
     Args:

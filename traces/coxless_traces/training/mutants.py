@@ -2,7 +2,7 @@
 
 import ast
 import inspect
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from types import ModuleType
 from typing import NamedTuple
 
@@ -40,9 +40,9 @@ def _conditions(tree: ast.Module) -> Iterator[tuple[Guard, ast.expr, bool]]:
             yield Guard(f"{name}.{number}", f"{name}: {ast.unparse(test)} -> {constant}"), test, constant
 
 
-def guards() -> list[Guard]:
-    """All guards."""
-    return [guard for module in _MODULES for guard, *_ in _conditions(ast.parse(inspect.getsource(module)))]
+def guards(modules: Iterable[ModuleType] = _MODULES) -> list[Guard]:
+    """All guards of these modules."""
+    return [guard for module in modules for guard, *_ in _conditions(ast.parse(inspect.getsource(module)))]
 
 
 def guard_named(given: str) -> str:
@@ -57,7 +57,7 @@ def guard_named(given: str) -> str:
 def mutated(name: str) -> Machine:
     """The machine without this guard. Raises ValueError for an unknown name."""
     name = guard_named(name)
-    meeting, stepping, receiving = (_without(module, name) for module in _MODULES)
+    meeting, stepping, receiving = (without(module, name) for module in _MODULES)
     vars(stepping)["rendezvous"] = meeting
     return Machine(
         stepping.transition,
@@ -72,7 +72,8 @@ def mutated(name: str) -> Machine:
     )
 
 
-def _without(module: ModuleType, name: str) -> ModuleType:
+def without(module: ModuleType, name: str) -> ModuleType:
+    """A copy of the module that lacks the guard with this name, if it has one."""
     tree = ast.parse(inspect.getsource(module))
     removed = {test: constant for guard, test, constant in _conditions(tree) if guard.name == name}
 

@@ -1,0 +1,59 @@
+"""Runs of the model of savepoints, with the library in lockstep."""
+
+from collections.abc import Iterable, Iterator
+from contextlib import closing
+from types import ModuleType
+
+from coxless.errors import StoreUnreachableError
+from coxless.savepoints import machine
+from coxless_model.checker.system import Action, State, describe
+from coxless_model.savepoints.system import Savepoints
+from coxless_model.testing.run import Failure, Option, Run
+from coxless_traces.replay.edge_cover import greedy_cover, state_graph
+from coxless_traces.training.savepoints.lockstep import Lockstep, Mismatch, Voter
+
+Step = tuple[State, Action, State]
+
+
+def covering_runs(system: Savepoints) -> Iterator[list[Step]]:
+    """Runs that together take every transition of the model."""
+    graph = state_graph(system)
+    for run in greedy_cover(graph):
+        yield [(graph.unpack(edge.source), edge.action, graph.unpack(edge.target)) for edge in run]
+
+
+def first_mismatch(ranks: int, run: Iterable[Step], voter: Voter, rules: ModuleType = machine) -> str:
+    """Replay a run. Returns the first step in which the library differs, and how; empty if there is none."""
+    with closing(Lockstep(ranks, voter, rules)) as lockstep:
+        for number, step in enumerate(run, start=1):
+            if wrong := _difference(lockstep, step):
+                return f"step {number}, {wrong}"
+    return ""
+
+
+class LockstepRun(Run):
+    """A run for Hypothesis that also fails where the library differs from the model."""
+
+    def __init__(self, system: Savepoints, voter: Voter, rules: ModuleType = machine) -> None:
+        super().__init__(system)
+        self._lockstep, self._store = Lockstep(system.ranks, voter, rules), voter.target.name
+
+    def take(self, option: Option) -> None:
+        before = self.state
+        super().take(option)
+        if wrong := _difference(self._lockstep, (before, option.action, option.after)):
+            self.failure = Failure(self.trace, "the library differs from the model", wrong, store=self._store)
+
+    def close(self) -> None:
+        self._lockstep.close()
+
+
+def _difference(lockstep: Lockstep, step: Step) -> str:
+    """Take the step. Raises StoreUnreachableError, which says nothing about the library."""
+    try:
+        lockstep.step(*step)
+    except StoreUnreachableError:
+        raise
+    except Exception as error:  # noqa: BLE001  (whatever the library raises, the model has not)
+        return f"{describe(step[1])}: {error if isinstance(error, Mismatch) else repr(error)}"
+    return ""
