@@ -37,8 +37,8 @@ if TYPE_CHECKING:
     from coxless.runtime.crew import Crew, join, join_from_env
     from coxless.runtime.iteration import Iteration
     from coxless.stores.connect import connect
+    from coxless.tracking.track import track
     from coxless.training.elastic.decorator import elastic
-    from coxless.training.elastic.tracked import track
 
 __all__ = [
     "CorruptStoreError",
@@ -69,7 +69,7 @@ _HOME = {
     "Member": "protocol.values",
     "connect": "stores.connect",
     "elastic": "training.elastic.decorator",
-    "track": "training.elastic.tracked",
+    "track": "tracking.track",
 }
 
 

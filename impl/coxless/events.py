@@ -37,6 +37,13 @@ EVENTS = {
     "checkpoint_saved": "This rank has written a checkpoint.",
     "checkpoint_failed": "A checkpoint could not be written.",
     "checkpoint_loaded": "This rank brings the state of a checkpoint.",
+    "savepoint_committed": "`coxless run` has the state of all ranks at a `position`: `size` bytes, for which the "
+    "slowest rank has paused `seconds`.",
+    "savepoint_failed": "A savepoint was not taken, for a `reason`. Another one is tried.",
+    "savepoint_resumed": "After a fault all ranks train again, from a `position`. The pause has taken `seconds`, and "
+    "`repeated` steps are made again.",
+    "rank_failed": "A rank that keeps savepoints is why all ranks end, for a `reason`, at a `position`. The last "
+    "`savepoint` has that position, and an `age` (s).",
     "store_away": "The store does not answer this rank.",
     "store_back": "The store answers again.",
     "store_nearly_full": "etcd's database is near its quota, at which it refuses every write.",

@@ -107,6 +107,11 @@ Exit code:
 )
 @click.option("--checkpoint", metavar="FOLDER", help="Save checkpoints in this folder, and go on from the newest one.")
 @click.option(
+    "--savepoint-every",
+    metavar="N",
+    help="Take a savepoint of a script with coxless.track() every N steps.  [default: by its cost and the failures]",
+)
+@click.option(
     "--events",
     metavar="FILE",
     cls=VariableOption,
@@ -212,7 +217,7 @@ def run(
                 restart=supervisor.backoff(restarts, first=backoff, window=restart_window, stable=stable),
                 standby=warm,
                 environment=environment | defaults | chosen,
-                on_event=None if quiet else _report,
+                on_event=None if quiet else _Log(),
                 grace=grace if placement.grace is None else placement.grace,
             )
             if crew.run_id and not sharded:  # else the ranks will tell
@@ -288,6 +293,20 @@ def _refuse_bad_syntax(script: Path) -> None:
         sys.exit(2)
 
 
-def _report(event: "supervisor.Event") -> None:
-    if event.code != 0:  # exit code 0 is followed by "finished"
+class _Log:
+    """Prints the events. Of those that come again and again it prints one a minute."""
+
+    def __init__(self) -> None:
+        self._printed: dict[str, float] = {}
+        self._stopping = False
+
+    def __call__(self, event: "supervisor.Event") -> None:
+        name = event.name
+        self._stopping |= name in ("run_stopping", "rank_finished", "rank_gave_up")
+        if event.code == 0 or name in ("savepoint_failed", "checkpoint_failed"):
+            return  # "finished" follows; a failure that matters is a warning
+        if name in ("savepoint_committed", "checkpoint_saved") and not self._stopping:
+            if event.at < self._printed.get(name, -60.0) + 60.0:
+                return
+            self._printed[name] = event.at
         click.echo(f"[coxless] {event}", err=True)

@@ -28,6 +28,8 @@ class Kind(StrEnum):
     REGROUPING = "regrouping"
     STANDBY_READY = "standby_ready"
     STANDBY_LOST = "standby_lost"
+    SAVEPOINTS = "savepoints"
+    """Something about the savepoints of a script that calls `coxless.track`. See `Event.name`."""
 
 
 NEVER_JOINED = "it never joined the crew"
@@ -52,15 +54,19 @@ class Event:
     signal: int | None = None
     """The signal that ended the process."""
     detail: str = ""
+    event: str = ""
+    """Of the kind SAVEPOINTS: its name."""
 
     @property
     def name(self) -> str:
         """Its name among all events of a crew (`coxless.events`)."""
-        if self.kind.startswith(_HELPERS):
-            return str(self.kind)
+        if self.event or self.kind.startswith(_HELPERS):
+            return self.event or str(self.kind)
         return f"run_{self.kind}" if self.rank is None or self.kind is Kind.REGROUPING else f"rank_{self.kind}"
 
     def __str__(self) -> str:
+        if self.kind is Kind.SAVEPOINTS:
+            return printable(self.detail)
         subject = "the run" if self.rank is None else f"rank {self.rank}"
         if self.kind.startswith(_HELPERS):
             subject = f"the {self.kind.partition('_')[0]}"

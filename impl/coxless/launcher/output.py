@@ -63,6 +63,12 @@ class OutputForwarder:
         self._fresh.append(_Stream(rank, stream, pipe))
         self._wake_reader()
 
+    def write(self, rank: int, stream: str, text: str) -> None:
+        """Forward the lines of a text, as if the rank had printed it."""
+        with self._changed:
+            self._lines.extend((rank, stream, line) for line in text.splitlines())
+            self._changed.notify()
+
     def close(self, patience: float = 1.0) -> None:
         """Forward what was printed so far, and end both threads.
 

@@ -65,6 +65,12 @@ class Rank:
         """A finding: the launcher that has claimed this rank since."""
         self.superseded: str | None = None
         """A finding: the token of a member that has a successor."""
+        self.returncode: int | None = None
+        """Of its last process that has ended."""
+        self._pid: int | None = None
+        self._ran = 0.0
+        self._why_ended: str | None = None
+        """With savepoints: what the event says at the end of its process."""
         self._policy = policy
         self._report = report
         self._end_file = Path()
@@ -80,7 +86,7 @@ class Rank:
         self._end_file = folder / f"rank{self.number}.end"
         with contextlib.suppress(OSError):
             self._end_file.unlink()
-        self._signals, self._regroups = None, False
+        self._signals, self._regroups, self._why_ended = None, False, self._why_ended and ""
         self.process = start(self._end_file)
         if self.restarts.count:
             self._report(Kind.RESTARTED, self.number, pid=self.process.pid, detail=self.process.origin)
@@ -107,7 +113,9 @@ class Rank:
             self._end(Kind.FINISHED)
             self._report(Kind.FINISHED, self.number, pid=process.pid, detail="" if self.joined else NEVER_JOINED)
         else:
-            self.failed(*_exit_status(process), ran=now - process.started, ending=read_ending(self._end_file))
+            self.failed(
+                *_exit_status(process.returncode), ran=now - process.started, ending=read_ending(self._end_file)
+            )
 
     def _mark_if_exiting(self, process: RankProcess) -> None:
         """The others need not wait until the kernel has freed its memory."""
@@ -160,10 +168,11 @@ class Rank:
         if self.process is not process:
             return True
         self.process = self.token = None
-        code, number = _exit_status(process)
+        code, number = _exit_status(process.returncode)
         tokens = process.tokens()
         self.joined |= bool(tokens)
-        detail = "" if tokens else NEVER_JOINED
+        self.returncode, self._pid, self._ran = process.returncode, process.pid, time.monotonic() - process.started
+        detail = self._why_ended if self._why_ended is not None else "" if tokens else NEVER_JOINED
         self._report(Kind.EXITED, self.number, pid=process.pid, code=code, signal=number, detail=detail)
         if self.marker is not None:
             self.marker.mark(self.number, tokens)
@@ -199,6 +208,33 @@ class Rank:
             self._end(Kind.GAVE_UP)
             self._report(Kind.GAVE_UP, self.number, detail=detail)
 
+    # --- Where the ranks keep savepoints, `Starts` decides with these in place of `check`
+
+    def keeps_savepoints(self) -> None:
+        """From now on the launcher is in the crew for this rank."""
+        self.joined, self.restart_at, self._why_ended = True, None, ""
+
+    def report_hang(self, reason: str) -> None:
+        """Say that the process is about to be killed."""
+        self._report(Kind.HUNG, self.number, pid=self.process.pid if self.process else None, detail=reason)
+
+    def end_with_the_others(self) -> None:
+        """Kill the process, since its start has failed."""
+        if self.process is not None and not self._why_ended:
+            self._why_ended = "all ranks end after a fault"
+            self.process.signal(signal.SIGKILL, group=True)
+
+    def charge(self) -> float | None:
+        """Count a failure as this rank's. Returns the seconds until the restart; None if there is none."""
+        status = _exit_status(self.returncode or 0)
+        delay = self._policy.delay(self.restarts.failed(*status, self._ran, Ending(), time.monotonic()))
+        return None if delay is None else delay.total_seconds()
+
+    def end(self, how: Kind) -> None:
+        """The job is over."""
+        self._end(how, abandon=False)
+        self._report(how, self.number, pid=self._pid)
+
     def _end(self, how: Kind, *, abandon: bool = True) -> None:
         """The rank has ended here for good. Unless it runs elsewhere, the others no longer wait for it."""
         self.ended = how
@@ -206,6 +242,6 @@ class Rank:
             self.marker.abandon(self.number)
 
 
-def _exit_status(process: RankProcess) -> tuple[int | None, int | None]:
-    assert process.returncode is not None
-    return (process.returncode, None) if process.returncode >= 0 else (None, -process.returncode)
+def _exit_status(returncode: int | None) -> tuple[int | None, int | None]:
+    assert returncode is not None
+    return (returncode, None) if returncode >= 0 else (None, -returncode)

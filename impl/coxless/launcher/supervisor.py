@@ -1,7 +1,7 @@
 """Runs the ranks of a machine, restarts those that fail or hang, and tells the crew at once which are dead.
 
-The supervisor takes no part in the protocol. If it is killed itself (SIGKILL), its ranks and its store server
-end too (Linux only). Processes that the ranks had started then go on, and the temporary folder of the run stays.
+The supervisor takes part in the protocol only to commit savepoints. If it is killed itself (SIGKILL), its ranks and its
+store server end too (Linux only). Processes that the ranks had started go on, and the run's temporary folder stays.
 """
 
 import contextlib
@@ -9,6 +9,7 @@ import logging
 import os
 import shutil
 import signal
+import sys
 import tempfile
 import threading
 import time
@@ -29,13 +30,17 @@ from coxless.launcher.rank_process import RankProcess, rank_environment, whole_e
 from coxless.launcher.signals import handling
 from coxless.launcher.standby.keeper import Keeper, check_command
 from coxless.launcher.standby.keeper import Standby as Standby  # public, but `import *` binds what it always has
+from coxless.launcher.watch.starts import Starts
 from coxless.launcher.watch.store_server import SupervisedServer
 from coxless.launcher.watch.watcher import Watcher
+from coxless.protocol.text import printable
 from coxless.protocol.variables import variable
-from coxless.runtime.config import JOIN_TIMEOUT, RESCUE, Settings
+from coxless.runtime.config import JOIN_TIMEOUT, RESCUE, STALL_TIMEOUT, Settings
 from coxless.runtime.crew.launchers import END_FILE, MEMBER_FILE
 from coxless.runtime.recording import Recorder, recorder_from_env
 from coxless.runtime.run_identity import wanted_run, without_run
+from coxless.savepoints import messages
+from coxless.savepoints.launcher.keeper import Keeper as SavepointKeeper
 from coxless.stores.address import normalized, parse
 from coxless_deprecated.signatures import with_max_restarts
 
@@ -52,7 +57,9 @@ KILLED = 137
 _TICK = 0.01
 _RESCUE_FOLDER = "rescue"
 _STANDBY_FOLDER = "standby"
-_PER_PROCESS = ("TORCHELASTIC_RESTART_COUNT", MEMBER_FILE, END_FILE)
+_PER_PROCESS = ("TORCHELASTIC_RESTART_COUNT", MEMBER_FILE, END_FILE, messages.ADDRESS)
+_FOR_THE_SAVEPOINT = 0.8
+"""The share of the grace period in which the ranks may come to a last savepoint."""
 _JOIN_TIMEOUT = timedelta(minutes=5)  # as that of `join`
 
 
@@ -150,6 +157,10 @@ class Supervisor:
         self._server: SupervisedServer | None = None
         self._standby = standby
         self._keeper: Keeper | None = None
+        self._savepoints: SavepointKeeper | None = None
+        self._starts: Starts | None = None
+        """From the first call of `coxless.track` outside of an elastic function."""
+        self._stops = 0
         self._marker: DeadMarker | None = None
         self._watcher: Watcher | None = None
         self._forwarder: OutputForwarder | None = None
@@ -176,7 +187,7 @@ class Supervisor:
             if self._given_store is None:
                 self._server = SupervisedServer(*self._serve_at, self._report)
                 self._server.start()
-            patience = Settings({**os.environ, **self._environment}).duration(JOIN_TIMEOUT) or _JOIN_TIMEOUT
+            patience = self._settings.duration(JOIN_TIMEOUT) or _JOIN_TIMEOUT
             self._watcher = Watcher(
                 self.store_address, self.run_id, self._ranks.values(), self.world_size, patience.total_seconds()
             )
@@ -185,6 +196,15 @@ class Supervisor:
                 expect_ranks(self._given_store, self.run_id, self._ranks)
             self._forwarder = OutputForwarder(self._on_line)
             self._folder = Path(tempfile.mkdtemp(prefix="coxless-run-"))
+            if sys.platform.startswith("linux"):
+                self._savepoints = SavepointKeeper(
+                    len(self._ranks),
+                    self.store_address,
+                    self.run_id,
+                    every=self._settings.savepoint_every(),
+                    checkpoint=self._settings.checkpoint(),
+                    report=self._report_savepoints,
+                )
             if self._standby is not None:
                 folder = self._folder / _STANDBY_FOLDER
                 self._keeper = Keeper(self._standby, self.command, folder, self._sample_environments, self._report)
@@ -211,14 +231,30 @@ class Supervisor:
         if self._keeper is not None and not self._closed:
             self._keeper.check()
         held = self._keeper is not None and self._keeper.worth_waiting
-        groups, grace = self._watcher.groups, self._grace.total_seconds()
+        if (starts := self._protected()) is not None:
+            if not self._closed:
+                starts.check(self._grace.total_seconds(), held=held)
+        else:
+            self._check_ranks(self._watcher, held=held)
+        return self._lost_the_store or all(state.ended is not None for state in self._ranks.values())
+
+    def _protected(self) -> Starts | None:
+        if self._starts is None and self._savepoints is not None and self._savepoints.protects:
+            assert self._forwarder is not None
+            stall = self._settings.duration(STALL_TIMEOUT)
+            ranks, seconds = list(self._ranks.values()), None if stall is None else stall.total_seconds()
+            self._starts = Starts(ranks, self._savepoints, self._launch, self._forwarder, seconds)
+        return self._starts
+
+    def _check_ranks(self, watcher: Watcher, *, held: bool) -> None:
+        groups, grace = watcher.groups, self._grace.total_seconds()
         if groups.end_ranks(grace):
             self._report(Kind.REGROUPING, detail="a process group of torch.distributed has lost a rank")
         for rank, state in self._ranks.items():
             waited = state.process is None
             state.check(grace)
             if not waited and groups.undecided(state):
-                self._watcher.hurry()
+                watcher.hurry()
             elif waited and not held and groups.may_restart(state, now := time.monotonic()):
                 state.restart_at = None
                 state.restarts.restarted(now)
@@ -226,7 +262,6 @@ class Supervisor:
                     self._launch(rank)
                 except OSError as error:  # no process or memory left, or the program was deleted
                     state.failed(None, None, detail=str(error))
-        return self._lost_the_store or all(state.ended is not None for state in self._ranks.values())
 
     def run(self, *, handle_signals: bool = False) -> int:
         """Run from `start` to `stop`.
@@ -260,31 +295,37 @@ class Supervisor:
         """
         if self._stop_code is not None:
             self._grace = timedelta(0)
-        self._stop_code = code
+        self._stop_code, self._stops = code, self._stops + 1
 
     def stop(self, *, grace: timedelta | None = None) -> None:
         """End every rank and then the store server. Further calls do nothing.
 
-        Each rank gets SIGTERM. After the grace period, it and all processes that it has started get SIGKILL.
+        Each rank gets SIGTERM. After the grace period, it and all processes that it has started get SIGKILL. Ranks
+        that keep savepoints take one first, within that period, and it is written to the disk.
         """
         if self._closed:
             return
         if grace is not None:
             self._grace = grace
-        running = [(rank, state.process) for rank, state in self._ranks.items() if state.process is not None]
         if self._watcher is not None:
             self._watcher.claims.stopping = True
-        if running:
+        if self.running():
             self._report(Kind.STOPPING)
+        since = time.monotonic()
+        if (starts := self._protected()) is not None:
+            starts.take_last(lambda: time.monotonic() - since >= _FOR_THE_SAVEPOINT * self._grace.total_seconds())
+        running = [(rank, state.process) for rank, state in self._ranks.items() if state.process is not None]
         for _, process in running:
             # Not to its process group: a rank that is saving its state would fail if one of its workers died.
             process.signal(signal.SIGTERM)
             process.signal(signal.SIGCONT, group=True)  # a stopped process does not handle SIGTERM
         try:
-            self._wait_for_the_end(running)
+            if self._savepoints is not None:
+                self._savepoints.resume_ranks()
+            self._wait_for_the_end(running, since)
         except BaseException:  # Ctrl-C again
             self._grace = timedelta(0)
-            self._wait_for_the_end(running)
+            self._wait_for_the_end(running, since)
             raise
         finally:
             self._closed = True
@@ -298,8 +339,7 @@ class Supervisor:
         well = not self._lost_the_store and all(state.ended is Kind.FINISHED for state in self._ranks.values())
         return ALL_ENDED_WELL if well else SOME_RANK_FAILED
 
-    def _wait_for_the_end(self, running: list[tuple[int, RankProcess]]) -> None:
-        since = time.monotonic()
+    def _wait_for_the_end(self, running: list[tuple[int, RankProcess]], since: float) -> None:
         while running:
             over = time.monotonic() - since >= self._grace.total_seconds()  # a second Ctrl-C sets the grace to 0
             running = [
@@ -324,6 +364,12 @@ class Supervisor:
     def _close(self) -> None:
         if self._keeper is not None:
             self._keeper.close()
+        if self._savepoints is not None:
+            assert self._folder is not None
+            rescue = None if self._outcome() == ALL_ENDED_WELL else self._folder / _RESCUE_FOLDER
+            self._savepoints.close(rescue, cancelled=lambda: self._stops > 1)
+        if self._starts is not None:
+            self._starts.close()
         if self._marker is not None:
             # Nobody reads marks in a store server that is about to end. But a mark that is being written needs it
             # until then.
@@ -335,6 +381,8 @@ class Supervisor:
             self._server.close()
         if self._forwarder is not None:
             self._forwarder.close()
+        if self._starts is not None and self._starts.reason:  # after the traceback
+            logger.error("the job ends: %s", printable(self._starts.reason))
         if self._folder is not None:
             self._clean_up(self._folder)
 
@@ -342,7 +390,8 @@ class Supervisor:
         """Delete the temporary folder, except for the state that the ranks of a failed run have saved there."""
         rescue = folder / _RESCUE_FOLDER
         sharded = [each.parent for each in rescue.rglob("position-*/.metadata")]  # it is there when all shards are
-        saved = [*rescue.rglob("position-*.pt"), *sharded]
+        savepoints = [each.parent for each in rescue.glob("savepoint-*/manifest.json")]
+        saved = [*rescue.rglob("position-*.pt"), *sharded, *savepoints]
         newest = max(saved, key=os.path.getmtime, default=None)  # each crew has a folder
         unsaved = any(rescue.rglob(".unsaved"))  # the checkpoint folder lacks the last state: see training's Storage
         if (self._outcome() == ALL_ENDED_WELL and not unsaved) or newest is None:
@@ -398,6 +447,10 @@ class Supervisor:
         return process is not None and process.signal(number)
 
     @property
+    def _settings(self) -> Settings:
+        return Settings({**os.environ, **self._environment})
+
+    @property
     def _lost_the_store(self) -> bool:
         return self._server is not None and self._server.lost
 
@@ -417,7 +470,7 @@ class Supervisor:
             world_size=self.world_size,
             restarts=self._ranks[rank].restarts.count,
             max_restarts=self._restart.max_restarts,
-            store=self.store_address,
+            store=(self._starts and self._starts.store) or self.store_address,
             run_id=self.run_id,
         )
 
@@ -425,6 +478,8 @@ class Supervisor:
         assert self._folder is not None
         environment = self._place_of(rank)
         environment[RESCUE] = str(self._folder / _RESCUE_FOLDER)
+        if self._savepoints is not None:
+            environment[messages.ADDRESS] = self._savepoints.address
         if len(self._ranks) > 1 and variable("OMP_NUM_THREADS", os.environ) is None:
             environment["OMP_NUM_THREADS"] = "1"  # as torchrun does; otherwise each rank uses all cores
         return environment | self._environment
@@ -468,6 +523,16 @@ class Supervisor:
         happened(event.name, logger, logging.DEBUG, "%s", event, rank=rank, **fields)
         if self._recorder is not None:
             self._recorder.event(str(kind), rank, pid=pid, restarts=restarts, code=code, signal=signal, detail=detail)
+        self._tell(event)
+
+    def _report_savepoints(self, name: str, rank: int | None, detail: str, **fields: object) -> None:
+        event = Event(Kind.SAVEPOINTS, time.monotonic(), rank, detail=detail, event=name)
+        happened(name, logger, logging.DEBUG, "%s", event, rank=rank, **fields)
+        if self._recorder is not None:
+            self._recorder.write("savepoints", event=name, rank=rank, e=time.monotonic_ns(), **fields)
+        self._tell(event)
+
+    def _tell(self, event: Event) -> None:
         if self._on_event is not None:
             try:
                 with self._reporting:

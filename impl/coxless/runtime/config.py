@@ -26,12 +26,14 @@ COLLECTIVE_TIMEOUT = "COXLESS_COLLECTIVE_TIMEOUT"
 JOIN_TIMEOUT = "COXLESS_JOIN_TIMEOUT"
 REJOIN_TIMEOUT = "COXLESS_REJOIN_TIMEOUT"
 RESCUE = "COXLESS_RESCUE"
+SAVEPOINT_EVERY = "COXLESS_SAVEPOINT_EVERY"
+STALL_TIMEOUT = "COXLESS_STALL_TIMEOUT"
 _TIMING_VARIABLES = {
     "heartbeat_interval": "COXLESS_HEARTBEAT_INTERVAL",
     "heartbeat_timeout": "COXLESS_HEARTBEAT_TIMEOUT",
     "join_timeout": JOIN_TIMEOUT,
     "timeout": "COXLESS_ADVANCE_TIMEOUT",
-    "stall_timeout": "COXLESS_STALL_TIMEOUT",
+    "stall_timeout": STALL_TIMEOUT,
 }
 _LONGER_THAN_A_BEAT = ("heartbeat_timeout", "stall_timeout")
 _BEATS_IN_A_TIMEOUT = 6  # as with the defaults of `join`
@@ -197,6 +199,7 @@ class Settings:
         self.duration(COLLECTIVE_TIMEOUT)
         self.duration(REJOIN_TIMEOUT, zero=True)
         self.checkpoint()
+        self.savepoint_every()
         durations = self._durations()
         self._refuse_rare_beats(durations, durations)
 
@@ -230,6 +233,13 @@ class Settings:
                 f"give at most {world_size}, or start more ranks"
             )
         return int(text)
+
+    def savepoint_every(self) -> int | None:
+        """The fixed number of steps between two savepoints, or None."""
+        text = self._text(SAVEPOINT_EVERY)
+        if text is not None and (re.fullmatch("[0-9]{1,15}", text) is None or int(text) < 1):
+            raise ValueError(f"{self._said(SAVEPOINT_EVERY)} is not allowed: give a whole number of steps, at least 1")
+        return None if text is None else int(text)
 
     def checkpoint(self) -> Path | None:
         """The absolute path of the checkpoint folder, which need not exist yet, or None."""

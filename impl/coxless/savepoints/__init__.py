@@ -5,7 +5,7 @@ interval.py     how often savepoints are taken
 slots.py        the format of a slot
 trees.py        a tree of values and tensors, as the index and the tensors of a slot
 messages.py     the socket and the shared page between a rank and its launcher
-client.py       a rank's side
+client.py       a rank's side, and writer.py its copying
 checkpoints/    committed savepoints on disk
 launcher/       the launcher's side
 

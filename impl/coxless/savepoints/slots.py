@@ -90,7 +90,9 @@ class Sealed:
         header = os.pread(descriptor, _HEADER.size, 0).ljust(_HEADER.size, b"\0")
         magic, version, found, self._offset, length = _HEADER.unpack(header)
         if magic == _MAGIC and version != FORMAT:
-            raise CorruptStateError(f"a savepoint has the format {version}, and this coxless reads {FORMAT}: upgrade it")
+            raise CorruptStateError(
+                f"a savepoint has the format {version}, and this coxless reads {FORMAT}: upgrade it"
+            )
         if (magic, found) != (_MAGIC, number):
             raise CorruptStateError(f"a slot holds {found if magic == _MAGIC else 'nothing'}, not savepoint {number}")
         self.size: int = self._offset + length

@@ -47,8 +47,8 @@ class Restarts:
             return ""
         return f"it has failed {self._excused} times in {now - self._series_began[-1]:.0f} s without any progress"
 
-    def restarted(self, now: float) -> None:
-        """Take note of the restart after the last failure."""
+    def restarted(self, now: float, *, counts: bool = True) -> None:
+        """Take note of the restart after the last failure. counts: False if it is only for another rank's sake."""
         self.count += 1
-        if not self._excused:
+        if counts and not self._excused:
             self._counted.append(now)

@@ -96,8 +96,25 @@ def tell_member(run_id: str, member: Member) -> None:
     tell_ending(Ending())
 
 
+_represented: list[bool] = []
+_TWO_CREWS = (
+    "this process calls coxless.track() outside of an elastic function, so its launcher is in the crew for it, and it "
+    "cannot join that too: move track() into the @coxless.elastic function, or leave out the decorator and the join"
+)
+
+
+def be_represented() -> None:
+    """The launcher keeps this process's savepoints, and votes for it. Raises RuntimeError if it has joined a crew."""
+    with contextlib.suppress(OSError):
+        if os.path.getsize(path_variable(MEMBER_FILE, os.environ) or ""):
+            raise RuntimeError(_TWO_CREWS)
+    _represented.append(True)
+
+
 def meet_launcher() -> None:
     """Prepare this process for its launcher. Only the first call under each launcher does anything."""
+    if _represented:
+        raise RuntimeError(_TWO_CREWS)
     if path_variable(END_FILE, os.environ):
         _expect_supervisor()
     elif (

@@ -1,6 +1,9 @@
 """The launcher's side of the savepoints.
 
-keeper.py       the thread that answers the ranks, and drives the machine. Start here
+keeper.py       what the supervisor uses: the starts of the job, and its end. Start here
+rounds.py       drives the machine: answers the ranks, and says when a savepoint is due
+server.py       the socket, with a thread for each rank
+history.py      the figures and words for the log, the events and `coxless status`
 memory.py       makes the slots, in memory or as files
 sharing.py      which rank copies a tensor that several have
 committer.py    the launcher's place in the crew

@@ -77,6 +77,29 @@ class Buckets:
         for each in self._followed:
             each.restore()
 
+    def follow(self, existing: Sequence[DistributedDataParallel]) -> None:
+        """In place of a `with` block: follow these, which have made no backward pass, and all later ones for good.
+
+        After a resume it is a collective. Raises RuntimeError if this torch lacks a private function.
+        """
+        _check_torch()
+        for ddp in existing:
+            parameters, sparse = ddp._build_params_for_reducer()
+            record, resumes = self._record_of(parameters)
+            self._followed.append(_Followed(ddp, parameters, sparse, record, resumes))
+        nn.modules.module.register_module_module_registration_hook(self._registered)
+
+    def _record_of(self, parameters: list[Tensor]) -> tuple[_Record, bool]:
+        """Where a new DDP begins, and whether that is where an earlier one was."""
+        shapes = zlib.crc32(repr([tuple(each.shape) for each in parameters]).encode())
+        if (earlier := next((each for each in self._earlier if each.shapes == shapes), None)) is None:
+            return _Record(shapes), False
+        self._earlier.remove(earlier)
+        for parameter, is_view in zip(parameters, earlier.views, strict=False):
+            if is_view == "1" and parameter.grad is None:  # the reducer makes views of those that it finds
+                parameter.grad = room_like(parameter).zero_()
+        return earlier, True
+
     def __enter__(self) -> Self:
         self._installed.enter_context(nn.modules.module.register_module_module_registration_hook(self._registered))
         if self._resumes:
@@ -110,20 +133,14 @@ class Buckets:
     ) -> None:
         """Stands in, once, for the last step of DDP's constructor."""
         del vars(ddp)["_ddp_init_helper"]
-        shapes = zlib.crc32(repr([tuple(each.shape) for each in parameters]).encode())
-        earlier = next((each for each in self._earlier if each.shapes == shapes), None)
-        if earlier is not None:
-            self._earlier.remove(earlier)
-            with torch.no_grad():
-                for buffer, own in own_buffers:
-                    buffer.copy_(own)
-            for parameter, is_view in zip(parameters, earlier.views, strict=False):
-                if is_view == "1" and parameter.grad is None:  # the reducer makes views of those that it finds
-                    parameter.grad = room_like(parameter).zero_()
+        record, resumes = self._record_of(parameters)
+        with torch.no_grad():
+            for buffer, own in own_buffers if resumes else ():
+                buffer.copy_(own)
         ddp._ddp_init_helper(parameters, sparse, names, static_graph)
         if static_graph:
             ddp.reducer._set_static_graph()  # the constructor does it too late for `_adopt`
-        self._followed.append(_Followed(ddp, parameters, sparse, earlier or _Record(shapes), earlier is not None))
+        self._followed.append(_Followed(ddp, parameters, sparse, record, resumes))
 
 
 class _Followed:

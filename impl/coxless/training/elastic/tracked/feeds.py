@@ -7,11 +7,10 @@ does, and takes batches with `next`. After a resume, the script's new iterator i
 from __future__ import annotations
 
 import weakref
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import FrameType
 from typing import Any
 
-from coxless.training.elastic.entry import Entry
 from coxless.training.elastic.loading import resumable
 from coxless.training.elastic.tracked.callers import instruction
 from coxless.training.elastic.variables.frames import is_generator
@@ -40,11 +39,12 @@ class Opened:
 class Feed:
     """One tracked loader."""
 
-    def __init__(self, name: str, loader: Iterable[Any], entry: Entry) -> None:
+    def __init__(
+        self, name: str, loader: Iterable[Any], rank: int, size: int, full_size: int, warn: Callable[..., None]
+    ) -> None:
+        """See `resumable`."""
         self.name, self.loader, self.kind = name, loader, f"loader {name}"
-        self.cursor = resumable(
-            loader, rank=entry.rank, size=entry.size, full_size=entry.full_size, warn=entry.warn_once
-        )
+        self.cursor = resumable(loader, rank=rank, size=size, full_size=full_size, warn=warn)
         self.streams = False
         """Whether any stream over it has spanned a savepoint."""
         self._opened: list[weakref.ref[Opened]] = []

@@ -44,9 +44,7 @@ class Hooks:
         self._installed, self._replay = ExitStack(), ExitStack()
         install = self._installed.enter_context
         install(self._replay)
-        install(register_optimizer_step_pre_hook(torch.compiler.disable(self._before_step)))
         install(register_optimizer_step_post_hook(torch.compiler.disable(self._after_step)))
-        install(_preceded(nn.Module, "load_state_dict", self._before_load))
         for kind in _SCHEDULERS:
             install(_preceded(kind, "step", self._before_schedule))
         for kind in dict.fromkeys([DataLoader, *map(type, things.loaders.values())]):
@@ -57,13 +55,14 @@ class Hooks:
         else:
             self._find_earlier_iterators()
 
+    def announce_writes(self, before_step: Callable[..., None], before_load: Callable[[nn.Module], None]) -> None:
+        """Call these before an optimizer's step, and before a module's `load_state_dict`."""
+        self._installed.enter_context(register_optimizer_step_pre_hook(torch.compiler.disable(before_step)))
+        self._installed.enter_context(_preceded(nn.Module, "load_state_dict", before_load))
+
     def close(self) -> None:
         """Leave torch as it was."""
         self._installed.close()
-
-    def _before_step(self, optimizer: Optimizer, *_: object) -> None:
-        if (kept := self._savepoints.kept) is not None:
-            kept.weights.before_step(optimizer)
 
     def _after_step(self, optimizer: Optimizer, *_: object) -> None:
         loops, gradients = self._loops, self._savepoints.gradients
@@ -87,10 +86,6 @@ class Hooks:
                 "hold savepoints back, too: set them to None.",
                 *(loops.stack[-1].where, LONG),
             )
-
-    def _before_load(self, module: nn.Module) -> None:
-        if (kept := self._savepoints.kept) is not None:
-            kept.weights.before_load(module)
 
     def _before_schedule(self, scheduler: Any) -> None:
         if id(scheduler) not in self._schedulers and id(scheduler.optimizer) in self._optimizers:
@@ -125,7 +120,7 @@ class Hooks:
             self._untracked.update({each: (0, 0) for each in gc.get_objects() if issubclass(type(each), kind)})
 
     def _check_untracked(self) -> None:
-        for iterator, (before, times) in list(self._untracked.items()):
+        for iterator, (before, times) in list(self._untracked.items()) if self._untracked else ():
             if (now := getattr(iterator, "_num_yielded", 0)) > before:
                 self._untracked[iterator] = now, times + 1
                 if times:

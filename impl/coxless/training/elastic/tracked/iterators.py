@@ -49,12 +49,12 @@ class Link:
 class Counted(Generic[T]):
     """What `State.range`, `count` and `iterate` return. Each `for` statement over it is a tracked loop."""
 
-    def __init__(self, link: Link, items: Iterable[T], start: int = 0, step: int = 1) -> None:
-        """start, step: of the numbers by which a later entry finds an iteration."""
+    def __init__(self, link: Link | None, items: Iterable[T], start: int = 0, step: int = 1) -> None:
+        """start, step: of the numbers by which a later entry finds an iteration. Without a link nothing is tracked."""
         self._link, self._items, self._start, self._step = link, items, start, step
 
     def __iter__(self) -> Iterator[T]:
-        return _Counting(self._link, self._items, self._start, self._step)
+        return iter(self._items) if self._link is None else _Counting(self._link, self._items, self._start, self._step)
 
     def __len__(self) -> int:
         if not isinstance(self._items, Sized):
@@ -80,6 +80,7 @@ class _Counting:
         self._within: tuple[Loop, int] | None = None
         """The pass in whose iteration it runs, without savepoints."""
         self._iterator: Iterator[Any] = iter(items)
+        self._end = start + step * len(items) if isinstance(items, range | list | tuple) else None
 
     def __iter__(self) -> Iterator[Any]:
         return self
@@ -93,7 +94,7 @@ class _Counting:
         if not self._begun:
             self._begin(loops)
         elif self._loop is not None and self._loop in loops.stack:
-            loops.advance(self._loop, self._place)
+            loops.advance(self._loop, self._place, last=self._place == self._end)
         elif self._loop is not None or (self._within and self._within[0].iterations != self._within[1]):
             raise _spanning()
         self._place += self._step

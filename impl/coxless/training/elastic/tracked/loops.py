@@ -11,15 +11,17 @@ from dataclasses import dataclass, field
 from types import FrameType
 from typing import Any
 
-from coxless.errors import NoProgressError, StateMismatchError
+from coxless.errors import StateMismatchError
 from coxless.training.elastic.tracked.callers import site_of
+from coxless.training.elastic.tracked.engine import Engine, Tree, moment_of, opening_of
 from coxless.training.elastic.tracked.feeds import Feed, Opened
 from coxless.training.elastic.tracked.position import Address, Body, Replay, replay_of, with_parts, without_parts
-from coxless.training.elastic.tracked.savepoints import Savepoints, Tree, moment_of, opening_of
 from coxless.training.elastic.variables import Carried
 
 RANGE = "range"
 """The kind of the loops that `State` makes. That of a pass is its loader's name."""
+_OPENINGS = 4
+"""Where savepoints are rare, so many iterations of a range copy their small state in case a loop within needs it."""
 
 
 @dataclass(eq=False)
@@ -43,6 +45,10 @@ class Loop:
     entered: Tree = field(default_factory=dict)
     """Its variables when the last loop within it began, as entries of the rare state."""
     has_trained_within: bool = False
+    nests: bool = False
+    """Of a range: a loop within it has come to a boundary, in any iteration."""
+    can_replay: bool = True
+    """Of a range: the head of this iteration can run again, so the loops within it can have savepoints."""
     ended: list[Carried] = field(default_factory=list)
     """Of the loops within this iteration."""
     held_back: list[tuple[Any, ...]] = field(default_factory=list)
@@ -52,14 +58,14 @@ class Loop:
 class Loops:
     """The stack of one entry."""
 
-    def __init__(self, savepoints: Savepoints, left_alone: Iterable[object], warn: Callable[..., None]) -> None:
+    def __init__(self, savepoints: Engine, left_alone: Iterable[object], warn: Callable[..., None]) -> None:
         self.savepoints, self.warn = savepoints, warn
         self.left_alone = list(left_alone)
         """What the loops' variables need not carry."""
         self._function = Loop({}, (0, 0), "", False, 0, 0)
         self.stack: list[Loop] = []
         self.steps_at_savepoint = 0
-        self._resumed_training = False
+        self.resumed_training = False
         """Whether the entry has resumed in a loop that had made updates."""
         self.before_savepoint: Callable[[], None] = lambda: None
         self.at_resume_point: Callable[[], None] = lambda: None
@@ -102,7 +108,8 @@ class Loops:
             loop.replay, variables = replay_of(address, body, resumed["loops"][depth]["address"])
             if loop.replay is Replay.UNKNOWN and not loop.is_pass:
                 raise self.lost(f"the loop at {where} was not there before")
-            if loop.replay in (Replay.RESUME, Replay.SKIP):
+            innermost = loop.replay is Replay.RESUME and depth + 1 == len(resumed["loops"])
+            if loop.replay in (Replay.RESUME, Replay.SKIP) and (self.savepoints.every_step or not innermost):
                 self.savepoints.load_weights()
             if loop.replay is Replay.RESUME and outer.carried is not None:
                 entered = with_parts(resumed["rare"][f"entered {depth}"], resumed["rare"])
@@ -120,7 +127,7 @@ class Loops:
             entered = outer.carried.state_dict()
             outer.entered = entered["rare"] | {f"entered {depth}": without_parts(entered)}
         warn = (lambda *words: loop.held_back.append(words)) if loop.is_pass else self.warn
-        loop.carried = Carried(frame, left_alone=self.left_alone, warn=warn)
+        loop.carried = Carried(frame, left_alone=self.left_alone, warn=warn, rarely=not self.savepoints.every_step)
         if loop.replay is Replay.SKIP:
             self._skip(loop, outer, variables, body["generators"], quietly=goes_on)
             return loop
@@ -161,19 +168,19 @@ class Loops:
             opening |= {"variables": with_parts(opening["variables"], resumed["rare"])}
             loop.carried.load_state_dict(opening["variables"])
             self.savepoints.load_moment(moment_of(opening))
-            loop.body, loop.steps_before, loop.has_trained_within = Body(opening), -1, True
+            loop.body, loop.steps_before, loop.has_trained_within, loop.nests = Body(opening), -1, True, True
             return
         loop.carried.load_state_dict(with_parts(resumed["variables"], resumed["rare"]))
         self.savepoints.resume(opened, boundary=resumed["boundary"])
         loop.steps_before = self.steps_at_savepoint = self._steps
-        self._resumed_training = self.has_trained(loop)
+        self.resumed_training = self.has_trained(loop)
         self.at_resume_point()
         if not loop.is_pass:
             opening = opening_of(self.savepoints.moment(boundary=False)) | {"variables": loop.carried.state_dict()}
             loop.body = Body(opening)
 
-    def advance(self, loop: Loop, place: int) -> None:
-        """The `next` of a range, before the iteration with this number. It takes a savepoint if it can."""
+    def advance(self, loop: Loop, place: int, *, last: bool = False) -> None:
+        """The `next` of a range, before the iteration with this number, or `last`: at its end. A boundary if it can."""
         self._leave_inner(loop)
         if self.replays:
             raise self.lost(f"an iteration of the loop at {loop.where} has ended without the loop within it")
@@ -181,13 +188,29 @@ class Loops:
         if loop.iterations:
             gradients.iteration_ended(loop.steps_before)
         boundary = loop.has_trained_within if loop.iterations else len(self.stack) == 1
+        loop.can_replay = self.savepoints.every_step or loop.nests or loop.iterations < _OPENINGS
+        loop.place, loop.steps_before, loop.has_trained_within = place, self._steps, False
+        loop.iterations += 1
+        due = not gradients.pending and self._reached(last=last and len(self.stack) == 1)
+        if not (due or loop.can_replay):
+            loop.body, loop.ended = Body(), []
+            return
         assert loop.carried is not None
         moment, variables = self.savepoints.moment(boundary=boundary), loop.carried.state_dict()
         loop.body, loop.ended = Body(opening_of(moment) | {"variables": variables}), []
-        loop.place, loop.steps_before, loop.has_trained_within = place, self._steps, False
-        loop.iterations += 1
-        if not gradients.pending:
+        if due:
             self.savepoints.take(moment, self._position(variables, boundary), None, boundary=boundary)
+
+    def _reached(self, *, last: bool = False) -> bool:
+        """The innermost loop is at a boundary. Returns whether a savepoint is due."""
+        outers = self.stack[:-1]
+        for outer in outers:
+            outer.nests = True
+        if not all(outer.can_replay for outer in outers):
+            return False
+        self.before_savepoint()
+        self.steps_at_savepoint = self._steps
+        return self.savepoints.reached([each.iterations for each in self.stack], last=last)
 
     def advance_pass(self, loop: Loop, opened: tuple[Feed, Opened], can_resume: Callable[[], bool]) -> None:
         """The `next` of a pass. It takes a savepoint only after an update: one rank may make an evaluation alone."""
@@ -200,16 +223,15 @@ class Loops:
         loop.iterations += 1
         if has_stepped and not gradients.pending and can_resume():
             assert loop.carried is not None
-            variables = loop.carried.state_dict()
+            variables = loop.carried.state_dict() if self._reached() else None
             while loop.held_back:
                 self.warn(*loop.held_back.pop(0))
-            moment = self.savepoints.moment(boundary=False)
-            self.savepoints.take(moment, self._position(variables, False), opened, boundary=False)
+            if variables is not None:
+                moment = self.savepoints.moment(boundary=False)
+                self.savepoints.take(moment, self._position(variables, False), opened, boundary=False)
 
     def _position(self, variables: Tree, boundary: bool) -> Tree:
         """What changes only when a loop begins or ends is the same object as last time, and is not sent again."""
-        self.before_savepoint()
-        self.steps_at_savepoint = self._steps
         rare = dict(variables["rare"])
         for depth, outer in enumerate([self._function, *self.stack[:-1]]):
             rare |= {f"body {depth}": outer.body.state_dict()} | outer.body.parts() | outer.entered
@@ -237,8 +259,7 @@ class Loops:
                 self.savepoints.gradients.iteration_ended(loop.steps_before)
             outer.body.complete(loop.address, loop.carried.state_dict(), self.savepoints.generators())
             outer.has_trained_within |= trained
-            if trained:
-                self.savepoints.training_ended(outermost=not self.stack)
+            self.savepoints.loop_ended(trained=trained, outermost=not self.stack)
         loop.carried.close()
         outer.ended += [*loop.ended, loop.carried]
 
@@ -247,21 +268,9 @@ class Loops:
             self.end(self.stack[-1], exhausted=False)
 
     def check_return(self) -> None:
-        """The function has returned.
-
-        Raises:
-            StateMismatchError: It has not come to the resume point.
-            NoProgressError: With fewer ranks it has skipped the rest of its training.
-        """
+        """The function has returned. Raises StateMismatchError if it has not come to the resume point."""
         if self.replays:
             raise self.lost("it has returned without coming to that loop")
-        gradients = self.savepoints.gradients
-        skipped = gradients.steps == 0 and gradients.idle > 1 and not gradients.state_dict()
-        if self.savepoints.resized and self._resumed_training and skipped:
-            raise NoProgressError(
-                "the loops have made no update since the number of ranks changed. A script that skips batches which "
-                "do not fit into memory has skipped them all: forbid fewer ranks with --min-ranks"
-            )
 
     def lost(self, reason: str) -> StateMismatchError:
         """The error for a replay that does not lead to the resume point."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import weakref
 import zlib
-from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 import torch
@@ -16,6 +15,7 @@ from coxless.training.elastic.buffers import Buffers, has_watched_this_script, w
 from coxless.training.elastic.entry import Entry, TornSavepointError
 from coxless.training.elastic.sharded.shards import is_dtensor
 from coxless.training.elastic.tracked.callers import has_handler
+from coxless.training.elastic.tracked.engine import OTHER_HOOKS, Moment, Tree, own_pass
 from coxless.training.elastic.tracked.feeds import Feed, Opened
 from coxless.training.elastic.tracked.parts.gradients import Gradients
 from coxless.training.elastic.tracked.parts.objects import LARGE, Objects, refuse_unfit, size_of
@@ -28,28 +28,12 @@ from coxless.training.elastic.unwinding import forget_reenter, is_reentering
 from coxless.training.state.placement import moved, paths_on_device
 from coxless.training.state.values import Values
 
-Tree = dict[str, Any]
 _STEADY_IN_A_CURSOR = (("layout",), ("pass", "start"))
-_OTHER_HOOKS = (
-    "The model has %d hooks, and had %d before the fault, so results can differ: what an earlier iteration has "
-    "registered or removed is not restored. Register a hook once where the model is built, and let it read a variable "
-    "that the loop sets."
-)
 
 _unvoted: weakref.WeakKeyDictionary[Any, tuple[int, Tree, Tree]] = weakref.WeakKeyDictionary()
 """For a model or optimizer that outlives an entry which has failed before its first savepoint: position and state."""
 _seen: weakref.WeakSet[Any] = weakref.WeakSet()
 """The first model or optimizer of each entry so far."""
-
-
-class Moment(NamedTuple):
-    """The small state at one moment."""
-
-    settings: Tree
-    objects: Tree
-    generators: Tree
-    large: Tree
-    """The state of the large objects. It is not copied, and good only until the script goes on."""
 
 
 class Kept(NamedTuple):
@@ -81,7 +65,9 @@ class Kept(NamedTuple):
 
 
 class Savepoints:
-    """All tracked objects of one entry."""
+    """All tracked objects of one entry: the `Engine` of an elastic function."""
+
+    every_step = True
 
     def __init__(self, entry: Entry, things: Things, values: Values) -> None:
         """Look at the objects.
@@ -98,7 +84,8 @@ class Savepoints:
         self._objects = Objects(things, values, self._device)
         self._buffers = Buffers(things.modules)
         self.gradients = Gradients(things.optimizers.values(), self._weights)
-        self.feeds = {id(loader): Feed(name, loader, entry) for name, loader in things.loaders.items()}
+        place = entry.rank, entry.size, entry.full_size, entry.warn_once
+        self.feeds = {id(loader): Feed(name, loader, *place) for name, loader in things.loaders.items()}
         self._steady = Steady(
             [("generators", "process", "python"), ("generators", "process", "numpy"), ("buffers", "layout")]
             + [("loaders", name, "cursor", *path) for name in things.loaders for path in _STEADY_IN_A_CURSOR]
@@ -180,6 +167,10 @@ class Savepoints:
         self._objects.load_large(moved(copied(shared["objects"]), shared["on_device"], self._device))
         self._objects.load(private["objects"])
 
+    def reached(self, iterations: list[int], *, last: bool) -> bool:
+        """Each boundary has a savepoint."""
+        return True
+
     def moment(self, *, boundary: bool) -> Moment:
         """Copy the small state. boundary: the script may have changed the model's structure since the last one."""
         self._weights.refresh(thoroughly=boundary)
@@ -205,14 +196,7 @@ class Savepoints:
         self.load_generators(moment.generators)
 
     def take(self, moment: Moment, position: Tree, loop: tuple[Feed, Opened] | None, *, boundary: bool) -> None:
-        """Vote, and keep the savepoint. Raises Reenter.
-
-        Args:
-            moment: The present one.
-            position: The part of the private state that says where the script is.
-            loop: The pass at whose `next` this is.
-            boundary: The code that follows is no training step, and may write anything.
-        """
+        """Vote, and keep the savepoint. Raises Reenter."""
         buffers = self._buffers.snapshot()
         private = position | {
             "objects": moment.objects,
@@ -220,7 +204,7 @@ class Savepoints:
             "buffers": buffers.private,
             "hooks": self._settings.hooks(),
             "gradients": self.gradients.state_dict(),
-            "loaders": {feed.name: feed.state_dict(_own(loop, feed)) for feed in self.feeds.values()},
+            "loaders": {feed.name: feed.state_dict(own_pass(loop, feed)) for feed in self.feeds.values()},
         }
         if self.kept is not None:
             self._weights.learn(self.kept.weights)
@@ -255,11 +239,11 @@ class Savepoints:
         if self._foreign:
             self._objects.reset_metrics()
         elif (hooks := self._settings.hooks()) != private["hooks"]:
-            self._entry.warn_once(_OTHER_HOOKS, hooks, private["hooks"])
+            self._entry.warn_once(OTHER_HOOKS, hooks, private["hooks"])
         self.gradients.load(shared["gradients"], private["gradients"])
         for feed in self.feeds.values():
             if feed.name in private["loaders"]:
-                feed.resume(private["loaders"][feed.name], _own(loop, feed))
+                feed.resume(private["loaders"][feed.name], own_pass(loop, feed))
         self.load_generators(private["generators"])
         self.count, self.resumed = 1, None
         if has_watched_this_script(shared.get("watcher"), self._entry.run_id):
@@ -303,15 +287,35 @@ class Savepoints:
                 "random_split and the like a generator with a fixed seed, and sort lists of files"
             )
 
-    def training_ended(self, *, outermost: bool) -> None:
-        """A loop that has trained is over, and the code after it may write anything.
+    def loop_ended(self, *, trained: bool, outermost: bool) -> None:
+        """The code after a loop that has trained may write anything.
 
         A fault ends the loops, too. Then only the script's handlers can run, so without one nothing is copied.
         """
-        if self.kept is not None and (not is_reentering() or has_handler()):
+        if trained and self.kept is not None and (not is_reentering() or has_handler()):
             if outermost and not is_reentering():
                 self._entry.compare_whole()
             self.kept.weights.before_anything()
+
+    def before_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+        """Copy what the optimizer is about to write."""
+        if self.kept is not None:
+            self.kept.weights.before_step(optimizer)
+
+    def before_load(self, module: torch.nn.Module) -> None:
+        """Copy what `load_state_dict` is about to write."""
+        if self.kept is not None:
+            self.kept.weights.before_load(module)
+
+    def check_progress(self, *, resumed_training: bool) -> None:
+        """Raises NoProgressError if the function has skipped the rest of its training with fewer ranks."""
+        gradients = self.gradients
+        skipped = gradients.steps == 0 and gradients.idle > 1 and not gradients.state_dict()
+        if self.resized and resumed_training and skipped:
+            raise NoProgressError(
+                "the loops have made no update since the number of ranks changed. A script that skips batches which "
+                "do not fit into memory has skipped them all: forbid fewer ranks with --min-ranks"
+            )
 
     def check_finite(self) -> None:
         """Raises NoProgressError if the training has ended with NaN."""
@@ -336,17 +340,3 @@ class Savepoints:
             _unvoted[self._anchor] = self._entry.position, copied(kept.state_dict()), private
         except TornSavepointError as error:
             self._entry.warn_once("A model that was made outside of the function keeps a failed step: %s", str(error))
-
-
-def _own(loop: tuple[Feed, Opened] | None, feed: Feed) -> Opened | None:
-    return loop[1] if loop is not None and loop[0] is feed else None
-
-
-def opening_of(moment: Moment) -> Tree:
-    """A moment as a tree."""
-    return {"settings": moment.settings, "objects": moment.objects, "generators": moment.generators}
-
-
-def moment_of(opening: Mapping[str, Any]) -> Moment:
-    """Undo `opening_of`."""
-    return Moment(opening["settings"], opening["objects"], opening["generators"], {})

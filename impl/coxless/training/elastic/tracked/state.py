@@ -28,12 +28,12 @@ class State:
     """
 
     __slots__ = ("__weakref__", "_link", "_things", "_values")
-    _link: Link
+    _link: Link | None
     _things: dict[str, Any]
     _values: Values
 
-    def __init__(self, link: Link, things: dict[str, Any], values: Values) -> None:
-        """Use `track`."""
+    def __init__(self, link: Link | None, things: dict[str, Any], values: Values) -> None:
+        """Use `track`. Without a link the loops are plain ones."""
         for name, value in (("_link", link), ("_things", things), ("_values", values)):
             object.__setattr__(self, name, value)
 
@@ -81,33 +81,9 @@ class State:
         return f"State({', '.join(f'{name}={value!r}' for name, value in vars(self._values).items())})"
 
 
-def track(*things: Any, **named: Any) -> State:
-    """Name what an elastic function needs to resume. Call it once in the function, on all ranks, before the loops.
-
-    After a fault the values are restored at once, and all else by the time the first tracked loop begins. A savepoint
-    is taken before each iteration of `State.range`, and after each update in a loop over a tracked loader, unless
-    gradients are being accumulated. Loops within a pass over a loader take none. Values, metrics and small objects go
-    to all ranks at each step, so keep them small.
-
-    Up to 64 MiB of trained parameters are copied at each savepoint, with their optimizer state. A larger model is
-    copied just before `optimizer.step()`, and the next savepoint frees the copy, so the forward pass needs no room for
-    it. A copy is also made, on the CPU, before `load_state_dict` and when a training loop begins or ends.
-
-    A loader is hooked in place, and without a fault gives the batches that it gives without coxless.
-
-    Args:
-        things: Modules, optimizers, schedulers, a GradScaler, loaders, random generators, torchmetrics, anything with
-            `state_dict` and `load_state_dict`, or lists and dictionaries of these. None is left out.
-        named: The same, or the initial values of plain values. All become attributes of the result.
-
-    Raises:
-        RuntimeError: No elastic function runs, or it has called `track` already.
-        TypeError: Something cannot be tracked.
-        ValueError: A name is taken.
-        StateMismatchError: The state to resume does not fit these objects.
-    """
-    entry = current()
-    tracked, values = Things(), Values()
+def sorted_out(things: Iterable[Any], named: dict[str, Any], tracked: Things) -> tuple[dict[str, Any], Values]:
+    """Add the arguments of `track` to `tracked`. Returns the named objects, and the plain values."""
+    values = Values()
     objects = {name: each for name, each in named.items() if is_thing(each)}
     for name in named:
         _check_name(name)
@@ -116,6 +92,13 @@ def track(*things: Any, **named: Any) -> State:
         tracked.add(each, name)
     tracked.drop_parts_of_loaders()
     values._declare({name: each for name, each in named.items() if name not in objects})
+    return objects, values
+
+
+def track(*things: Any, **named: Any) -> State:
+    """`coxless.track` in an elastic function. Raises RuntimeError outside of one."""
+    entry, tracked = current(), Things()
+    objects, values = sorted_out(things, named, tracked)
     entry.claim("coxless.track()")
     savepoints = Savepoints(entry, tracked, values)
     entry.at_exit.append(lambda completed: savepoints.close(completed=completed))
@@ -125,13 +108,17 @@ def track(*things: Any, **named: Any) -> State:
     state = State(link, objects, values)
     loops.left_alone.append(state)
     hooks = Hooks(tracked, loops, link)
+    hooks.announce_writes(savepoints.before_step, savepoints.before_load)
+
+    def check_progress() -> None:
+        savepoints.check_progress(resumed_training=loops.resumed_training)
 
     def close(completed: bool) -> None:
         link.cut()
         hooks.close()
         loops.close(completed=completed)
 
-    entry.before_return.extend([loops.check_return, savepoints.check_finite])
+    entry.before_return.extend([loops.check_return, check_progress, savepoints.check_finite])
     entry.at_exit.append(close)
     return state
 

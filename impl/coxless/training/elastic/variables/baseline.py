@@ -19,6 +19,7 @@ import torch
 from torch import Tensor, nn
 
 from coxless.training.elastic.variables.assigned import assigned_attributes
+from coxless.training.elastic.variables.flow import is_module, variables_of
 from coxless.training.elastic.variables.kinds import ATOMS, NUMERIC, Global, Kind, fields, is_script, kind_of
 from coxless.training.elastic.variables.liveness import names_in, stored_in
 from coxless.training.elastic.variables.snapshot import Snapshot, hides_changes
@@ -71,8 +72,14 @@ class Baseline:
                 roots.append((reached, each, outlives or not reached.startswith(path), False))
 
     def add_globals(self, code: types.CodeType, namespace: dict[str, Any], written: Collection[str]) -> None:
-        """Watches the globals that some code names, and those that the script's functions among them name."""
+        """Watches the globals that some code names, and those that the script's functions among them name.
+
+        Those that are the variables of a script's top level are left to the caller, who knows which are live.
+        """
+        own = {f"{namespace.get('__name__')}.{name}" for name in variables_of(code)} if is_module(code) else ()
         for path, value in self._globals(code, namespace):
+            if path in own:
+                continue
             self.add(path, value, outlives=True, written=path.rpartition(".")[2] in written)
 
     def add_assigned_attributes(self) -> None:
@@ -82,9 +89,9 @@ class Baseline:
             if id(part) not in whole:
                 self.watched[path] = Watched(path, part, outlives=True, only=keys)
 
-    def changes(self) -> Iterable[Watched]:
-        """The objects that have changed at some time."""
-        if not self._snapshots or not all(map(Snapshot.seems_to_hold, self._snapshots)):
+    def changes(self, *, exactly: bool) -> Iterable[Watched]:
+        """The objects that have changed at some time. exactly: compare large structures too, whatever that costs."""
+        if not self._snapshots or not all(map(Snapshot.holds if exactly else Snapshot.seems_to_hold, self._snapshots)):
             self._find_changes()
         return self._changed.values()
 

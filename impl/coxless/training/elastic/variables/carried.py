@@ -16,6 +16,7 @@ from coxless.training.elastic.variables.baseline import Baseline
 from coxless.training.elastic.variables.changes import apply, change_of
 from coxless.training.elastic.variables.decoding import Decoder
 from coxless.training.elastic.variables.encoding import Encoder
+from coxless.training.elastic.variables.flow import variables_of
 from coxless.training.elastic.variables.kinds import ATOMS, Global, Kind, NotCarriedError, is_framework, kind_of
 from coxless.training.elastic.variables.liveness import Place, place_of
 from coxless.training.elastic.variables.uncarried import Untracked, describe, has_position, resumes
@@ -26,7 +27,7 @@ logger = logging.getLogger(__name__)
 _COSTLY_STEPS = 20
 """After so many savepoints in a row with a large copy, the user is told."""
 _NOT_CARRIED = (
-    "The loop at %s cannot carry %s. After a change of membership that begins anew, so results can differ. Keep such "
+    "The loop at %s cannot carry %s. After a fault that begins anew, so results can differ. Keep such "
     "state in numbers, tensors and containers, or in an object with state_dict() and load_state_dict() that you pass "
     "to coxless.track(). Pass a loader to track() too, and open a log file with mode 'a'. What the loop "
     "makes once under `if epoch == k:` can be made in every epoch from then on, under `if epoch >= k:`."
@@ -62,15 +63,21 @@ class Carried:
         frame: What `loop_frame()` returned.
         left_alone: Objects that are saved in another way.
         warn: Called like `Logger.warning` for what cannot be carried.
+        rarely: `state_dict` is not called at each step, so it can afford to compare everything.
     """
 
     def __init__(
-        self, frame: FrameType, *, left_alone: Iterable[object] = (), warn: Callable[..., None] = logger.warning
+        self,
+        frame: FrameType,
+        *,
+        left_alone: Iterable[object] = (),
+        warn: Callable[..., None] = logger.warning,
+        rarely: bool = False,
     ) -> None:
         left_alone = list(left_alone)
         home = frames.package_of(frame.f_globals)
         self._where = f"{frame.f_code.co_filename}:{frame.f_lineno}"
-        self._warn = warn
+        self._warn, self._rarely = warn, rarely
         self._tracked = set(map(id, left_alone))
         self._refused: dict[str, str] = {}
         self._told = 0
@@ -111,7 +118,7 @@ class Carried:
         for scope in self._scopes:
             variables.update(scope.last)
         changes = {}
-        for watched in baseline.changes():
+        for watched in baseline.changes(exactly=self._rarely):
             copied = encoder.copied
             try:
                 changes[watched.path] = change_of(watched, encoder, self._refuse)
@@ -120,7 +127,7 @@ class Carried:
             self._count(watched.path, encoder.copied - copied)
         self._last = {"variables": variables, "changes": changes, "rare": encoder.finish()}
         self._savepoints += 1
-        if self._savepoints.bit_count() == 1:  # Ever more seldom, since it may wait for a GPU.
+        if self._rarely or self._savepoints.bit_count() == 1:  # Ever more seldom, since it may wait for a GPU.
             for path in untracked.changed():
                 self._refused.setdefault(path, "it changes, and is not tracked")
         self._tell()
@@ -148,7 +155,7 @@ class Carried:
             except NotCarriedError as error:
                 self._refuse(path, error)
         for scope, frame in running:
-            names = scope.code.co_varnames + scope.code.co_cellvars + scope.code.co_freevars
+            names = variables_of(scope.code)
             present, values = frames.read(frame, names), {}
             for name in set(names) - scope.head.made_anew if only_carried else names:
                 if (key := scope.prefix + name) in tree["variables"]:
@@ -178,7 +185,7 @@ class Carried:
     def _begin(self, frame: FrameType, prefix: str, baseline: Baseline) -> _Scope:
         code = frame.f_code
         head = place_of(code, frame.f_lasti)
-        values = frames.read(frame, code.co_varnames + code.co_cellvars + code.co_freevars)
+        values = frames.read(frame, variables_of(code))
         given = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount] + code.co_freevars
         known = len(baseline.objects)
         baseline.add_globals(code, frame.f_globals, head.indexed)
@@ -236,7 +243,7 @@ class Carried:
         return trees
 
     def _count(self, path: str, copied: int) -> None:
-        if copied < LARGE_BYTES:
+        if copied < LARGE_BYTES or self._rarely:
             self._costly.pop(path, None)
             return
         self._costly[path] = self._costly.get(path, 0) + 1

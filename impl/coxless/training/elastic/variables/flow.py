@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dis
 import functools
+import inspect
 from bisect import bisect_right
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -81,7 +82,7 @@ class Flow:
         if (span := self.nodes[index].span) is None:
             return None
         for node in reversed(self.nodes[max(index - 200, 0) : index]):
-            if node.opname == "LOAD_GLOBAL" and node.span and node.span[0] == span[0]:
+            if node.opname in ("LOAD_GLOBAL", "LOAD_NAME") and node.span and node.span[0] == span[0]:
                 return node.argument
             if node.accesses and node.span and node.span[0] == span[0]:
                 return node.accesses[0][1]
@@ -125,7 +126,7 @@ def flow_of(code: CodeType) -> Flow:
             for start, whole, name in borrowed
             if span and start <= each.offset and whole[0] <= span[0] and span[1] <= whole[1]
         }
-        accesses = tuple(access for access in _accesses(each) if access[1] not in hidden)
+        accesses = tuple(access for access in _accesses(each, code) if access[1] not in hidden)
         inside = bool(hidden) or code.co_name in COMPREHENSIONS
         nodes.append(Node(each.opname, each.argval, span, accesses, tuple(successors), swallowed, inside))
     return Flow(tuple(nodes), offsets)
@@ -138,8 +139,34 @@ def _span(instruction: dis.Instruction) -> Span | None:
     return None
 
 
-def _accesses(instruction: dis.Instruction) -> Iterable[tuple[str, str]]:
+def is_module(code: CodeType) -> bool:
+    """Whether it is the top level of a script or a class. Its variables are then the names that it assigns."""
+    return not code.co_flags & inspect.CO_OPTIMIZED
+
+
+@functools.lru_cache(maxsize=256)
+def variables_of(code: CodeType) -> tuple[str, ...]:
+    """Its locals and cells."""
+    if not is_module(code):
+        return code.co_varnames + code.co_cellvars + code.co_freevars
+    stored = (each.argval for each in dis.get_instructions(code) if each.opname == "STORE_NAME")
+    return tuple(name for name in dict.fromkeys(stored) if not name.startswith("__"))
+
+
+@functools.lru_cache(maxsize=4096)
+def globals_read(code: CodeType) -> frozenset[str]:
+    """The globals that a function or a class, and those within it, can read."""
+    names = {each.argval for each in dis.get_instructions(code) if each.opname in ("LOAD_GLOBAL", "LOAD_NAME")}
+    return frozenset(names).union(*(globals_read(each) for each in code.co_consts if isinstance(each, CodeType)))
+
+
+def _accesses(instruction: dis.Instruction, code: CodeType) -> Iterable[tuple[str, str]]:
     name = instruction.opname
+    if is_module(code):
+        if isinstance(instruction.argval, CodeType):  # as a closure reads its cells where it is made
+            return [("load", each) for each in variables_of(code) if each in globals_read(instruction.argval)]
+        own = name in ("LOAD_NAME", "STORE_NAME", "DELETE_NAME") and instruction.argval in variables_of(code)
+        return [(name.partition("_")[0].lower(), instruction.argval)] if own else []
     if name in _PAIRS:
         return zip(_PAIRS[name], instruction.argval, strict=True)
     verb = name.partition("_")[0].lower()

@@ -7,7 +7,7 @@ import functools
 from dataclasses import dataclass
 from types import CodeType
 
-from coxless.training.elastic.variables.flow import COMPREHENSIONS, Flow, flow_of
+from coxless.training.elastic.variables.flow import COMPREHENSIONS, Flow, flow_of, globals_read, is_module, variables_of
 
 
 @dataclass(frozen=True)
@@ -47,15 +47,16 @@ def place_of(code: CodeType, offset: int) -> Place:
     before, captured = _live(flow, swallowing=swallows, deleting=False), _captured(code, flow, index)
     live = before[index] | captured
     possible = _live(flow, swallowing=True, deleting=False)[index]
-    if "locals" in code.co_names:
-        possible = frozenset(code.co_varnames + code.co_cellvars)
+    own = frozenset(variables_of(code)).difference(code.co_freevars)
+    if "locals" in code.co_names or (is_module(code) and "globals" in code.co_names):
+        possible = own
     accesses = {access for node in loop for access in node.accesses}
     return Place(
         resumable=not here.in_comprehension and (here.opname == "FOR_ITER" or (bool(body) and not flow.is_for(body))),
         live=live,
         unlikely=possible - live,
         deleted=_live(flow, swallowing=swallows, deleting=True)[index] - live,
-        made_anew=frozenset(code.co_varnames + code.co_cellvars) - captured - before[min(index + 1, len(before) - 1)],
+        made_anew=own - captured - before[min(index + 1, len(before) - 1)],
         assigned=frozenset(name for verb, name in accesses if verb == "store"),
         assigned_globals=frozenset(str(node.argument) for node in loop if node.opname == "STORE_GLOBAL"),
         loaded=frozenset(name for verb, name in accesses if verb == "load")
@@ -116,5 +117,5 @@ def _captured(code: CodeType, flow: Flow, index: int) -> frozenset[str]:
     for each in flow.leading_to(index) - flow.loop_around(index):
         made = flow.nodes[each].argument
         if isinstance(made, CodeType) and made.co_name not in COMPREHENSIONS | {"<genexpr>"}:
-            names.update(made.co_freevars)
+            names.update(globals_read(made).intersection(variables_of(code)) if is_module(code) else made.co_freevars)
     return frozenset(names)

@@ -15,8 +15,9 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from coxless.training.elastic.buffers import local
+from coxless.training.elastic.tracked.parts.parameters import parameters_of
 from coxless.training.elastic.tracked.parts.trees import copied
-from coxless.training.elastic.tracked.parts.weights import Weights, parameters_of
+from coxless.training.elastic.tracked.parts.weights import Weights
 from coxless.training.state.delta.rooms import room_like
 
 

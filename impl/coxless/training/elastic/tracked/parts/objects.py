@@ -49,7 +49,7 @@ class Objects:
             if missing := [name for name in ("_defaults", "_update_count", "_computed") if not hasattr(metric, name)]:
                 raise RuntimeError(f"this torchmetrics has no Metric.{missing[0]}: coxless is tested with version 1.9")
         for name, thing in self._others.items():
-            refuse_unfit(name, thing.state_dict())
+            refuse_unfit(name, thing.state_dict(), sharded=things.per_rank)
 
     def state_dicts(self) -> tuple[dict[str, Any], dict[str, Any]]:
         """A copy of the private state, and the large objects' state, which is not copied."""
@@ -124,10 +124,10 @@ class Objects:
             metric.reset()
 
 
-def refuse_unfit(name: str, state: Any) -> None:
-    """Raises TypeError for the state of an object that could not be sent to another rank."""
+def refuse_unfit(name: str, state: Any, *, sharded: bool = False) -> None:
+    """Raises TypeError for the state of an object that could not be saved. sharded: it may have DTensors."""
     try:
-        if any(map(is_dtensor, pack(mapped(state, lambda tensor: tensor))[1])):
+        if any(map(is_dtensor, pack(mapped(state, lambda tensor: tensor))[1])) and not sharded:
             raise TypeError("it has DTensors, which only the parameters of modules and plain optimizers may be")
     except TypeError as error:
         raise TypeError(f"coxless.track cannot keep the state of {name!r}: {error}") from None

@@ -9,17 +9,17 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from coxless.errors import StateMismatchError
+from coxless.training.elastic.tracked.parts.parameters import Parameters
 from coxless.training.elastic.tracked.parts.script_hooks import ScriptHooks
 from coxless.training.elastic.tracked.parts.things import Things
 from coxless.training.elastic.tracked.parts.trees import copied
-from coxless.training.elastic.tracked.parts.weights import Weights
 from coxless.training.state.several import Scaler
 
 
 class Settings:
     """Copies and restores them."""
 
-    def __init__(self, things: Things, weights: Weights) -> None:
+    def __init__(self, things: Things, weights: Parameters) -> None:
         self._things, self._weights = things, weights
         self.modules: dict[str, nn.Module] = {}
         self._hooks = ScriptHooks()

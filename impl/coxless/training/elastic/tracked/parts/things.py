@@ -17,6 +17,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from coxless.training.elastic.loading import is_loader
 from coxless.training.elastic.tracked.parts.accelerator import CheckpointNumbers
+from coxless.training.elastic.tracked.parts.fields import Fields
 
 _PER_RANK_OPTIMIZERS = ("ZeroRedundancyOptimizer", "PostLocalSGDOptimizer", "DistributedOptimizer")
 
@@ -39,6 +40,8 @@ class Things:
     """Whatever else has `state_dict` and `load_state_dict`."""
     given: list[Any] = field(default_factory=list)
     """All of them, as the script has them."""
+    per_rank: bool = False
+    """Whether the savepoints keep each rank's own state, and so need no replica of it."""
 
     def add(self, thing: Any, name: str | None = None) -> None:
         """Add an object, or each of a list, tuple or dictionary of them. None is left out.
@@ -95,14 +98,20 @@ class Things:
             self.add(optimizer.optimizer, name)
             self.add(optimizer.scaler)
             return
-        if per_rank := [each.__name__ for each in type(optimizer).__mro__ if each.__name__ in _PER_RANK_OPTIMIZERS]:
+        per_rank = [each.__name__ for each in type(optimizer).__mro__ if each.__name__ in _PER_RANK_OPTIMIZERS]
+        if per_rank and not self.per_rank:
             raise TypeError(
-                f"a {per_rank[0]} has state that only one rank holds, so it would be lost with that rank: use the "
-                "plain optimizer, or shard the model with FSDP2"
+                f"a {per_rank[0]} has state that only one rank holds, so it would be lost with that rank: use "
+                "coxless.track() without @coxless.elastic, or the plain optimizer"
             )
+        if per_rank and not isinstance(getattr(optimizer, "optim", None), Optimizer):
+            raise TypeError(f"a {per_rank[0]} with overlap_with_ddp steps where coxless cannot see it: leave that out")
         name = name or _free_name("optimizer", self.optimizers)
         self.optimizers[name] = optimizer
-        if type(optimizer).state_dict is not Optimizer.state_dict:
+        if per_rank:  # its `state_dict` is a collective, or repeats that of the optimizer within
+            if hasattr(optimizer, "averager"):
+                self.others[f"{name}.averager"] = Fields(optimizer.averager)
+        elif type(optimizer).state_dict is not Optimizer.state_dict:
             self.others[name] = optimizer  # it keeps more than `state` and `param_groups`
         for attribute, inner in vars(optimizer).items():
             if isinstance(inner, Optimizer):

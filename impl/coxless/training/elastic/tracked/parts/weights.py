@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import cmath
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from itertools import chain
 from operator import attrgetter
 from typing import Any, NamedTuple
@@ -14,6 +14,7 @@ from torch.optim import Optimizer
 from coxless.errors import StateMismatchError
 from coxless.training.elastic.buffers import is_probe, local
 from coxless.training.elastic.sharded.shards import LOCAL, from_shards, is_dtensor, is_shard, to_shards
+from coxless.training.elastic.tracked.parts.parameters import Parameters, parameters_of
 from coxless.training.elastic.tracked.parts.things import Things
 from coxless.training.elastic.tracked.parts.trees import copied, mapped
 from coxless.training.elastic.tracked.parts.undo import Plan, Unchanged, Undo
@@ -45,13 +46,12 @@ class Layout(NamedTuple):
     """Not trained, but cheap to copy or likely to be written. The frozen part of a large model is not among them."""
 
 
-class Weights:
-    """Names the parameters, decides which of them a savepoint copies, and restores them."""
+class Weights(Parameters):
+    """Decides which parameters a savepoint copies, and restores them."""
 
     def __init__(self, things: Things, replica_size: int) -> None:
         """Raises StateMismatchError for a sharding that no other replica can replace."""
-        self._things, self._replica_size = things, replica_size
-        self.parameters: dict[str, Tensor] = {}
+        self._replica_size = replica_size
         self.written: set[str] = set()
         """The parameters that the script writes outside of the optimizer's step."""
         self._layout: Layout | None = None
@@ -59,33 +59,15 @@ class Weights:
         """The savepoints so far. For a large model, those of the job's earlier entries count: see `go_on_from`."""
         self._kept = 0
         self._unchanged: Unchanged | None = None
-        self.find()
+        super().__init__(things)
         to_shards(self.parameters, replica_size=replica_size)
 
     def find(self) -> None:
         """Look again which parameters there are."""
-        found: dict[int, tuple[str, Tensor]] = {}
-        owners: dict[str, set[int]] = {}
-        for prefix, root in self._things.modules.items():
-            for name, parameter in root.named_parameters(prefix):
-                if is_dtensor(known := self.parameters.get(name)) and not is_dtensor(parameter):
-                    parameter = known  # after a forward pass without a backward pass, FSDP2 shows the unsharded one
-                if not nn.parameter.is_lazy(parameter):
-                    found.setdefault(id(parameter), (name, parameter))
-                    owners.setdefault(prefix, set()).add(id(parameter))
-        for name, parameter in self._things.parameters.items():
-            found.setdefault(id(parameter), (name, parameter))
-        self._optimized: set[int] = set()
-        for name, optimizer in self._things.optimizers.items():
-            for number, parameter in enumerate(parameters_of(optimizer)):
-                if not nn.parameter.is_lazy(parameter):
-                    found.setdefault(id(parameter), (f"{name}.{number}", parameter))
-                    self._optimized.add(id(parameter))
-        self.parameters = dict(found.values())
-        self.names = {key: name for key, (name, _) in found.items()}
-        self._followers = {key for own in owners.values() if own.isdisjoint(self._optimized) for key in own}
+        super().find()
+        self._followers = {key for own in self._owners.values() if own.isdisjoint(self._optimized) for key in own}
         """The parameters of modules that nothing optimizes, such as an average of the model."""
-        self._sizes = {key: local(parameter).nbytes for key, (_, parameter) in found.items()}
+        self._sizes = {id(each): local(each).nbytes for each in self.parameters.values()}
 
     def refresh(self, *, thoroughly: bool) -> None:
         """Call `find` if it may be needed."""
@@ -265,11 +247,6 @@ class KeptWeights:
     def _old(self, tensor: Tensor) -> Any:
         value = self.undo.value(tensor)
         return to_shards(tensor, replica_size=self._replica_size) | {LOCAL: value} if is_dtensor(tensor) else value
-
-
-def parameters_of(optimizer: Optimizer) -> Iterator[Tensor]:
-    """Those of all its groups."""
-    return chain.from_iterable(group["params"] for group in optimizer.param_groups)
 
 
 def _look(value: Any) -> str:

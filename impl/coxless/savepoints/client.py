@@ -1,0 +1,211 @@
+"""A rank's side of the savepoints: it counts boundaries, and copies when the launcher says so."""
+
+import os
+import socket
+import threading
+import time
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from torch import Tensor
+
+from coxless.errors import CoxlessError
+from coxless.protocol.variables import variable
+from coxless.savepoints import messages, trees
+from coxless.savepoints.messages import BOUNDARY, DUE, IN_LOOP, PRIVATE, READY, SEGMENT, STEP, TICK, Message
+from coxless.savepoints.slots import Sealed
+from coxless.savepoints.writer import Layout, Mapped
+from coxless.training.elastic.buffers import local
+
+SHARED = "shared"
+"""The key of the part of a tree in which ranks may have equal tensors."""
+_WORTH_SHARING = 16 << 10
+"""Bytes. A smaller tensor is copied by each rank."""
+_SETTLED = 2
+"""After so many steps the optimizers have their state, and it is known which gradients matter."""
+
+
+class NotProtectedError(Exception):
+    """No launcher keeps savepoints for this process. The text says why, and what to do."""
+
+
+class Resume(NamedTuple):
+    """The savepoint that a start resumes."""
+
+    step: int
+    slots: list[Sealed]
+    """Of all ranks."""
+
+
+class Client:
+    """One process has one. Its methods are the training thread's, and raise CoxlessError if the launcher is gone."""
+
+    def __init__(self) -> None:
+        """Connect to the launcher.
+
+        Raises:
+            NotProtectedError: There is none that keeps savepoints.
+        """
+        name, _, start = (variable(messages.ADDRESS, os.environ) or "").partition("/")
+        if not name:
+            raise NotProtectedError("start it with 'coxless run', which takes torchrun's flags")
+        self._socket, self._sent = socket.socket(socket.AF_UNIX), 0
+        self._socket.settimeout(None)  # whatever default the script has set
+        try:
+            self._socket.connect(f"\0{name}")
+            if not messages.is_own_user(self._socket):
+                raise PermissionError("it belongs to another user")
+        except OSError as error:
+            self._socket.close()
+            raise NotProtectedError(f"its launcher cannot be reached ({error})") from None
+        place = {key: variable(key, os.environ) for key in ("RANK", "WORLD_SIZE")}
+        welcome, descriptors = self.call("hello", start=start, **place)
+        if "rank" not in welcome:
+            self._socket.close()
+            raise NotProtectedError(welcome["refusal"])
+        rows = messages.rows_of(descriptors[0])
+        os.close(descriptors[0])
+        self.rank: int = welcome["rank"]
+        self.size, self.row = len(rows), rows[self.rank]
+        self.tick: int = self.row[TICK]
+        self.step: int = self.row[STEP]
+        self.resume = None
+        if len(descriptors) > 1:
+            self.resume = Resume(self.step, [Sealed(each, welcome["number"]) for each in descriptors[1:]])
+        self._every: int = welcome["every"] or messages.NEVER
+        self._owners: dict[str, int] = {}
+        self._plan = -1
+        """The version of `_owners`."""
+        self._slots: list[Mapped | None] = [None, None]
+        self._grant: Message | None = None
+        self._began = 0.0
+        self._is_new, self._prepared = True, False
+        self._prepare_at = self.step + (1 if self.resume else _SETTLED)
+        self._toucher: threading.Thread | None = None
+
+    def running(self) -> None:
+        """The script trains, from its start or from the savepoint, which it does not read any more."""
+        if self._is_new:
+            for slot in self.resume.slots if self.resume else ():
+                os.close(slot.descriptor)
+            self._is_new, self.resume, self.row[IN_LOOP] = False, None, 1
+            self.call("running")
+
+    def reached(self, *, stepped: bool, wanted: bool) -> bool:
+        """Count a boundary, and return whether `save` has to be called there.
+
+        Args:
+            stepped: There was a step since the last boundary.
+            wanted: A savepoint is wanted here, even if none is due.
+        """
+        row = self.row
+        self.step = row[STEP] = self.step + stepped
+        self.tick = row[TICK] = row[BOUNDARY] = self.tick + 1
+        row[IN_LOOP] = 1
+        if wanted or self.tick >= row[DUE] or (stepped and self.step % self._every == 0):
+            return self._ask()
+        if self._is_new:
+            self.running()
+        return not self._prepared and self.step >= self._prepare_at
+
+    def loop_ended(self, *, outermost: bool) -> None:
+        """A tracked loop is over."""
+        self.tick = self.row[TICK] = (self.tick // SEGMENT + 1) * SEGMENT
+        self.row[IN_LOOP] = not outermost
+
+    def _ask(self) -> bool:
+        self.running()
+        if self._grant is not None:  # the script has caught an error of the last one
+            self.call("written", whole=False, reason=f"rank {self.rank} has raised an error in it")
+        self._began = time.perf_counter()
+        answer, _ = self.call("ask", tick=self.tick, step=self.step, plan=self._plan)
+        self._began += answer["waited"]
+        self._learn(answer)
+        self._grant = answer if "slot" in answer else None
+        self.step = self.row[STEP] = answer.get("step", self.step)  # with uneven inputs the ranks count differently
+        return self._grant is not None
+
+    def save(self, tree: Mapping[str, Any], weights: Mapping[str, Tensor], place: object) -> None:
+        """Write the savepoint, or prepare the slots for the first one.
+
+        Args:
+            tree: All state. See `SHARED`.
+            weights: The tensors in it that make up the modules' `state_dict`.
+            place: Where the script is. It has to be equal on all ranks.
+
+        Raises:
+            TypeError: The tree has something that cannot be saved.
+        """
+        flat = trees.Flattened(tree)
+        digests = self._survey(flat)
+        names = {key: name for key, each in weights.items() if (name := flat.name_of(each)) is not None}
+        layout = Layout(flat, names, self.rank, self._owners)
+        on_cuda = any(each.is_cuda for each in flat.tensors.values())
+        if (grant := self._grant) is not None:
+            if isinstance(slot := self._slot(grant["slot"], layout.size, pin=on_cuda), str):
+                self.call("written", whole=False, reason=slot)
+            else:
+                slot.pin()
+                shared = layout.write(slot, grant["number"], digests)
+                facts = {"pause": time.perf_counter() - self._began, "size": layout.size, "plan": self._plan}
+                self.call("written", whole=True, shared=shared, place=place, **facts)
+            self._grant = None
+        if not self._prepared and self.step >= self._prepare_at:
+            self._prepared = True
+            ready = [self._slot(number, layout.size, pin=on_cuda) for number in (0, 1)]
+            self._toucher = threading.Thread(target=self._touch, args=(ready,), name="coxless-slots", daemon=True)
+            self._toucher.start()
+
+    def _survey(self, flat: trees.Flattened) -> dict[str, str]:
+        """Have the launcher find owners for the tensors that it does not know yet. Returns their checksums."""
+        if self.size == 1:
+            return {}
+        if self._plan < 0:
+            self._learn(self.call("plan")[0])
+        prefix, digests = f"[{SHARED!r}]", {}
+        for name, tensor in flat.tensors.items():
+            is_new = name not in self._owners and name.startswith(prefix)
+            if is_new and local(tensor).nbytes >= _WORTH_SHARING and trees.may_be_replicated(tensor):
+                digests[name] = trees.digest(tensor, trees.described(name, tensor, PRIVATE, None))
+        if digests or not self._prepared:
+            sizes = {name: [each, local(flat.tensors[name]).nbytes] for name, each in digests.items()}
+            answer, _ = self.call("survey", tick=self.tick, tensors=sizes, waits=bool(digests))
+            self._began += answer["waited"]
+            self._learn(answer)
+        return digests
+
+    def _learn(self, answer: Message) -> None:
+        if "owners" in answer:
+            self._plan, self._owners = answer["plan"], answer["owners"]
+
+    def _slot(self, number: int, size: int, *, pin: bool) -> Mapped | str:
+        """The slot, with room for so many bytes; or why there is none."""
+        if (slot := self._slots[number]) is not None and slot.suits(size):
+            return slot
+        if self._toucher is not None:
+            self._toucher.join()  # it would touch pages that are cut off
+        if slot is not None:
+            slot.unpin()
+        self._slots[number] = slot = None
+        answer, descriptors = self.call("reserve", slot=number, size=size)
+        if not descriptors:
+            return str(answer["reason"])
+        self._slots[number] = slot = Mapped(descriptors[0], pin=pin and answer["in_memory"])
+        return slot
+
+    def _touch(self, ready: list[Mapped | str]) -> None:
+        for slot in ready:
+            if isinstance(slot, Mapped):
+                slot.touch()
+        self.row[READY] = 1
+
+    def call(self, kind: str, **fields: object) -> tuple[Message, list[int]]:
+        """Send a message, and return the answer with its descriptors."""
+        self._sent += 1
+        try:
+            messages.send(self._socket, {"kind": kind, "call": self._sent, **fields})
+            while (reply := messages.receive(self._socket))[0]["call"] != self._sent:
+                pass  # a signal handler has raised an error in an earlier call
+            return reply
+        except ConnectionError as error:
+            raise CoxlessError(f"the launcher that keeps the savepoints is gone ({error}): start again") from None

@@ -1,0 +1,99 @@
+"""Whose fault has ended a start, and whether another start can help. It does no I/O, and reads no clock."""
+
+import signal
+from collections.abc import Sequence
+from typing import NamedTuple
+
+
+class Raised(NamedTuple):
+    """An exception that has ended a rank's script."""
+
+    kind: str
+    message: str
+    place: str
+    """The innermost line of the script."""
+    traceback: str
+    in_collective: bool
+    """It comes from torch.distributed, so another rank may be its cause."""
+
+
+class Evidence(NamedTuple):
+    """What is known of a rank before the launcher ends it."""
+
+    rank: int
+    step: int
+    code: int | None = None
+    """As `Popen.returncode`; None while the process runs."""
+    raised: Raised | None = None
+    finished: bool = False
+    """The script has run to its last line."""
+    hangs: str = ""
+    """Why the launcher takes it for hung."""
+    signalled: bool = False
+    """It got SIGTERM, and a savepoint was tried."""
+
+
+class Fault(NamedTuple):
+    """The first cause."""
+
+    rank: int
+    reason: str
+    """What happened, as the end of a sentence whose subject is the rank."""
+    identity: tuple[object, ...] | None
+    """Equal for the same error at the same place. None for a signal, which tells nothing about the script."""
+    traceback: str = ""
+    hung: bool = False
+
+
+def ended_well(seen: Evidence) -> bool:
+    """Whether the rank is done. Gloo may abort a finished process that has never destroyed its group."""
+    return seen.raised is None and (seen.code == 0 or (seen.finished and seen.code == -signal.SIGABRT))
+
+
+def has_failed(seen: Evidence) -> bool:
+    """Whether this rank keeps its start from succeeding."""
+    return bool(seen.raised or seen.hangs or seen.signalled) or (seen.code is not None and not ended_well(seen))
+
+
+def first_cause(ranks: Sequence[Evidence], *, waited: bool) -> Fault | None:
+    """The culprit among the ranks of a start that has failed.
+
+    waited: enough time has passed for a cause to show. Until then, errors of collectives alone give None.
+    """
+    failed = [each for each in ranks if has_failed(each)]
+    own = [each for each in failed if each.raised is None or not each.raised.in_collective]
+    if own:
+        return _own_fault(min(own, key=_lateness))
+    if not waited:
+        return None
+    first = failed[0]
+    assert first.raised is not None
+    error = f"{first.raised.kind} at {first.raised.place}: {first.raised.message}"
+    for seen in sorted(ranks, key=lambda each: each.code is not None):
+        if not has_failed(seen):
+            hung = seen.code is None
+            what = "has kept the others waiting" if hung else "has ended while the others needed it"
+            reason = f"{what} (rank {first.rank} has raised {error})"
+            return Fault(seen.rank, reason, (what, first.raised.place, seen.step), first.raised.traceback, hung)
+    return _own_fault(first)
+
+
+def _lateness(seen: Evidence) -> int:
+    """Where ranks fail together, the lowest is the likeliest cause. NCCL's watchdog aborts the ranks that wait."""
+    if seen.raised is not None:
+        return 1
+    return 3 if seen.code == -signal.SIGABRT else 2 if seen.code is not None and seen.code > 0 else 0
+
+
+def _own_fault(seen: Evidence) -> Fault:
+    if (raised := seen.raised) is not None:
+        reason = f"has raised {raised.kind} at {raised.place}: {raised.message}"
+        return Fault(seen.rank, reason, (raised.kind, raised.place, seen.step), raised.traceback)
+    if seen.hangs:
+        return Fault(seen.rank, seen.hangs, None, hung=True)
+    if seen.code is None:
+        return Fault(seen.rank, "got SIGTERM", None)
+    if seen.code > 0:
+        return Fault(seen.rank, f"has ended with code {seen.code}", (seen.code, seen.step))
+    names = {each.value: each.name for each in signal.Signals}
+    return Fault(seen.rank, f"was ended by {names.get(-seen.code, f'signal {-seen.code}')}", None)

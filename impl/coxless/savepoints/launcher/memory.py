@@ -1,0 +1,150 @@
+"""Makes the slots: in memory while that has room, else as files. Neither has a name, so both end with the launcher."""
+
+import logging
+import os
+import re
+import tempfile
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from coxless.protocol.text import printable
+
+logger = logging.getLogger(__name__)
+
+_SPARE = 0.1
+"""The share of a limit that slots leave free: a step needs more memory than a boundary shows."""
+_IN_MEMORY = ("tmpfs", "ramfs")
+_CGROUP_FILES = (
+    ("memory.max", "memory.current", "anon shmem"),
+    ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_rss total_shmem"),
+)
+"""Of version 2 and 1: the limit, the usage, and the lines of memory.stat that the kernel cannot reclaim."""
+
+
+class Slot(NamedTuple):
+    """One slot of one rank."""
+
+    descriptor: int
+    in_memory: bool = False
+    writable: bool = True
+    """False for the file of a checkpoint, which stands in for a slot until the next savepoint."""
+
+
+class Memory:
+    """The slots of all ranks. The caller has to know that nobody uses a slot that it changes."""
+
+    def __init__(self, folders: Sequence[Path]) -> None:
+        """folders: where files may go, in the order of preference."""
+        self._folders = folders
+        self._slots: dict[tuple[int, int], Slot] = {}
+        self.in_files = False
+
+    def get(self, rank: int, number: int) -> Slot | None:
+        """A slot, if it exists."""
+        return self._slots.get((rank, number))
+
+    def put(self, rank: int, number: int, slot: Slot | None) -> None:
+        """Replace a slot, or drop it."""
+        if (old := self._slots.pop((rank, number), None)) is not None:
+            os.close(old.descriptor)
+        if slot is not None:
+            self._slots[rank, number] = slot
+
+    def reserve(self, rank: int, number: int, size: int) -> Slot:
+        """Give a slot room for so many bytes. Its content may be lost. Raises OSError if there is no room anywhere."""
+        old = self.get(rank, number)
+        held = os.fstat(old.descriptor).st_size if old and old.writable else 0
+        if old and size <= held <= _padded(size):
+            return old
+        size = _padded(size)
+        free = room() - sum(map(_untouched, self._slots.values()))
+        if old and old.in_memory and size - held <= max(free, 0):
+            os.ftruncate(old.descriptor, size)
+            return old
+        self.put(rank, number, None)
+        if size <= free:
+            self.put(rank, number, slot := Slot(os.memfd_create(f"coxless-slot-{rank}-{number}"), in_memory=True))
+            os.ftruncate(slot.descriptor, size)
+        else:
+            self.put(rank, number, slot := self._file(size, free))
+        return slot
+
+    def _file(self, size: int, free: int) -> Slot:
+        reason = "no folder on a disk was found"
+        for folder in self._folders:
+            try:
+                if _file_system(folder) in _IN_MEMORY:
+                    continue
+                with tempfile.TemporaryFile(dir=folder, prefix="coxless-slot-") as file:
+                    os.posix_fallocate(file.fileno(), 0, size)  # else a full disk would be a SIGBUS in the rank
+                    slot = Slot(os.dup(file.fileno()))
+            except OSError as error:
+                reason = f"{printable(str(folder))}: {error.strerror}"
+                continue
+            if not self.in_files:
+                self.in_files = True
+                logger.warning(
+                    "the savepoints do not fit into memory (a slot of %d MiB, and %d MiB are free), so they use files "
+                    "in %s, which is slower. TMPDIR names another folder",
+                    *(size >> 20, max(free, 0) >> 20, printable(str(folder))),
+                )
+            return slot
+        raise OSError(f"{size >> 20} MiB fit neither into memory nor into a file ({reason}). Name a disk in TMPDIR")
+
+    def close(self) -> None:
+        """Free all slots."""
+        for rank, number in list(self._slots):
+            self.put(rank, number, None)
+
+
+def _padded(size: int) -> int:
+    """Loop variables and the index grow a little with each savepoint."""
+    return size + size // 64 + (256 << 10)
+
+
+def _untouched(slot: Slot) -> int:
+    """The bytes of memory that a slot is promised and does not have yet."""
+    facts = os.fstat(slot.descriptor)
+    return max(facts.st_size - facts.st_blocks * 512, 0) if slot.in_memory else 0
+
+
+def room(root: Path = Path("/")) -> int:
+    """The bytes that slots may still take: the least of what the machine and each cgroup above this process has."""
+    machine = _numbers(root / "proc/meminfo")
+    rooms = [(machine["MemAvailable:"] - int(_SPARE * machine["MemTotal:"])) << 10] if machine else [1 << 62]
+    for folder in _cgroups(root):
+        for limit_file, usage_file, lines in _CGROUP_FILES:
+            with suppress(OSError, ValueError):  # no such version, or "max"
+                limit, stat = int((folder / limit_file).read_text()), _numbers(folder / "memory.stat")
+                used = sum(stat.get(line, 0) for line in lines.split()) or int((folder / usage_file).read_text())
+                rooms.append(limit - int(_SPARE * limit) - used)
+    return min(rooms)
+
+
+def _cgroups(root: Path) -> Iterator[Path]:
+    with suppress(OSError):
+        for line in (root / "proc/self/cgroup").read_text().splitlines():
+            _, controllers, path = line.split(":", 2)
+            if not controllers or "memory" in controllers.split(","):
+                own = Path(path.lstrip("/"))
+                yield from (root / "sys/fs/cgroup" / controllers / each for each in (own, *own.parents))
+
+
+def _numbers(path: Path) -> dict[str, int]:
+    try:
+        return {name: int(number) for name, number, *_ in map(str.split, path.read_text().splitlines())}
+    except (OSError, ValueError):
+        return {}
+
+
+def _file_system(folder: Path) -> str:
+    """Its type, such as ext4."""
+    found, resolved = "", folder.resolve()
+    with suppress(OSError):
+        for line in Path("/proc/self/mounts").read_text(errors="replace").splitlines():
+            _, point, kind, *_ = line.split()
+            if resolved.is_relative_to(re.sub(r"\\([0-7]{3})", lambda octal: chr(int(octal[1], 8)), point)):
+                found = kind
+    return found

@@ -1,0 +1,234 @@
+"""Drives the machine: answers the ranks at their boundaries, and says when a savepoint is due."""
+
+import logging
+import math
+import os
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from coxless.savepoints import machine
+from coxless.savepoints.launcher import sharing
+from coxless.savepoints.launcher.history import History, Taken
+from coxless.savepoints.launcher.memory import Memory
+from coxless.savepoints.launcher.server import Reply, Start
+from coxless.savepoints.machine import Answer, Ledger, Phase
+from coxless.savepoints.messages import DUE, NEVER, READY, STEP, TICK, Message
+
+logger = logging.getLogger(__name__)
+
+PATIENCE = 10.0
+"""Seconds that a rank waits for the others or for the disk. They may need this rank to go on."""
+_FAILURES = 6
+"""After so many rounds in a row that fail, the user is told."""
+_OVERDUE = 60.0
+"""Seconds after which the user is told of a rank that does not come to a savepoint."""
+_PASSED = "a rank has left the loop, or was past that step"
+
+
+@dataclass
+class _Facts:
+    """What the ranks have said of one round."""
+
+    step: int
+    last: bool
+    at: float = field(default_factory=time.monotonic)
+    written: dict[int, Message] = field(default_factory=dict)
+    reason: str = _PASSED
+    committed: bool | None = None
+
+
+class Rounds:
+    """All methods need the lock of `changed`. Those that answer a rank may wait on it, and raise ConnectionError."""
+
+    def __init__(self, start: Start, every: int | None, memory: Memory, history: History) -> None:
+        """every: the fixed number of steps between savepoints, which the ranks count themselves."""
+        self.changed = threading.Condition()
+        self.start, self.every = start, every
+        self.ledger = Ledger(len(start.rows))
+        self._memory, self._history = memory, history
+        self._plan = sharing.Plan(0, ({},) * len(start.rows))
+        self._surveys: dict[int, sharing.Survey] = {}
+        self._surveyed_at = -1
+        self._facts = _Facts(0, last=False)
+        self._request = self._before_error = NEVER
+        """Ticks at which the ranks have to ask."""
+        self._next_at = math.inf if every else 0.0
+        self._failures, self._patience = 0, PATIENCE
+        self._warned_at = time.monotonic()
+        self.last_wanted = self.last_taken = False
+        """Of the savepoint at which the ranks stop, after SIGTERM."""
+
+    def move(self, ledger: Ledger) -> None:
+        """Go on with this ledger, and tell the ranks and the threads."""
+        self.ledger, current = ledger, ledger.round
+        for rank, row in enumerate(self.start.rows):
+            awaited = (
+                current is not None and current.phase is Phase.OPEN and rank not in current.writing | current.whole
+            )
+            row[DUE] = current.savepoint.tick if current and awaited else min(self._request, self._before_error)
+        self.changed.notify_all()
+
+    def wait(self, start: Start, done: Callable[[], object], seconds: float | None = None) -> bool:
+        """Wait in the thread of a rank of this start. Returns False after a timeout."""
+        came = self.changed.wait_for(lambda: start is not self.start or done(), seconds)
+        if start is not self.start:
+            raise ConnectionAbortedError("its start is over")
+        return bool(came)
+
+    # --- For the ranks
+
+    def ask(self, start: Start, rank: int, message: Message) -> Reply:
+        """Say whether the rank writes at its boundary, and into which slot."""
+        tick, began, answer = message["tick"], time.monotonic(), Answer.WAIT
+        self._request, self._before_error = (
+            NEVER if tick >= due else due for due in (self._request, self._before_error)
+        )
+        while answer is Answer.WAIT:
+            before = self.ledger
+            if before.round is None and any(row[TICK] > tick for row in start.rows):
+                ledger, answer, self._next_at = before, Answer.SKIP, 0.0  # its copy would be in vain
+            else:
+                ledger, answer = machine.ask(before, rank, tick)
+            if ledger.rounds > before.rounds:
+                self._facts, self._request = _Facts(message["step"], self.last_wanted), NEVER
+            self.move(ledger)
+            left = began + self._patience - time.monotonic()
+            if answer is Answer.WAIT and not self.wait(start, lambda: self.ledger != ledger, left):  # noqa: B023
+                if self._patience:
+                    logger.warning(
+                        "rank %d goes on without the savepoint of step %d, after waiting %g s for %s",
+                        *(rank, message["step"], PATIENCE, "the last one" if ledger.round else "the checkpoint"),
+                    )
+                answer, self._patience, self._next_at = Answer.SKIP, 0.0, 0.0
+        reply = {"waited": time.monotonic() - began} | self.plan(start, rank, message)[0]
+        if answer is Answer.WRITE and self.ledger.round is not None:
+            savepoint = self.ledger.round.savepoint
+            reply |= {"slot": savepoint.slot, "number": savepoint.number, "step": self._facts.step}
+        return reply, ()
+
+    def plan(self, start: Start, rank: int, message: Message) -> Reply:
+        """The owners of the rank's tensors, unless it knows them."""
+        known = message.get("plan") == self._plan.version
+        return {} if known else {"plan": self._plan.version, "owners": self._plan.owners[rank]}, ()
+
+    def survey(self, start: Start, rank: int, message: Message) -> Reply:
+        """Find owners for new tensors, when the other ranks have told theirs."""
+        tick, began = message["tick"], time.monotonic()
+        if tick != self._surveyed_at:
+            self._surveys, self._surveyed_at = {}, tick
+        surveys = self._surveys
+        surveys[rank] = {name: (digest, size) for name, (digest, size) in message["tensors"].items()}
+        self.changed.notify_all()
+
+        def all_have_told() -> bool:
+            whole = self.ledger.round.whole if self.ledger.round else ()
+            return all(each in surveys or each in whole or row[TICK] > tick for each, row in enumerate(start.rows))
+
+        while message["waits"] and time.monotonic() < began + PATIENCE and not self.wait(start, all_have_told, 0.01):
+            pass  # the page wakes nobody
+        if message["waits"]:
+            self._plan = sharing.planned(self._plan, surveys)
+        return {"waited": time.monotonic() - began} | self.plan(start, rank, {})[0], ()
+
+    def reserve(self, start: Start, rank: int, message: Message) -> Reply:
+        """Give the rank a slot of the size that it needs."""
+        number, size, ledger = message["slot"], message["size"], self.ledger
+        if ledger.round and rank in ledger.round.whole and number == ledger.round.savepoint.slot:
+            in_use = True
+        else:
+            in_use = number in (ledger.pinned, ledger.committed and ledger.committed.slot)
+        try:
+            slot = self._memory.get(rank, number) if in_use else self._memory.reserve(rank, number, size)
+        except OSError as error:
+            return {"reason": str(error)}, ()
+        if slot is None or not slot.writable:
+            return {"reason": "the slot is in use"}, ()
+        return {"in_memory": slot.in_memory}, [os.dup(slot.descriptor)]
+
+    def written(self, start: Start, rank: int, message: Message) -> Reply:
+        """The rank has ended its copy. After the last savepoint it waits, so that it makes no step in vain."""
+        facts, whole = self._facts, message["whole"]
+        if whole:
+            facts.written[rank] = message
+        else:
+            facts.reason = message["reason"]
+        if len(facts.written) == self.ledger.ranks and (reason := self._objection(facts)):
+            whole, facts.reason = False, reason
+        self.move(machine.written(self.ledger, rank, whole=whole))
+        self.wait(start, lambda: not facts.last or facts.committed is False or start.released)
+        return {}, ()
+
+    def _objection(self, facts: _Facts) -> str:
+        """Why the whole copies of all ranks do not make one savepoint."""
+        if any(each["place"] != facts.written[0]["place"] for each in facts.written.values()):
+            return "the ranks are in different iterations of their tracked loops"
+        if not (names := sharing.differing({rank: each["shared"] for rank, each in facts.written.items()})):
+            return ""
+        if all(each["plan"] == self._plan.version for each in facts.written.values()):
+            self._plan = sharing.unshared(self._plan, names)
+        return f"{len(names)} tensors are no longer equal between the ranks, such as {names[0][:200]}"
+
+    # --- For the launcher
+
+    def check(self) -> None:
+        """Look at the page, and ask for a savepoint if one is due."""
+        start, ledger, now = self.start, self.ledger, time.monotonic()
+        if (current := ledger.round) is not None:
+            for rank, row in enumerate(start.rows):
+                if rank not in current.writing:  # its message may be on the way
+                    ledger = machine.passed(ledger, rank, row[TICK])
+            self._warn_if_overdue(current.whole | current.writing, self._facts.at, self._facts.step)
+        elif len(start.running) < ledger.ranks:
+            self._warn_if_overdue(start.running, 0.0, self._history.latest.step if self._history.latest else 0)
+        elif self._request == NEVER and machine.free_slot(ledger) != ledger.pinned:
+            due = now >= self._next_at and all(row[READY] for row in start.rows)
+            if due or (self.last_wanted and not self.last_taken):
+                self._request = max(row[TICK] for row in start.rows) + 1
+        self.move(ledger)
+
+    def _warn_if_overdue(self, present: set[int] | frozenset[int], since: float, step: int) -> None:
+        missing, now = set(range(self.ledger.ranks)) - present, time.monotonic()
+        ahead = max(row[STEP] for row in self.start.rows) - step
+        if missing and ahead > 100 and now - max(since, self._warned_at) > _OVERDUE:
+            self._warned_at = math.inf
+            logger.warning(
+                "no savepoint can be taken, since rank %d does not come to one while others have made %d steps. Call "
+                "coxless.track() on all ranks, and give them the same tracked loops",
+                *(min(missing), ahead),
+            )
+
+    def decided(self, *, committed: bool, reason: str = "") -> None:
+        """The crew has decided the round. reason: why it could not, despite a vote for it."""
+        facts, now = self._facts, time.monotonic()
+        facts.committed = committed
+        if committed:
+            taken = Taken(facts.step, facts.at, sum(each["size"] for each in facts.written.values()))
+            self._history.committed(taken, max(each["pause"] for each in facts.written.values()))
+            self._next_at = math.inf if self.every else now + self._history.interval()
+            self._failures, self._patience = 0, PATIENCE
+            self.last_taken |= facts.last
+        else:
+            self._history.failed(facts.step, reason or facts.reason)
+            self._failures += 1
+            self._next_at = now + (self._failures > 2) * min(0.01 * 2 ** min(self._failures, 20), _OVERDUE)
+            if self._failures % 30 == _FAILURES:
+                logger.warning(
+                    "the last %d savepoints have failed, so a fault would repeat all steps since step %d: %s",
+                    *(self._failures, self._history.latest.step if self._history.latest else 0, reason or facts.reason),
+                )
+        self.move(machine.decided(self.ledger, committed=committed))
+
+    def ranks_ended(self, following: Start, before_error: int | None) -> None:
+        """No process of the start is left. before_error: a tick at which the next one has to take a savepoint."""
+        if (current := self.ledger.round) is not None and len(current.whole) < self.ledger.ranks:
+            self._facts.reason = "the ranks have ended"
+            for rank in current.writing:  # a process that has escaped the kill may still write there
+                self._memory.put(rank, current.savepoint.slot, None)
+        self.start, self._surveyed_at, self._patience = following, -1, PATIENCE
+        self._request, self._before_error = NEVER, before_error or NEVER
+        self.last_wanted = self.last_taken = False
+        if not self.every and self._history.latest:
+            self._next_at = time.monotonic() + self._history.interval()
+        self.move(machine.ranks_ended(self.ledger))

@@ -1,0 +1,99 @@
+"""The launcher's socket, with a thread for each rank, so that an answer can wait."""
+
+import logging
+import os
+import socket
+import threading
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+from coxless.savepoints import messages
+from coxless.savepoints.launcher.faults import Raised
+from coxless.savepoints.messages import Message
+
+logger = logging.getLogger(__name__)
+
+Reply = tuple[Message, Sequence[int]]
+"""An answer, and descriptors that are closed when it is sent."""
+
+
+@dataclass(eq=False)
+class Start:
+    """One start of all ranks, and what they have said."""
+
+    number: int
+    page: int
+    rows: list[memoryview]
+    attached: set[int] = field(default_factory=set)
+    """The ranks that have called `track`."""
+    running: set[int] = field(default_factory=set)
+    """Those that have resumed, or begun to train."""
+    finished: set[int] = field(default_factory=set)
+    raised: dict[int, Raised] = field(default_factory=dict)
+    """In the order of their arrival."""
+    timeout: float = 0.0
+    """The longest time (s) that a collective of the script may take; 0 if that is not known."""
+    timeout_is_ours: bool = False
+    """Its torch cannot shorten the timeout of a group, so the launcher has to watch the time."""
+    released: bool = False
+    """No rank has to wait for the launcher any more."""
+
+
+@dataclass
+class Peer:
+    """The process at the other end of a connection, once it has said who it is."""
+
+    start: Start | None = None
+    rank: int = -1
+
+
+class Server:
+    """Listens from its construction until `close`."""
+
+    def __init__(self, answer: Callable[[Peer, Message], Reply]) -> None:
+        """answer: called in the connection's thread. ConnectionError from it ends the connection."""
+        self.name = f"coxless-savepoints-{os.urandom(12).hex()}"
+        self._answer = answer
+        self._connections: set[socket.socket] = set()
+        self._listener = socket.socket(socket.AF_UNIX)
+        self._listener.settimeout(None)
+        self._listener.bind(f"\0{self.name}")
+        self._listener.listen(socket.SOMAXCONN)
+        self._thread = threading.Thread(target=self._accept, name="coxless-savepoints", daemon=True)
+        self._thread.start()
+
+    def _accept(self) -> None:
+        with suppress(OSError):
+            while True:
+                connection, _ = self._listener.accept()
+                connection.settimeout(None)
+                self._connections.add(connection)
+                threading.Thread(target=self._serve, args=(connection,), name="coxless-rank", daemon=True).start()
+
+    def _serve(self, connection: socket.socket) -> None:
+        peer = Peer()
+        try:
+            while messages.is_own_user(connection):
+                message, _ = messages.receive(connection)
+                answer, descriptors = self._answer(peer, message)
+                try:
+                    messages.send(connection, answer | {"call": message["call"]}, descriptors)
+                finally:
+                    for descriptor in descriptors:
+                        os.close(descriptor)
+        except ConnectionError:
+            logger.debug("rank %d has closed its connection for savepoints", peer.rank)
+        except Exception:  # the rank gets an error, too
+            logger.exception("the launcher cannot serve the savepoints of rank %d", peer.rank)
+        finally:
+            self._connections.discard(connection)
+            connection.close()
+
+    def close(self) -> None:
+        """End all connections."""
+        for each in (self._listener, *self._connections):
+            with suppress(OSError):
+                each.shutdown(socket.SHUT_RDWR)
+        self._thread.join()
+        self._listener.close()

@@ -1,0 +1,51 @@
+"""Which rank copies a tensor that several have. It goes by checksums of all bits, and is checked at each savepoint."""
+
+from collections import Counter, defaultdict
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from coxless.savepoints.messages import PRIVATE
+
+Survey = Mapping[str, tuple[str, int]]
+"""A rank's tensors by name: checksum and bytes."""
+
+
+class Plan(NamedTuple):
+    """For each rank, the owner of each tensor that it has asked about."""
+
+    version: int
+    owners: tuple[Mapping[str, int], ...]
+
+
+def planned(plan: Plan, surveys: Mapping[int, Survey]) -> Plan:
+    """Spread the tensors that are equal at one boundary over the ranks that have them, the largest first."""
+    holders: dict[tuple[int, str, str], list[int]] = defaultdict(list)
+    for rank, survey in sorted(surveys.items()):
+        for name, (digest, size) in survey.items():
+            holders[size, name, digest].append(rank)
+    owners, load = [dict(each) for each in plan.owners], Counter[int]()
+    for (size, name, _), ranks in sorted(holders.items(), reverse=True):
+        owner = min(ranks, key=load.__getitem__)
+        load[owner] += size
+        for rank in ranks:
+            owners[rank][name] = owner if len(ranks) > 1 else PRIVATE
+    return _next(plan, owners)
+
+
+def differing(shared: Mapping[int, Mapping[str, tuple[int, str]]]) -> list[str]:
+    """The tensors that a rank has left to an owner which has copied other numbers, or none.
+
+    shared: for each rank, the owner and its own checksum of each tensor that it shares.
+    """
+    return sorted(
+        {name for own in shared.values() for name, entry in own.items() if shared[entry[0]].get(name) != entry}
+    )
+
+
+def unshared(plan: Plan, names: list[str]) -> Plan:
+    """Each rank copies these tensors itself from now on."""
+    return _next(plan, [{**each, **dict.fromkeys(each.keys() & names, PRIVATE)} for each in plan.owners])
+
+
+def _next(plan: Plan, owners: list[dict[str, int]]) -> Plan:
+    return plan if tuple(owners) == plan.owners else Plan(plan.version + 1, tuple(owners))

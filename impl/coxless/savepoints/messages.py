@@ -1,0 +1,79 @@
+"""The socket and the shared page between a rank and its launcher.
+
+The socket is in Linux's abstract namespace, so it has no file. Both sides refuse a peer of another user. A message is
+JSON, and may carry file descriptors. The page spares the steps between two savepoints any system call.
+"""
+
+import json
+import mmap
+import os
+import socket
+import struct
+from collections.abc import Sequence
+from typing import Any
+
+ADDRESS = "COXLESS_SAVEPOINTS"
+"""The variable with the socket's name, a slash, and the number of the start."""
+PRIVATE = -1
+"""In place of a tensor's owner: no other rank has the same numbers, so it needs no checksum."""
+NEVER = (1 << 63) - 1
+SEGMENT = 1 << 32
+"""A tick counts the tracked loops that have ended in these units, and the boundaries since then in ones. So ranks with
+uneven inputs have equal ticks again in the next loop."""
+
+TICK, BOUNDARY, STEP, IN_LOOP, READY, SIGNALLED, DUE, RELEASED = range(8)
+"""A rank's numbers on the page. It writes its tick, that of its last boundary, its step, whether it is in a tracked
+loop, whether its slots are prepared, and whether it got SIGTERM. The launcher writes the tick from which the rank has
+to ask for a savepoint, and whether SIGTERM may end it."""
+_ROW = 64
+
+Message = dict[str, Any]
+_LENGTH = struct.Struct("<Q")
+_CREDENTIALS = struct.Struct("iII")
+
+
+def new_page(ranks: int) -> int:
+    """The descriptor of a page for one start."""
+    descriptor = os.memfd_create("coxless-page")
+    os.ftruncate(descriptor, ranks * _ROW)
+    return descriptor
+
+
+def rows_of(descriptor: int) -> list[memoryview]:
+    """Each rank's numbers. The descriptor can be closed afterwards."""
+    page = memoryview(mmap.mmap(descriptor, 0))
+    return [page[start : start + _ROW].cast("q") for start in range(0, len(page), _ROW)]
+
+
+def is_own_user(connection: socket.socket) -> bool:
+    """Whether the process at the other end belongs to this user."""
+    credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+    return bool(_CREDENTIALS.unpack(credentials)[1] == os.geteuid())
+
+
+def send(connection: socket.socket, message: Message, descriptors: Sequence[int] = ()) -> None:
+    """Raises OSError."""
+    text = json.dumps([message, len(descriptors)]).encode()
+    connection.sendall(_LENGTH.pack(len(text)) + text, socket.MSG_NOSIGNAL)
+    for descriptor in descriptors:
+        socket.send_fds(connection, [b"!"], [descriptor])
+
+
+def receive(connection: socket.socket) -> tuple[Message, list[int]]:
+    """The next message, and its descriptors, which the caller has to close. Raises OSError."""
+    message, count = json.loads(_read(connection, *_LENGTH.unpack(_read(connection, _LENGTH.size))))
+    descriptors = [each for _ in range(count) for each in socket.recv_fds(connection, 1, 1)[1]]
+    for descriptor in descriptors:
+        os.set_inheritable(descriptor, False)
+    if len(descriptors) < count:
+        raise ConnectionResetError("a descriptor has not arrived: the limit of open files (ulimit -n) may be too low")
+    return message, descriptors
+
+
+def _read(connection: socket.socket, size: int) -> bytes:
+    data = b""
+    while len(data) < size:
+        if not (more := connection.recv(size - len(data))):
+            raise ConnectionResetError("the connection is closed")
+        data += more
+    return data

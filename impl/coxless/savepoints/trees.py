@@ -1,0 +1,167 @@
+"""A tree of values and tensors, as the text and the named tensors of a slot.
+
+A tensor is named by its path, so it has the same name on all ranks and in each savepoint.
+"""
+
+import sys
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+import torch
+import xxhash
+from torch import Tensor, nn
+
+from coxless.errors import StateMismatchError
+from coxless.savepoints.slots import Stored
+from coxless.training.divergence.digests import weights_digest
+from coxless.training.elastic.buffers import local
+from coxless.training.elastic.sharded.shards import is_dtensor
+from coxless.training.state.delta.pieces import identity
+from coxless.training.state.transfer import pack, unpack
+
+_TENSOR, _SPARSE = "(tensor)", "(sparse)"
+_ATOMS = frozenset({type(None), bool, int, float, str})
+
+
+class Flattened:
+    """A tree that is taken apart. Nothing is copied."""
+
+    def __init__(self, tree: Mapping[str, Any]) -> None:
+        """Raises TypeError for anything but containers, numbers, strings and tensors."""
+        self.tensors: dict[str, Tensor] = {}
+        """Each once, even if the tree has it twice."""
+        self._names: dict[object, str] = {}
+        self.text = pack(self._replaced(tree, ""))[0]
+
+    def name_of(self, tensor: Tensor) -> str | None:
+        """The name of a tensor in the tree."""
+        return self._names.get(_identity(tensor))
+
+    def _replaced(self, node: Any, path: str) -> Any:
+        if type(node) in _ATOMS:
+            return node
+        if isinstance(node, Tensor):
+            return self._tensor(node, path)
+        if isinstance(node, Mapping):
+            items = {key: self._replaced(value, f"{path}[{key!r}]") for key, value in node.items()}
+            return Counter(items) if isinstance(node, Counter) else items
+        if isinstance(node, list | tuple):
+            values = [self._replaced(value, f"{path}[{number}]") for number, value in enumerate(node)]
+            return values if isinstance(node, list) else tuple(values)
+        return node.item() if type(node).__module__ == "numpy" and getattr(node, "ndim", None) == 0 else node
+
+    def _tensor(self, tensor: Tensor, path: str) -> Any:
+        if tensor.layout is torch.sparse_coo:  # the gradient of an embedding, and its momentum
+            parts = [tensor._indices(), tensor._values(), [*tensor.shape], tensor.is_coalesced(), str(tensor.device)]
+            return {_SPARSE: self._replaced(parts, path)}
+        own = local(tensor)
+        dense = own.layout is torch.strided and not (own.is_meta or own.is_quantized or own.is_nested)
+        if not dense or (type(own) not in (Tensor, nn.Parameter) and hasattr(own, "__tensor_flatten__")):
+            raise TypeError(f"the {type(own).__name__} at {path[:200]} ({own.layout}, {own.device}) has no plain bytes")
+        name = self._names.setdefault(_identity(tensor), path)
+        self.tensors.setdefault(name, tensor)
+        return {_TENSOR: name}
+
+
+def _identity(tensor: Tensor) -> object:
+    own = local(tensor)
+    return (is_dtensor(tensor), *identity(own)) if own.data_ptr() else id(tensor)
+
+
+def rebuilt(text: str, tensor: Callable[[str], Tensor]) -> Any:
+    """Undo `Flattened`. tensor: returns the one with a name."""
+    return _rebuilt(unpack(text, []), tensor)
+
+
+def _rebuilt(node: Any, tensor: Callable[[str], Tensor]) -> Any:
+    if isinstance(node, list | tuple):
+        return type(node)(_rebuilt(each, tensor) for each in node)
+    if not isinstance(node, dict):
+        return node
+    if _TENSOR in node:
+        return tensor(node[_TENSOR])
+    if _SPARSE in node:
+        indices, values, shape, coalesced, device = _rebuilt(node[_SPARSE], tensor)
+        sparse = torch.sparse_coo_tensor(indices, values, shape, is_coalesced=coalesced, check_invariants=False)
+        return sparse.to(device)
+    return type(node)({key: _rebuilt(value, tensor) for key, value in node.items()})
+
+
+def described(name: str, tensor: Tensor, owner: int, offset: int | None) -> Stored:
+    """The entry of a tensor in an index."""
+    own = local(tensor)
+    dtype, dtensor = str(own.dtype).removeprefix("torch."), _division(tensor) if is_dtensor(tensor) else None
+    return Stored(name, dtype, [*own.shape], _dense_stride(own), str(own.device), owner, offset, dtensor)
+
+
+def _dense_stride(tensor: Tensor) -> list[int]:
+    """Its own layout, if that has no gaps: kernels round by the order of the elements in memory."""
+    if tensor.is_contiguous():
+        return [*tensor.stride()]
+    return [*torch.empty_like(torch.empty_strided(tensor.shape, tensor.stride(), device="meta")).stride()]
+
+
+def _division(tensor: Any) -> dict[str, Any]:
+    placements = [
+        [
+            type(each).__name__,
+            *(getattr(each, key) for key in ("dim", "split_factor", "reduce_op") if hasattr(each, key)),
+        ]
+        for each in tensor.placements
+    ]
+    whole = {"shape": [*tensor.shape], "stride": [*tensor.stride()]}
+    return whole | {"mesh": tensor.device_mesh.mesh.tolist(), "placements": placements}
+
+
+def may_be_replicated(tensor: Any) -> bool:
+    """Whether another rank can have the same numbers for any reason but chance."""
+    if not is_dtensor(tensor) or any(each.is_replicate() for each in tensor.placements):
+        return True
+    return bool(torch.distributed.is_initialized() and tensor.device_mesh.size() < torch.distributed.get_world_size())
+
+
+def digest(tensor: Tensor, stored: Stored) -> str:
+    """A checksum of all its bits, and of its layout."""
+    own = local(tensor).detach()
+    if own.is_cpu and type(own) is Tensor and [*own.stride()] == stored.stride and not (own.is_conj() or own.is_neg()):
+        bits = xxhash.xxh3_64_intdigest(own.as_strided((own.numel(),), (1,)).view(torch.uint8).numpy())
+    else:
+        bits = weights_digest([own])
+    return f"{bits:x} {stored.dtype} {stored.shape} {stored.stride}"
+
+
+class Meshes:
+    """Makes DTensors of saved shards, on the meshes of the script's own DTensors. It makes no collective."""
+
+    def __init__(self, live: Iterable[Tensor]) -> None:
+        self._known: dict[str, tuple[Any, Any]] = {}
+        for tensor in filter(is_dtensor, live):
+            division = _division(tensor)
+            self._known.setdefault(repr(division["mesh"]), (tensor.device_mesh, None))
+            key = repr([division["mesh"], division["placements"]])
+            self._known.setdefault(key, (tensor.device_mesh, tensor.placements))
+
+    def whole(self, shard: Tensor, stored: Stored) -> Tensor:
+        """The DTensor of a shard that lies on its device; a plain tensor itself. Raises StateMismatchError."""
+        if (division := stored.dtensor) is None:
+            return shard
+        found = self._known.get(repr([division["mesh"], division["placements"]]))
+        if (found := found or self._known.get(repr(division["mesh"]))) is None:
+            raise StateMismatchError(
+                f"the state does not fit the tracked objects: {stored.name} lies on a mesh of the ranks "
+                f"{division['mesh']}, and no tracked parameter does. Shard the model as before, and before track()"
+            )
+        kinds = vars(sys.modules["torch.distributed.tensor.placement_types"])
+        placements = found[1] or [
+            kinds[kind](more[0], split_factor=more[1]) if len(more) == 2 else kinds[kind](*more)
+            for kind, *more in division["placements"]
+        ]
+        whole = {"shape": torch.Size(division["shape"]), "stride": tuple(division["stride"])}
+        return sys.modules["torch.distributed.tensor"].DTensor.from_local(shard, found[0], placements, **whole)
+
+
+def fits(tensor: Tensor, stored: Stored) -> bool:
+    """Whether the saved numbers are those of this tensor's place in the model."""
+    own = described(stored.name, tensor, stored.owner, stored.offset)
+    return (own.dtype, own.shape, own.dtensor) == (stored.dtype, stored.shape, stored.dtensor)

@@ -1,0 +1,87 @@
+"""Copies a rank's tensors into one of its slots."""
+
+import mmap
+import os
+from collections.abc import Mapping
+from contextlib import suppress
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from coxless.savepoints import slots, trees
+from coxless.savepoints.messages import PRIVATE
+from coxless.savepoints.slots import Index, Stored
+from coxless.training.elastic.buffers import local
+
+_PIECE = 32 << 20
+
+
+class Layout:
+    """Where the tensors of a savepoint go."""
+
+    def __init__(self, tree: trees.Flattened, weights: dict[str, str], rank: int, owners: Mapping[str, int]) -> None:
+        """owners: by name, the rank that copies a tensor which several have."""
+        self._tensors, self._rank = tree.tensors, rank
+        self._stored: dict[str, Stored] = {}
+        self._shared = {name for name in tree.tensors if owners.get(name, PRIVATE) != PRIVATE}
+        self._end = slots.DATA
+        for name, tensor in tree.tensors.items():
+            owner = owners[name] if name in self._shared else rank
+            self._stored[name] = stored = trees.described(name, tensor, owner, self._end if owner == rank else None)
+            if owner == rank:
+                self._end += -(-stored.nbytes // slots.ALIGNMENT) * slots.ALIGNMENT
+        self._index = Index(tree.text, self._stored, weights).encoded()
+        self.size = self._end + len(self._index)
+        """The bytes that the slot needs."""
+
+    def write(self, slot: "Mapped", number: int, known: Mapping[str, str]) -> dict[str, tuple[int, str]]:
+        """Fill the slot, and return owner and checksum of each shared tensor. known: checksums that were just taken."""
+        slots.void(slot.memory)
+        digests = {}
+        for name, tensor in self._tensors.items():
+            stored = self._stored[name]
+            if stored.owner == self._rank:
+                slots.view(slot.bytes, stored).copy_(local(tensor).detach())
+            if name in self._shared:
+                digests[name] = stored.owner, known.get(name) or trees.digest(tensor, stored)
+        slots.seal(slot.memory, number, self._end, self._index)
+        return digests
+
+
+class Mapped:
+    """A slot in the address space of its rank."""
+
+    def __init__(self, descriptor: int, *, pin: bool) -> None:
+        """It closes the descriptor. pin: the copies come from a CUDA device, and the slot lies in memory."""
+        try:
+            self.memory = mmap.mmap(descriptor, 0)
+        finally:
+            os.close(descriptor)
+        with torch.inference_mode(False):
+            self.bytes: Tensor = torch.frombuffer(self.memory, dtype=torch.uint8)
+        self._wants_pin, self._pinned = pin, False
+
+    def suits(self, size: int) -> bool:
+        """Whether it has room for so many bytes, and wastes little."""
+        return size <= len(self.memory) <= size * 1.2 + (4 << 20)
+
+    def touch(self) -> None:
+        """Fault its pages in, which takes ten times as long as a copy. Any thread may call this: it frees the GIL."""
+        pages = np.frombuffer(self.memory, dtype=np.uint8)
+        for start in range(0, len(pages), _PIECE):
+            pages[start : start + _PIECE : mmap.PAGESIZE].max()
+
+    def pin(self) -> None:
+        """Page-lock it for the device, if it can be. Copies work without, only slower."""
+        if self._wants_pin:
+            self._wants_pin = False
+            self._pinned = not int(torch.cuda.cudart().cudaHostRegister(self.bytes.data_ptr(), len(self.memory), 0))
+            if not self._pinned:
+                with suppress(RuntimeError):  # else the script's next kernel would report that error
+                    torch.zeros(1, device="cuda")
+
+    def unpin(self) -> None:
+        """Call it before the slot is dropped."""
+        if self._pinned:
+            torch.cuda.cudart().cudaHostUnregister(self.bytes.data_ptr())

@@ -1,0 +1,174 @@
+"""What a savepoint in the launcher's slots holds, and when each part of it is restored."""
+
+from collections.abc import Callable
+
+import torch
+
+from coxless.errors import StateMismatchError
+from coxless.runtime.config import COLLECTIVE_TIMEOUT, Settings
+from coxless.savepoints.client import SHARED, Client
+from coxless.savepoints.trees import Flattened
+from coxless.tracking.ddp import Wrappers
+from coxless.tracking.gradients import Gradients
+from coxless.tracking.tensors import Saved, Tensors
+from coxless.tracking.timeouts import Timeouts
+from coxless.training.elastic.tracked.engine import OTHER_HOOKS, Moment, Tree, own_pass
+from coxless.training.elastic.tracked.feeds import Feed, Opened
+from coxless.training.elastic.tracked.parts import settings
+from coxless.training.elastic.tracked.parts.objects import Objects
+from coxless.training.elastic.tracked.parts.things import Things
+from coxless.training.state.values import Values
+
+_LAST_SAVEPOINTS = 8
+"""So many outermost loops end with a savepoint. A script with more of them has short ones."""
+
+
+class SlotEngine:
+    """The `Engine` of an ordinary script. Between two savepoints it only counts."""
+
+    every_step = resized = False
+
+    def __init__(
+        self, client: Client, things: Things, values: Values, wrappers: Wrappers, warn: Callable[..., None]
+    ) -> None:
+        """Look at the objects, and load the values and the loaders that this start resumes.
+
+        Raises:
+            TypeError: An object has state that cannot be saved.
+            StateMismatchError: The savepoint is of other objects.
+        """
+        self._client, self._things, self._wrappers, self._warn = client, things, wrappers, warn
+        self._tensors = Tensors(things)
+        device = next((each.device for each in self._tensors.parameters.values()), torch.device("cpu"))
+        self._settings = settings.Settings(things, self._tensors)
+        self._objects = Objects(things, values, device)
+        self.gradients = Gradients(things.optimizers)
+        place = client.rank, client.size, client.size, warn
+        self.feeds = {id(loader): Feed(name, loader, *place) for name, loader in things.loaders.items()}
+        self._timeouts = Timeouts(Settings().duration(COLLECTIVE_TIMEOUT))
+        self._apply_timeouts()
+        self.count = self._steps = self._last_savepoints = 0
+        self._iterations: list[int] = []
+        self.has_later_weights = False
+        try:
+            Flattened(self._tensors.state_dict() | self._settings.state_dict())
+        except TypeError as error:
+            raise TypeError(f"coxless.track cannot keep the state of these objects: {error}") from None
+        self._saved = client.resume and Saved(client.resume.slots, client.rank)
+        self.resumed: Tree | None = self._load(self._saved) if self._saved else None
+        wrappers.follow(self.resumed and self.resumed["ddp"])
+
+    def _load(self, saved: Saved) -> Tree:
+        if (then := saved.tree["own"]["tracked"]) != self._things.names():
+            raise StateMismatchError(
+                f"the state does not fit the tracked objects: it has {', '.join(then) or 'no optimizer'}, and the "
+                f"script tracks {', '.join(self._things.names()) or 'no optimizer'}. Track the same objects in each "
+                "start, or begin with an empty checkpoint folder"
+            )
+        saved.use_meshes_of(self._tensors.parameters.values())
+        resumed: Tree = saved.copied(saved.tree["own"])
+        self._objects.load(resumed["objects"])
+        for feed in self.feeds.values():
+            if feed.name in resumed["loaders"]:
+                feed.cursor.load_state_dict(resumed["loaders"][feed.name]["cursor"])
+        return resumed
+
+    def _apply_timeouts(self) -> None:
+        if (found := self._timeouts.apply()) is not None:
+            self._client.call("timeout", seconds=found[0], applied=found[1])
+
+    # --- Saving
+
+    def reached(self, iterations: list[int], *, last: bool) -> bool:
+        """Count a boundary. A step is an iteration with an update, or any iteration if nothing is optimized."""
+        if not self.count:
+            self._apply_timeouts()  # for the groups that were made after `track`
+        steps = self.gradients.steps
+        stepped = steps != self._steps if self._things.optimizers else iterations[-1] > 1
+        self.count, self._steps, self._iterations = self.count + 1, steps, iterations
+        self._last_savepoints += last
+        return self._client.reached(stepped=stepped, wanted=last and self._last_savepoints <= _LAST_SAVEPOINTS)
+
+    def moment(self, *, boundary: bool) -> Moment:
+        """Copy the small state."""
+        self._tensors.find()
+        self._settings.find()
+        objects, large = self._objects.state_dicts()
+        return Moment(self._settings.state_dict(), objects, self._objects.generators(), large)
+
+    def generators(self) -> Tree:
+        """Copy the random generators."""
+        return self._objects.generators()
+
+    def take(self, moment: Moment, position: Tree, loop: tuple[Feed, Opened] | None, *, boundary: bool) -> None:
+        """Write all state into a slot."""
+        own = position | {
+            "tracked": self._things.names(),
+            "settings": moment.settings,
+            "objects": moment.objects,
+            "generators": moment.generators,
+            "hooks": self._settings.hooks(),
+            "gradients": self.gradients.state_dict(),
+            "ddp": self._wrappers.state_dict(),
+            "loaders": {feed.name: feed.state_dict(own_pass(loop, feed)) for feed in self.feeds.values()},
+        }
+        shared = self._tensors.state_dict()
+        shared |= {"gradients": self.gradients.of(shared["parameters"]), "objects": moment.large}
+        self._client.save({SHARED: shared, "own": own}, self._tensors.weights(), self._iterations)
+        self._apply_timeouts()
+
+    def before_first(self) -> None:
+        """A restart undoes the updates before the first savepoint."""
+
+    def loop_ended(self, *, trained: bool, outermost: bool) -> None:
+        """Ranks with uneven inputs count alike again from here."""
+        self._client.loop_ended(outermost=outermost)
+
+    # --- Restoring
+
+    def load_generators(self, state: Tree) -> None:
+        """Undo `generators`."""
+        self._objects.load_generators(state, foreign=False)
+
+    def load_weights(self) -> None:
+        """Load the large state, as far as the script has made its objects."""
+        if not self.has_later_weights:
+            self._load_large(strict=False)
+            self.has_later_weights = True
+
+    def load_moment(self, moment: Moment) -> None:
+        """Restore the small state, so that the head of an iteration can run again."""
+        self._settings.load_state_dict(moment.settings)
+        self._objects.load(moment.objects)
+        self.load_generators(moment.generators)
+
+    def _load_large(self, *, strict: bool) -> None:
+        saved, own = self._saved, self.resumed
+        assert saved is not None and own is not None
+        shared = saved.tree[SHARED]
+        saved.begin_load()
+        self._tensors.load_parameters(saved, shared, strict=strict)
+        (self._settings.load_state_dict if strict else self._settings.load_numbers)(own["settings"])
+        self._tensors.load_optimizers(saved, shared)
+        self._objects.load_large(saved.copied(shared["objects"]))
+        self._objects.load(own["objects"])
+
+    def resume(self, loop: tuple[Feed, Opened] | None, *, boundary: bool) -> None:
+        """The script is at the resume point: undo what the code before it has changed. Raises StateMismatchError."""
+        saved, own = self._saved, self.resumed
+        assert saved is not None and own is not None
+        self._load_large(strict=True)
+        if (hooks := self._settings.hooks()) != own["hooks"]:
+            self._warn(OTHER_HOOKS, hooks, own["hooks"])
+        for name, parameter in self._tensors.parameters.items():
+            parameter.grad = saved.copied(saved.tree[SHARED]["gradients"].get(name))
+        self.gradients.load_state_dict(own["gradients"])
+        self._wrappers.restored()
+        for feed in self.feeds.values():
+            if feed.name in own["loaders"]:
+                feed.resume(own["loaders"][feed.name], own_pass(loop, feed))
+        self.load_generators(own["generators"])
+        self._saved = self.resumed = None
+        self.count, self._steps = 1, self.gradients.steps
+        self._apply_timeouts()
+        self._client.running()

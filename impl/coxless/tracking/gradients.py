@@ -1,0 +1,64 @@
+"""Which gradients belong to a savepoint.
+
+All do, except those that a step has used and that the script is going to drop. It counts as dropping them if it has
+done so between all steps of their optimizer so far, as `zero_grad()` does.
+"""
+
+import weakref
+from collections.abc import Mapping
+from typing import Any
+
+from torch import Tensor
+from torch.optim import Optimizer
+
+from coxless.training.elastic.tracked.parts.parameters import parameters_of
+
+
+class Gradients:
+    """Follows the steps of the tracked optimizers. It reads no number of a tensor, and so never waits for a device."""
+
+    def __init__(self, optimizers: Mapping[str, Optimizer]) -> None:
+        self._names = {optimizer: name for name, optimizer in optimizers.items()}
+        self.steps = 0
+        self.pending = False
+        self._used: dict[str, dict[int, tuple[weakref.ref[Tensor], int]]] = {}
+        """By optimizer and id of the gradient: what its last step has used, and the version then."""
+        self._drops: dict[str, bool] = {}
+        """By optimizer, from its second step on: whether no gradient has been in two of its steps."""
+
+    def stepped(self, optimizer: Optimizer) -> None:
+        """A tracked optimizer has made a step."""
+        self.steps, self.pending, name = self.steps + 1, False, self._names[optimizer]
+        if self._drops.get(name) is False:
+            return
+        gradients = (gradient for each in parameters_of(optimizer) if (gradient := each.grad) is not None)
+        used = {id(each): (weakref.ref(each), each._version) for each in gradients}
+        if (before := self._used.get(name)) is not None:
+            self._drops[name] = all(before[key][0]() is None for key in before.keys() & used.keys())  # ids are reused
+        self._used[name] = used
+
+    def iteration_ended(self, steps_before: int) -> None:
+        """An iteration of a training loop is over. steps_before: `steps` at its start."""
+        if self.steps == steps_before:
+            self.pending = bool(self._names)
+
+    def of(self, parameters: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """The gradients to save, by the name of their parameter."""
+        spent = {
+            key: used for name, drops in self._drops.items() if drops for key, used in self._used.get(name, {}).items()
+        }
+        found = {}
+        for name, parameter in parameters.items():
+            if (gradient := parameter.grad) is not None:
+                reference, version = spent.get(id(gradient), (None, None))
+                if version != gradient._version or reference is None or reference() is not gradient:
+                    found[name] = gradient
+        return found
+
+    def state_dict(self) -> dict[str, Any]:
+        """What is known of the script's habits."""
+        return dict(self._drops)
+
+    def load_state_dict(self, state: Mapping[str, bool]) -> None:
+        """Undo `state_dict`."""
+        self._drops, self._used, self.pending = dict(state), {}, False

@@ -1,0 +1,109 @@
+"""Tells the launcher how the script ends, so that it can name the first cause of a failure."""
+
+import atexit
+import faulthandler
+import io
+import os
+import signal
+import sys
+import threading
+import traceback
+from collections.abc import Callable, Iterator
+from contextlib import redirect_stderr, suppress
+from types import FrameType, TracebackType
+
+import torch.distributed as dist
+
+from coxless.errors import CoxlessError
+from coxless.runtime.crew.launchers import STACK_SIGNAL
+from coxless.savepoints.client import Client
+from coxless.savepoints.messages import RELEASED, SIGNALLED
+from coxless.training.elastic.tracked.callers import instruction
+from coxless.training.elastic.variables import frames
+from coxless.training.elastic.variables.kinds import is_script
+
+_LONGEST_CHAIN = 20
+_LONGEST_MESSAGE = 300
+
+
+class Process:
+    """Its handlers stay until the process ends. In a fork they do nothing."""
+
+    def __init__(self, client: Client) -> None:
+        self._client, self._pid = client, os.getpid()
+        self.at_exit: list[Callable[[], object]] = []
+        """Called when the script has ended. A CoxlessError from one of them makes the start a failure."""
+        self._has_raised = False
+        self._outermost = [*frames.stack()][-1] if threading.current_thread() is threading.main_thread() else None
+        self._print, sys.excepthook = sys.excepthook, self._uncaught
+        atexit.register(self._exit)
+        with suppress(OSError, ValueError, RuntimeError):  # the script has closed it
+            faulthandler.register(STACK_SIGNAL, file=2, all_threads=True)
+        if self._outermost is not None and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
+            signal.signal(signal.SIGTERM, self._terminate)
+
+    def _terminate(self, number: int, frame: FrameType | None) -> None:
+        """A scheduler may send SIGTERM to all processes. The launcher takes a savepoint, and then ends this one."""
+        row = self._client.row
+        if os.getpid() == self._pid and not row[RELEASED]:
+            row[SIGNALLED] = 1
+        else:
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+            os.kill(os.getpid(), signal.SIGTERM)
+
+    def _uncaught(self, kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+        """All ranks fail when one does. The launcher prints the traceback that matters."""
+        if os.getpid() != self._pid:
+            self._print(kind, error, trace)
+            return
+        with redirect_stderr(io.StringIO()) as printed:
+            self._print(kind, error, trace)
+        text = printed.getvalue() or "".join(traceback.format_exception(error))
+        if not self._tell(error, text):
+            sys.stderr.write(text)
+
+    def _tell(self, error: BaseException, text: str) -> bool:
+        """Returns whether the launcher has heard it."""
+        self._has_raised = True
+        lines = list(traceback.walk_tb(error.__traceback__))
+        own = [(frame, line) for frame, line in lines if is_script(frame.f_globals, "__main__")] or lines
+        place = f"{own[-1][0].f_code.co_filename}:{own[-1][1]}" if own else "its end"
+        message = "".join(traceback.format_exception_only(error)).strip().partition(": ")[2].partition("\n")[0]
+        raised = [
+            type(error).__name__,
+            message[:_LONGEST_MESSAGE],
+            place,
+            text,
+            any(map(_is_collective, _chain(error))),
+        ]
+        try:
+            self._client.call("raised", error=raised)
+        except CoxlessError:
+            return False
+        return True
+
+    def _exit(self) -> None:
+        if os.getpid() != self._pid:
+            return
+        try:
+            for each in self.at_exit:
+                each()
+            if not self._has_raised and self._outermost and instruction(self._outermost).startswith("RETURN"):
+                self._client.call("finished")
+        except CoxlessError as error:
+            if not self._has_raised:
+                self._tell(error.with_traceback(None), "".join(traceback.format_exception_only(error)))
+
+
+def _chain(error: BaseException | None) -> Iterator[BaseException]:
+    for _ in range(_LONGEST_CHAIN):
+        if error is not None:
+            yield error
+            error = error.__cause__ or error.__context__
+
+
+def _is_collective(error: BaseException) -> bool:
+    """Gloo's errors have no class of their own, but name its source files."""
+    return isinstance(error, dist.DistError) or (
+        type(error) is RuntimeError and "gloo/" in "".join(map(str, error.args))
+    )

@@ -1,0 +1,82 @@
+"""What the scripts share: faults that strike once, and a digest of each rank's result.
+
+FAULTS is a list such as `kill:1:7,raise:*:end`: the kind, the rank, and the place that the script names.
+"""
+
+import hashlib
+import itertools
+import os
+import signal
+import time
+from pathlib import Path
+from types import SimpleNamespace
+
+import torch
+
+RANK = int(os.environ.get("RANK", 0))
+
+
+def track(*things, **named):
+    """`coxless.track`, or with UNMODIFIED nothing at all."""
+    if os.environ.get("UNMODIFIED"):
+        return SimpleNamespace(range=range, count=itertools.count, iterate=iter, **named)
+    import coxless
+
+    return coxless.track(*things, **named)
+
+
+def strike(place):
+    for number, fault in enumerate(filter(None, os.environ.get("FAULTS", "").split(","))):
+        kind, rank, at = fault.split(":")
+        marker = Path(os.environ["FOLDER"], f"struck-{number}-{RANK}")
+        if rank in ("*", str(RANK)) and at == str(place) and (kind == "bug" or not marker.exists()):
+            marker.touch()
+            _KINDS[kind]()
+
+
+def _raise():
+    raise ValueError("the batch is damaged")
+
+
+def _kill_worker():
+    children = Path(f"/proc/self/task/{os.getpid()}/children").read_text().split()
+    os.kill(int(children[0]), signal.SIGKILL)
+
+
+def _stop_the_job():
+    print("stop the job")
+    while not Path(os.environ["FOLDER"], "stopping").exists():
+        time.sleep(0.01)
+
+
+_KINDS = {
+    "kill": lambda: os.kill(os.getpid(), signal.SIGKILL),
+    "term": lambda: (os.kill(os.getpid(), signal.SIGTERM), time.sleep(0.2)),
+    "freeze": lambda: os.kill(os.getpid(), signal.SIGSTOP),
+    "hang": lambda: time.sleep(1000),
+    "linger": lambda: time.sleep(2),
+    "raise": _raise,
+    "bug": _raise,
+    "exit": lambda: os._exit(3),
+    "worker": _kill_worker,
+    "stop": _stop_the_job,
+}
+
+
+def kill_in(module, name, place):
+    """Have `strike(place)` called within a function of the library, after the first of its calls."""
+    if place in os.environ.get("FAULTS", ""):
+        original, calls = getattr(module, name), itertools.count()
+
+        def striking(*arguments, **named):
+            strike(f"{place}{next(calls)}")
+            return original(*arguments, **named)
+
+        setattr(module, name, striking)
+
+
+def finish(*modules, **values):
+    tensors = [each for module in modules for each in (*module.parameters(), *module.buffers())]
+    local = [getattr(each, "_local_tensor", each).detach().contiguous() for each in tensors]
+    digest = hashlib.sha256(b"".join(each.numpy().tobytes() for each in local)).hexdigest()[:16]
+    print("result", digest, values, torch.rand(()).item())
