@@ -71,18 +71,18 @@ class Folder:
         with ExitStack() as descriptors:
             try:
                 self.path.mkdir(parents=True, exist_ok=True)
-                found = self._list()
-                newest = self._open_newest([each for each in found if not each.is_debris], ranks, descriptors)
+                newest = self._open_newest([each for each in self._list() if not each.is_debris], ranks, descriptors)
                 put(self.path / _OWNER, self._claim)
+                # Listed anew: until the claim, another job could commit its write and delete the earlier ones.
+                for each in self._list():
+                    if each.is_debris:  # it may take the room that the first write needs
+                        self._delete(each.path)
             except OSError as error:
                 raise CheckpointError(
                     f"no checkpoint can be written to {self.path}: {error}. Give a folder in which this user can "
                     "create and rename files"
                 ) from error
             descriptors.pop_all()
-        for each in found:
-            if each.is_debris:  # it may take the room that the first write needs
-                self._delete(each.path)
         return newest
 
     def write(

@@ -17,7 +17,7 @@ from coxless.savepoints.slots import Sealed, Stored
 
 _STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
 """The buffers of normalisation layers. They differ between data-parallel ranks, which still train one model."""
-_INFINITY = {
+_INFINITY: dict[str, np.unsignedinteger[Any]] = {
     "float16": np.uint16(0x7C00),
     "bfloat16": np.uint16(0x7F80),
     "float32": np.uint32(0x7F80_0000),
