@@ -36,6 +36,12 @@ def nothing():
     pass
 
 
+@pytest.fixture(autouse=True)
+def no_flushes(monkeypatch):
+    """They take seconds on a busy disk. One test checks their order, and the long one makes real ones."""
+    monkeypatch.setattr(os, "fsync", lambda _: None)
+
+
 @pytest.fixture
 def slot():
     """`fill`, into a new file."""
@@ -235,7 +241,6 @@ def test_a_kill_at_any_moment_leaves_the_old_or_the_new_checkpoint(tmp_path, sav
         return lambda *arguments, **options: (kill(), operation(*arguments, **options))[1]
 
     mkdir = os.mkdir
-    monkeypatch.setattr(os, "fsync", lambda _: None)  # for speed
     with monkeypatch.context() as patch:
         for name in ("mkdir", "fsync", "rename", "replace", "unlink", "rmdir"):
             patch.setattr(os, name, after_a_kill(getattr(os, name)))
@@ -287,7 +292,7 @@ def test_the_slots_are_released_before_any_flush_and_all_is_flushed_before_the_m
     assert_same(torch.load(path / "model.pt"), {"w": torch.arange(4.0)})
 
 
-def test_a_large_tensor_is_written_with_progress_and_without_a_copy(folder, slot, monkeypatch):
+def test_a_large_tensor_is_written_with_progress_and_without_a_copy(folder, slot):
     size = 48 << 20
     sealed, written, private = slot(1, 0, {"w": torch.ones(size // 4)}), [], []
 
@@ -295,7 +300,6 @@ def test_a_large_tensor_is_written_with_progress_and_without_a_copy(folder, slot
         written.append(sum(each.stat().st_size for each in folder.path.glob("*/*")))
         private.append(int(Path("/proc/self/status").read_text().partition("RssAnon:")[2].split()[0]) << 10)
 
-    monkeypatch.setattr(os, "fsync", lambda _: None)  # for speed
     export(folder, [sealed], progress)
     assert written[-1] > 2 * size
     assert max(b - a for a, b in itertools.pairwise([0, *written])) <= 16 << 20
