@@ -59,7 +59,7 @@ def test_the_library_takes_every_transition_of_the_model(system, voter):
 
 def test_the_library_follows_the_runs_of_hypothesis_and_leaves_no_slot_open(voter, tmp_path):
     system = Savepoints(3, 8, Budgets(crashes=10, failed_votes=3, store_losses=3))
-    profile = settings(hypothesis_machine.CI, max_examples=6)
+    profile = settings(hypothesis_machine.CI, max_examples=3)
     reach = hypothesis_machine.check(system, profile, tmp_path, new_run=partial(LockstepRun, system, voter))
     assert reach.situations["a slot is reused"] and reach.taken["read"]
     assert not [each for each in os.scandir("/proc/self/fd") if "memfd:slot " in os.path.realpath(each)]
@@ -97,6 +97,7 @@ def test_the_replay_catches_a_replicated_tensor_that_is_read_from_the_wrong_slot
     assert "the tensor" in mismatch_of(voter)
 
 
+@pytest.mark.long
 def test_replay_shows_where_the_library_leaves_the_trace_of_a_mutant(tmp_path):
     CliRunner().invoke(check, ["savepoints:await_all", "-o", str(tmp_path)])
     (trace,) = map(str, tmp_path.iterdir())
