@@ -314,6 +314,8 @@ class Supervisor:
         since = time.monotonic()
         if (starts := self._protected()) is not None:
             starts.take_last(lambda: time.monotonic() - since >= _FOR_THE_SAVEPOINT * self._grace.total_seconds())
+        if self._savepoints is not None:
+            self._savepoints.allow_sigterm()
         running = [(rank, state.process) for rank, state in self._ranks.items() if state.process is not None]
         for _, process in running:
             # Not to its process group: a rank that is saving its state would fail if one of its workers died.

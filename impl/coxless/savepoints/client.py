@@ -125,13 +125,16 @@ class Client:
         self.step = self.row[STEP] = answer.get("step", self.step)  # with uneven inputs the ranks count differently
         return self._grant is not None
 
-    def save(self, tree: Mapping[str, Any], weights: Mapping[str, Tensor], place: object) -> None:
+    def save(self, tree: Mapping[str, Any], weights: Mapping[str, Tensor], place: object) -> list[Tensor]:
         """Write the savepoint, or prepare the slots for the first one.
 
         Args:
             tree: All state. See `SHARED`.
             weights: The tensors in it that make up the modules' `state_dict`.
             place: Where the script is. It has to be equal on all ranks.
+
+        Returns:
+            The tensors in which this rank is known to differ from others.
 
         Raises:
             TypeError: The tree has something that cannot be saved.
@@ -155,6 +158,7 @@ class Client:
             ready = [self._slot(number, layout.size, pin=on_cuda) for number in (0, 1)]
             self._toucher = threading.Thread(target=self._touch, args=(ready,), name="coxless-slots", daemon=True)
             self._toucher.start()
+        return [each for name, each in flat.tensors.items() if self._owners.get(name) == PRIVATE]
 
     def _survey(self, flat: trees.Flattened) -> dict[str, str]:
         """Have the launcher find owners for the tensors that it does not know yet. Returns their checksums."""

@@ -4,6 +4,7 @@ The socket is in Linux's abstract namespace, so it has no file. Both sides refus
 JSON, and may carry file descriptors. The page spares the steps between two savepoints any system call.
 """
 
+import ctypes
 import json
 import mmap
 import os
@@ -26,15 +27,26 @@ TICK, BOUNDARY, STEP, IN_LOOP, READY, SIGNALLED, DUE, RELEASED = range(8)
 loop, whether its slots are prepared, and whether it got SIGTERM. The launcher writes the tick from which the rank has
 to ask for a savepoint, and whether SIGTERM may end it."""
 _ROW = 64
+_CLOSE_ON_EXEC = 1
 
 Message = dict[str, Any]
 _LENGTH = struct.Struct("<Q")
 _CREDENTIALS = struct.Struct("iII")
 
 
+def memory_file(name: str) -> int:
+    """The descriptor of a new file in memory. /dev/shm does not limit it, and it vanishes with its last user."""
+    if hasattr(os, "memfd_create"):
+        return os.memfd_create(name)
+    # A Python that was built for an old C library, as conda's.
+    if (descriptor := ctypes.CDLL(None, use_errno=True).memfd_create(name.encode(), _CLOSE_ON_EXEC)) < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return int(descriptor)
+
+
 def new_page(ranks: int) -> int:
     """The descriptor of a page for one start."""
-    descriptor = os.memfd_create("coxless-page")
+    descriptor = memory_file("coxless-page")
     os.ftruncate(descriptor, ranks * _ROW)
     return descriptor
 

@@ -1,15 +1,23 @@
 """The script's `DistributedDataParallel` instances: the layout of their buckets, and their communication hooks."""
 
 import gc
-from collections.abc import Callable
+import weakref
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 import torch.distributed as dist
+from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 
+from coxless.tracking.process import is_of_a_collective
 from coxless.training.elastic.ddp_buckets import Buckets
 from coxless.training.elastic.tracked.parts.fields import Fields
 from coxless.training.elastic.tracked.parts.things import Things
+
+_DIVERGED = (
+    "The ranks of a DistributedDataParallel hold different values of %r. Each resumes with its own. Unless the script "
+    "means that, look for an update that only some ranks make, or for a faulty device."
+)
 
 
 class Wrappers:
@@ -18,6 +26,7 @@ class Wrappers:
     def __init__(self, things: Things, warn: Callable[..., None]) -> None:
         """Add the state of their communication hooks to the things."""
         self._warn, self._buckets = warn, Buckets(None)
+        self._watched: weakref.WeakSet[DistributedDataParallel] = weakref.WeakSet()
         order = {id(module): number for number, (_, module) in enumerate(things.named_modules())}
         found = {id(each): each for each in (*things.given, *(module for _, module in things.named_modules()))}
         if dist.is_initialized() and not any(isinstance(each, DistributedDataParallel) for each in found.values()):
@@ -40,7 +49,7 @@ class Wrappers:
         try:
             self._buckets.follow(self._found)
         except (RuntimeError, AttributeError) as error:
-            if isinstance(error, dist.DistError) or "gloo" in str(error):
+            if is_of_a_collective(error):
                 raise
             if resumed is not None and any(each.process_group.size() > 2 for each in self._found):
                 self._warn(
@@ -48,7 +57,19 @@ class Wrappers:
                     "differ: %s",
                     error,
                 )
-        self._found = []
+        self._watched, self._found = weakref.WeakSet(self._found), []
+
+    def warn_of_divergence(self, differing: Iterable[Tensor], names: Mapping[int, str]) -> None:
+        """Say so if a parameter that DDP has to keep equal is among these. names: those of the parameters, by id."""
+        ids = set(map(id, differing))
+        for ddp in list(self._watched) if ids else ():
+            # A communication hook, as for local SGD, and `join()` let the replicas part on purpose.
+            if ddp.process_group.size() > 1 and not getattr(ddp, "_comm_hooks", ()) and not ddp._join_config.enable:
+                for parameter in ddp.parameters():
+                    if id(parameter) in ids and parameter.requires_grad and ddp.process_group.rank() == 0:
+                        self._warn(_DIVERGED, names[id(parameter)])
+                        self._watched.discard(ddp)
+                        break
 
     def restored(self) -> None:
         """The modules and the gradients are those of the savepoint now."""

@@ -42,7 +42,7 @@ class SlotEngine:
         device = next((each.device for each in self._tensors.parameters.values()), torch.device("cpu"))
         self._settings = settings.Settings(things, self._tensors)
         self._objects = Objects(things, values, device)
-        self.gradients = Gradients(things.optimizers)
+        self.gradients = Gradients(things.optimizers, warn)
         place = client.rank, client.size, client.size, warn
         self.feeds = {id(loader): Feed(name, loader, *place) for name, loader in things.loaders.items()}
         self._timeouts = Timeouts(Settings().duration(COLLECTIVE_TIMEOUT))
@@ -114,7 +114,8 @@ class SlotEngine:
         }
         shared = self._tensors.state_dict()
         shared |= {"gradients": self.gradients.of(shared["parameters"]), "objects": moment.large}
-        self._client.save({SHARED: shared, "own": own}, self._tensors.weights(), self._iterations)
+        differing = self._client.save({SHARED: shared, "own": own}, self._tensors.weights(), self._iterations)
+        self._wrappers.warn_of_divergence(differing, self._tensors.names)
         self._apply_timeouts()
 
     def before_first(self) -> None:

@@ -5,7 +5,7 @@ done so between all steps of their optimizer so far, as `zero_grad()` does.
 """
 
 import weakref
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from torch import Tensor
@@ -13,11 +13,15 @@ from torch.optim import Optimizer
 
 from coxless.training.elastic.tracked.parts.parameters import parameters_of
 
+_LONG = 500
+"""Iterations without any update, after which the user is told."""
+
 
 class Gradients:
     """Follows the steps of the tracked optimizers. It reads no number of a tensor, and so never waits for a device."""
 
-    def __init__(self, optimizers: Mapping[str, Optimizer]) -> None:
+    def __init__(self, optimizers: Mapping[str, Optimizer], warn: Callable[..., None]) -> None:
+        self._warn, self._idle = warn, 0
         self._names = {optimizer: name for name, optimizer in optimizers.items()}
         self.steps = 0
         self.pending = False
@@ -40,7 +44,13 @@ class Gradients:
     def iteration_ended(self, steps_before: int) -> None:
         """An iteration of a training loop is over. steps_before: `steps` at its start."""
         if self.steps == steps_before:
-            self.pending = bool(self._names)
+            self.pending, self._idle = bool(self._names), self._idle + 1
+            if self.pending and self._idle == _LONG and not self.steps:
+                self._warn(
+                    "No tracked optimizer has stepped in %d iterations, so their gradients count as being accumulated, "
+                    "and no savepoint is taken. If the script updates its weights by other means, track no optimizer.",
+                    _LONG,
+                )
 
     def of(self, parameters: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """The gradients to save, by the name of their parameter."""

@@ -4,6 +4,7 @@ import atexit
 import faulthandler
 import io
 import os
+import re
 import signal
 import sys
 import threading
@@ -22,6 +23,8 @@ from coxless.training.elastic.tracked.callers import instruction
 from coxless.training.elastic.variables import frames
 from coxless.training.elastic.variables.kinds import is_script
 
+_OF_GLOO = re.compile(r"gloo/|pair closure|Timed out waiting")
+"""Its errors have no class of their own. Most name one of its source files."""
 _LONGEST_CHAIN = 20
 _LONGEST_MESSAGE = 300
 
@@ -74,7 +77,7 @@ class Process:
             message[:_LONGEST_MESSAGE],
             place,
             text,
-            any(map(_is_collective, _chain(error))),
+            any(map(is_of_a_collective, _chain(error))),
         ]
         try:
             self._client.call("raised", error=raised)
@@ -102,8 +105,6 @@ def _chain(error: BaseException | None) -> Iterator[BaseException]:
             error = error.__cause__ or error.__context__
 
 
-def _is_collective(error: BaseException) -> bool:
-    """Gloo's errors have no class of their own, but name its source files."""
-    return isinstance(error, dist.DistError) or (
-        type(error) is RuntimeError and "gloo/" in "".join(map(str, error.args))
-    )
+def is_of_a_collective(error: BaseException) -> bool:
+    """Whether another rank may be its cause."""
+    return isinstance(error, dist.DistError) or (type(error) is RuntimeError and bool(_OF_GLOO.search(str(error))))

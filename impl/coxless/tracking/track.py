@@ -6,8 +6,7 @@ import os
 from typing import Any
 
 from coxless.protocol.variables import variable
-from coxless.runtime.crew.launchers import be_represented
-from coxless.savepoints import messages
+from coxless.runtime.crew.launchers import be_represented, refuse_member
 from coxless.savepoints.client import Client, NotProtectedError
 from coxless.tracking.ddp import Wrappers
 from coxless.tracking.engine import SlotEngine
@@ -63,15 +62,15 @@ def track(*things: Any, **named: Any) -> State:
         )
     tracked = Things(per_rank=True)
     objects, values = elastic.sorted_out(things, named, tracked)
+    refuse_member()
     try:
-        if variable(messages.ADDRESS, os.environ):
-            be_represented()
         client = Client()
     except NotProtectedError as why:
         if variable("RANK", os.environ) in (None, "0"):
             _warn_once("This training is not protected, and a fault loses all of it: %s.", str(why))
         return State(None, objects, values)
     _tracking.append(os.getpid())
+    be_represented()
     process = Process(client)
     engine = SlotEngine(client, tracked, values, Wrappers(tracked, _warn_once), _warn_once)
     loops = Loops(engine, tracked.given, _warn_once)

@@ -20,8 +20,6 @@ from coxless.stores.listening import bind, listen
 
 logger = logging.getLogger(__name__)
 
-_TIME_FOR_A_CAUSE = 0.5
-"""Seconds after the error of a collective in which the rank that has caused it may still show."""
 _TIME_TO_END = 2.0
 """Seconds for the `atexit` handlers of a rank that has raised an error."""
 _TIME_FOR_STACKS = 0.2
@@ -96,7 +94,7 @@ class Starts:
         elif failed:
             if self._phase is _Phase.RUNNING:
                 self._phase, self._failed_at, self._fault = _Phase.FAILED, now, None
-            self._fault = self._fault or first_cause(seen, waited=now - self._failed_at >= _TIME_FOR_A_CAUSE)
+            self._fault = self._fault or first_cause(seen, now - self._failed_at)
             if self._fault and now - self._failed_at >= self._keeper.time_to_complete(failed):
                 self._phase, self._kill_at = _Phase.ENDING, now
                 self._since = self._failed_at
@@ -187,7 +185,6 @@ class Starts:
                 break
             self._keeper.check()
             time.sleep(0.002)
-        self._keeper.release()
 
     def close(self) -> None:
         """End the store of the last restart."""

@@ -103,11 +103,15 @@ _TWO_CREWS = (
 )
 
 
-def be_represented() -> None:
-    """The launcher keeps this process's savepoints, and votes for it. Raises RuntimeError if it has joined a crew."""
+def refuse_member() -> None:
+    """Raises RuntimeError if this process has joined a crew under `coxless run`."""
     with contextlib.suppress(OSError):
         if os.path.getsize(path_variable(MEMBER_FILE, os.environ) or ""):
             raise RuntimeError(_TWO_CREWS)
+
+
+def be_represented() -> None:
+    """The launcher keeps this process's savepoints, and votes for it."""
     _represented.append(True)
 
 

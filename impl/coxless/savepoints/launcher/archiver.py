@@ -27,7 +27,6 @@ class Archiver:
     """One folder. One write runs at a time, in a thread of its own, which may hang as long as the file system does."""
 
     def __init__(self, path: Path, run_id: str, report: Report) -> None:
-        self._is_open = False
         self.path, self._folder, self._report = path, Folder(path, run_id), report
         self.written: Saved | None = None
         """The latest one that is whole on the disk."""
@@ -37,8 +36,8 @@ class Archiver:
         self._release: list[Callable[[], None]] = []
 
     def open(self, ranks: int) -> tuple[Saved, list[int]] | None:
-        """See `Folder.open`. Else the first write does it."""
-        found, self._is_open = self._folder.open(ranks), True
+        """Call it first. See `Folder.open`."""
+        found = self._folder.open(ranks)
         self.written = found[0] if found else None
         return found
 
@@ -85,8 +84,6 @@ class Archiver:
         began, rest = time.monotonic(), 0.0
         try:
             slots = [Sealed(each, saved.number) for each in descriptors]
-            if not self._is_open:
-                self.open(saved.ranks)
             path = self._folder.write(saved, slots, progress=self._progress, released=self._released)
         except (OSError, CoxlessError) as error:
             rest, reason = _RETRY, printable(str(error))

@@ -1,8 +1,14 @@
 """Whose fault has ended a start, and whether another start can help. It does no I/O, and reads no clock."""
 
+import re
 import signal
 from collections.abc import Sequence
 from typing import NamedTuple
+
+_AFTER_A_TIMEOUT = 0.5
+"""Seconds in which the other ranks that have waited get their timeouts, too."""
+_AFTER_A_CLOSE = 30.0
+"""Seconds for a rank that has closed its group in a `finally` block to come out with its own error."""
 
 
 class Raised(NamedTuple):
@@ -55,19 +61,20 @@ def has_failed(seen: Evidence) -> bool:
     return bool(seen.raised or seen.hangs or seen.signalled) or (seen.code is not None and not ended_well(seen))
 
 
-def first_cause(ranks: Sequence[Evidence], *, waited: bool) -> Fault | None:
+def first_cause(ranks: Sequence[Evidence], waited: float) -> Fault | None:
     """The culprit among the ranks of a start that has failed.
 
-    waited: enough time has passed for a cause to show. Until then, errors of collectives alone give None.
+    waited: the seconds since the first failure. None: only collectives have failed, and their cause may still show.
     """
     failed = [each for each in ranks if has_failed(each)]
     own = [each for each in failed if each.raised is None or not each.raised.in_collective]
     if own:
         return _own_fault(min(own, key=_lateness))
-    if not waited:
-        return None
     first = failed[0]
     assert first.raised is not None
+    patience = _AFTER_A_TIMEOUT if re.search("timed? ?out", first.raised.message, re.IGNORECASE) else _AFTER_A_CLOSE
+    if waited < patience and any(each.code is None and not has_failed(each) for each in ranks):
+        return None
     error = f"{first.raised.kind} at {first.raised.place}: {first.raised.message}"
     for seen in sorted(ranks, key=lambda each: each.code is not None):
         if not has_failed(seen):

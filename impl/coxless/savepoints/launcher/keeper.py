@@ -118,7 +118,11 @@ class Keeper:
         if not self.protects:
             self.protects = True
             self._thread.start()
-        rounds.wait(start, lambda: self._opened and not self.fatal and machine.may_start(rounds.ledger))
+        # Only the first rank waits for the decision: the next round may be open when the last one comes, and needs it.
+        rounds.wait(
+            start, lambda: self._opened and not self.fatal and (start.begun or machine.may_start(rounds.ledger))
+        )
+        start.begun = True
         peer.start, peer.rank, row = start, rank, start.rows[rank]
         reply: dict[str, Any] = {"rank": rank, "every": rounds.every}
         if (saved := self._saved()) is None:
@@ -186,10 +190,7 @@ class Keeper:
 
     def _status(self) -> dict[str, Any]:
         written = self._archiver and self._archiver.written
-        return self._history.status() | {
-            "positions": [row[STEP] for row in self.start.rows],
-            "every": self._rounds.every,
-            "interval": None if self._rounds.every else round(self._history.interval(), 3),
+        return self._history.sample([row[STEP] for row in self.start.rows], self._rounds.every) | {
             "in_files": self._memory.in_files,
             "checkpoint": written and written.step,
         }
@@ -220,7 +221,7 @@ class Keeper:
             trains = len(start.running) == self._ranks and any(row[IN_LOOP] for row in start.rows)
             return self._rounds.last_taken or not trains
 
-    def release(self) -> None:
+    def allow_sigterm(self) -> None:
         """Let SIGTERM end the ranks."""
         for row in self.start.rows:
             row[RELEASED] = 1
@@ -266,10 +267,18 @@ class Keeper:
         if (saved := self._saved()) is not None:
             on_disk = self._archiver is not None and self._write_last(self._archiver, saved, cancelled)
             if rescue is not None and not on_disk:
-                self._write_last(Archiver(rescue, self._run_id, self._report), saved, cancelled)
+                self._rescue(Archiver(rescue, self._run_id, self._report), saved, cancelled)
         with self._lock:
             self._memory.close()
             os.close(self.start.page)
+
+    def _rescue(self, archiver: Archiver, saved: Saved, cancelled: Callable[[], bool]) -> None:
+        try:
+            archiver.open(self._ranks)  # a new folder
+        except CoxlessError as error:
+            logger.error("the state of step %d is lost: %s", saved.step, printable(str(error)))
+        else:
+            self._write_last(archiver, saved, cancelled)
 
     def _write_last(self, archiver: Archiver, saved: Saved, cancelled: Callable[[], bool]) -> bool:
         assert self._history.latest is not None

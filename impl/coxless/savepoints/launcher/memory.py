@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from coxless.protocol.text import printable
+from coxless.savepoints.messages import memory_file
 
 logger = logging.getLogger(__name__)
 
@@ -65,7 +66,7 @@ class Memory:
             return old
         self.put(rank, number, None)
         if size <= free:
-            self.put(rank, number, slot := Slot(os.memfd_create(f"coxless-slot-{rank}-{number}"), in_memory=True))
+            self.put(rank, number, slot := Slot(memory_file(f"coxless-slot-{rank}-{number}"), in_memory=True))
             os.ftruncate(slot.descriptor, size)
         else:
             self.put(rank, number, slot := self._file(size, free))

@@ -27,6 +27,8 @@ class Start:
     rows: list[memoryview]
     attached: set[int] = field(default_factory=set)
     """The ranks that have called `track`."""
+    begun: bool = False
+    """Its savepoint is chosen."""
     running: set[int] = field(default_factory=set)
     """Those that have resumed, or begun to train."""
     finished: set[int] = field(default_factory=set)

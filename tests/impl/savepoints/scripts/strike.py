@@ -5,6 +5,7 @@ FAULTS is a list such as `kill:1:7,raise:*:end`: the kind, the rank, and the pla
 
 import hashlib
 import itertools
+import multiprocessing
 import os
 import signal
 import time
@@ -39,8 +40,8 @@ def _raise():
 
 
 def _kill_worker():
-    children = Path(f"/proc/self/task/{os.getpid()}/children").read_text().split()
-    os.kill(int(children[0]), signal.SIGKILL)
+    multiprocessing.active_children()[0].kill()
+    time.sleep(10)  # torch raises its error in here
 
 
 def _stop_the_job():

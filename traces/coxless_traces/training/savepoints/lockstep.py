@@ -10,6 +10,7 @@ import torch
 import coxless
 from coxless.errors import CorruptStateError
 from coxless.savepoints import machine, slots
+from coxless.savepoints.messages import memory_file
 from coxless_model.checker.system import ENVIRONMENT, Action, State
 from coxless_model.savepoints import ledger as model
 from coxless_model.savepoints.state import Copy
@@ -62,7 +63,7 @@ class Lockstep:
         """rules: the machine, or a mutant of it."""
         self._voter, self._machine = voter, rules
         self._ledger = rules.Ledger(ranks)
-        self._files = [[os.memfd_create("slot") for _ in range(2)] for _ in range(ranks)]
+        self._files = [[memory_file("slot") for _ in range(2)] for _ in range(ranks)]
         for file in (file for pair in self._files for file in pair):
             os.ftruncate(file, SLOT_BYTES)
         self._writes: dict[int, machine.Savepoint] = {}

@@ -1,0 +1,34 @@
+"""Loops, loaders and loop variables resume as they do in an elastic function, and at module level too."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from tests.impl.savepoints.jobs import SCRIPTS, Job, real_jobs, unmodified
+from tests.impl.training.elastic.tracked import shapes
+
+pytestmark = real_jobs
+
+
+@pytest.mark.long_after_first
+@pytest.mark.parametrize(("every", "faults"), [(2, "kill:0:17"), (1, "kill:0:1,kill:0:3,kill:0:16,kill:0:end")])
+def test_the_variables_of_a_script_at_module_level_are_carried(every, faults, tmp_path):
+    job = Job("top_level.py", 1, tmp_path, every=every, FAULTS=faults).run()
+    assert (job.code, job.results, job.errors) == (0, unmodified("top_level.py", 1), "")
+    assert [each > 0 for each in job.told("savepoint_resumed", "position")] == [True] * len(faults.split(","))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("shape", [each.__name__ for each in shapes.SHAPES])
+def test_kills_in_a_loop_of_any_shape_change_no_bit(shape, tmp_path):
+    job = Job("shapes.py", 1, tmp_path, every=os.environ.get("EV", 2), restarts=100, SHAPE=shape, STRIDE=os.environ.get("ST", 5)).run()
+    assert (job.code, job.results) == (0, unmodified("shapes.py", 1, SHAPE=shape)), job.errors
+    assert max(job.told("savepoint_resumed", "position")) > 0
+
+
+def test_without_our_launcher_the_script_trains_as_before_and_says_once_that_it_is_not_protected():
+    done = subprocess.run([sys.executable, SCRIPTS / "top_level.py"], capture_output=True, text=True, check=True)
+    assert done.stdout.strip() == unmodified("top_level.py", 1)[0]
+    assert ["not protected" in line and "coxless run" in line for line in done.stderr.splitlines()] == [True]
