@@ -18,7 +18,6 @@ from coxless.errors import UnfinishedJobError
 from coxless.training import DataParallel, Step, TrainingFinishedError, batch_at
 from coxless.training.group.current_group import Cleaner
 from coxless.training.group.epoch_group import make_gloo
-from tests.impl.older_torch.marks import CAN_LIST_KEYS
 from tests.impl.training.ranks import (
     BATCH,
     OVERHEAD,
@@ -37,6 +36,7 @@ from tests.impl.training.ranks import (
     together,
     train,
 )
+from tests.tiers.older_torch.marks import CAN_LIST_KEYS
 
 pytestmark = pytest.mark.usefixtures("loopback")
 

@@ -1,6 +1,6 @@
 """On a torch that `coxless.elastic` refuses, the tests of this folder are skipped."""
 
-from tests.impl.older_torch.marks import needs_elastic
+from tests.tiers.older_torch.marks import needs_elastic
 
 
 def pytest_itemcollected(item):

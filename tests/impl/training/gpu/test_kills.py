@@ -8,8 +8,8 @@ import torch
 
 from coxless_traces.recordings.files import read_folder
 from coxless_traces.testkit import kill_at
-from tests.impl.older_torch.marks import needs_imitated_gpu
 from tests.impl.training.gpu.jobs import UPDATES, train, train_as_ddp
+from tests.tiers.older_torch.marks import needs_imitated_gpu
 from tests.traces.training.recorded.jobs import check
 
 pytestmark = [pytest.mark.processes, needs_imitated_gpu]

@@ -24,9 +24,9 @@ from coxless.training.group.current_group import Cleaner
 from coxless.training.group.epoch_group import make_gloo
 from coxless.training.group.sealed_store import NamedPrefix, SealedStore, seal
 from tests.impl.crews import stopped
-from tests.impl.older_torch.marks import needs_list_keys
 from tests.impl.training.joining import train
 from tests.impl.training.ranks import Harbour, build, together, with_groups
+from tests.tiers.older_torch.marks import needs_list_keys
 
 pytestmark = pytest.mark.usefixtures("loopback")
 

@@ -13,9 +13,9 @@ from coxless.training.divergence.digests import weights_digest
 from coxless.training.state.training_state import TrainingState
 from coxless_traces.testkit import CrewFailed, kill_at
 from coxless_traces.testkit.gpu import blocking_copies, gpu
-from tests.impl.older_torch.marks import needs_elastic, needs_imitated_gpu
 from tests.impl.training.joining import learn, same, train, with_a_joiner
 from tests.impl.training.ranks import Harbour, build, together
+from tests.tiers.older_torch.marks import needs_elastic, needs_imitated_gpu
 
 pytestmark = pytest.mark.usefixtures("loopback")
 EVERY = 16
