@@ -39,6 +39,7 @@ LAYERS: dict[str, set[str]] = {
     "coxless.savepoints.checkpoints": {"coxless", "coxless.savepoints"},
     "coxless.savepoints.launcher": {
         "coxless",
+        "coxless.metrics",
         "coxless.protocol",
         "coxless.runtime",
         "coxless.runtime.crew",

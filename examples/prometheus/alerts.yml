@@ -34,7 +34,7 @@ groups:
         annotations:
           summary: "Nothing serves metrics at {{ $labels.instance }}."
 
-      # Whatever the reason is, the counter stands still.
+      # Whatever the reason is, the counter stands still. In a job with savepoints it counts the steps.
       - alert: TrainingStandsStill
         expr: sum by (run) (rank:coxless_iterations:increase5m) == 0
         for: 5m
@@ -93,6 +93,16 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Rank {{ $labels.rank }} on {{ $labels.instance }} was cut off or failing, and stayed out."
+
+      # The launcher chooses long intervals for a large state in a job without faults.
+      - alert: SavepointIsOld
+        expr: |
+          coxless_savepoint_age_seconds > 1800
+            unless on (job, instance) coxless_savepoint_age_seconds < 3 * coxless_savepoint_interval_seconds
+        labels: {severity: warning}
+        annotations:
+          summary: "A fault on {{ $labels.instance }} would go back {{ $value | humanizeDuration }}, to its last savepoint."
+          description: "`coxless status ADDRESS` says whether savepoints fail, or the ranks make no step."
 
       - record: run:coxless_checkpoints:increase30m
         expr: |

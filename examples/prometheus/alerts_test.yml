@@ -158,3 +158,25 @@ tests:
               summary: Run first has saved no checkpoint for half an hour, although it tries.
               description: "`coxless status ADDRESS` names the folder and the cause."
       - {eval_time: 55m, alertname: CheckpointsFail}
+
+  - name: savepoints have ended on a, with a fixed number of steps, and on b; on c they are rare by design
+    interval: 1m
+    input_series:
+      - {series: 'coxless_savepoint_age_seconds{job="coxless", instance="a"}', values: "0+60x70"}
+      - {series: 'coxless_savepoint_age_seconds{job="coxless", instance="b"}', values: "0+60x70"}
+      - {series: 'coxless_savepoint_interval_seconds{job="coxless", instance="b"}', values: "20x70"}
+      - {series: 'coxless_savepoint_age_seconds{job="coxless", instance="c"}', values: "0+60x50 0+60x19"}
+      - {series: 'coxless_savepoint_interval_seconds{job="coxless", instance="c"}', values: "3000x70"}
+    alert_rule_test:
+      - {eval_time: 25m, alertname: SavepointIsOld}
+      - eval_time: 45m
+        alertname: SavepointIsOld
+        exp_alerts:
+          - exp_labels: {severity: warning, job: coxless, instance: a}
+            exp_annotations:
+              summary: A fault on a would go back 45m 0s, to its last savepoint.
+              description: "`coxless status ADDRESS` says whether savepoints fail, or the ranks make no step."
+          - exp_labels: {severity: warning, job: coxless, instance: b}
+            exp_annotations:
+              summary: A fault on b would go back 45m 0s, to its last savepoint.
+              description: "`coxless status ADDRESS` says whether savepoints fail, or the ranks make no step."

@@ -32,6 +32,8 @@ class Metric:
     of_rank: bool = True
     by_supervisor: bool = False
     """Only `coxless run` knows it."""
+    is_age: bool = False
+    """Of a gauge: it is given a time on time.monotonic(), and shows the seconds since then."""
 
     @property
     def full_name(self) -> str:
@@ -44,7 +46,11 @@ class Metric:
         return ["rank"] * self.of_rank + [self.label] * bool(self.label)
 
 
-ITERATIONS = Metric("coxless_iterations", "counter", "Iterations that the rank has taken part in.")
+ITERATIONS = Metric(
+    "coxless_iterations",
+    "counter",
+    "Iterations that the rank has taken part in. With savepoints: its steps, also the repeated ones.",
+)
 UPDATES = Metric(
     "coxless_updates",
     "counter",
@@ -53,7 +59,9 @@ UPDATES = Metric(
     ("committed", "failed"),
 )
 ITERATION = Metric(
-    "coxless_iteration", "gauge", "The last iteration that the rank has taken part in; 0 while it joins."
+    "coxless_iteration",
+    "gauge",
+    "The last iteration that the rank has taken part in; 0 while it joins. With savepoints: its step.",
 )
 ADVANCE = Metric(
     "coxless_advance_seconds",
@@ -112,6 +120,56 @@ CHECKPOINTS = Metric(
     "result",
     ("saved", "failed"),
 )
+SAVEPOINTS = Metric(
+    "coxless_savepoints",
+    "counter",
+    "Savepoints of the launcher's ranks. `result`: `committed` or `failed`.",
+    "result",
+    ("committed", "failed"),
+    of_rank=False,
+    by_supervisor=True,
+)
+SAVEPOINT_AGE = Metric(
+    "coxless_savepoint_age_seconds",
+    "gauge",
+    "The age of the last committed savepoint. Before the first one: how long the ranks have trained.",
+    of_rank=False,
+    by_supervisor=True,
+    is_age=True,
+)
+SAVEPOINT_INTERVAL = Metric(
+    "coxless_savepoint_interval_seconds",
+    "gauge",
+    "The time between two savepoints that the launcher has chosen. Absent with `--savepoint-every`.",
+    of_rank=False,
+    by_supervisor=True,
+)
+SAVEPOINT_PAUSE = Metric(
+    "coxless_savepoint_pause_seconds",
+    "histogram",
+    "How long the slowest rank paused for each committed savepoint.",
+    buckets=SHORT,
+    of_rank=False,
+    by_supervisor=True,
+)
+FAULTS = Metric(
+    "coxless_faults", "counter", "The rank was why all ranks that keep savepoints were ended.", by_supervisor=True
+)
+FAULT_PAUSE = Metric(
+    "coxless_fault_pause_seconds",
+    "histogram",
+    "The time from a fault until all ranks had resumed the savepoint.",
+    buckets=LONG,
+    of_rank=False,
+    by_supervisor=True,
+)
+REPEATED = Metric(
+    "coxless_repeated_steps",
+    "counter",
+    "Steps between the savepoint and a fault, which are made again.",
+    of_rank=False,
+    by_supervisor=True,
+)
 RESTARTS = Metric("coxless_restarts", "counter", "`coxless run` has restarted the rank.", by_supervisor=True)
 ABANDONED = Metric("coxless_abandoned", "counter", "`coxless run` will not restart the rank.", by_supervisor=True)
 STORE_DEATHS = Metric(
@@ -146,6 +204,13 @@ METRICS = (
     RECOVERY,
     TRANSFER,
     CHECKPOINTS,
+    SAVEPOINTS,
+    SAVEPOINT_AGE,
+    SAVEPOINT_INTERVAL,
+    SAVEPOINT_PAUSE,
+    FAULTS,
+    FAULT_PAUSE,
+    REPEATED,
     RESTARTS,
     ABANDONED,
     STORE_DEATHS,
@@ -199,6 +264,16 @@ def additions(event: str, details: Mapping[str, Any]) -> Iterator[tuple[Metric, 
             yield CHECKPOINTS, "saved", 1
         case "checkpoint_failed":
             yield CHECKPOINTS, "failed", 1
+        case "savepoint_committed":
+            yield SAVEPOINTS, "committed", 1
+            yield SAVEPOINT_PAUSE, "", details["seconds"]
+        case "savepoint_failed":
+            yield SAVEPOINTS, "failed", 1
+        case "rank_failed":
+            yield FAULTS, "", 1
+        case "savepoint_resumed":
+            yield FAULT_PAUSE, "", details["seconds"]
+            yield REPEATED, "", details["repeated"]
         case "rank_started":
             yield RESTARTS, "", 0  # the rank is known, and begins at zero
         case "rank_restarted":

@@ -1,5 +1,6 @@
 """The numbers as prometheus_client wants them. Only this module and the server import it: the extra `metrics`."""
 
+import time
 from collections.abc import Iterator
 from itertools import accumulate
 
@@ -39,7 +40,7 @@ def _gauge(metric: Metric, states: Numbers) -> Family:
     family = GaugeMetricFamily(metric.name, metric.meaning, labels=metric.labels)
     for key, value in states.items():
         if key.metric == metric.name:
-            family.add_metric(_labels(key.rank, key.label), value)
+            family.add_metric(_labels(key.rank, key.label), time.monotonic() - value if metric.is_age else value)
     return family
 
 

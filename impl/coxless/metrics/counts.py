@@ -26,6 +26,8 @@ class Counts:
         self._states: Numbers = {}
         self._rank: int | None = None
         """The rank of events that name none."""
+        self.of_savepoints = False
+        """This process is a launcher whose crew makes an iteration for each savepoint. Those are no rank's pace."""
 
     def add(self, metric: Metric, rank: int | None, amounts: Sequence[float], label: str = "") -> None:
         """Add to a counter, or take values into a histogram."""

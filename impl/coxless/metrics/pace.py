@@ -56,6 +56,8 @@ class Pace:
         if not noted:
             return False
         del self._noted[: len(noted)]
+        if COUNTS.of_savepoints:
+            return False
         began, ended, collectives, numbers, committed = (noted[field::_FIELDS] for field in range(_FIELDS))
         waits = list(map(sub, ended, began))
         # An advance that a signal handler interrupts at its end is noted, and noted again when it is repeated.

@@ -161,12 +161,14 @@ def test_the_documentation_has_every_event_and_the_code_tells_no_other() -> None
     page = (ROOT / "docs" / "reference" / "formats.md").read_text(encoding="utf-8")
     assert dict(re.findall(r"^\| `(\w+)` \| (.*) \|$", page.partition("## Events")[2], re.MULTILINE)) == EVENTS
     assert SCHEMA["properties"]["event"]["enum"] == list(EVENTS)
-    told: set[Any] = {Event(kind, 0.0, None if kind is Kind.STOPPING else 0).name for kind in Kind}
+    kinds = set(Kind) - {Kind.SAVEPOINTS}  # that one carries the name that `_report` was given
+    told: set[Any] = {Event(kind, 0.0, None if kind is Kind.STOPPING else 0).name for kind in kinds}
     for path in (ROOT / "impl").rglob("*.py"):
         for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
             if isinstance(node, ast.Call) and len(node.args) > 1 and isinstance(node.args[0], ast.Constant):
                 function = ast.unparse(node.func)
                 # An observer of training is told by a method of the same name, with an iteration instead of a text.
-                if function == "happened" or (function == "self._tell" and isinstance(node.args[1], ast.Constant)):
+                of_training = function == "self._tell" and isinstance(node.args[1], ast.Constant)
+                if function in ("happened", "self._report") or of_training:
                     told.add(node.args[0].value)
     assert told == set(EVENTS)

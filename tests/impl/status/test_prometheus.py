@@ -153,7 +153,8 @@ def test_the_numbers_are_right_while_ranks_and_a_supervisor_are_killed(address: 
         assert all(0 < number < 1.1 * made for number in counted.values()), "Prometheus estimates; none counts twice"
         until(lambda: ask("count by (run) (coxless_run_info)").get(None) == 2 or None)
         for query in QUERIES:
-            none_yet = " or vector(0)" if "recovery" in query else ""  # only DataParallel measures these
+            # Only DataParallel measures a recovery, and only a job with savepoints has their age.
+            none_yet = " or vector(0)" if "recovery" in query or "savepoint_age" in query else ""
             until(lambda: ask(query.replace("$run", "j.b") + none_yet) or None)  # noqa: B023  (called at once)
 
         (tmp_path / "over").touch()

@@ -6,7 +6,8 @@
     report.py        the answers: who takes part, what is waited for and why
     causes.py        what the ranks have reported of links, evictions and mounts
     diagnosis.py     the words for it, and what to do next
-    words.py         lists in a sentence
+    savepoints.py    the answers for a job with savepoints, whose crew is only its launcher
+    words.py         lists and times in a sentence
     screen.py        the report as text
     command.py       `coxless status` itself
 

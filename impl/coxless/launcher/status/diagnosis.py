@@ -5,6 +5,7 @@ from dataclasses import replace
 from coxless.launcher.status.causes import causes_of
 from coxless.launcher.status.observation import Observation
 from coxless.launcher.status.report import Cause, Process, Report, State, Waiting, processes_of, slowest_of
+from coxless.launcher.status.savepoints import report_on_savepoints
 from coxless.launcher.status.words import listed, ranks_named
 from coxless.protocol.notes import FINISHED, RAISED, REACHED
 from coxless.protocol.text import decode_text
@@ -17,6 +18,8 @@ QUIET = 5
 
 def report_on(seen: Observation, store: str) -> Report:
     """Answer the questions about what was seen. `store`: its address, without a password."""
+    if (report := report_on_savepoints(seen, store)) is not None:
+        return report
     report = _plain_report(seen, store)
     causes = causes_of(seen.look, report.processes)
     report = replace(report, causes=causes)

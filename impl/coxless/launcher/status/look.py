@@ -41,8 +41,10 @@ Read = Callable[[Iterable[str]], dict[str, str]]
 _RANK = re.compile(r"(?:process_of_rank_|rank_|given_up_)([0-9]{1,6})(?:_incarnation)?")
 _DOCTOR = "coxless_doctor/"
 """The keys of `coxless doctor` begin with this. Its crew is no job."""
-_TOLD = (REACHED, FINISHED, RAISED)
-"""What `coxless.training` publishes."""
+SAVEPOINTS = "savepoints"
+"""The name under which a launcher that keeps savepoints publishes its figures."""
+_TOLD = (REACHED, FINISHED, RAISED, SAVEPOINTS)
+"""What `coxless.training` and such a launcher publish."""
 _ATTEMPTS = 5
 """A crew may move on between two questions, and delete what the first answer named. So many times a look begins
 again."""
@@ -71,7 +73,7 @@ class Look(NamedTuple):
     abandoned: frozenset[int] = frozenset()
     """The ranks that their supervisor will not start again."""
     told: Mapping[str, str] = MappingProxyType({})
-    """What `coxless.training` has published, by name."""
+    """What `coxless.training` or the launcher has published, by name."""
     evictions: Mapping[int, Eviction] = MappingProxyType({})
     """By rank, as the next three. Each is the last one that was written, and may be old."""
     health: Mapping[int, HealthReport] = MappingProxyType({})

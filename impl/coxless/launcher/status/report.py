@@ -83,6 +83,64 @@ class Cause:
     """Whether it keeps the crew from making updates now."""
 
 
+@dataclass(frozen=True, slots=True)
+class Savepoint:
+    """A committed savepoint."""
+
+    position: int
+    age: float
+    size: int
+    """The bytes of all ranks."""
+
+
+@dataclass(frozen=True, slots=True)
+class Fault:
+    """Why all ranks were ended, and what that has cost."""
+
+    rank: int
+    reason: str
+    """The end of a sentence whose subject is the rank."""
+    position: int
+    """The step of the foremost rank."""
+    savepoint: int | None
+    """The step of the last savepoint then, and its age (s). None: there was none yet."""
+    age: float | None
+    seconds: float | None
+    """The pause until all ranks trained again. None: they do not yet, or the pause of the next fault includes it."""
+    repeated: int | None
+
+
+@dataclass(frozen=True, slots=True)
+class Savepoints:
+    """What a launcher that keeps savepoints has published last. Times are in seconds."""
+
+    positions: tuple[int, ...]
+    """Each rank's step. During a restart: the last one that was seen."""
+    rate: float | None
+    """Steps per second, up to the last step."""
+    still: float
+    """The time since any rank has made a step."""
+    latest: Savepoint | None
+    committed: int
+    refusal: str | None
+    """Why the last savepoint has failed, unless a later one was committed."""
+    pause: float
+    """What a savepoint costs the slowest rank."""
+    every: int | None
+    """The steps between two savepoints if they are fixed; else there is an `interval`."""
+    interval: float | None
+    in_files: bool
+    """Some slots are files, for lack of memory."""
+    checkpoint: int | None
+    """The step of the last one on disk."""
+    restarting: float | None
+    """The time since a fault, while the ranks do not train again."""
+    failures: int
+    faults: tuple[Fault, ...]
+    """The latest of the `failures`, the oldest first."""
+    ended: bool
+
+
 State = Literal["empty", "lost", "founding", "running", "waiting", "ended"]
 
 
@@ -123,6 +181,9 @@ class Report:
     """The last error in a loop body that `coxless.training` caught. It may be old."""
     causes: tuple[Cause, ...] = ()
     """What is wrong, also where the crew goes on. Those from which others may follow come first."""
+    savepoints: Savepoints | None = None
+    """Of a job with savepoints. Then `rate`, `position` and `world_size` are about the ranks and their steps, and the
+    fields about the crew are empty, since its only member is the launcher."""
 
 
 def processes_of(seen: Observation) -> tuple[Process, ...]:

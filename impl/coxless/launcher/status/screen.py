@@ -8,7 +8,8 @@ from rich.padding import Padding
 from rich.table import Table
 from rich.text import Text
 
-from coxless.launcher.status.report import Process, Report
+from coxless.launcher.status.report import Fault, Process, Report, Savepoints
+from coxless.launcher.status.words import listed, span
 from coxless.protocol.text import printable
 
 _STYLES = {
@@ -34,6 +35,8 @@ def screen_of(report: Report, *, lines: int | None = None) -> RenderableType:
         parts.append(plain(f"run {report.run} on {report.store}", style="bold"))
     if report.iteration:
         parts += _progress(report)
+    if report.savepoints is not None:
+        parts += map(plain, _savepoints(report, report.savepoints))
     parts.append(Text.assemble((report.state, f"bold {_STYLES[report.state]}"), plain(f": {report.summary}")))
     if report.waiting is not None:
         parts += [Padding(plain(line), (0, 0, 0, 2)) for line in report.waiting.advice]
@@ -50,6 +53,8 @@ def screen_of(report: Report, *, lines: int | None = None) -> RenderableType:
         parts.append(plain(f"The last error in a loop body, perhaps an old one: {report.last_error}"))
     if report.processes:
         parts += ["", _table(report, None if lines is None else max(4, lines - len(parts) - 8))]
+    if report.savepoints is not None and report.savepoints.faults:
+        parts += ["", _faults(report.savepoints, None if lines is None else max(1, (lines - len(parts) - 6) // 2))]
     return Group(*parts)
 
 
@@ -75,6 +80,50 @@ def _progress(report: Report) -> Iterator[Text]:
     if report.keys is not None:
         has.append(f"{report.keys} keys")
     yield Text(" · ".join(has))
+
+
+def _savepoints(report: Report, told: Savepoints) -> Iterator[str]:
+    """The steps, the last savepoint, and how savepoints are taken."""
+    moves = [f"step {report.position}"]
+    if report.rate:
+        moves.append(f"{report.rate:.3g} per second" if report.rate >= 0.1 else f"{span(1 / report.rate)} for each")
+    yield " · ".join([*moves, f"{report.world_size} rank{'s' * (report.world_size != 1)}"])
+    if len(set(told.positions)) > 1:
+        yield f"steps by rank: {listed(list(map(str, told.positions)))}"
+    kept = ["no savepoint yet"]
+    if (latest := told.latest) is not None:
+        age = f", {span(latest.age, fine=True)} old" * (not told.ended)
+        kept = [f"savepoint of step {latest.position}{age}", f"{latest.size / 2**20:,.1f} MiB"]
+    kept += ["in files"] * told.in_files
+    yield " · ".join([*kept, "no checkpoint" if told.checkpoint is None else f"checkpoint of step {told.checkpoint}"])
+    taken = [f"savepoints: {told.committed} committed"]
+    if told.every:
+        taken.append(f"every {told.every} steps" if told.every > 1 else "every step")
+    elif told.interval:
+        taken.append(f"every {span(told.interval, fine=True)}")
+    yield " · ".join(taken + [f"each pauses for {span(told.pause, fine=True)}"] * bool(told.committed))
+    if told.refusal is not None:
+        yield f"the last savepoint has failed: {told.refusal}"
+
+
+def _faults(told: Savepoints, most: int | None) -> RenderableType:
+    shown = told.faults[-most:] if most else told.faults
+    table = Table(box=None, pad_edge=False, header_style="bold")
+    for name in ("step", "savepoint", "pause", "repeated"):
+        table.add_column(name, justify="right", no_wrap=True)
+    table.add_column("fault", overflow="fold")
+    for fault in shown:
+        table.add_row(str(fault.position), *_costs(fault), plain(f"rank {fault.rank} {fault.reason}"))
+    hidden = told.failures - len(shown)
+    return Group(table, f"and {hidden} before these") if hidden > 0 else table
+
+
+def _costs(fault: Fault) -> tuple[str, str, str]:
+    return (
+        "none" if fault.age is None else f"{span(fault.age, fine=True)} old",
+        "" if fault.seconds is None else span(fault.seconds, fine=True),
+        "" if fault.repeated is None else str(fault.repeated),
+    )
 
 
 def _table(report: Report, most: int | None) -> RenderableType:
@@ -111,25 +160,19 @@ def _heartbeat(process: Process) -> str:
     if process.heartbeat_age is None:
         return process.heartbeat
     if process.heartbeat_age_is_exact:
-        return f"{_span(process.heartbeat_age)} ago"
+        return f"{span(process.heartbeat_age)} ago"
     # Nobody has seen it come. Its own clock says when it was sent, if that clock can be right.
     said = time.time() - (process.sent_at or 0.0)
-    return f"{_span(said)} ago?" if 0 <= said < _FOREVER else "ok" if process.heartbeat == "beating" else "silent"
+    return f"{span(said)} ago?" if 0 <= said < _FOREVER else "ok" if process.heartbeat == "beating" else "silent"
 
 
 def _barrier(process: Process) -> str:
     if not process.takes_part or process.arrived is None:
         return ""
-    return f"arrived {_span(process.arrived_for or 0.0)} ago" if process.arrived else "missing"
+    return f"arrived {span(process.arrived_for or 0.0)} ago" if process.arrived else "missing"
 
 
 def _part(process: Process) -> str:
     if process.takes_part:
         return "yes" if process.holds_state else "gets the state"
     return "joins" if process.arrived_for is not None else "no"
-
-
-def _span(seconds: float) -> str:
-    if seconds < 120:
-        return f"{seconds:.0f} s"
-    return f"{seconds / 60:.0f} min" if seconds < 7200 else f"{seconds / 3600:.0f} h"

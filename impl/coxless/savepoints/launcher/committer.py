@@ -6,6 +6,7 @@ from contextlib import suppress
 from datetime import timedelta
 
 from coxless.errors import CoxlessError
+from coxless.metrics.counts import COUNTS
 from coxless.runtime.config import Timing, World
 from coxless.runtime.crew import Crew
 from coxless.runtime.run_identity import wanted_run
@@ -30,16 +31,18 @@ class Committer:
     def __init__(self, store: str, run_id: str) -> None:
         self._store, self._run_id = store, run_id
         self._crew: Crew | None = None
+        self._status: Mapping[str, object] = {}
 
     def join(self) -> Crew:
         """Take part, unless it does. Raises CoxlessError."""
         if self._crew is None:
+            COUNTS.of_savepoints = True
             store = connect(self._store, timeout=_TIMING.timeout)
             try:
                 self._crew = Crew(store, World(0, 1, 1), _TIMING, run=wanted_run(self._run_id), of_hosts=True)
                 self._crew.advance()
             except BaseException:
-                self.close()
+                self._leave()
                 close_store(store)
                 raise
         return self._crew
@@ -52,17 +55,22 @@ class Committer:
         try:
             iteration = crew.advance(vote, holds=True)
         except CoxlessError:
-            self.close()
+            self._leave()
             raise
         return vote and iteration.committed and not iteration.rejoined
 
     def publish(self, status: Mapping[str, object]) -> None:
         """Leave this for `coxless status`, in the background."""
-        if self._crew is not None:
-            self._crew.publish(STATUS, json.dumps(status))
+        self._status = status
+        if self._crew is not None:  # the member tells it from what an earlier job of this name has left
+            self._crew.publish(STATUS, json.dumps({"member": str(self._crew.member), "ended": False, **status}))
 
     def close(self) -> None:
-        """Leave the crew."""
+        """Publish that the job has ended, and leave the crew."""
+        self.publish({**self._status, "ended": True})
+        self._leave()
+
+    def _leave(self) -> None:
         crew, self._crew = self._crew, None
         if crew is not None:
             with suppress(CoxlessError):

@@ -2,10 +2,12 @@
 
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from statistics import median_low
 from typing import Any, NamedTuple
 
+from coxless.metrics.catalogue import ITERATION, ITERATIONS, SAVEPOINT_AGE, SAVEPOINT_INTERVAL
+from coxless.metrics.counts import COUNTS
 from coxless.savepoints.interval import interval
 from coxless.savepoints.launcher.faults import Fault
 
@@ -13,6 +15,9 @@ Report = Callable[..., None]
 """Takes the name of an event, its rank or None, a sentence, and the fields by name."""
 _SHOWN = 20
 """`coxless status` gets so many faults, the latest."""
+_SHOWN_REASON = 200
+"""And so many characters of each reason. One may take 12 bytes as JSON, and a published text has at most 64 KiB."""
+_RATE_SAMPLES = 20
 
 
 class Taken(NamedTuple):
@@ -30,6 +35,44 @@ class _Outage(NamedTuple):
     step: int
 
 
+class _Steps:
+    """Each rank's step, from samples of the page. It feeds the metrics, since the ranks count nothing themselves."""
+
+    def __init__(self) -> None:
+        self.positions: list[int] = []
+        self.began: float | None = None
+        """When all ranks first trained, on time.monotonic()."""
+        self.moved_at = time.monotonic()
+        self._moves: deque[tuple[float, int]] = deque(maxlen=_RATE_SAMPLES)
+        """When the foremost rank was first seen at a step, since all ranks have begun or resumed."""
+
+    @property
+    def rate(self) -> float | None:
+        """Steps per second of the foremost rank; None before its first step."""
+        if len(self._moves) < 2:
+            return None
+        (since, first), (until, last) = self._moves[0], self._moves[-1]
+        return (last - first) / (until - since)
+
+    def begin(self, step: int) -> None:
+        self.positions, self.moved_at = [step] * len(self.positions), time.monotonic()
+        self.began = self.began or self.moved_at
+        self._moves.clear()
+        self._moves.append((self.moved_at, step))
+
+    def sample(self, positions: Sequence[int]) -> None:
+        now = time.monotonic()
+        self.positions = self.positions or [self._moves[0][1] if self._moves else 0] * len(positions)
+        for rank, step in enumerate(positions):
+            if step > self.positions[rank]:
+                if self._moves:  # else the step may be that of a checkpoint
+                    COUNTS.add(ITERATIONS, rank, [step - self.positions[rank]])
+                self.positions[rank], self.moved_at = step, now
+            COUNTS.tell(ITERATION, rank, self.positions[rank])
+        if self._moves and max(positions) > self._moves[-1][1]:
+            self._moves.append((now, max(positions)))
+
+
 class History:
     """The caller holds a lock. Times are in seconds."""
 
@@ -41,6 +84,9 @@ class History:
         self._count = self._failures = 0
         self._faults: deque[dict[str, Any]] = deque(maxlen=_SHOWN)
         self._outage: _Outage | None = None
+        self._steps = _Steps()
+        self._refusal: str | None = None
+        """Why the last round has failed, unless a later one was committed."""
 
     @property
     def pause(self) -> float:
@@ -53,13 +99,14 @@ class History:
 
     def committed(self, taken: Taken, pause: float) -> None:
         """The crew has committed a savepoint."""
-        self.latest, self._count = taken, self._count + 1
+        self.latest, self._count, self._refusal = taken, self._count + 1, None
         self._pauses.append(pause)
         text = f"savepoint at step {taken.step}: {taken.size / 2**20:.1f} MiB, after a pause of {1e3 * pause:.1f} ms"
         self._report("savepoint_committed", None, text, position=taken.step, seconds=round(pause, 6), size=taken.size)
 
     def failed(self, step: int, reason: str) -> None:
         """A round has ended without a savepoint."""
+        self._refusal = reason[:_SHOWN_REASON]
         self._report("savepoint_failed", None, f"no savepoint at step {step}: {reason}", position=step, reason=reason)
 
     def fault(self, fault: Fault, step: int, since: float) -> None:
@@ -67,14 +114,16 @@ class History:
         self._failures += 1
         outage = self._outage or _Outage(since, step)
         self._outage = outage._replace(step=max(step, outage.step))
-        age = None if self.latest is None else round(time.monotonic() - self.latest.at, 3)
+        # At the fault: the time that it has taken to notice it and to end the ranks counts as pause.
+        age = None if self.latest is None else round(max(since - self.latest.at, 0.0), 3)
         facts = {
             "position": step,
             "reason": fault.reason[:500],
             "savepoint": self.latest and self.latest.step,
             "age": age,
         }
-        self._faults.append({"rank": fault.rank, **facts, "seconds": None, "repeated": None})
+        shown = {"rank": fault.rank, "reason": fault.reason[:_SHOWN_REASON], "seconds": None, "repeated": None}
+        self._faults.append(facts | shown)
         kept = (
             f"is that of step {self.latest.step}, {age:.1f} s old" if self.latest else "is missing: none was taken yet"
         )
@@ -83,6 +132,7 @@ class History:
 
     def running(self, step: int) -> None:
         """All ranks of a start train, from this step on."""
+        self._steps.begin(step)
         if (outage := self._outage) is not None:
             pause, repeated, self._outage = time.monotonic() - outage.since, max(outage.step - step, 0), None
             facts = {"seconds": round(pause, 3), "repeated": repeated}
@@ -91,12 +141,27 @@ class History:
             text = f"all ranks have resumed at step {step}, after a pause of {pause:.1f} s: {again} repeated"
             self._report("savepoint_resumed", None, text, position=step, **facts)
 
-    def status(self) -> dict[str, Any]:
-        """The part of `coxless status` that it knows."""
-        now, latest = time.monotonic(), self.latest
+    def sample(self, positions: Sequence[int], every: int | None) -> dict[str, Any]:
+        """Update the metrics with each rank's present step, and return this part of `coxless status`.
+
+        every: the fixed number of steps between two savepoints.
+        """
+        steps, latest, chosen = self._steps, self.latest, None if every else round(self.interval(), 3)
+        steps.sample([max(step, latest.step if latest else 0) for step in positions])  # a new page has zeros
+        if (since := latest.at if latest else steps.began) is not None:
+            COUNTS.tell(SAVEPOINT_AGE, None, since)
+        if chosen is not None:
+            COUNTS.tell(SAVEPOINT_INTERVAL, None, chosen)
+        now = time.monotonic()
         return {
-            "savepoint": latest and {"position": latest.step, "age": round(now - latest.at, 3), "size": latest.size},
-            "savepoints": self._count,
+            "positions": list(steps.positions),
+            "rate": steps.rate,
+            "still": round(now - steps.moved_at, 3),
+            "every": every,
+            "interval": chosen,
+            "latest": latest and {"position": latest.step, "age": round(now - latest.at, 3), "size": latest.size},
+            "committed": self._count,
+            "refusal": self._refusal,
             "pause": round(self.pause, 6),
             "failures": self._failures,
             "faults": list(self._faults),

@@ -1,0 +1,112 @@
+"""The answers for a job with savepoints. Its ranks are in no crew, so they rest on what its launcher publishes."""
+
+import json
+from dataclasses import fields, is_dataclass
+from types import UnionType
+from typing import Any, get_args, get_origin
+
+from coxless.launcher.status.causes import causes_of
+from coxless.launcher.status.look import SAVEPOINTS, Look
+from coxless.launcher.status.observation import Observation
+from coxless.launcher.status.report import Process, Report, Savepoints, State, Waiting, processes_of
+from coxless.launcher.status.words import span
+from coxless.protocol.values import LONGEST_PUBLISHED
+
+STILL = 2.0
+"""The ranks are called waiting after so many seconds without a step, and the time of `STILL_STEPS` steps."""
+STILL_STEPS = 3
+FIRST_STEP = 30.0
+"""The same for the first step, whose length is not known."""
+
+
+def report_on_savepoints(seen: Observation, store: str) -> Report | None:
+    """The report; None if no launcher of this crew has published figures that can be read."""
+    look = seen.look
+    if (told := _published(look)) is None:
+        return None
+    waiting = None if told.ended else _waiting(seen, told)
+    step = max(told.positions)
+    state: State = "running"
+    summary = f"the ranks are at step {step}"
+    if told.ended:
+        kept = "without a savepoint" if told.latest is None else f"with a savepoint of step {told.latest.position}"
+        state, summary = "ended", f"the job has ended{' after a fault,' * (told.restarting is not None)} {kept}"
+    elif waiting is not None:
+        state, summary = "waiting", waiting.reason
+    return Report(
+        store,
+        state,
+        summary,
+        seen.seconds,
+        look.keys,
+        look.run,
+        protocol=str(look.record).partition(" ")[0],
+        rate=told.rate if state == "running" else None,
+        world_size=len(told.positions),
+        position=step,
+        waiting=waiting,
+        causes=causes_of(look, ()),
+        savepoints=told,
+    )
+
+
+def launcher_is_silent(seen: Observation) -> bool:
+    """Whether its heartbeats have ended, so that its figures are old."""
+    return _launcher(seen).heartbeat != "beating"
+
+
+def _launcher(seen: Observation) -> Process:
+    return processes_of(seen)[0]
+
+
+def _waiting(seen: Observation, told: Savepoints) -> Waiting | None:
+    launcher = _launcher(seen)
+    where = "" if launcher.pid is None else f" ({launcher.host}:{launcher.pid})"
+    if launcher.heartbeat == "left":
+        reason = f"the launcher{where} has left the store after an error, so these figures are old"
+        return Waiting((), seen.seconds, reason, ("It joins again for its next savepoint. Its log has the error.",))
+    if launcher.heartbeat != "beating":
+        seconds = launcher.heartbeat_age or seen.seconds
+        reason = f"the launcher{where} is gone, frozen or cut off from the store, so these figures are old"
+        advice = "If it is dead, so are its ranks and savepoints: start the job again, from its --checkpoint."
+        return Waiting((), seconds, reason, (advice,))
+    if told.restarting is not None and told.faults:
+        fault, step = told.faults[-1], told.latest.position if told.latest else 0
+        reason = f"all ranks restart from step {step}, {span(told.restarting)} after rank {fault.rank} {fault.reason}"
+        return Waiting((fault.rank,), told.restarting, reason, ())
+    if told.still > (max(STILL, STILL_STEPS / told.rate) if told.rate else FIRST_STEP):
+        reason = f"no rank has made a step for {span(told.still)}"
+        advice = (
+            f"An evaluation, code outside of the loop, or a hang. Try py-spy dump on a child of the launcher{where}."
+        )
+        return Waiting((), told.still, reason, (advice,))
+    return None
+
+
+def _published(look: Look) -> Savepoints | None:
+    text = look.told.get(SAVEPOINTS)
+    if text is None or len(text) > LONGEST_PUBLISHED:
+        return None
+    try:
+        found = json.loads(text)
+        told: Savepoints = _typed(Savepoints, found)
+    except (ValueError, RecursionError):
+        return None
+    is_present = [str(member) for member, _ in look.members] == [found.get("member")]
+    return told if is_present and told.positions else None
+
+
+def _typed(kind: Any, value: object) -> Any:
+    """A value from JSON as this annotation says. Unknown fields are left out. Raises ValueError."""
+    if isinstance(kind, UnionType):  # with None
+        return None if value is None else _typed(get_args(kind)[0], value)
+    if get_origin(kind) is tuple and isinstance(value, list):
+        return tuple(_typed(get_args(kind)[0], each) for each in value)
+    if isinstance(kind, type) and is_dataclass(kind) and isinstance(value, dict):
+        return kind(**{field.name: _typed(field.type, value.get(field.name)) for field in fields(kind)})
+    if kind in (str, bool) and type(value) is kind:
+        return value
+    is_number = kind in (int, float) and type(value) in (int, kind)
+    if is_number and isinstance(value, int | float) and (value == 0 or 1e-9 < value < 1e18):  # also refuses NaN
+        return value
+    raise ValueError(f"not a value of {kind}")
