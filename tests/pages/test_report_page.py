@@ -12,6 +12,7 @@ from coxless_traces.report.run import read_run
 from tests.pages.checked import LAPTOP, check
 from tests.traces.report.long_run import long_run
 from tests.traces.report.small_run import small_run, write
+from tests.traces.report.test_savepoints import record
 
 pytestmark = pytest.mark.slow
 
@@ -117,3 +118,12 @@ def test_the_lanes_of_128_ranks_fit_a_screen_and_what_all_do_is_said_once(page: 
     page.wait_for_selector("#details >> text=the crew is ranks 0-127.")
     assert page.text_content("#details tbody td") == "77"
     assert page.logged == []
+
+
+@pytest.mark.long
+def test_the_page_of_a_job_with_savepoints_shows_each_fault(page: Any, tmp_path: Path) -> None:
+    result = CliRunner().invoke(report, [str(record(tmp_path / "job")), "-o", str(tmp_path / "report.html")])
+    assert result.exit_code == 0, result.output
+    page.goto(address := (tmp_path / "report.html").as_uri())
+    assert (page.locator("#faults tbody tr").count(), page.title()) == (3, "job: a recorded run")
+    check(page, address)

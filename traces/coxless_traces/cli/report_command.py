@@ -1,6 +1,7 @@
 """`coxless report`: a recorded run as a page."""
 
 import json
+from functools import partial
 from pathlib import Path
 
 import click
@@ -8,6 +9,7 @@ import click
 from coxless.protocol.text import printable
 from coxless_traces.cli.progress import ProgressLine
 from coxless_traces.recordings.files import NO_MEMORY, ranks_in
+from coxless_traces.report import savepoints
 from coxless_traces.report.page import page, refuse_many
 from coxless_traces.report.perfetto import trace_events
 from coxless_traces.report.run import read_run, reason
@@ -36,6 +38,8 @@ def report(folder: Path, output: Path | None, perfetto: Path | None, quick: bool
     Where no supervisor saw a process end, as under torchrun, it counts as dead if its recording breaks off and the
     others go on without it, or a new process replaces it. A process that hangs for good looks the same.
 
+    Of a job with savepoints it shows these, and for each fault the savepoint's age, the pause and the steps repeated.
+
     If files are missing, cut off or damaged, the first sentence says so. They may be compressed (.gz, .bz2, .xz).
 
     Exit code: 0 done, whatever the verdict is; 2 wrong usage, or a folder without recordings.
@@ -46,16 +50,22 @@ def report(folder: Path, output: Path | None, perfetto: Path | None, quick: bool
         if output is not None:  # by the names of the files, before any is read
             refuse_many(len(ranks_in(folder)))
         with ProgressLine() as progress:
-            run = read_run(folder, progress)
+            if (history := savepoints.read_history(folder, progress)) is not None:
+                told = [savepoints.reason(history)]
+                events, html = partial(savepoints.trace_events, history), partial(savepoints.page, folder, history)
+            else:
+                run = read_run(folder, progress)
+                told = [reason(run), *run.limits]
+                events, html = partial(trace_events, run), partial(page, folder, run)
             if perfetto is not None:
-                _write(perfetto, json.dumps(trace_events(run), separators=(",", ":")))
+                _write(perfetto, json.dumps(events(), separators=(",", ":")))
             if output is not None:
-                _write(output, page(folder, run, quick=quick, progress=progress))
+                _write(output, html(quick=quick, progress=progress))
     except ValueError as error:
         raise click.UsageError(printable(str(error))) from None
     except MemoryError:
         raise click.UsageError(printable(NO_MEMORY.format(folder))) from None
-    click.echo("\n".join((reason(run), *run.limits)))
+    click.echo("\n".join(told))
 
 
 def _write(path: Path, text: str) -> None:

@@ -13,6 +13,7 @@ from coxless_model.cli.trace_files import WrongInput
 from coxless_model.runs import itf
 from coxless_traces.cli.progress import ProgressLine
 from coxless_traces.recordings.files import NO_MEMORY
+from coxless_traces.recordings.savepoints import crew_folder
 from coxless_traces.validate.mutation import mutation_table, try_mutations
 from coxless_traces.validate.report import report
 from coxless_traces.validate.verdict import Verdict
@@ -40,6 +41,7 @@ def validate(context: click.Context, folder: Path, prefix: Path | None, as_json:
 
     FOLDER may hold the files of several machines and of several runs. Each run is judged, and the worst verdict counts.
     The files may be compressed (.gz, .bz2, .xz). A line names each part of the training that could not be checked.
+    Of a job with savepoints, the launcher's crew is judged, and whether each restart resumed the last savepoint.
 
     \b
     Exit code:
@@ -59,7 +61,7 @@ def validate(context: click.Context, folder: Path, prefix: Path | None, as_json:
         raise WrongInput(printable(NO_MEMORY.format(folder))) from None
     seconds = time.perf_counter() - began
     if teeth is not None:
-        context.exit(_teeth(folder, verdict, teeth))
+        context.exit(_teeth(crew_folder(folder), verdict, teeth))
     written = _write_prefix(verdict, prefix or folder / "prefix.itf.json", f"the explained prefix of {folder.name}")
     if as_json:
         click.echo(json.dumps(_fields(verdict) | {"seconds": seconds, "prefix": written}, default=str, indent=1))

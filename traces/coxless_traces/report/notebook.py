@@ -4,6 +4,7 @@ from html import escape
 from pathlib import Path
 from typing import NamedTuple
 
+from coxless_traces.report import savepoints
 from coxless_traces.report.page import page
 from coxless_traces.report.run import read_run
 
@@ -32,4 +33,6 @@ def show(folder: str | Path, *, quick: bool = False) -> ShownRun:
         ValueError: No rank has recorded anything there, or the folder is too large.
     """
     path = Path(folder)
+    if (history := savepoints.read_history(path)) is not None:
+        return ShownRun(savepoints.page(path, history, quick=quick))
     return ShownRun(page(path, read_run(path), quick=quick))

@@ -62,7 +62,7 @@ def page(folder: Path, run: Run, *, quick: bool = False, progress: Progress = no
         "name": folder.resolve().name,
         "block": BLOCK,
         "files": files,
-        "verdict": None if quick else _judged(folder, progress),
+        "verdict": None if quick else judged(folder, progress),
     }
     template = TEMPLATE.read_text(encoding="utf-8")
     script = template.partition("<script>")[2].partition("</script>")[0]
@@ -84,7 +84,7 @@ def _blocks(path: Path) -> Iterator[bytes]:
         yield b"\n".join(lines[at : at + BLOCK])
 
 
-def _judged(folder: Path, progress: Progress) -> dict[str, Any]:
+def judged(folder: Path, progress: Progress) -> dict[str, Any]:
     """The verdict of the validator, and the lines that it is about."""
     began = time.perf_counter()
     verdict = validate(folder, progress)

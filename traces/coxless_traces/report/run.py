@@ -15,7 +15,7 @@ from coxless_traces.report.marks import Mark, marks_of
 from coxless_traces.report.recoveries import Recovery, recoveries_of, steps_of
 from coxless_traces.report.turns import Decided, Turn, averaged_of, turns_of
 from coxless_traces.report.waits import Blame, Wait, blame, idle_of, waits_of
-from coxless_traces.report.words import named
+from coxless_traces.report.words import clock, counted, duration, named
 
 MUCH = 0.05
 """A rank is named as the reason when the others waited for it during this part of the training."""
@@ -148,21 +148,17 @@ def facts(run: Run) -> str:
     ranks = len(set(run.turns).union(*run.decided.members.values()))
     parts = [f"{runs} runs"] if runs > 1 else []
     parts += [
-        _count(ranks, "rank") + (f" ({len(run.turns)} recorded)" if ranks > len(run.turns) else ""),
-        _count(len(run.decided.times), "iteration"),
-        _time(run.ended - run.began),
-        f"{_count(len(run.decided.failed), 'update')} failed",
+        counted(ranks, "rank") + (f" ({len(run.turns)} recorded)" if ranks > len(run.turns) else ""),
+        counted(len(run.decided.times), "iteration"),
+        duration(run.ended - run.began),
+        f"{counted(len(run.decided.failed), 'update')} failed",
     ]
-    parts += [_count(deaths, "death")] if deaths or not run.unfinished else []
-    parts += [f"{_count(run.unfinished, 'rank')} killed or still running"] if run.unfinished else []
-    parts += [f"{_count(silences, 'rank')} did not answer"] if silences else []
+    parts += [counted(deaths, "death")] if deaths or not run.unfinished else []
+    parts += [f"{counted(run.unfinished, 'rank')} killed or still running"] if run.unfinished else []
+    parts += [f"{counted(silences, 'rank')} did not answer"] if silences else []
     parts += ["the store lost its data"] if losses else []
     parts += ["times estimated from several clocks"] if run.estimated else []
     return ", ".join(parts)
-
-
-def _count(number: int, what: str) -> str:
-    return f"{number} {what}" + "s" * (number != 1)
 
 
 def _when(run: Run, rank: int) -> str:
@@ -170,24 +166,11 @@ def _when(run: Run, rank: int) -> str:
     waits = [wait for wait in run.waits if wait.rank == rank and not wait.absent]
     sums = list(accumulate(wait.waited for wait in waits))
     first, last = (waits[bisect_left(sums, sums[-1] * part)].until for part in (0.05, 0.95))
-    begin, end = _clock(first - run.began), _clock(last - run.began)
+    begin, end = clock(first - run.began), clock(last - run.began)
     if begin == end or last - first > SHORT * (run.ended - run.began):
         return ""
     return f", mostly between {begin} and {end}"
 
 
-def _clock(at: int) -> str:
-    """Minutes and seconds, as on the time axis of the page."""
-    return f"{at // (60 * 10**9)}:{at // 10**9 % 60:02d}"
-
-
 def _part(run: Run, waited: int) -> str:
-    return f"{_time(waited)}, {100 * waited / max(1, run.trained):.0f} % of the training"
-
-
-def _time(length: int) -> str:
-    """A length of time (ns) for people."""
-    seconds = length / 1e9
-    if seconds < 1:
-        return f"{1000 * seconds:.0f} ms"
-    return f"{seconds:.1f} s" if seconds < 100 else f"{int(seconds) // 60} min {int(seconds) % 60} s"
+    return f"{duration(waited)}, {100 * waited / max(1, run.trained):.0f} % of the training"

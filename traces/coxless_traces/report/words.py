@@ -1,4 +1,4 @@
-"""Ranks in a sentence, in few words however many they are."""
+"""Ranks, numbers and times in a sentence."""
 
 from collections.abc import Iterable
 
@@ -18,3 +18,21 @@ def named(ranks: Iterable[int]) -> str:
     more = sum(map(len, ranges[NAMED:]))
     plural = "s" * (sum(map(len, ranges)) > 1)
     return f"rank{plural} {', '.join(texts)}" + (f" and {more} more" if more else "")
+
+
+def counted(number: int, what: str) -> str:
+    """`1 rank`, `2 ranks`."""
+    return f"{number} {what}" + "s" * (number != 1)
+
+
+def clock(at: int) -> str:
+    """A moment (ns) in minutes and seconds, as on the time axis of the page."""
+    return f"{at // (60 * 10**9)}:{at // 10**9 % 60:02d}"
+
+
+def duration(length: int) -> str:
+    """A length of time (ns) for people."""
+    seconds = length / 1e9
+    if seconds < 1:
+        return f"{1000 * seconds:.0f} ms"
+    return f"{seconds:.1f} s" if seconds < 100 else f"{int(seconds) // 60} min {int(seconds) % 60} s"

@@ -26,6 +26,7 @@ from coxless_traces.recordings.files import (
 from coxless_traces.recordings.missing import unrecorded_ranks
 from coxless_traces.recordings.ranks import FOREVER, Item, Recording, recordings_of
 from coxless_traces.recordings.runs import runs_of
+from coxless_traces.recordings.savepoints import crew_folder, jobs_in, wrong_resumes
 from coxless_traces.recordings.supervisors import SupervisorLog, contradictions, missing_recordings, supervisors_of
 from coxless_traces.store_check.fault import Fault
 from coxless_traces.store_check.history import check
@@ -42,6 +43,7 @@ ADMITTED, REJECTED, UNREADABLE, UNDETERMINED, STORE_AT_FAULT = range(5)
 WORDS = ("admitted", "rejected", "unreadable", "undetermined", "the store's fault")
 """By exit code."""
 _WORST_FIRST = (REJECTED, STORE_AT_FAULT, UNREADABLE, UNDETERMINED, ADMITTED)
+_DAMAGED = "a file is damaged or missing, so nothing is claimed: copy the folder again, or record the run again"
 
 
 class Verdict(NamedTuple):
@@ -111,6 +113,8 @@ def validate(folder: Path, progress: Progress = no_progress) -> Verdict:
         files, flaws = read_folder(Path(folder), progress)
     except UnreadableError as error:
         return Verdict(False, 0, 0, why=str(error), unreadable=True)
+    if (below := crew_folder(Path(folder))) != Path(folder):
+        return _of_a_launcher(validate(below, progress), files, flaws)
     runs = runs_of(files)
     verdicts = []
     for run in runs:
@@ -125,6 +129,20 @@ def validate(folder: Path, progress: Progress = no_progress) -> Verdict:
     unchecked = tuple(dict.fromkeys(why for verdict in verdicts for why in verdict.unchecked))
     worst = min(verdicts, key=lambda one: _WORST_FIRST.index(one.code))
     return worst._replace(runs=tuple(verdicts), unchecked=unchecked, **sums)
+
+
+def _of_a_launcher(crew: Verdict, files: list[RecordedLines], flaws: list[Flaw]) -> Verdict:
+    """The verdict on a job with savepoints, from that on its launcher's crew and from the supervisors' files."""
+    jobs = jobs_in(files, flaws)
+    flaws += [*supervisors_of(files).flaws, *(flaw for job in jobs for flaw in wrong_resumes(job))]
+    unchecked = ("the ranks record nothing: only the launcher's crew is checked, and which savepoint was resumed",)
+    runs = tuple(run._replace(unchecked=unchecked) for run in crew.runs)
+    verdict = crew._replace(flaws=(*crew.flaws, *flaws), unchecked=unchecked, runs=runs)
+    if any(flaw.damaged for flaw in flaws):
+        return verdict._replace(unreadable=True, why=_DAMAGED, runs=())
+    if any(flaw.open_end for flaw in flaws):
+        verdict = verdict._replace(undetermined=verdict.undetermined or verdict.admitted)
+    return verdict._replace(runs=()) if flaws else verdict  # the text on several runs has only the flaws of each
 
 
 def _judged(folder: Path, run: list[RecordedLines], flaws: list[Flaw], progress: Progress) -> Verdict:
@@ -143,8 +161,7 @@ def _judged(folder: Path, run: list[RecordedLines], flaws: list[Flaw], progress:
         False, sum(len(file.lines) for file in ranks), 0, flaws=tuple(flaws), one_clock=timed, files=names
     )
     if any(flaw.damaged for flaw in flaws):
-        why = "a file is damaged or missing, so nothing is claimed: copy the folder again, or record the run again"
-        return verdict._replace(unreadable=True, why=why)
+        return verdict._replace(unreadable=True, why=_DAMAGED)
     if not recordings:
         return verdict._replace(unreadable=True, why=no_recordings(folder))
     verdict = _up_to_lost_ends(verdict, folder, run, recordings, supervisors, progress)

@@ -1,0 +1,150 @@
+"""Reads what a launcher has recorded of a job with savepoints. The ranks of such a job record nothing."""
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from coxless_traces.recordings.files import Flaw, Line, RecordedLines, ranks_in
+
+_CREW = "hosts"
+"""The subfolder with the recording of the launcher's crew."""
+
+
+class Step(NamedTuple):
+    """A moment (ns) at which the step of the ranks is known."""
+
+    at: int
+    position: int
+
+
+class Savepoint(NamedTuple):
+    """One that was committed, or has failed for a `reason`. Times are in ns."""
+
+    at: int
+    position: int
+    pause: int = 0
+    size: int = 0
+    reason: str | None = None
+
+
+class Resume(NamedTuple):
+    """All ranks train again. Times are in ns."""
+
+    at: int
+    position: int
+    pause: int
+    repeated: int
+    line: int
+    committed: int
+    """The step of the last savepoint before this line; 0 without one."""
+
+
+class Fault(NamedTuple):
+    """Why all ranks were ended. Times are in ns."""
+
+    at: int
+    position: int
+    rank: int
+    reason: str
+    savepoint: int | None
+    age: int | None
+    resume: Resume | None = None
+    """None if another fault came first, or the recording ends."""
+
+
+@dataclass
+class Job:
+    """The file of one launcher. Times are in ns since its first line."""
+
+    file: str
+    length: int = 0
+    ranks: set[int] = field(default_factory=set)
+    running: set[int] = field(default_factory=set)
+    """The ranks whose last process was not seen to end."""
+    loaded: Step | None = None
+    """The checkpoint from which it began."""
+    savepoints: list[Savepoint] = field(default_factory=list)
+    checkpoints: list[Savepoint] = field(default_factory=list)
+    faults: list[Fault] = field(default_factory=list)
+
+    @property
+    def committed(self) -> list[Savepoint]:
+        return [each for each in self.savepoints if each.reason is None]
+
+    @property
+    def resumes(self) -> list[Resume]:
+        return [fault.resume for fault in self.faults if fault.resume is not None]
+
+
+def crew_folder(folder: Path) -> Path:
+    """The folder with the files of the crew: `folder` itself, unless the only members were its launchers."""
+    launchers = {path.name.split(".")[1] for path in folder.glob("supervisor.*")}
+    members = {path.name.split(".")[1] for path in folder.glob(f"{_CREW}/rank0.*")}
+    return folder / _CREW if launchers & members and not ranks_in(folder) else folder
+
+
+def jobs_in(files: list[RecordedLines], flaws: list[Flaw]) -> list[Job]:
+    """A job for each supervisor's file, the earliest first. Lines that are not understood are added to `flaws`."""
+    jobs = []
+    for file in (file for file in files if file.kind == "supervisor"):
+        job, began = Job(file.name), None
+        for number, line in file.lines:
+            try:
+                at = _number(line, "e" if line["t"] == "savepoints" else "b")
+                began = at if began is None else began
+                job.length = max(job.length, at - began)  # two threads may write in another order than they read clocks
+                _add(job, number, line)
+            except (KeyError, TypeError) as error:
+                if line["t"] == "savepoints":  # supervisors.py judges the others
+                    flaws.append(Flaw(file.name, number, f"not understood: {error!r}", damaged=True))
+        jobs.append((began or 0, job))
+    return [job for _, job in sorted(jobs, key=lambda each: each[0])]
+
+
+def _add(job: Job, number: int, line: Line) -> None:
+    at = job.length
+    match line["event"] if line["t"] == "savepoints" else line["what"]:
+        case "started" | "restarted":
+            job.ranks.add(_number(line, "rank"))
+            job.running.add(line["rank"])
+        case "exited":
+            job.running.discard(line["rank"])
+        case "savepoint_committed":
+            job.savepoints.append(Savepoint(at, _number(line, "position"), _ns(line, "seconds"), _number(line, "size")))
+        case "savepoint_failed":
+            job.savepoints.append(Savepoint(at, _number(line, "position"), reason=str(line["reason"])))
+        case "checkpoint_saved":
+            job.checkpoints.append(Savepoint(at, _number(line, "position")))
+        case "checkpoint_failed":
+            job.checkpoints.append(Savepoint(at, _number(line, "position"), reason=str(line["reason"])))
+        case "checkpoint_loaded":
+            job.loaded = Step(at, _number(line, "position"))
+        case "rank_failed":
+            kept = (None, None) if line["savepoint"] is None else (_number(line, "savepoint"), _ns(line, "age"))
+            job.faults.append(Fault(at, _number(line, "position"), _number(line, "rank"), str(line["reason"]), *kept))
+        case "savepoint_resumed":
+            if not job.faults or job.faults[-1].resume is not None:
+                raise TypeError("the ranks resume without a fault")
+            last = next((each for each in reversed(job.savepoints) if each.reason is None), job.loaded)
+            figures = _number(line, "position"), _ns(line, "seconds"), _number(line, "repeated")
+            job.faults[-1] = job.faults[-1]._replace(resume=Resume(at, *figures, number, last.position if last else 0))
+
+
+def _number(line: Line, name: str, kinds: tuple[type, ...] = (int,)) -> Any:
+    if type(line[name]) not in kinds or not 0 <= line[name] < 1 << 63:
+        raise TypeError(f"{name} is no number from 0 on")
+    return line[name]
+
+
+def _ns(line: Line, name: str) -> int:
+    seconds: float = _number(line, name, (int, float))
+    return round(1e9 * seconds)
+
+
+def wrong_resumes(job: Job) -> Iterator[Flaw]:
+    """The restarts that did not resume the last committed savepoint."""
+    for each in job.resumes:
+        if each.position != each.committed:
+            what = f"the ranks resume at step {each.position}, and the last savepoint is that of step {each.committed}"
+            yield Flaw(job.file, each.line, what)
