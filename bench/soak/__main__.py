@@ -24,12 +24,16 @@ from bench.soak.checks import stand_still, violations
 from bench.soak.elastic.run import ElasticSoak
 from bench.soak.history import History
 from bench.soak.run import Soak
+from bench.soak.savepoints.run import SavepointSoak
 from bench.soak.schedule import COLLECTIVE_TIMEOUT, Schedule, load, plan
 from bench.soak.shrink import shrink
 from coxless_model.runs import itf
 from coxless_traces.validate.verdict import prefix, validate
 
 SCHEDULE, SMALLEST = "schedule.json", "smallest.json"
+PARTS = {"elastic": ElasticSoak, "savepoints": SavepointSoak}
+"""Those that run a script under `coxless run`."""
+TITLES = {"elastic": "`@coxless.elastic`, 3 ranks, standby", "savepoints": "`coxless.track`, 3 ranks, standby"}
 
 
 def recoveries(history: History) -> list[float]:
@@ -97,22 +101,34 @@ def _struck(history: History) -> str:
     return f"{ways.total()} ({ways['die']} by the death of the receiver)"
 
 
-def markdown(rows: dict[str, str], elastic: dict[str, str], command: str) -> str:
+def markdown(rows: dict[str, str], parts: dict[str, dict[str, str]], command: str) -> str:
     """The text of soak.md, for `python -m bench.publish`."""
     lines = [f"{provenance(command)}."]
-    for title, table in ("`DataParallel`, 4 ranks", rows), ("`@coxless.elastic`, 3 ranks, standby", elastic):
+    for title, table in ("`DataParallel`, 4 ranks", rows), *((TITLES[part], table) for part, table in parts.items()):
         if table:
             lines += ["", f"| {title} | |", "|---|---|", *(f"| {name} | {value} |" for name, value in table.items())]
     return "\n".join(lines) + "\n"
 
 
 @click.command(help=__doc__)
-@click.option("--minutes", type=click.FloatRange(min=0, min_open=True), default=1.0, show_default=True)
+@click.option(
+    "--minutes",
+    type=click.FloatRange(min=0),
+    default=1.0,
+    show_default=True,
+    help="For `DataParallel`; 0: leave it out.",
+)
 @click.option(
     "--elastic-minutes",
     type=click.FloatRange(min=0),
     default=0.0,
     help="Then run an elastic script under `coxless run --standby` for so long. Its whole job is killed, too.",
+)
+@click.option(
+    "--savepoint-minutes",
+    type=click.FloatRange(min=0),
+    default=0.0,
+    help="Then run a script with `coxless.track` and without the decorator for so long, likewise.",
 )
 @click.option("--seed", type=int, default=7, show_default=True)
 @click.option(
@@ -140,6 +156,7 @@ def markdown(rows: dict[str, str], elastic: dict[str, str], command: str) -> str
 def main(
     minutes: float,
     elastic_minutes: float,
+    savepoint_minutes: float,
     seed: int,
     file: Path | None,
     only_plan: bool,
@@ -148,6 +165,8 @@ def main(
     shrink_minutes: float,
     out: Path | None,
 ) -> None:
+    if not (minutes or elastic_minutes or savepoint_minutes or file):
+        raise click.UsageError("no part has any minutes")
     try:
         schedule: Schedule = plan(minutes, seed) if file is None else load(file)
     except ValueError as error:
@@ -160,21 +179,29 @@ def main(
     folder = (folder or Path(tempfile.mkdtemp(prefix="coxless-soak-")) / "run").absolute()
     command = f"python -m bench.soak {f'--schedule {file}' if file else f'--minutes {minutes:g} --seed {seed}'}"
     command += f" --elastic-minutes {elastic_minutes:g}" if elastic_minutes else ""
+    command += f" --savepoint-minutes {savepoint_minutes:g}" if savepoint_minutes else ""
     began = time.monotonic()
+    rows: dict[str, str] = {}
+    wrong: dict[str, list[str]] = {}
+    parts, also = {}, {}
     try:
-        history, rows, wrong = once(schedule, folder)
-        rows["wall time"] = f"{history.ended - began:.0f} s"
-        elastic, also = ElasticSoak(elastic_minutes, seed, folder / "elastic").run() if elastic_minutes else ({}, {})
+        if minutes or file:
+            history, rows, wrong = once(schedule, folder)
+            rows["wall time"] = f"{history.ended - began:.0f} s"
+        for (part, soak), its_minutes in zip(PARTS.items(), (elastic_minutes, savepoint_minutes), strict=True):
+            parts[part], also[part] = soak(its_minutes, seed, folder / part).run() if its_minutes else ({}, {})
     except KeyboardInterrupt:
         click.echo(f"\n{command} was interrupted; its output is in {folder}", err=True)
         raise SystemExit(130) from None
-    found = wrong | {f"elastic: {name}": what for name, what in also.items()}
+    found = wrong | {f"{part}: {name}": what for part in also for name, what in also[part].items()}
     if as_json:
-        told = {"command": command, "folder": str(folder), "table": rows, "elastic": elastic, "violations": found}
+        told = {"command": command, "folder": str(folder), "table": rows, **parts, "violations": found}
         click.echo(json.dumps(told, indent=1))
     else:
         table = Table(title=command, show_header=False)
-        for name, value in (rows | {f"elastic: {name}": value for name, value in elastic.items()}).items():
+        for name, value in (
+            rows | {f"{part}: {name}": value for part in parts for name, value in parts[part].items()}
+        ).items():
             table.add_row(name, value)
         Console().print(table)
         for name, what in found.items():
@@ -182,7 +209,7 @@ def main(
                 click.echo(f"{name}: {each}")
     if out is not None:
         out.mkdir(parents=True, exist_ok=True)
-        (out / "soak.md").write_text(markdown(rows, elastic, command), encoding="utf-8")
+        (out / "soak.md").write_text(markdown(rows, parts, command), encoding="utf-8")
     if found:
         again = f", and --schedule {folder}/{SCHEDULE} repeats it" if wrong else ""
         click.echo(f"{command} failed; everything is in {folder}{again}", err=True)

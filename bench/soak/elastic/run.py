@@ -18,7 +18,7 @@ from pathlib import Path
 from bench.soak import orders
 from bench.soak.elastic import checks
 from bench.soak.elastic.checks import BATCHES, EVERY, RANKS, STALL
-from bench.soak.history import lines_of
+from bench.soak.history import Line, lines_of
 from bench.soak.schedule import HEARTBEAT_TIMEOUT
 from coxless.launcher.events import WARM
 from coxless.launcher.rank_process import with_parent_death_signal
@@ -37,6 +37,10 @@ class StuckError(Exception):
 
 
 class ElasticSoak:
+    script = "bench.soak.elastic.script"
+    longest_stop, longest_hang = 1.5 * HEARTBEAT_TIMEOUT, 1.5 * COLLECTIVE_TIMEOUT
+    """Seconds."""
+
     def __init__(self, minutes: float, seed: int, folder: Path) -> None:
         self._minutes, self._folder = minutes, folder
         self._random = random.Random(f"elastic {seed}")
@@ -52,7 +56,7 @@ class ElasticSoak:
             self._launch("plain", "--restarts", "0")
             self._expect_exit(STALL + 60 * self._minutes, 0)
         except StuckError as error:
-            return {"violations": "1"}, {"the elastic job goes on": [str(error)]}
+            return {"violations": "1"}, {"the job goes on": [str(error)]}
         finally:
             if self._job is not None:
                 self._job.kill()
@@ -60,7 +64,7 @@ class ElasticSoak:
         return self._report()
 
     def _under_faults(self) -> None:
-        self._launch_elastic()
+        self._launch_job()
         self._await_step(2 * EVERY)
         end, chance, deck = time.monotonic() + 60 * self._minutes, self._random, list[str]()
         while time.monotonic() < end:
@@ -69,11 +73,14 @@ class ElasticSoak:
                 deck = deck or chance.sample([*WEIGHTS], counts=WEIGHTS.values(), k=sum(WEIGHTS.values()))
                 self._do(deck.pop(), chance.randrange(RANKS), chance.random())
             self._await_step(self._furthest() + 2)
-        (self._folder / "stop.new").write_text(str(self._furthest() // BATCHES + 3))
-        os.replace(self._folder / "stop.new", self._folder / "stop")
+        self._name_last_epoch()
         self._expect_exit(STALL, 0)
 
-    def _launch_elastic(self) -> None:
+    def _name_last_epoch(self) -> None:
+        (self._folder / "stop.new").write_text(str(self._furthest() // BATCHES + 5))
+        os.replace(self._folder / "stop.new", self._folder / "stop")
+
+    def _launch_job(self) -> None:
         self._launches += 1
         self._launch(
             "large" if self._launches % 2 == 0 else "small",
@@ -84,7 +91,7 @@ class ElasticSoak:
         )
 
     def _launch(self, mode: str, *options: str) -> None:
-        script = ["-m", "bench.soak.elastic.script", str(self._folder), mode]
+        script = ["-m", self.script, str(self._folder), mode]
         command = [sys.executable, "-m", "coxless", "run", "--ranks", str(RANKS), *options, *script]
         # A launcher that is killed leaves its temporary folder behind.
         own = {"OMP_NUM_THREADS": "1", "PYTHONFAULTHANDLER": "1", "TMPDIR": str(self._folder / "tmp")}
@@ -95,6 +102,9 @@ class ElasticSoak:
 
     def _events(self, launch: int) -> Path:
         return self._folder / f"events{launch}.jsonl"
+
+    def _all_events(self) -> list[Line]:
+        return [event for launch in range(1, self._launches + 1) for event in lines_of(self._events(launch))]
 
     def _furthest(self) -> int:
         """The highest step so far. Only the new lines of the log are read."""
@@ -133,13 +143,16 @@ class ElasticSoak:
                 pid = event.get("pid") if event["event"] in begins else None
         return pid
 
+    def _note(self, fault: str) -> None:
+        with (self._folder / "output.txt").open("a", encoding="utf-8") as output:
+            output.write(f"[soak] {time.monotonic():.2f} {fault}\n")
+
     def _do(self, kind: str, rank: int, length: float) -> None:
         """length: between 0 and 1. A third of the stops and hangs outlast the timeout that applies to them."""
         assert self._job is not None
-        with (self._folder / "output.txt").open("a", encoding="utf-8") as output:
-            output.write(f"[soak] {time.monotonic():.2f} {kind}, rank {rank}, length {length:.2f}\n")
+        self._note(f"{kind}, rank {rank}, length {length:.2f}")
         if kind in ("error", "hang"):
-            orders.give(self._folder / f"order{rank}", kind, 1.5 * COLLECTIVE_TIMEOUT * length)
+            orders.give(self._folder / f"order{rank}", kind, self.longest_hang * length)
         elif kind in ("kill job", "term job"):
             if self._pid(rank) is None:  # the launcher may have no handlers yet
                 return
@@ -148,7 +161,7 @@ class ElasticSoak:
             # 137: a rank that hangs has outlasted the grace period.
             self._expect_exit(STALL, *([-number] if kind == "kill job" else [143, 137]))
             self._done[kind] += 1
-            self._launch_elastic()
+            self._launch_job()
         elif (pid := self._pid(None if kind == "kill standby" else rank)) is not None:
             with contextlib.suppress(ProcessLookupError), contextlib.ExitStack() as stack:
                 process = os.pidfd_open(pid)  # the launcher may reap it at any time
@@ -157,12 +170,12 @@ class ElasticSoak:
                 signal.pidfd_send_signal(process, number)
                 self._done[kind] += 1
                 if kind == "stop":
-                    time.sleep(1.5 * HEARTBEAT_TIMEOUT * length)
+                    time.sleep(self.longest_stop * length)
                     signal.pidfd_send_signal(process, signal.SIGCONT)
 
     def _report(self) -> tuple[dict[str, str], dict[str, list[str]]]:
         lines, done = lines_of(self._folder / "steps.jsonl"), self._done
-        events = [event for launch in range(1, self._launches + 1) for event in lines_of(self._events(launch))]
+        events = self._all_events()
         wrong = checks.violations(lines, lines_of(self._folder / "plain.jsonl"), events)
         restarts = [event for event in events if event["event"] == "rank_restarted"]
         hangs = [line["seconds"] > COLLECTIVE_TIMEOUT for line in lines if line["event"] == "hang"]
