@@ -56,7 +56,7 @@ def kill_row(taken: Costs) -> Row:
     parts = [(each.first_line, each.track - each.first_line, each.step - each.track) for each in taken.restarts]
     return (
         *(f"{median(each):.2f}" for each in zip(*parts, strict=True)),
-        _middle([before + after for before, _, after in parts]),
+        _middle([before + after for before, _, after in parts]) + " **without a standby**" * taken.lost_standby,
         f"{0.5 + 2 * median(taken.copies):.2f}",
     )
 

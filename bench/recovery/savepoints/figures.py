@@ -39,6 +39,7 @@ class Costs(NamedTuple):
     """The bytes of the slots."""
     restarts: list[Start]
     """Counted from each kill."""
+    lost_standby: bool = False
 
 
 def ratio_of_totals(times: Sequence[float], bases: Sequence[float]) -> tuple[float, float]:
@@ -102,7 +103,7 @@ def costs(workload: Workload, savepoints: int, kills: int) -> Costs:
             restarts.append(Start(*(each - killed for each in start)))
             job.steps(1)
             _await_slots(job)
-        return Costs(preparation, pauses, copies, memory, restarts)
+        return Costs(preparation, pauses, copies, memory, restarts, bool(job.events("standby_lost")))
 
 
 def _await_slots(job: Job) -> None:
