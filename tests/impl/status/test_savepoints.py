@@ -105,6 +105,11 @@ def test_the_figures_of_a_launcher_without_heartbeats_are_called_old(beat: int |
     assert told.summary.startswith(f"the launcher (node1:100) {words}")
 
 
+def test_the_figures_are_shown_while_a_restarted_store_lacks_the_register() -> None:
+    first, later = (launcher(beat)._replace(record=None, members=()) for beat in (1, 2))
+    assert (report(first, later).state, report(first, later).position) == ("running", 901)
+
+
 def test_one_heartbeat_settles_the_answer() -> None:
     first = observe(None, launcher(), 0.0)
     for seen, settled in (first, False), (observe(first, launcher(2), 0.5), True):

@@ -74,7 +74,7 @@ def _is_settled(seen: Observation, report: Report) -> bool:
     if any(cause.kind == "store_full" for cause in report.causes):
         return True
     if report.savepoints is not None:  # the launcher has measured the rest, so only whether it lives is in question
-        beats = any(seen.has_beaten(member) for member, _ in seen.look.members)
+        beats = any(map(seen.has_beaten, seen.look.heartbeats))
         return beats or launcher_is_silent(seen) or seen.seconds >= MOST
     moves = seen.waited_since > seen.began
     if seen.seconds < (LEAST if moves else STILL):

@@ -114,7 +114,11 @@ def _look_at(reading: Reading) -> Look:
     for _ in range(_ATTEMPTS):
         text = read([keys.REGISTER]).get(keys.REGISTER)
         if text is None:
-            return Look(count, run)
+            # After a store loss a launcher restores the register only at its next savepoint, but publishes at once.
+            figures = read([keys.published(SAVEPOINTS)]).get(keys.published(SAVEPOINTS))
+            if figures is None:
+                return Look(count, run)
+            return Look(count, run, told={SAVEPOINTS: figures}, **_processes(read, set(), inside))
         record = parse_record(text)
         k = record.iteration
         lists, signed, counts = keys.members(record.epoch), keys.arrived(k), (keys.count(k), keys.count(k) + keys.ADDED)

@@ -40,7 +40,7 @@ def report_on_savepoints(seen: Observation, store: str) -> Report | None:
         seen.seconds,
         look.keys,
         look.run,
-        protocol=str(look.record).partition(" ")[0],
+        protocol=None if look.record is None else str(look.record).partition(" ")[0],
         rate=told.rate if state == "running" else None,
         world_size=len(told.positions),
         position=step,
@@ -92,7 +92,8 @@ def _published(look: Look) -> Savepoints | None:
         told: Savepoints = _typed(Savepoints, found)
     except (ValueError, RecursionError):
         return None
-    is_present = [str(member) for member, _ in look.members] == [found.get("member")]
+    members = [member for member, _ in look.members] or look.heartbeats  # without a register there is no list
+    is_present = list(map(str, members)) == [found.get("member")]
     return told if is_present and told.positions else None
 
 
