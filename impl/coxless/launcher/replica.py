@@ -125,10 +125,10 @@ class ReplicaSupervisor(Supervisor):
     def _lost_the_store(self) -> bool:
         return super()._lost_the_store or (self._job_server is not None and self._job_server.lost)
 
-    def _place_of(self, rank: int) -> dict[str, str]:
+    def _place_of(self, rank: int, store: str) -> dict[str, str]:
         assert self._job_store is not None
         size = len(self._ranks)
-        return super()._place_of(rank) | replica_environment(
+        return super()._place_of(rank, store) | replica_environment(
             rank=self._replica.number * size + rank,
             ranks=size,
             replicas=self._replica.replicas,

@@ -30,7 +30,7 @@ from coxless.launcher.rank_process import RankProcess, rank_environment, whole_e
 from coxless.launcher.signals import handling
 from coxless.launcher.standby.keeper import Keeper, check_command
 from coxless.launcher.standby.keeper import Standby as Standby  # public, but `import *` binds what it always has
-from coxless.launcher.watch.starts import Starts
+from coxless.launcher.watch.starts import ANY_LATER_STORE, Starts
 from coxless.launcher.watch.store_server import SupervisedServer
 from coxless.launcher.watch.watcher import Watcher
 from coxless.protocol.text import printable
@@ -463,7 +463,7 @@ class Supervisor:
 
     # --- The ranks
 
-    def _place_of(self, rank: int) -> dict[str, str]:
+    def _place_of(self, rank: int, store: str) -> dict[str, str]:
         """The variables that tell a rank who it is, and where the others are."""
         return rank_environment(
             rank=rank,
@@ -472,13 +472,13 @@ class Supervisor:
             world_size=self.world_size,
             restarts=self._ranks[rank].restarts.count,
             max_restarts=self._restart.max_restarts,
-            store=(self._starts and self._starts.store) or self.store_address,
+            store=store,
             run_id=self.run_id,
         )
 
-    def _environment_of(self, rank: int) -> dict[str, str]:
+    def _environment_of(self, rank: int, store: str) -> dict[str, str]:
         assert self._folder is not None
-        environment = self._place_of(rank)
+        environment = self._place_of(rank, store)
         environment[RESCUE] = str(self._folder / _RESCUE_FOLDER)
         if self._savepoints is not None:
             environment[messages.ADDRESS] = self._savepoints.address
@@ -488,10 +488,11 @@ class Supervisor:
 
     def _sample_environments(self) -> list[dict[str, str]]:
         """Two processes of each rank: they differ in every variable in which any two processes may."""
+        later = ANY_LATER_STORE if self._savepoints is not None and self.world_size == len(self._ranks) else None
         return [
-            whole_environment(self._environment_of(rank) | dict.fromkeys(_PER_PROCESS, life))
+            whole_environment(self._environment_of(rank, store) | dict.fromkeys(_PER_PROCESS, life))
             for rank in self._ranks
-            for life in ("0", "1")
+            for life, store in (("0", self.store_address), ("1", later or self.store_address))
         ]
 
     def _launch(self, rank: int) -> None:
@@ -499,7 +500,8 @@ class Supervisor:
         forwarder, folder = self._forwarder, self._folder
 
         def start(end_file: Path) -> RankProcess:
-            environment = {END_FILE: str(end_file), **self._environment_of(rank)}
+            store = (self._starts and self._starts.store) or self.store_address
+            environment = {END_FILE: str(end_file), **self._environment_of(rank, store)}
             return RankProcess(rank, self.command, environment, forwarder, folder, self._keeper)
 
         self._ranks[rank].launch(folder, start)

@@ -26,6 +26,8 @@ _TIME_FOR_STACKS = 0.2
 _STOPPED = 600.0
 """Seconds for which a rank may be stopped, unless its collectives have a timeout that is known."""
 _LOOPBACK = "127.0.0.1"
+ANY_LATER_STORE = f"{_LOOPBACK}:1"
+"""Stands for `Starts.store` where only the variables that differ between starts matter."""
 
 
 class _Phase(Enum):

@@ -80,7 +80,7 @@ def test_a_deleted_heartbeat_is_no_sign_of_life() -> None:
 
 
 def test_the_validator_knows_every_event_of_the_supervisor() -> None:
-    assert {*OF_A_RANK, *OF_THE_RUN} == set(Kind)
+    assert {*OF_A_RANK, *OF_THE_RUN} == set(Kind) - {Kind.SAVEPOINTS}  # those have a kind of line to themselves
 
 
 TRAINING = """

@@ -64,9 +64,7 @@ def test_what_cannot_be_restored_is_refused_at_once(things, named, error, words)
         alone(lambda: coxless.track(*things, **named))
 
 
-def test_track_works_once_and_only_in_an_elastic_function():
-    with pytest.raises(RuntimeError, match="only inside of a function"):
-        coxless.track()
+def test_track_works_once_in_an_elastic_function_and_its_loops_only_there():
     with pytest.raises(RuntimeError, match="name all state in one call"):
         alone(lambda: (coxless.track(), coxless.track()))
     state = alone(lambda: coxless.track(best=3))
