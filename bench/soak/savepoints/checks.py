@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 from bench.soak.elastic.checks import RANKS, STALL, same_bits, stalls
 from bench.soak.history import Line
 
-PHASE = {"writing": 0.03, "track": 0.15, "end": 0.3}
-"""About how many seconds the phase takes that begins with this line of the log: a write, a resume, and the end."""
+PHASE = {"launch": 1.0, "writing": 0.03, "track": 0.15, "end": 0.3}
+"""About how many seconds a phase takes. All but the first begin with this line of the log; "track" is a resume."""
 
 
 @dataclass
@@ -27,11 +27,13 @@ class Start:
 
 
 def starts_of(lines: Sequence[Line], events: Sequence[Line]) -> list[Start]:
-    starts, by_pid, previous = [Start()], {}, RANKS
+    """Restarts before the first call of `track` belong to the first start of their launcher."""
+    starts, by_pid, is_over = [Start()], {}, True
     for event in events:
         if event["event"] in ("rank_started", "rank_restarted"):
-            starts += [Start()] if event["rank"] <= previous else []
-            by_pid[event["pid"]], previous = starts[-1], event["rank"]
+            starts += [Start()] if is_over else []
+            by_pid[event["pid"]], is_over = starts[-1], False
+        is_over |= event["event"] in ("rank_failed", "launcher_ended")
         starts[-1].events.append(event)
     for line in lines:
         by_pid.get(line["pid"], Start()).lines.append(line)

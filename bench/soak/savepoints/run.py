@@ -23,7 +23,7 @@ PAUSE = 1.0
 WEIGHTS = {
     **{"kill": 3, "kill@writing": 3, "kill@track": 2, "kill all": 1, "kill all@writing": 1, "kill all@track": 1},
     **{"term": 1, "error": 2, "stop": 1, "stop@writing": 1, "hang": 1, "kill store": 1, "kill store@writing": 1},
-    **{"kill job": 1, "term job": 1, "term job@track": 1},
+    **{"kill job": 1, "term job": 1, "term job@track": 1, "kill@launch": 1},
 }
 """How often each fault is drawn. After the @ stands the phase for which it waits."""
 FINAL = ("error", "stop", "hang")
@@ -78,11 +78,13 @@ class SavepointSoak(ElasticSoak):
     def _inject(self, fault: str) -> None:
         kind, _, phase = fault.partition("@")
         rank, length, share = self._random.randrange(RANKS), self._random.random(), self._random.random()
-        if kind in FINAL or phase == "track":  # the latter begins with a kill, which needs a process
+        if kind in FINAL or phase in ("launch", "track"):  # these begin with a signal, which needs a process
             self._await_step(self._furthest() + 1)
-        if phase:
+        if phase == "launch":
+            self._await_launch(rank)
+        elif phase:
             self._await_phase(phase, rank)
-            time.sleep(share * PHASE[phase])
+        time.sleep(share * PHASE.get(phase, 0.0))
         if kind == "kill store":
             self._kill_store()
         else:
@@ -95,6 +97,13 @@ class SavepointSoak(ElasticSoak):
                 self._endings.append({"event": "launcher_ended", "by": kind, "time": time.time()})
         if kind in FINAL:
             self._await_step(self._furthest() + 2)
+
+    def _await_launch(self, rank: int) -> None:
+        """Replace the launcher, and wait for the rank's process. That launcher does not know of `track` yet."""
+        self._inject("term job")
+        deadline = time.monotonic() + STALL
+        while self._pid(rank) is None and time.monotonic() < deadline:
+            time.sleep(0.01)
 
     def _await_phase(self, phase: str, rank: int) -> None:
         """Wait until the rank logs this line anew. For a resume, kill a rank first."""
