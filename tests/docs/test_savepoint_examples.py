@@ -9,7 +9,7 @@ import pytest
 
 pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.usefixtures("quick_processes")]
 
-EXAMPLES = Path(__file__).resolve().parents[3] / "examples" / "savepoints"
+EXAMPLES = Path(__file__).resolve().parents[2] / "examples" / "savepoints"
 KILLING = """
 import itertools, os, pathlib, runpy, signal, sys
 from torch.optim.optimizer import register_optimizer_step_post_hook
