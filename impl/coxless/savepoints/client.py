@@ -198,10 +198,12 @@ class Client:
         return slot
 
     def _touch(self, ready: list[Mapped | str]) -> None:
-        for slot in ready:
-            if isinstance(slot, Mapped):
-                slot.touch()
-        self.row[READY] = 1
+        try:
+            for slot in ready:
+                if isinstance(slot, Mapped):
+                    slot.touch()
+        finally:
+            self.row[READY] = 1
 
     def call(self, kind: str, **fields: object) -> tuple[Message, list[int]]:
         """Send a message, and return the answer with its descriptors."""

@@ -3,6 +3,7 @@
 A tensor is named by its path, so it has the same name on all ranks and in each savepoint.
 """
 
+import functools
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
@@ -22,6 +23,8 @@ from coxless.training.state.transfer import pack, unpack
 
 _TENSOR, _SPARSE = "(tensor)", "(sparse)"
 _ATOMS = frozenset({type(None), bool, int, float, str})
+_CACHED = 512 << 10
+"""Bytes that fit into a core's cache."""
 
 
 class Flattened:
@@ -44,7 +47,10 @@ class Flattened:
         if isinstance(node, Tensor):
             return self._tensor(node, path)
         if isinstance(node, Mapping):
-            items = {key: self._replaced(value, f"{path}[{key!r}]") for key, value in node.items()}
+            items = {
+                key: value if type(value) in _ATOMS else self._replaced(value, f"{path}[{key!r}]")
+                for key, value in node.items()
+            }
             return Counter(items) if isinstance(node, Counter) else items
         if isinstance(node, list | tuple):
             values = [self._replaced(value, f"{path}[{number}]") for number, value in enumerate(node)]
@@ -111,7 +117,13 @@ def _division(tensor: Any) -> dict[str, Any]:
         for each in tensor.placements
     ]
     whole = {"shape": [*tensor.shape], "stride": [*tensor.stride()]}
-    return whole | {"mesh": tensor.device_mesh.mesh.tolist(), "placements": placements}
+    return whole | {"mesh": _ranks_of(tensor.device_mesh), "placements": placements}
+
+
+@functools.lru_cache(maxsize=16)
+def _ranks_of(mesh: Any) -> Any:
+    """Torch computes them at each call, which takes longer than the copy of a shard."""
+    return mesh.mesh.tolist()
 
 
 def may_be_replicated(tensor: Any) -> bool:
@@ -121,14 +133,26 @@ def may_be_replicated(tensor: Any) -> bool:
     return bool(torch.distributed.is_initialized() and tensor.device_mesh.size() < torch.distributed.get_world_size())
 
 
-def digest(tensor: Tensor, stored: Stored) -> str:
-    """A checksum of all its bits, and of its layout."""
+def digest(tensor: Tensor, stored: Stored, copy_to: Tensor | None = None) -> str:
+    """A checksum of all its bits, and of its layout. copy_to: gets the numbers, while they are in the cache."""
     own = local(tensor).detach()
     if own.is_cpu and type(own) is Tensor and [*own.stride()] == stored.stride and not (own.is_conj() or own.is_neg()):
-        bits = xxhash.xxh3_64_intdigest(own.as_strided((own.numel(),), (1,)).view(torch.uint8).numpy())
+        source, hasher = _memory(own), xxhash.xxh3_64()
+        target, piece = (None, len(source) or 1) if copy_to is None else (_memory(copy_to), _CACHED)
+        for start in range(0, len(source), piece):
+            hasher.update(part := source[start : start + piece])
+            if target is not None:
+                target[start : start + piece] = part
+        bits = hasher.intdigest()
     else:
         bits = weights_digest([own])
+        if copy_to is not None:
+            copy_to.copy_(own)
     return f"{bits:x} {stored.dtype} {stored.shape} {stored.stride}"
+
+
+def _memory(dense: Tensor) -> memoryview:
+    return memoryview(dense.as_strided((dense.numel(),), (1,)).view(torch.uint8).numpy())
 
 
 class Meshes:

@@ -41,10 +41,14 @@ class Layout:
         digests = {}
         for name, tensor in self._tensors.items():
             stored = self._stored[name]
-            if stored.owner == self._rank:
-                slots.view(slot.bytes, stored).copy_(local(tensor).detach())
+            room = slots.view(slot.bytes, stored) if stored.owner == self._rank else None
+            if name in self._shared and name not in known:
+                digests[name] = stored.owner, trees.digest(tensor, stored, copy_to=room)
+                continue
+            if room is not None:
+                room.copy_(local(tensor).detach())
             if name in self._shared:
-                digests[name] = stored.owner, known.get(name) or trees.digest(tensor, stored)
+                digests[name] = stored.owner, known[name]
         slots.seal(slot.memory, number, self._end, self._index)
         return digests
 
@@ -70,7 +74,7 @@ class Mapped:
         """Fault its pages in, which takes ten times as long as a copy. Any thread may call this: it frees the GIL."""
         pages = np.frombuffer(self.memory, dtype=np.uint8)
         for start in range(0, len(pages), _PIECE):
-            pages[start : start + _PIECE : mmap.PAGESIZE].max()
+            np.maximum.reduce(pages[start : start + _PIECE : mmap.PAGESIZE])
 
     def pin(self) -> None:
         """Page-lock it for the device, if it can be. Copies work without, only slower."""

@@ -6,6 +6,7 @@ done so between all steps of their optimizer so far, as `zero_grad()` does.
 
 import weakref
 from collections.abc import Callable, Mapping
+from operator import attrgetter, call
 from typing import Any
 
 from torch import Tensor
@@ -13,6 +14,7 @@ from torch.optim import Optimizer
 
 from coxless.training.elastic.tracked.parts.parameters import parameters_of
 
+_GRADIENT, _VERSION = attrgetter("grad"), attrgetter("_version")
 _LONG = 500
 """Iterations without any update, after which the user is told."""
 
@@ -25,8 +27,8 @@ class Gradients:
         self._names = {optimizer: name for name, optimizer in optimizers.items()}
         self.steps = 0
         self.pending = False
-        self._used: dict[str, dict[int, tuple[weakref.ref[Tensor], int]]] = {}
-        """By optimizer and id of the gradient: what its last step has used, and the version then."""
+        self._used: dict[str, tuple[list[weakref.ref[Tensor]], list[int]]] = {}
+        """By optimizer: the gradients that its last step has used, and their versions then."""
         self._drops: dict[str, bool] = {}
         """By optimizer, from its second step on: whether no gradient has been in two of its steps."""
 
@@ -35,11 +37,11 @@ class Gradients:
         self.steps, self.pending, name = self.steps + 1, False, self._names[optimizer]
         if self._drops.get(name) is False:
             return
-        gradients = (gradient for each in parameters_of(optimizer) if (gradient := each.grad) is not None)
-        used = {id(each): (weakref.ref(each), each._version) for each in gradients}
-        if (before := self._used.get(name)) is not None:
-            self._drops[name] = all(before[key][0]() is None for key in before.keys() & used.keys())  # ids are reused
-        self._used[name] = used
+        # A model has hundreds of gradients, so the loops run in C.
+        gradients = [each for each in map(_GRADIENT, parameters_of(optimizer)) if each is not None]
+        if name in self._used:
+            self._drops[name] = set(map(id, map(call, self._used[name][0]))).isdisjoint(map(id, gradients))
+        self._used[name] = list(map(weakref.ref, gradients)), list(map(_VERSION, gradients))
 
     def iteration_ended(self, steps_before: int) -> None:
         """An iteration of a training loop is over. steps_before: `steps` at its start."""
@@ -55,15 +57,13 @@ class Gradients:
     def of(self, parameters: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """The gradients to save, by the name of their parameter."""
         spent = {
-            key: used for name, drops in self._drops.items() if drops for key, used in self._used.get(name, {}).items()
+            id(reference()): version
+            for name, used in self._used.items()
+            if self._drops.get(name)
+            for reference, version in zip(*used, strict=True)
         }
-        found = {}
-        for name, parameter in parameters.items():
-            if (gradient := parameter.grad) is not None:
-                reference, version = spent.get(id(gradient), (None, None))
-                if version != gradient._version or reference is None or reference() is not gradient:
-                    found[name] = gradient
-        return found
+        present = ((name, each.grad) for name, each in parameters.items())
+        return {name: each for name, each in present if each is not None and spent.get(id(each)) != each._version}
 
     def state_dict(self) -> dict[str, Any]:
         """What is known of the script's habits."""

@@ -17,38 +17,38 @@ from coxless import events
 from coxless.launcher.supervisor import Supervisor, backoff
 
 SCRIPTS = Path(__file__).parent / "scripts"
-AT_ONCE = {"first": timedelta(0)}
 
 
 class Job:
     """One run of `coxless run`. `settings` are its flags, and variables of the script."""
 
-    def __init__(self, script, ranks, folder, *, restarts=10, every=None, checkpoint=None, grace=60, **variables):
+    def __init__(self, script, ranks, folder, *, restarts=10, every=None, checkpoint=None, standby=None, **variables):
         flags = {"COXLESS_SAVEPOINT_EVERY": every, "COXLESS_CHECKPOINT": checkpoint, "FOLDER": folder}
         flags["OMP_NUM_THREADS"] = 1  # sums depend on it
         self.folder, self.lines, self.events = folder, [], []
         self.supervisor = Supervisor(
             [sys.executable, str(SCRIPTS / script)],
             ranks=ranks,
-            restart=backoff(restarts, **AT_ONCE),
+            restart=backoff(restarts, first=timedelta(0)),
             environment={name: str(value) for name, value in (flags | variables).items() if value is not None},
             on_line=lambda rank, stream, line: self.lines.append((rank, stream, line)),
-            on_event=self._stopping,
-            grace=timedelta(seconds=grace),
+            on_event=self._leave_a_file,
+            grace=timedelta(minutes=1),
+            standby=standby,
         )
 
-    def _stopping(self, event):
-        if event.name == "run_stopping":
-            (self.folder / "stopping").touch()
+    def _leave_a_file(self, event):
+        """A script can wait for these."""
+        if event.name in ("run_stopping", "standby_ready"):
+            (self.folder / event.name).touch()
 
-    def run(self, each_poll=lambda job: None):
+    def run(self):
         """A script's line "stop the job" stands for SIGTERM to the launcher."""
         listener = lambda name, details: self.events.append({"event": name, **details})  # noqa: E731
         events.listeners.append(listener)
         try:
             with self.supervisor as supervisor:
                 while not supervisor.poll():
-                    each_poll(self)
                     if any(line == "stop the job" for _, _, line in self.lines):
                         supervisor.request_stop()
                         break

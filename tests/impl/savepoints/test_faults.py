@@ -7,6 +7,8 @@ from pathlib import Path
 import pytest
 import torch
 
+from coxless.launcher.events import WARM
+from coxless.launcher.supervisor import Standby
 from tests.impl.savepoints.jobs import Job, real_jobs, unmodified
 
 pytestmark = real_jobs
@@ -64,6 +66,40 @@ def test_a_rank_that_keeps_the_others_waiting_is_the_culprit(fault, tmp_path):
 
 
 @pytest.mark.long
+def test_a_single_process_that_hangs_is_restarted_after_the_stall_timeout(tmp_path):
+    job = Job("layouts.py", 1, tmp_path, every=3, COXLESS_STALL_TIMEOUT=4, LAYOUT="single", FAULTS="hang:0:7").run()
+    assert (job.code, job.results) == (0, unmodified("layouts.py", 1, LAYOUT="single")), job.errors
+    assert job.told("savepoint_resumed", "position") == [6]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("ending", "restarts"), [("", 0), ("raise SystemExit(3)", 1)])
+def test_an_abort_after_the_scripts_last_line_is_no_reason_to_train_again(ending, restarts, tmp_path):
+    script = tmp_path / "aborts.py"
+    script.write_text(f"import atexit, os, coxless\natexit.register(os.abort)\ncoxless.track()\n{ending}")
+    job = Job(script, 1, tmp_path, restarts=1).run()
+    assert (job.code, len(job.told("rank_restarted", "rank"))) == (restarts, restarts)
+
+
+@pytest.mark.long
+def test_a_script_that_ends_without_resuming_is_no_success(tmp_path, caplog):
+    script = tmp_path / "forgets.py"
+    script.write_text(
+        "import os, coxless\nstate = coxless.track()\nif os.environ['TORCHELASTIC_RESTART_COUNT'] == '0':\n"
+        "    for step in state.range(5):\n        if step == 3:\n            os.kill(os.getpid(), 9)\n"
+    )
+    job = Job(script, 1, tmp_path, every=1, checkpoint=tmp_path / "saved").run()
+    assert job.code == 1
+    assert "without coming to that loop" in caplog.text
+
+
+@pytest.mark.long
+def test_the_standby_serves_each_restart(tmp_path):
+    job = Job("epochs.py", 2, tmp_path, every=3, standby=Standby(), FAULTS="wait:*:4,kill:1:5,kill:0:10").run()
+    assert survived(job).told("rank_restarted", "detail") == [WARM] * 4
+
+
+@pytest.mark.long
 def test_the_scripts_longer_timeout_wins(tmp_path):
     job = Job("epochs.py", 2, tmp_path, TIMEOUT=100, COXLESS_COLLECTIVE_TIMEOUT=0.5, FAULTS="linger:1:7").run()
     assert not survived(job).told("rank_failed", "rank")
@@ -78,7 +114,7 @@ def test_ranks_that_die_because_a_peer_did_use_up_no_restart(tmp_path, caplog):
     shutil.rmtree(job.supervisor.rescued.parent)
 
 
-@pytest.mark.long_after_first
+@pytest.mark.long
 @pytest.mark.parametrize("rank", ["1", "*"])
 def test_an_error_that_comes_back_ends_the_job_with_one_traceback_and_the_state_saved(rank, tmp_path, caplog):
     job = Job("epochs.py", 2, tmp_path, every=5, FAULTS=f"bug:{rank}:8").run()

@@ -1,6 +1,5 @@
 """Loops, loaders and loop variables resume as they do in an elastic function, and at module level too."""
 
-import os
 import subprocess
 import sys
 
@@ -23,7 +22,7 @@ def test_the_variables_of_a_script_at_module_level_are_carried(every, faults, tm
 @pytest.mark.long
 @pytest.mark.parametrize("shape", [each.__name__ for each in shapes.SHAPES])
 def test_kills_in_a_loop_of_any_shape_change_no_bit(shape, tmp_path):
-    job = Job("shapes.py", 1, tmp_path, every=os.environ.get("EV", 2), restarts=100, SHAPE=shape, STRIDE=os.environ.get("ST", 5)).run()
+    job = Job("shapes.py", 1, tmp_path, every=2, restarts=100, SHAPE=shape, STRIDE=4).run()
     assert (job.code, job.results) == (0, unmodified("shapes.py", 1, SHAPE=shape)), job.errors
     assert max(job.told("savepoint_resumed", "position")) > 0
 

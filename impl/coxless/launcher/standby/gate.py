@@ -89,8 +89,11 @@ class Gate:
         with contextlib.suppress(OSError):
             if os.path.getsize(path_variable("COXLESS_MEMBER_FILE", self._launched) or ""):
                 return True
-        files = [os.path.realpath(file) for file in Path("/proc/self/fd").iterdir()]
-        return os.getpid() != self._pid or any("/socket:[" in file for file in files)
+        for file in Path("/proc/self/fd").iterdir():
+            with contextlib.suppress(OSError):  # another thread has closed it
+                if os.readlink(file).startswith("socket:["):
+                    return True
+        return os.getpid() != self._pid
 
     def _start_cold(self, why: str) -> NoReturn:
         with contextlib.suppress(OSError):

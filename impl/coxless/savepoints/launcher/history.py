@@ -18,6 +18,8 @@ _SHOWN = 20
 _SHOWN_REASON = 200
 """And so many characters of each reason. One may take 12 bytes as JSON, and a published text has at most 64 KiB."""
 _RATE_SAMPLES = 20
+_SECOND_SAMPLE = 60.0
+"""Seconds until the second savepoint at most: the first pause may have been long by chance."""
 
 
 class Taken(NamedTuple):
@@ -95,7 +97,8 @@ class History:
 
     def interval(self) -> float:
         """The time from the latest savepoint to the next."""
-        return interval(self.pause, time.monotonic() - self._began, self._failures)
+        seconds = interval(self.pause, time.monotonic() - self._began, self._failures)
+        return seconds if len(self._pauses) > 1 else min(seconds, _SECOND_SAMPLE)
 
     def committed(self, taken: Taken, pause: float) -> None:
         """The crew has committed a savepoint."""

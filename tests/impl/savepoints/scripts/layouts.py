@@ -36,7 +36,7 @@ elif layout == "pipeline":
     example = (torch.zeros(4, 64), torch.zeros(4, 128, requires_grad=True), torch.zeros(4, 64, requires_grad=True))
     stage = PipelineStage(model, rank, 2, torch.device("cpu"), input_args=example[rank], output_args=example[rank + 1])
     schedule = Schedule1F1B(stage, 4, loss_fn=nn.functional.mse_loss)
-elif layout in ("ddp", "zero", "local_sgd", "power_sgd", "rank_0_average", "bucket_views", "static_graph"):
+elif layout in ("ddp", "zero", "local_sgd", "power_sgd", "rank_0_average", "bucket_views", "static_graph", "drifting"):
     options = {"gradient_as_bucket_view": layout == "bucket_views", "static_graph": layout == "static_graph"}
     model = DistributedDataParallel(model, bucket_cap_mb=0.02, **options)
 
@@ -86,6 +86,8 @@ for step in state.range(14):
     scheduler.step()
     if layout == "rank_0_average" and rank == 0:
         extra[0].update_parameters(model.module)
+    if layout == "drifting" and (rank, step) == (1, 4):
+        model.module[0].weight.data[77, 5] += 1e-3
     if layout == "diloco" and step % 4 == 3:
         with torch.no_grad():
             for shared, own in zip(anchor, model.parameters(), strict=True):

@@ -44,9 +44,8 @@ def _kill_worker():
     time.sleep(10)  # torch raises its error in here
 
 
-def _stop_the_job():
-    print("stop the job")
-    while not Path(os.environ["FOLDER"], "stopping").exists():
+def _await(event):
+    while not Path(os.environ["FOLDER"], event).exists():
         time.sleep(0.01)
 
 
@@ -60,12 +59,13 @@ _KINDS = {
     "bug": _raise,
     "exit": lambda: os._exit(3),
     "worker": _kill_worker,
-    "stop": _stop_the_job,
+    "stop": lambda: (print("stop the job"), _await("run_stopping")),
+    "wait": lambda: _await("standby_ready"),
 }
 
 
 def kill_in(module, name, place):
-    """Have `strike(place)` called within a function of the library, after the first of its calls."""
+    """Have a function of the library be a place: its first call is `place` with a 0 behind it, and so on."""
     if place in os.environ.get("FAULTS", ""):
         original, calls = getattr(module, name), itertools.count()
 

@@ -57,6 +57,9 @@ class Generators:
             level = [part for part in below if not isinstance(part[1], int | float | str | None)][:_NODES]
         return cls(found)
 
+    def __bool__(self) -> bool:
+        return bool(self._generators)
+
     def __or__(self, other: Generators) -> Generators:
         return Generators(self._generators | other._generators)
 

@@ -40,6 +40,8 @@ class Tape:
             self._generators.set({name: marks[number] for name, marks in self._marks.items() if number in marks})
             return next(iterator)
         watched = self._later if number else self._generators
+        if not watched:
+            return next(iterator)
         before = watched.get()
         try:
             return next(iterator)
@@ -59,9 +61,10 @@ class Tape:
         return {name: dict(marks) for name, marks in self._marks.items()}
 
 
-def digest(item: object) -> int:
+def digest(item: Any) -> int:
     """Return a checksum of the first values of a batch. It leaves out what lies on a device, or has an unknown type."""
-    return zlib.crc32(repr(_excerpt(item, 3)).encode())
+    indices = type(item) is list and {int}.issuperset(map(type, item[:_PARTS]))  # the usual case, in each step
+    return zlib.crc32(repr(item[:_PARTS] if indices else _excerpt(item, 3)).encode())
 
 
 def _excerpt(item: Any, depth: int) -> object:

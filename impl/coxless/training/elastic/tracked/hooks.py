@@ -44,7 +44,7 @@ class Hooks:
         self._installed, self._replay = ExitStack(), ExitStack()
         install = self._installed.enter_context
         install(self._replay)
-        install(register_optimizer_step_post_hook(torch.compiler.disable(self._after_step)))
+        install(register_optimizer_step_post_hook(_uncompiled(self._after_step)))
         for kind in _SCHEDULERS:
             install(_preceded(kind, "step", self._before_schedule))
         for kind in dict.fromkeys([DataLoader, *map(type, things.loaders.values())]):
@@ -149,6 +149,12 @@ class Hooks:
         for feed in self._savepoints.feeds.values():
             if feed.kind in kinds:
                 self._installed.enter_context(counting_from(feed.cursor))
+
+
+def _uncompiled(hook: Callable[..., None]) -> Callable[..., None]:
+    """As `torch.compiler.disable`, whose wrapper costs more than the hook in a step that is not compiled."""
+    disabled, is_compiling = torch.compiler.disable(hook), torch.compiler.is_compiling
+    return lambda *arguments: disabled(*arguments) if is_compiling() else hook(*arguments)
 
 
 def _with_parts(things: Iterable[Any]) -> set[int]:

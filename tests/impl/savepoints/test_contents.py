@@ -1,0 +1,95 @@
+"""What goes into a slot comes out with the same bits, layout and aliases; and which gradients go in."""
+
+import os
+from collections import Counter
+
+import pytest
+import torch
+from torch import nn
+
+from coxless.savepoints import trees
+from coxless.savepoints.messages import memory_file
+from coxless.savepoints.slots import Sealed
+from coxless.savepoints.writer import Layout, Mapped
+from coxless.tracking.gradients import Gradients
+from coxless.tracking.tensors import Saved
+
+TENSORS = {
+    "plain": torch.randn(400, 400),
+    "channels last": torch.randn(2, 3, 4, 5).to(memory_format=torch.channels_last),
+    "transposed": torch.randn(3, 5).T,
+    "with gaps": torch.randn(6, 6)[::2, 1:4],
+    "expanded": torch.randn(3, 1).expand(3, 4),
+    "conjugated": torch.randn(3, dtype=torch.complex64).conj(),
+    "bfloat16": torch.randn(7).bfloat16(),
+    "bool": torch.tensor([True, False, True]),
+    "scalar": torch.tensor(float("nan")),
+    "empty": torch.zeros(0, 3),
+}
+
+
+def written(tree, rank, owners):
+    layout = Layout(trees.Flattened(tree), {}, rank, owners)
+    os.ftruncate(descriptor := memory_file("test"), layout.size)
+    shared = layout.write(Mapped(os.dup(descriptor), pin=False), 1, {})
+    return Sealed(descriptor, 1), shared
+
+
+@pytest.mark.parametrize("reader", [0, 1])
+def test_each_rank_gets_back_what_it_has_saved_wherever_that_lies(reader):
+    tree = TENSORS | {"values": [(1, "a"), None, Counter({3: 1}), {(0,): 2.5}], "again": TENSORS["plain"]}
+    tree["sparse"] = torch.eye(3).to_sparse()
+    owners = {f"[{name!r}]": number % 2 for number, name in enumerate(TENSORS)}
+    (first, of_first), (second, of_second) = written(tree, 0, owners), written(tree, 1, owners)
+    assert of_first == of_second
+    assert first.size + second.size < 1.1 * TENSORS["plain"].nbytes
+    saved = Saved([first, second], reader)
+    restored = saved.copied(saved.tree)
+    for each in first, second:
+        each.memory.zero_()
+        os.close(each.descriptor)
+    assert restored.pop("values") == tree.pop("values")
+    torch.testing.assert_close(restored, tree, rtol=0, atol=0, equal_nan=True)
+    assert restored["again"] is restored["plain"]
+    assert [restored[name].stride() for name in ("channels last", "transposed")] == [(60, 1, 15, 3), (1, 5)]
+
+
+@pytest.mark.parametrize("place", [(0, 0), (200, 17), (399, 399)])
+def test_a_checksum_sees_each_bit(place):
+    changed = TENSORS["plain"].clone()
+    changed.view(torch.int32)[place] ^= 1
+    stored = trees.described("", changed, 0, None)
+    assert trees.digest(changed, stored, torch.empty_like(changed)) != trees.digest(TENSORS["plain"], stored)
+
+
+@pytest.mark.parametrize(
+    ("value", "words"), [(object(), "a object .*'state'"), (torch.eye(2).to("meta"), "state.*meta")]
+)
+def test_what_has_no_bytes_is_refused_with_its_place(value, words):
+    with pytest.raises(TypeError, match=words):
+        trees.Flattened({"state": value})
+
+
+@pytest.mark.parametrize(
+    ("steps", "between", "after", "is_saved"),
+    [
+        (3, lambda each: each.zero_grad(), None, False),
+        (1, lambda each: each.zero_grad(), None, True),
+        (3, lambda each: each.zero_grad(set_to_none=False), None, True),
+        (3, lambda each: None, None, True),
+        (3, lambda each: each.zero_grad(), lambda each: each.sum().backward(), True),
+    ],
+    ids=["dropped", "not known yet", "zeroed", "kept", "added to since"],
+)
+def test_only_gradients_that_the_script_drops_are_left_out(steps, between, after, is_saved):
+    weight = nn.Parameter(torch.ones(3))
+    optimizer = torch.optim.SGD([weight], lr=0.1)
+    gradients = Gradients({"optimizer": optimizer}, pytest.fail)
+    for _ in range(steps):
+        between(optimizer)
+        weight.square().sum().backward()
+        optimizer.step()
+        gradients.stepped(optimizer)
+    if after:
+        after(weight)
+    assert list(gradients.of({"weight": weight})) == ["weight"] * is_saved
