@@ -68,7 +68,11 @@ elif layout == "rank_0_average" and rank == 0:
     extra = [torch.optim.swa_utils.AveragedModel(model.module)]
 torch.manual_seed(1 + {"tensor": 0, "pipeline": 0, "fsdp_tensor": rank // 2}.get(layout, rank))
 
-state = track(model, optimizer, scheduler, *extra)
+average = [each.detach().clone() for each in model.parameters()] if "AVERAGE" in os.environ else []
+is_named = os.environ.get("AVERAGE") == "named"
+
+state = track(model, optimizer, scheduler, *extra, average=average if is_named else None)
+average = [] if is_named else average
 total = 0.0
 for step in state.range(14):
     strike(step)
@@ -86,6 +90,8 @@ for step in state.range(14):
     scheduler.step()
     if layout == "rank_0_average" and rank == 0:
         extra[0].update_parameters(model.module)
+    for mean, own in zip(state.average if is_named else average, model.parameters(), strict=False):
+        mean.lerp_(own.detach(), 0.1)
     if layout == "drifting" and (rank, step) == (1, 4):
         model.module[0].weight.data[77, 5] += 1e-3
     if layout == "diloco" and step % 4 == 3:
@@ -98,7 +104,7 @@ for step in state.range(14):
                 own.copy_(shared)
 
 strike("end")
-finish(model, *extra[:1], total=total)
+finish(model, *extra[:1], total=total, average=[each.to_local().sum().item() for each in state.average or ()])
 if layout != "single":
     dist.barrier()
     dist.destroy_process_group()

@@ -12,9 +12,10 @@ torch.fakegpu.set_rng_state = lambda state, device: torch.set_rng_state(state)
 torch.manual_seed(0)
 model = nn.Sequential(nn.Linear(8, 8), nn.BatchNorm1d(8), nn.Linear(8, 1)).to(device)
 optimizer = torch.optim.Adam(model.parameters(), lr=0.01, foreach=False)
-inputs, total = torch.randn(16, 8).to(device), torch.zeros((), device=device)
+inputs = torch.randn(16, 8).to(device)
+state = track(model, optimizer, total=torch.zeros((), device=device))
 with blocking_copies() as copies:
-    for step in track(model, optimizer).range(20):
+    for step in state.range(20):
         if len(copies):
             print("step", step)
         strike(step)
@@ -22,6 +23,11 @@ with blocking_copies() as copies:
         loss = model(inputs).square().mean()
         loss.backward()
         optimizer.step()
-        total += loss.detach()
+        state.total += loss.detach()
         copies.clear()
-print("result", total.item(), [each["exp_avg"].device.type for each in optimizer.state.values()], total.device.type)
+print(
+    "result",
+    state.total.item(),
+    [each["exp_avg"].device.type for each in optimizer.state.values()],
+    state.total.device.type,
+)

@@ -52,17 +52,18 @@ def resumes(iterator: Any, tracked: Collection[int]) -> bool:
 
 
 class Untracked:
-    """The modules and scalers among a loop's objects that are not saved in another way.
+    """The modules, scalers, parameters and DTensors among a loop's objects that are not saved in another way.
 
     A teacher or a loss function stays as it is. An average of the weights, or a metric, does not.
     """
 
     def __init__(self, objects: Mapping[str, Any], tracked: Iterable[Any]) -> None:
         owners = [each for owner in tracked for each in (owner, *getattr(owner, "__dict__", {}).values())]
-        saved = set(map(id, owners))
+        saved, weights = set(map(id, owners)), list[Any]()
         for owner in owners:
             if issubclass(type(owner), nn.Module):
                 saved.update(map(id, chain(owner.modules(), owner.parameters())))
+                weights += chain(owner.parameters(), owner.buffers())
             elif issubclass(type(owner), torch.optim.Optimizer):
                 saved.update(id(each) for group in owner.param_groups for each in group["params"])
         self._saved = saved
@@ -73,12 +74,15 @@ class Untracked:
         self._modules = {
             path: (each, self._sample(each)) for path, each in others.values() if issubclass(type(each), nn.Module)
         }
+        tensors = {path: each for path, each in others.values() if _is_special(each)}
+        memory = set(map(_address, weights)) if tensors else ()  # a `state_dict` refers to it
+        self._tensors = {path: (each, each._version) for path, each in tensors.items() if _address(each) not in memory}
 
     def changed(self) -> list[str]:
         """The paths of those that have state which the loop has changed."""
-        return self._scalers + [
-            path for path, (module, first) in self._modules.items() if self._sample(module) != first
-        ]
+        modules = [path for path, (module, first) in self._modules.items() if self._sample(module) != first]
+        tensors = [path for path, (tensor, first) in self._tensors.items() if tensor._version != first]
+        return self._scalers + modules + tensors[:3]
 
     def _sample(self, root: nn.Module) -> object:
         """An average is often updated through `.data`, which leaves the versions. So two tensors are summed."""
@@ -94,3 +98,15 @@ class Untracked:
         ]
         sums = [repr(each.detach().flatten()[:4096].sum().item()) for each in plain[:1] + plain[-1:]]
         return sums, [each._version for each in parameters], [vars(each).get("_update_count") for each in modules]
+
+
+def _is_special(value: Any) -> bool:
+    """Whether it is of a subclass of Tensor, and counts its writes. Only plain tensors are carried."""
+    is_subclass = issubclass(type(value), torch.Tensor) and type(value) is not torch.Tensor
+    return is_subclass and _address(value) != 0 and not value.is_inference()
+
+
+def _address(tensor: Any) -> int:
+    if nn.parameter.is_lazy(tensor) or tensor.layout is not torch.strided:
+        return 0
+    return int(getattr(tensor, "_local_tensor", tensor).data_ptr())
