@@ -221,7 +221,7 @@ class Rank:
     def end_with_the_others(self) -> None:
         """Kill the process, since its start has failed."""
         if self.process is not None and not self._why_ended:
-            self._why_ended = "all ranks end after a fault"
+            self._why_ended = "the launcher ends all ranks together"
             self.process.signal(signal.SIGKILL, group=True)
 
     def charge(self) -> float | None:

@@ -5,7 +5,7 @@ import socket
 import threading
 import time
 from collections.abc import Mapping
-from typing import Any, NamedTuple
+from typing import Any
 
 from torch import Tensor
 
@@ -27,14 +27,6 @@ _SETTLED = 2
 
 class NotProtectedError(Exception):
     """No launcher keeps savepoints for this process. The text says why, and what to do."""
-
-
-class Resume(NamedTuple):
-    """The savepoint that a start resumes."""
-
-    step: int
-    slots: list[Sealed]
-    """Of all ranks."""
 
 
 class Client:
@@ -69,9 +61,8 @@ class Client:
         self.size, self.row = len(rows), rows[self.rank]
         self.tick: int = self.row[TICK]
         self.step: int = self.row[STEP]
-        self.resume = None
-        if len(descriptors) > 1:
-            self.resume = Resume(self.step, [Sealed(each, welcome["number"]) for each in descriptors[1:]])
+        self.resume = [Sealed(each, welcome["number"]) for each in descriptors[1:]]
+        """The slots of all ranks, while this start has a savepoint to resume."""
         self._every: int = welcome["every"] or messages.NEVER
         self._owners: dict[str, int] = {}
         self._plan = -1
@@ -86,9 +77,9 @@ class Client:
     def running(self) -> None:
         """The script trains, from its start or from the savepoint, which it does not read any more."""
         if self._is_new:
-            for slot in self.resume.slots if self.resume else ():
+            for slot in self.resume:
                 os.close(slot.descriptor)
-            self._is_new, self.resume, self.row[IN_LOOP] = False, None, 1
+            self._is_new, self.resume, self.row[IN_LOOP] = False, [], 1
             self.call("running")
 
     def reached(self, *, stepped: bool, wanted: bool) -> bool:

@@ -54,7 +54,7 @@ class SlotEngine:
             Flattened(self._tensors.state_dict() | self._settings.state_dict())
         except TypeError as error:
             raise TypeError(f"coxless.track cannot keep the state of these objects: {error}") from None
-        self._saved = client.resume and Saved(client.resume.slots, client.rank)
+        self._saved = Saved(client.resume, client.rank) if client.resume else None
         self.resumed: Tree | None = self._load(self._saved) if self._saved else None
         wrappers.follow(self.resumed and self.resumed["ddp"])
 

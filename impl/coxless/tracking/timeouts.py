@@ -25,8 +25,10 @@ class Timeouts:
         Returns:
             The longest timeout (s), and whether torch enforces it; None if there is nothing new to tell.
         """
+        if self._wanted is None:
+            return None
         new = {each: max(_timeouts(each), default=None) for each in _groups() if each not in self._seen}
-        if self._wanted is None or (not new and self._longest is not None):
+        if not new and self._longest is not None:
             return None
         self._seen.update(new)
         chosen = {group: own for group, own in new.items() if own is not None and own not in _DEFAULTS}

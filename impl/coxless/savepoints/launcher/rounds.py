@@ -59,6 +59,8 @@ class Rounds:
         self._warned_at = time.monotonic()
         self.last_wanted = self.last_taken = False
         """Of the savepoint at which the ranks stop, after SIGTERM."""
+        with self.changed:
+            self.move(self.ledger)  # on a new page a savepoint would be due at tick 0
 
     def move(self, ledger: Ledger) -> None:
         """Go on with this ledger, and tell the ranks and the threads."""
@@ -186,7 +188,9 @@ class Rounds:
             due = now >= self._next_at and all(row[READY] for row in start.rows)
             if due or (self.last_wanted and not self.last_taken):
                 self._request = max(row[TICK] for row in start.rows) + 1
-        self.move(ledger)
+                self.move(ledger)
+        if ledger != self.ledger:  # else it would wake all threads at each look
+            self.move(ledger)
 
     def _warn_if_overdue(self, present: set[int] | frozenset[int], since: float, step: int) -> None:
         missing, now = set(range(self.ledger.ranks)) - present, time.monotonic()

@@ -73,7 +73,8 @@ def _of_numpy(module: Any) -> Any:
 def _accelerator(device: torch.device | None) -> torch.device | None:
     if device is not None and device.type not in ("cpu", "meta"):
         return device
-    found = torch.accelerator.current_accelerator()
+    # In this order: torch 2.6 raises if it is asked for an accelerator that it lacks.
+    found = torch.accelerator.current_accelerator() if torch.accelerator.is_available() else None
     return found if found is not None and torch.get_device_module(found).is_available() else None
 
 

@@ -62,4 +62,5 @@ def main():
     dist.destroy_process_group()
 
 
-main()
+if __name__ == "__main__":  # from Python 3.14 on a loader's workers import it
+    main()
