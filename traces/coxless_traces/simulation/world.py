@@ -22,6 +22,7 @@ from coxless.protocol import keys
 from coxless.protocol.notes import ENDED, HUNG, Eviction, parse_as
 from coxless.runtime.config import REJOIN_TIMEOUT
 from coxless.runtime.crew.launchers import STACK_SIGNAL, meet_launcher
+from coxless.savepoints.launcher.keeper import Keeper
 from coxless.stores.connect import connect
 from coxless_traces.simulation.disk import Disk
 from coxless_traces.simulation.machine.scheduler import Process, Scheduler
@@ -139,6 +140,7 @@ class World:
         self.standins: list[tuple[object, object]] = [
             (RankProcess, partial(SimulatedRank, self)),
             (OutputForwarder, Forwarder),
+            (Keeper, lambda *_, **__: None),  # no simulated rank calls `track`, and it would open a real socket
             (connect, self._connect),
             (state_of, self._state_of),
             (claims._kernel, lambda: ""),  # each process has a host of its own

@@ -1,8 +1,9 @@
 """The weights for users: files that PyTorch reads without coxless, written straight from the slots."""
 
 import math
-import pickle
+import tempfile
 from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -145,15 +146,16 @@ class Weights:
     def _write_sharded(self, files: Files, name: str, state: dict[str, _Whole]) -> None:
         """Write the format of `torch.distributed.checkpoint`.
 
-        Its FileSystemWriter reports no progress within a tensor, has no checksums, and initialises CUDA. `_StorageInfo`
-        is private, but every checkpoint of torch names it in its pickle, so it is part of the format.
+        Its FileSystemWriter gets only the metadata: for tensors it reports no progress, has no checksums, and
+        initialises CUDA. `_StorageInfo` is private, but each `.metadata` names it, so it is part of the format.
         """
         from torch.distributed.checkpoint import metadata as dcp  # the import takes a second
-        from torch.distributed.checkpoint.filesystem import _StorageInfo
+        from torch.distributed.checkpoint.filesystem import FileSystemWriter, _StorageInfo
+        from torch.distributed.checkpoint.storage import WriteResult
 
         data = files.create(f"{name}/{_DCP_DATA}")
         tensors: dict[str, Any] = {}
-        places = {}
+        results = []
         for key, whole in state.items():
             chunks = []
             for block in whole.blocks:
@@ -163,9 +165,12 @@ class Weights:
                     tensor = tensor[box].clone()
                 begin = data.size
                 data.save(tensor)
-                places[dcp.MetadataIndex(key, block.offsets)] = _StorageInfo(_DCP_DATA, begin, data.size - begin)
+                place = _StorageInfo(_DCP_DATA, begin, data.size - begin)
+                results.append(WriteResult(dcp.MetadataIndex(key, block.offsets), place.length, place))
                 chunks.append(dcp.ChunkStorageMetadata(torch.Size(block.offsets), torch.Size(block.sizes)))
             properties = dcp.TensorProperties(dtype=getattr(torch, whole.dtype))
             tensors[key] = dcp.TensorStorageMetadata(properties, torch.Size(whole.shape), chunks)
-        metadata = dcp.Metadata(tensors, planner_data={key: (key,) for key in state}, storage_data=places)
-        files.create(f"{name}/.metadata").write(pickle.dumps(metadata))
+        metadata = dcp.Metadata(tensors, planner_data={key: (key,) for key in state})
+        with tempfile.TemporaryDirectory(prefix="coxless-metadata-") as folder:  # the copy gets a checksum
+            FileSystemWriter(folder).finish(metadata, [results])
+            files.create(f"{name}/.metadata").write(Path(folder, ".metadata").read_bytes())
