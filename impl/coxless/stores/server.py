@@ -50,6 +50,14 @@ def serve(
     Raises:
         AddressError: The server cannot listen at this address.
     """
+    _serve(host, port, log_file, until_stdin_closes, parent=None)
+
+
+def _serve(host: str, port: int, log_file: Path | None, until_stdin_closes: bool, parent: int | None) -> None:
+    """parent: the only other process whose signals stop the server.
+
+    A scheduler sends SIGTERM to all processes of a job, which needs its store to save its state.
+    """
     # The signals are blocked and waited for, not handled: a handler could run at any point, also while a lock is held
     # that it needs. torch's threads inherit the mask, so the signals come to the main thread.
     signals = {signal.SIGTERM, signal.SIGINT}
@@ -62,7 +70,11 @@ def serve(
         print(json.dumps({"event": "ready", "host": host, "port": port, "pid": os.getpid()}), flush=True)
         if until_stdin_closes:
             threading.Thread(target=_stop_when_stdin_ends, name="coxless-parent", daemon=True).start()
-        signal.sigwait(signals)
+        if parent is None or not hasattr(signal, "sigwaitinfo"):
+            signal.sigwait(signals)
+        else:
+            while signal.sigwaitinfo(signals).si_pid not in (parent, os.getpid()):
+                pass
         del store
 
 
@@ -70,7 +82,8 @@ def _stop_when_stdin_ends() -> None:
     with contextlib.suppress(OSError):
         while os.read(0, 4096):
             pass
-    os.kill(os.getpid(), signal.SIGTERM)
+    # To the thread: one to the process would merge with a pending one from somebody else.
+    signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
 
 
 @contextlib.contextmanager
@@ -281,7 +294,7 @@ def main() -> None:
     parser.add_argument("--until-stdin-closes", action="store_true")
     given = parser.parse_args()
     try:
-        serve(given.host, given.port, log_file=given.log_file, until_stdin_closes=given.until_stdin_closes)
+        _serve(given.host, given.port, given.log_file, given.until_stdin_closes, os.getppid())
     except CoxlessError as error:
         print(f"coxless: {error}", file=sys.stderr)
         sys.exit(ADDRESS_ERROR if isinstance(error, AddressError) else 1)
