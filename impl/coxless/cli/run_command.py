@@ -2,6 +2,7 @@
 
 import contextlib
 import difflib
+import logging
 import os
 import shlex
 import shutil
@@ -206,6 +207,9 @@ def run(
     try:
         warm = supervisor.Standby(standby_import, standby_exclude) if standby else None
         with contextlib.ExitStack() as served:
+            if (warnings_handler := logging.lastResort) is not None:  # among the lines of the ranks
+                served.callback(warnings_handler.setFormatter, warnings_handler.formatter)
+                warnings_handler.setFormatter(logging.Formatter("[coxless] %(message)s"))
             environment: dict[str, str] = {}
             if metrics_port is not None:
                 where, environment = served.enter_context(serving.served_run(metrics_port, placement.host))
@@ -299,14 +303,21 @@ class _Log:
     def __init__(self) -> None:
         self._printed: dict[str, float] = {}
         self._stopping = False
+        self._checkpoint: supervisor.Event | None = None
+        """The newest one, if it was not printed."""
 
     def __call__(self, event: "supervisor.Event") -> None:
         name = event.name
         self._stopping |= name in ("run_stopping", "rank_finished", "rank_gave_up")
+        if name == "checkpoint_saved":
+            self._checkpoint = None
+        elif self._stopping and self._checkpoint is not None:
+            self(self._checkpoint)
         if event.code == 0 or name in ("savepoint_failed", "checkpoint_failed"):
             return  # "finished" follows; a failure that matters is a warning
         if name in ("savepoint_committed", "checkpoint_saved") and not self._stopping:
             if event.at < self._printed.get(name, -60.0) + 60.0:
+                self._checkpoint = event if name == "checkpoint_saved" else self._checkpoint
                 return
             self._printed[name] = event.at
         click.echo(f"[coxless] {event}", err=True)

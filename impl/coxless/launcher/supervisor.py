@@ -366,10 +366,11 @@ class Supervisor:
     def _close(self) -> None:
         if self._keeper is not None:
             self._keeper.close()
+        unsaved = False
         if self._savepoints is not None:
             assert self._folder is not None
-            rescue = None if self._outcome() == ALL_ENDED_WELL else self._folder / _RESCUE_FOLDER
-            self._savepoints.close(rescue, cancelled=lambda: self._stops > 1)
+            finished = self._outcome() == ALL_ENDED_WELL
+            unsaved = self._savepoints.close(self._folder / _RESCUE_FOLDER, lambda: self._stops > 1, finished=finished)
         if self._starts is not None:
             self._starts.close()
         if self._marker is not None:
@@ -386,16 +387,16 @@ class Supervisor:
         if self._starts is not None and self._starts.reason:  # after the traceback
             logger.error("the job ends: %s", printable(self._starts.reason))
         if self._folder is not None:
-            self._clean_up(self._folder)
+            self._clean_up(self._folder, unsaved=unsaved)
 
-    def _clean_up(self, folder: Path) -> None:
+    def _clean_up(self, folder: Path, *, unsaved: bool) -> None:
         """Delete the temporary folder, except for the state that the ranks of a failed run have saved there."""
         rescue = folder / _RESCUE_FOLDER
         sharded = [each.parent for each in rescue.rglob("position-*/.metadata")]  # it is there when all shards are
         savepoints = [each.parent for each in rescue.glob("savepoint-*/manifest.json")]
         saved = [*rescue.rglob("position-*.pt"), *sharded, *savepoints]
         newest = max(saved, key=os.path.getmtime, default=None)  # each crew has a folder
-        unsaved = any(rescue.rglob(".unsaved"))  # the checkpoint folder lacks the last state: see training's Storage
+        unsaved |= any(rescue.rglob(".unsaved"))  # the checkpoint folder lacks the last state: see training's Storage
         if (self._outcome() == ALL_ENDED_WELL and not unsaved) or newest is None:
             shutil.rmtree(folder, ignore_errors=True)
             return

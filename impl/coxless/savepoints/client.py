@@ -12,7 +12,7 @@ from torch import Tensor
 from coxless.errors import CoxlessError
 from coxless.protocol.variables import variable
 from coxless.savepoints import messages, trees
-from coxless.savepoints.messages import BOUNDARY, DUE, IN_LOOP, PRIVATE, READY, SEGMENT, STEP, TICK, Message
+from coxless.savepoints.messages import BOUNDARY, DUE, IN_LOOP, PRIVATE, READY, RELEASED, SEGMENT, STEP, TICK, Message
 from coxless.savepoints.slots import Sealed
 from coxless.savepoints.writer import Layout, Mapped
 from coxless.training.elastic.buffers import local
@@ -108,6 +108,9 @@ class Client:
         self.running()
         if self._grant is not None:  # the script has caught an error of the last one
             self.call("written", whole=False, reason=f"rank {self.rank} has raised an error in it")
+        if self.row[RELEASED]:  # the script's own handler of SIGTERM may be cutting its loops short
+            self._grant = None
+            return False
         self._began = time.perf_counter()
         answer, _ = self.call("ask", tick=self.tick, step=self.step, plan=self._plan)
         self._began += answer["waited"]

@@ -25,7 +25,7 @@ uneven inputs have equal ticks again in the next loop."""
 TICK, BOUNDARY, STEP, IN_LOOP, READY, SIGNALLED, DUE, RELEASED = range(8)
 """A rank's numbers on the page. It writes its tick, that of its last boundary, its step, whether it is in a tracked
 loop, whether its slots are prepared, and whether it got SIGTERM. The launcher writes the tick from which the rank has
-to ask for a savepoint, and whether SIGTERM may end it."""
+to ask for a savepoint, and whether SIGTERM may end it. So does a rank whose script has ended."""
 _ROW = 64
 _CLOSE_ON_EXEC = 1
 

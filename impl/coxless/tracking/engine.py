@@ -1,8 +1,10 @@
 """What a savepoint in the launcher's slots holds, and when each part of it is restored."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from types import FrameType
 
 import torch
+from torch import Tensor
 
 from coxless.errors import StateMismatchError
 from coxless.runtime.config import COLLECTIVE_TIMEOUT, Settings
@@ -10,6 +12,8 @@ from coxless.savepoints.client import SHARED, Client
 from coxless.savepoints.trees import Flattened
 from coxless.tracking.ddp import Wrappers
 from coxless.tracking.gradients import Gradients
+from coxless.tracking.in_place import InPlace
+from coxless.tracking.signals import Signals
 from coxless.tracking.tensors import Saved, Tensors
 from coxless.tracking.timeouts import Timeouts
 from coxless.training.elastic.tracked.engine import OTHER_HOOKS, Moment, Tree, own_pass
@@ -17,6 +21,8 @@ from coxless.training.elastic.tracked.feeds import Feed, Opened
 from coxless.training.elastic.tracked.parts import settings
 from coxless.training.elastic.tracked.parts.objects import Objects
 from coxless.training.elastic.tracked.parts.things import Things
+from coxless.training.elastic.tracked.parts.trees import mapped
+from coxless.training.elastic.variables import Carried
 from coxless.training.state.values import Values
 
 _LAST_SAVEPOINTS = 8
@@ -38,7 +44,9 @@ class SlotEngine:
             StateMismatchError: The savepoint is of other objects.
         """
         self._client, self._things, self._wrappers, self._warn = client, things, wrappers, warn
+        self._signals = Signals(client.row, things.given)
         self._tensors = Tensors(things)
+        self._in_place = InPlace(self._tracked_tensors, warn)
         device = next((each.device for each in self._tensors.parameters.values()), torch.device("cpu"))
         self._settings = settings.Settings(things, self._tensors)
         self._objects = Objects(things, values, device)
@@ -77,6 +85,23 @@ class SlotEngine:
         if (found := self._timeouts.apply()) is not None:
             self._client.call("timeout", seconds=found[0], applied=found[1])
 
+    def _tracked_tensors(self) -> list[Tensor]:
+        found: list[Tensor] = []
+        mapped(self._tensors.state_dict(), found.append)
+        return found
+
+    def carried(
+        self, frame: FrameType, place: tuple[int, str], left_alone: Iterable[object], warn: Callable[..., None]
+    ) -> Carried:
+        """A loop begins: watch its variables."""
+        self._signals.wrap()
+        carried = Carried(frame, left_alone=left_alone, warn=warn, rarely=True, around=self._signals.undone)
+        with self._signals.undone():
+            self._in_place.watch(*place, carried.objects)
+        if self._saved is not None:
+            self._in_place.load(self._saved, self._saved.tree[SHARED]["in place"], strict=False)
+        return carried
+
     # --- Saving
 
     def reached(self, iterations: list[int], *, last: bool) -> bool:
@@ -114,7 +139,10 @@ class SlotEngine:
         }
         shared = self._tensors.state_dict()
         shared |= {"gradients": self.gradients.of(shared["parameters"]), "objects": moment.large}
-        differing = self._client.save({SHARED: shared, "own": own}, self._tensors.weights(), self._iterations)
+        with self._signals.undone():
+            shared["in place"] = self._in_place.state_dict(len(position["loops"]))
+            differing = self._client.save({SHARED: shared, "own": own}, self._tensors.weights(), self._iterations)
+        self._signals.wrap()
         self._wrappers.warn_of_divergence(differing, self._tensors.names)
         self._apply_timeouts()
 
@@ -159,6 +187,7 @@ class SlotEngine:
         saved, own = self._saved, self.resumed
         assert saved is not None and own is not None
         self._load_large(strict=True)
+        self._in_place.load(saved, saved.tree[SHARED]["in place"], strict=True)
         if (hooks := self._settings.hooks()) != own["hooks"]:
             self._warn(OTHER_HOOKS, hooks, own["hooks"])
         for name, parameter in self._tensors.parameters.items():

@@ -5,20 +5,19 @@ import faulthandler
 import io
 import os
 import re
-import signal
 import sys
 import threading
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import redirect_stderr, suppress
-from types import FrameType, TracebackType
+from types import TracebackType
 
 import torch.distributed as dist
 
 from coxless.errors import CoxlessError
 from coxless.runtime.crew.launchers import STACK_SIGNAL
 from coxless.savepoints.client import Client
-from coxless.savepoints.messages import RELEASED, SIGNALLED
+from coxless.savepoints.messages import RELEASED
 from coxless.training.elastic.tracked.callers import instruction
 from coxless.training.elastic.variables import frames
 from coxless.training.elastic.variables.kinds import is_script
@@ -42,17 +41,6 @@ class Process:
         atexit.register(self._exit)
         with suppress(OSError, ValueError, RuntimeError):  # the script has closed it
             faulthandler.register(STACK_SIGNAL, file=2, all_threads=True)
-        if self._outermost is not None and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
-            signal.signal(signal.SIGTERM, self._terminate)
-
-    def _terminate(self, number: int, frame: FrameType | None) -> None:
-        """A scheduler may send SIGTERM to all processes. The launcher takes a savepoint, and then ends this one."""
-        row = self._client.row
-        if os.getpid() == self._pid and not row[RELEASED]:
-            row[SIGNALLED] = 1
-        else:
-            signal.signal(signal.SIGTERM, signal.SIG_DFL)
-            os.kill(os.getpid(), signal.SIGTERM)
 
     def _uncaught(self, kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
         """All ranks fail when one does. The launcher prints the traceback that matters."""
@@ -88,6 +76,7 @@ class Process:
     def _exit(self) -> None:
         if os.getpid() != self._pid:
             return
+        self._client.row[RELEASED] = 1  # multiprocessing is about to end the loaders' workers
         try:
             for each in self.at_exit:
                 each()

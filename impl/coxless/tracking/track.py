@@ -60,18 +60,19 @@ def track(*things: Any, **named: Any) -> State:
             "coxless.track() is called a second time, and a script can resume only one training: name all state in "
             "one call, or give each training a job of its own"
         )
-    tracked = Things(per_rank=True)
-    objects, values = elastic.sorted_out(things, named, tracked)
     refuse_member()
+    tracked = Things(per_rank=True)
     try:
         client = Client()
     except NotProtectedError as why:
+        objects, values = elastic.sorted_out(things, named, tracked)
         if variable("RANK", os.environ) in (None, "0"):
             _warn_once("This training is not protected, and a fault loses all of it: %s.", str(why))
         return State(None, objects, values)
     _tracking.append(os.getpid())
     be_represented()
-    process = Process(client)
+    process = Process(client)  # first, so that the launcher hears of a wrong argument
+    objects, values = elastic.sorted_out(things, named, tracked)
     engine = SlotEngine(client, tracked, values, Wrappers(tracked, _warn_once), _warn_once)
     loops = Loops(engine, tracked.given, _warn_once)
     link = Link(loops)

@@ -186,7 +186,7 @@ def test_no_training_is_lost_because_a_user_has_moved_the_weights_away(folder, s
 
 def test_a_job_with_other_ranks_is_refused_and_does_not_take_the_folder(folder, save):
     save(folder, 1)
-    with pytest.raises(CheckpointError, match=r"written by 2 ranks, and this job has 3\. Start 2 ranks"):
+    with pytest.raises(CheckpointError, match=r"number of ranks is 2, and this job has 3\. Use --ranks 2"):
         Folder(folder.path, "next").open(3)
     save(folder, 2)
 

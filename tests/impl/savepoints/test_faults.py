@@ -1,5 +1,6 @@
 """Each kind of fault gives the unmodified script's result, or ends the job loudly with its state saved."""
 
+import errno
 import os
 import shutil
 from pathlib import Path
@@ -9,6 +10,7 @@ import torch
 
 from coxless.launcher.events import WARM
 from coxless.launcher.supervisor import Standby
+from coxless.savepoints.checkpoints import Folder
 from tests.impl.savepoints.jobs import Job, real_jobs, unmodified
 
 pytestmark = real_jobs
@@ -143,7 +145,7 @@ def test_a_checkpoint_of_another_number_of_ranks_gets_one_error(tmp_path, caplog
     Job("layouts.py", 1, tmp_path, checkpoint=tmp_path / "saved", LAYOUT="single").run()
     job = Job("layouts.py", 2, tmp_path, checkpoint=tmp_path / "saved", LAYOUT="ddp").run()
     assert (job.code, job.errors, job.told("rank_restarted", "rank")) == (1, "", [])
-    assert caplog.text.count("written by 1 ranks, and this job has 2") == 1
+    assert caplog.text.count("number of ranks is 1, and this job has 2") == 1
 
 
 @pytest.mark.long
@@ -152,3 +154,27 @@ def test_slots_that_do_not_fit_into_memory_are_files_and_the_user_is_told(tmp_pa
     job = survived(Job("epochs.py", 2, tmp_path, every=3, FAULTS="kill:1:8").run())
     assert job.told("savepoint_resumed", "position") == [6]
     assert caplog.text.count("so they use files in") == 1
+
+
+@pytest.mark.long
+def test_a_wrong_argument_of_track_ends_the_job_with_one_traceback(tmp_path):
+    script = tmp_path / "wrong.py"
+    script.write_text("import coxless, torch\ncoxless.track(torch.nn.Linear(1, 1).parameters())")
+    job = Job(script, 2, tmp_path).run()
+    assert (job.code, len(job.told("rank_failed", "rank")), job.errors.count("Traceback")) == (1, 2, 1)
+    assert "the module for its parameters()" in job.errors
+
+
+@pytest.mark.long
+def test_a_last_checkpoint_that_the_folder_does_not_take_is_rescued(tmp_path, monkeypatch):
+    write = Folder.write
+
+    def full(folder, *arguments, **named):
+        if folder.path.is_relative_to(tmp_path):
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        return write(folder, *arguments, **named)
+
+    monkeypatch.setattr(Folder, "write", full)
+    job = survived(Job("epochs.py", 2, tmp_path, checkpoint=tmp_path / "saved").run())
+    assert [each.name for each in job.supervisor.rescued.glob("savepoint-*")] == ["savepoint-000000015"]
+    shutil.rmtree(job.supervisor.rescued.parent)

@@ -78,8 +78,8 @@ def test_ddp_ranks_whose_weights_part_keep_their_own_and_the_user_is_told(tmp_pa
 
 
 @pytest.mark.long
-def test_dtensors_of_the_scripts_own_come_back_as_a_named_value_and_else_get_a_warning(tmp_path):
-    job = Job("layouts.py", 2, tmp_path, every=5, LAYOUT="fsdp", AVERAGE="named", FAULTS="kill:1:7").run()
-    assert (job.code, job.results) == (0, unmodified("layouts.py", 2, LAYOUT="fsdp", AVERAGE="named")), job.errors
+@pytest.mark.parametrize("kind", ["variable", "named"])
+def test_dtensors_of_the_scripts_own_come_back(kind, tmp_path):
+    job = Job("layouts.py", 2, tmp_path, every=5, LAYOUT="fsdp", AVERAGE=kind, FAULTS="kill:1:7").run()
+    assert (job.code, job.results) == (0, unmodified("layouts.py", 2, LAYOUT="fsdp", AVERAGE=kind)), job.errors
     assert "cannot carry" not in job.errors
-    assert "cannot carry `average[" in Job("layouts.py", 2, tmp_path, LAYOUT="fsdp", AVERAGE="variable").run().errors

@@ -22,9 +22,20 @@ def test_the_variables_of_a_script_at_module_level_are_carried(every, faults, tm
 @pytest.mark.long
 @pytest.mark.parametrize("shape", [each.__name__ for each in shapes.SHAPES])
 def test_kills_in_a_loop_of_any_shape_change_no_bit(shape, tmp_path):
-    job = Job("shapes.py", 1, tmp_path, every=2, restarts=100, SHAPE=shape, STRIDE=4).run()
+    every = 1 if shape == "loader_behind_islice" else 2  # it has a boundary only between its two epochs
+    job = Job("shapes.py", 1, tmp_path, every=every, restarts=100, SHAPE=shape, STRIDE=4).run()
     assert (job.code, job.results) == (0, unmodified("shapes.py", 1, SHAPE=shape)), job.errors
     assert max(job.told("savepoint_resumed", "position")) > 0
+
+
+@pytest.mark.long_after_first
+@pytest.mark.parametrize("faults", ["kill:0:7,kill:0:17", "kill:0:1,kill:0:5,kill:0:end"])
+def test_writes_in_place_that_leave_no_trace_are_carried(faults, tmp_path):
+    job = Job("in_place.py", 1, tmp_path, every=1, FAULTS=faults).run()
+    assert (job.code, job.results) == (0, unmodified("in_place.py", 1)), job.errors
+    assert "cannot carry" not in job.errors and "not there" not in job.errors
+    assert [each > 0 for each in job.told("savepoint_resumed", "position")] == [True] * len(faults.split(","))
+    assert max(job.told("savepoint_committed", "size")) < 4 << 20  # the data is not among them
 
 
 def test_without_our_launcher_the_script_trains_as_before_and_says_once_that_it_is_not_protected():

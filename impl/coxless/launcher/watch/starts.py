@@ -131,7 +131,7 @@ class Starts:
 
     def _show_stacks(self, rank: Rank) -> None:
         if rank.process is not None and rank.number in self._keeper.start.attached:
-            rank.report_hang(self._fault.reason if self._fault else "")
+            rank.report_hang(f"it {self._fault.reason}" if self._fault else "")
             rank.process.signal(STACK_SIGNAL)
             rank.process.signal(signal.SIGCONT)
 

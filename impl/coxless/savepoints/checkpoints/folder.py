@@ -148,10 +148,10 @@ class Folder:
                 if isinstance(manifest, Exception):
                     raise manifest
                 if manifest.saved.ranks != ranks:
-                    raise CheckpointError(f"it was written by {manifest.saved.ranks} ranks, and this job has {ranks}")
+                    raise CheckpointError(f"its number of ranks is {manifest.saved.ranks}, and this job has {ranks}")
                 slots = _open_slots(path, manifest, descriptors)
             except CheckpointError as error:
-                way_out = f"Start {manifest.saved.ranks} ranks" if isinstance(manifest, Manifest) else "Upgrade coxless"
+                way_out = f"Use --ranks {manifest.saved.ranks}" if isinstance(manifest, Manifest) else "Upgrade coxless"
                 raise CheckpointError(
                     f"the job cannot continue from {path}: {error}. {way_out}, or give another folder"
                 ) from None

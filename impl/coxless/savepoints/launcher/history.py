@@ -104,7 +104,8 @@ class History:
         """The crew has committed a savepoint."""
         self.latest, self._count, self._refusal = taken, self._count + 1, None
         self._pauses.append(pause)
-        text = f"savepoint at step {taken.step}: {taken.size / 2**20:.1f} MiB, after a pause of {1e3 * pause:.1f} ms"
+        size = f"{taken.size / 2**20:.1f} MiB" if taken.size >= 2**20 else f"{taken.size / 2**10:.0f} KiB"
+        text = f"savepoint at step {taken.step}: {size}, after a pause of {1e3 * pause:.1f} ms"
         self._report("savepoint_committed", None, text, position=taken.step, seconds=round(pause, 6), size=taken.size)
 
     def failed(self, step: int, reason: str) -> None:
@@ -130,7 +131,7 @@ class History:
         kept = (
             f"is that of step {self.latest.step}, {age:.1f} s old" if self.latest else "is missing: none was taken yet"
         )
-        text = f"after step {step}, rank {fault.rank} {fault.reason}. The last savepoint {kept}"
+        text = f"after step {step}, rank {fault.rank} {fault.reason.rstrip('. ')}. The last savepoint {kept}"
         self._report("rank_failed", fault.rank, text, **facts)
 
     def running(self, step: int) -> None:

@@ -26,6 +26,10 @@ from coxless.savepoints.messages import BOUNDARY, IN_LOOP, RELEASED, STEP, TICK,
 logger = logging.getLogger(__name__)
 
 _SEVERAL_MACHINES = "its ranks do not all run under one launcher, which savepoints need"
+_NO_FINAL_ONE = (
+    "only a state.range() that runs out ends with one, and a break does not. So no checkpoint has the final weights: "
+    "let the script save them"
+)
 _PUBLISH_EVERY = 0.5
 """Seconds."""
 
@@ -59,6 +63,8 @@ class Keeper:
         self._committer = Committer(store, run_id)
         self._thread = threading.Thread(target=self._commit, name="coxless-commits", daemon=True)
         self._opened = self._closing = False
+        self._steps = 0
+        """Of the foremost rank of the last start that has made any."""
         self._server = Server(self._answer)
 
     def _new_start(self, number: int) -> Start:
@@ -243,6 +249,7 @@ class Keeper:
         """No process of the start is left. fault: why, if it has failed; since: from when it made no progress."""
         with self._lock:
             ended, rounds = self.start, self._rounds
+            self._steps = max(row[STEP] for row in ended.rows) or self._steps
             before_error = ended.rows[fault.rank][BOUNDARY] if fault and fault.identity else None
             rounds.ranks_ended(self._new_start(ended.number + 1), before_error)
             os.close(ended.page)
@@ -250,12 +257,16 @@ class Keeper:
             if fault is not None:
                 self._history.fault(fault, max(row[STEP] for row in ended.rows), since)
 
-    def close(self, rescue: Path | None, cancelled: Callable[[], bool]) -> None:
+    def close(self, rescue: Path, cancelled: Callable[[], bool], *, finished: bool) -> bool:
         """Write the last savepoint, and free all. No rank may run.
 
         Args:
-            rescue: Where it goes if the checkpoint folder does not have it. None: the job does not need it.
+            rescue: Where it goes if the checkpoint folder does not take it.
             cancelled: Whether to stop waiting for the disk.
+            finished: The job has ended well, so only a checkpoint folder asks for its state.
+
+        Returns:
+            Whether it was sent to `rescue`.
         """
         self.ranks_ended(None, 0.0)
         self._server.close()
@@ -264,13 +275,25 @@ class Keeper:
             self._lock.notify_all()
         while self._thread.is_alive() and (self._opened or self.fatal) and not cancelled():
             self._thread.join(0.02)
-        if (saved := self._saved()) is not None:
-            on_disk = self._archiver is not None and self._write_last(self._archiver, saved, cancelled)
-            if rescue is not None and not on_disk:
+        saved, rescued = self._saved(), False
+        if self._archiver is not None or not finished:
+            self._warn_of_later_steps(saved, finished=finished)
+            if saved is not None and not (self._archiver and self._write_last(self._archiver, saved, cancelled)):
                 self._rescue(Archiver(rescue, self._run_id, self._report), saved, cancelled)
+                rescued = True
         with self._lock:
             self._memory.close()
             os.close(self.start.page)
+        return rescued
+
+    def _warn_of_later_steps(self, saved: Saved | None, *, finished: bool) -> None:
+        if self._steps > (saved.step if saved else 0):
+            logger.warning(
+                "the ranks have come to step %d, and %s: %s",
+                self._steps,
+                f"the last savepoint is that of step {saved.step}" if saved else "no savepoint was taken",
+                _NO_FINAL_ONE if finished else "a job that goes on repeats the steps in between",
+            )
 
     def _rescue(self, archiver: Archiver, saved: Saved, cancelled: Callable[[], bool]) -> None:
         try:

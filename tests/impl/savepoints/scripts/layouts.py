@@ -104,7 +104,7 @@ for step in state.range(14):
                 own.copy_(shared)
 
 strike("end")
-finish(model, *extra[:1], total=total, average=[each.to_local().sum().item() for each in state.average or ()])
+finish(model, *extra[:1], total=total, average=[each.to_local().sum().item() for each in state.average or average])
 if layout != "single":
     dist.barrier()
     dist.destroy_process_group()

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping
+from types import FrameType
 from typing import Any, NamedTuple, Protocol
 
 from torch.optim import Optimizer
 
 from coxless.training.elastic.tracked.feeds import Feed, Opened
+from coxless.training.elastic.variables import Carried
 
 Tree = dict[str, Any]
 OTHER_HOOKS = (
@@ -63,6 +65,11 @@ class Engine(Protocol):
     @property
     def gradients(self) -> Updates:
         """The optimizers' steps."""
+
+    def carried(
+        self, frame: FrameType, place: tuple[int, str], left_alone: Iterable[object], warn: Callable[..., None]
+    ) -> Carried:
+        """The variables of a loop that begins in this frame. place: its depth, and its name within its body."""
 
     def reached(self, iterations: list[int], *, last: bool) -> bool:
         """The script is at a boundary, after so many iterations of each active loop. Returns whether `take` is due.

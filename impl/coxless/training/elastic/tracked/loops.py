@@ -127,7 +127,7 @@ class Loops:
             entered = outer.carried.state_dict()
             outer.entered = entered["rare"] | {f"entered {depth}": without_parts(entered)}
         warn = (lambda *words: loop.held_back.append(words)) if loop.is_pass else self.warn
-        loop.carried = Carried(frame, left_alone=self.left_alone, warn=warn, rarely=not self.savepoints.every_step)
+        loop.carried = self.savepoints.carried(frame, (depth, f"{kind} {address[kind]}"), self.left_alone, warn)
         if loop.replay is Replay.SKIP:
             self._skip(loop, outer, variables, body["generators"], quietly=goes_on)
             return loop

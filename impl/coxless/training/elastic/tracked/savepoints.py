@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import weakref
 import zlib
+from collections.abc import Callable, Iterable
+from types import FrameType
 from typing import Any, NamedTuple
 
 import torch
@@ -25,6 +27,7 @@ from coxless.training.elastic.tracked.parts.trees import copied, mapped
 from coxless.training.elastic.tracked.parts.weights import OBJECTS, KeptWeights, Weights
 from coxless.training.elastic.tracked.steady import Steady, lowered
 from coxless.training.elastic.unwinding import forget_reenter, is_reentering
+from coxless.training.elastic.variables import Carried
 from coxless.training.state.placement import moved, paths_on_device
 from coxless.training.state.values import Values
 
@@ -166,6 +169,12 @@ class Savepoints:
         self._buffers.restore(shared["buffers"], private["buffers"], strict=strict)
         self._objects.load_large(moved(copied(shared["objects"]), shared["on_device"], self._device))
         self._objects.load(private["objects"])
+
+    def carried(
+        self, frame: FrameType, place: tuple[int, str], left_alone: Iterable[object], warn: Callable[..., None]
+    ) -> Carried:
+        """A loop begins: watch its variables."""
+        return Carried(frame, left_alone=left_alone, warn=warn)
 
     def reached(self, iterations: list[int], *, last: bool) -> bool:
         """Each boundary has a savepoint."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from itertools import islice
 from types import CodeType, FrameType
@@ -63,7 +64,9 @@ class Carried:
         frame: What `loop_frame()` returned.
         left_alone: Objects that are saved in another way.
         warn: Called like `Logger.warning` for what cannot be carried.
-        rarely: `state_dict` is not called at each step, so it can afford to compare everything.
+        rarely: `state_dict` is not called at each step, so it can afford to compare everything. The caller saves
+            the tensors among `objects` that change in place without a trace, and those of subclasses.
+        around: Gives a context in which `state_dict` reads the variables.
     """
 
     def __init__(
@@ -73,11 +76,12 @@ class Carried:
         left_alone: Iterable[object] = (),
         warn: Callable[..., None] = logger.warning,
         rarely: bool = False,
+        around: Callable[[], AbstractContextManager[object]] = nullcontext,
     ) -> None:
         left_alone = list(left_alone)
         home = frames.package_of(frame.f_globals)
         self._where = f"{frame.f_code.co_filename}:{frame.f_lineno}"
-        self._warn, self._rarely = warn, rarely
+        self._warn, self._rarely, self._around = warn, rarely, around
         self._tracked = set(map(id, left_alone))
         self._refused: dict[str, str] = {}
         self._told = 0
@@ -98,9 +102,15 @@ class Carried:
         ]
         baseline.add_assigned_attributes()
         self._open: tuple[Baseline, Encoder, Untracked] | None
-        self._open = baseline, Encoder(baseline), Untracked(baseline.objects, left_alone)
+        untracked = Untracked(baseline.objects, left_alone, tensors=not rarely)
+        self._open = baseline, Encoder(baseline, rarely=rarely), untracked
         self._savepoints = 0
         self._tell()
+
+    @property
+    def objects(self) -> Mapping[str, Any]:
+        """What the loop could reach when it began, by path. Nothing after `close()`."""
+        return self._open[0].objects if self._open else {}
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the carried variables as a tree that shares nothing with them, and that nobody may change.
@@ -109,9 +119,12 @@ class Carried:
         the same content, and the dictionary is the same object for as long as it has the same keys. The frame may be
         at any place in the loop. After `close()`, the last tree is returned.
         """
-        if self._open is None:
-            return self._last
-        baseline, encoder, untracked = self._open
+        if self._open is not None:
+            with self._around():
+                self._read(*self._open)
+        return self._last
+
+    def _read(self, baseline: Baseline, encoder: Encoder, untracked: Untracked) -> None:
         variables = {}
         for scope, frame in self._running():
             scope.last = self._variables(scope, frame, encoder)
@@ -131,7 +144,6 @@ class Carried:
             for path in untracked.changed():
                 self._refused.setdefault(path, "it changes, and is not tracked")
         self._tell()
-        return self._last
 
     def load_state_dict(self, tree: Mapping[str, Any], *, only_carried: bool = False) -> None:
         """Writes what `state_dict()` returned in an earlier entry into the frame, and into the objects that it reaches.

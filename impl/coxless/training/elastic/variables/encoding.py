@@ -56,7 +56,9 @@ class _Part:
 class Encoder:
     """Writes the values of one savepoint after another."""
 
-    def __init__(self, baseline: Baseline) -> None:
+    def __init__(self, baseline: Baseline, *, rarely: bool) -> None:
+        """rarely: use no part again that may have changed unseen, as a tensor does through `.data`."""
+        self._rarely = rarely
         self.rare: dict[str, Any] = {}
         """The parts of the last savepoint, by keys that always name the same content."""
         self.copied = 0
@@ -184,8 +186,9 @@ class Encoder:
         if part is None:
             part, restless = self._parts.get(slot), False
             if part is not None and (part.items is items or same(part.items, items)):
-                certain = part.restless or self._mutable is not None
+                certain = part.restless or self._mutable is not None or self._rarely
                 restless = not (part.snapshot.holds() if certain else part.snapshot.seems_to_hold())
+                restless |= self._rarely and any(type(each) is Tensor and each.dim() for each in part.snapshot.objects)
             else:
                 part = None
             if part is None or restless:

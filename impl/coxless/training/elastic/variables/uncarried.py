@@ -57,7 +57,8 @@ class Untracked:
     A teacher or a loss function stays as it is. An average of the weights, or a metric, does not.
     """
 
-    def __init__(self, objects: Mapping[str, Any], tracked: Iterable[Any]) -> None:
+    def __init__(self, objects: Mapping[str, Any], tracked: Iterable[Any], *, tensors: bool) -> None:
+        """tensors: False if the parameters and DTensors are saved."""
         owners = [each for owner in tracked for each in (owner, *getattr(owner, "__dict__", {}).values())]
         saved, weights = set(map(id, owners)), list[Any]()
         for owner in owners:
@@ -74,9 +75,9 @@ class Untracked:
         self._modules = {
             path: (each, self._sample(each)) for path, each in others.values() if issubclass(type(each), nn.Module)
         }
-        tensors = {path: each for path, each in others.values() if _is_special(each)}
-        memory = set(map(_address, weights)) if tensors else ()  # a `state_dict` refers to it
-        self._tensors = {path: (each, each._version) for path, each in tensors.items() if _address(each) not in memory}
+        special = {path: each for path, each in others.values() if tensors and _is_special(each)}
+        memory = set(map(_address, weights)) if special else ()  # a `state_dict` refers to it
+        self._tensors = {path: (each, each._version) for path, each in special.items() if _address(each) not in memory}
 
     def changed(self) -> list[str]:
         """The paths of those that have state which the loop has changed."""

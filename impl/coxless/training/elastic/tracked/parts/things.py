@@ -182,7 +182,7 @@ def _free_name(word: str, taken: Mapping[str, object]) -> str:
 def _refusal(thing: object) -> str:
     given = f"coxless.track is given a {type(thing).__name__}, which it cannot restore"
     if isinstance(thing, Iterator):
-        return f"{given}: give it the DataLoader that the iterator comes from"
+        return f"{given}: give it the DataLoader that the iterator comes from, or the module for its parameters()"
     return (
         f"{given}: give it modules, optimizers, loaders, generators, or objects with state_dict and load_state_dict. "
         "A plain value needs a name, as in track(model, best=0.0)"

@@ -1,0 +1,48 @@
+"""A job that a signal stops loses no step, and the next one does not inherit the stop."""
+
+import os
+import re
+import signal
+import subprocess
+import sys
+import time
+
+import psutil
+import pytest
+
+from tests.impl.savepoints.jobs import SCRIPTS, Job, real_jobs, unmodified
+
+pytestmark = real_jobs
+
+
+@pytest.mark.long_after_first
+@pytest.mark.parametrize("flag", ["attribute", "global", "list", "tensor"])
+def test_what_the_scripts_handler_assigns_is_not_resumed(flag, tmp_path, caplog):
+    settings = {"checkpoint": tmp_path / "saved", "FLAG": flag}
+    first = Job("handlers.py", 1, tmp_path, every=3, SIGUSR1=1, **settings).run()
+    assert (first.code, first.steps()[-1]) == (0, 20), first.errors
+    assert "the last savepoint is that of step 18" in caplog.text and "a break does not" in caplog.text
+    second = Job("handlers.py", 1, tmp_path, **settings).run()
+    assert (second.code, second.results, second.errors) == (0, unmodified("handlers.py", 1), "")
+    assert second.steps()[0] > 12
+
+
+@pytest.mark.long
+def test_sigterm_to_all_processes_saves_the_next_step_and_then_calls_the_scripts_handler_once(tmp_path):
+    saved, variables = tmp_path / "saved", {"FLAG": "attribute", "WORKERS": "1"}
+    flags = ["--ranks", "1", "--savepoint-every", "1000", "--checkpoint", saved, "--grace", "60"]
+    command = [sys.executable, "-m", "coxless", "run", *flags, SCRIPTS / "handlers.py"]
+    environment = os.environ | variables | {"SLOW": "1", "FOLDER": str(tmp_path)}
+    with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as job:
+        while not (tmp_path / "slow").exists() and job.poll() is None:
+            time.sleep(0.01)
+        processes = psutil.Process(job.pid).children(recursive=True)
+        assert len(processes) >= 3  # the store, the rank and its worker
+        for each in (*processes, job):
+            each.send_signal(signal.SIGTERM)
+        log = job.communicate()[0]
+    assert (job.returncode, log.count("handled")) == (143, 1), log
+    step = int(re.search(r"checkpoint of step (\d+)", log)[1])
+    assert log.index(f"step {step}\n") < log.index("handled") < (log + f"step {step + 2}\n").index(f"step {step + 2}\n")
+    second = Job("handlers.py", 1, tmp_path, checkpoint=saved, **variables).run()
+    assert (second.results, second.steps()[0]) == (unmodified("handlers.py", 1, **variables), step + 1)
