@@ -15,6 +15,7 @@ from types import SimpleNamespace
 import torch
 
 RANK = int(os.environ.get("RANK", 0))
+_kept = []
 
 
 def track(*things, **named):
@@ -77,6 +78,8 @@ def kill_in(module, name, place):
 
 
 def finish(*modules, **values):
+    # A DDP that is the last owner of its group joins Gloo's threads while it holds the GIL, which one may still need.
+    _kept.append(torch.distributed.group.WORLD)
     tensors = [each for module in modules for each in (*module.parameters(), *module.buffers())]
     local = [getattr(each, "_local_tensor", each).detach().contiguous() for each in tensors]
     digest = hashlib.sha256(b"".join(each.numpy().tobytes() for each in local)).hexdigest()[:16]
