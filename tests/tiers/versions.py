@@ -2,6 +2,7 @@
 
     python -m tests.tiers.versions ../new/bin/python               the tests of `make test`
     python -m tests.tiers.versions ../old/bin/python --training    only those of training
+    python -m tests.tiers.versions ../old/bin/python --savepoints  those of savepoints, the long ones too
 
 The interpreter needs this checkout, installed as in the Makefile but without the pins of torch and sympy. A run
 replaces the row of the same torch, Python and tests, and the other rows stay. The exit code is that of pytest.
@@ -24,6 +25,7 @@ ROOT = Path(__file__).resolve().parents[2]
 PYTEST = ("-m", "pytest", "-n", "3", "--dist", "worksteal", "-r", "sfE", "-m", "not long")
 """As in `make test`."""
 TRAINING = ("tests/impl/training", "tests/impl/distributed")
+SAVEPOINTS = ("tests/impl/savepoints", "-m", "")
 HEAD = ("| torch | Python | tests | passed | failed | skipped | date |", "|---|---|---|---:|---:|---:|---|")
 _DESCRIBE = """
 import importlib.metadata, importlib.util, platform
@@ -55,7 +57,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
         prog="python -m tests.tiers.versions", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("python", type=Path, help="the interpreter of a virtual environment")
-    parser.add_argument("--training", action="store_true", help=f"only {' and '.join(TRAINING)}")
+    part = parser.add_mutually_exclusive_group()
+    part.add_argument("--training", action="store_true", help=f"only {' and '.join(TRAINING)}")
+    part.add_argument("--savepoints", action="store_true", help=f"only {SAVEPOINTS[0]}, with its long tests")
     parser.add_argument("--out", type=Path, default=Path("out/bench"), metavar="FOLDER", help="(out/bench)")
     given = parser.parse_args(arguments)
     python = given.python.absolute()  # not resolved: the link is what makes it a virtual environment
@@ -66,17 +70,21 @@ def main(arguments: Sequence[str] | None = None) -> int:
     torch, version, library = said.strip().split(" ", 2)
     if not Path(library).resolve().is_relative_to(ROOT):
         parser.error(f"{python} imports {library}: run {python} -m pip install --no-deps --editable {ROOT}")
+    tests, chosen = "`make test`, without the linters", tuple[str, ...]()
+    if given.training:
+        tests, chosen = "`make test`, training only (`--training`)", TRAINING
+    elif given.savepoints:
+        tests, chosen = "savepoints, with the long tests (`--savepoints`)", SAVEPOINTS
     environment = os.environ | {"PATH": f"{python.parent}{os.pathsep}{os.environ['PATH']}"}
     environment.pop("PYTHONDONTWRITEBYTECODE", None)
     with tempfile.TemporaryDirectory(prefix="coxless-versions-") as folder:
         junit = Path(folder) / "junit.xml"
-        command = [str(python), *PYTEST, f"--junitxml={junit}", *(TRAINING if given.training else ())]
+        command = [str(python), *PYTEST, f"--junitxml={junit}", *chosen]
         code = subprocess.run(command, cwd=ROOT, env=environment, check=False).returncode
         if code not in (0, 1) or not junit.exists():
             print(f"pytest has not run all tests (exit code {code}), so nothing is recorded", file=sys.stderr)
             return code
         counts = counted(junit.read_text(encoding="utf-8"))
-    tests = "`make test`, training only (`--training`)" if given.training else "`make test`, without the linters"
     hardware = HARDWARE.search(machine())
     assert hardware is not None
     report = given.out / "versions.md"

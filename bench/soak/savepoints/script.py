@@ -28,6 +28,8 @@ from bench.soak.savepoints.checks import PHASE
 FOLDER, PLAIN = Path(sys.argv[1]), sys.argv[2] == "plain"
 STEP_TIME = 0.0 if PLAIN else 0.01
 LOG = os.open(FOLDER / ("plain.jsonl" if PLAIN else "steps.jsonl"), os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
+GROUPS: list[object] = []
+"""They outlive the DDP, which can deadlock with Gloo's threads if it is their last owner."""
 
 
 def log(event: str, **details: object) -> None:
@@ -94,6 +96,7 @@ def train() -> None:
     log("end", step=step)
     time.sleep(PHASE["end"])
     log("finished", step=-1, digest=digest(model, total))
+    GROUPS.append(dist.group.WORLD)
     dist.barrier()
     dist.destroy_process_group()
 

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.impl.savepoints.jobs import Job, real_jobs, unmodified
-from tests.tiers.older_torch.marks import needs_imitated_gpu
+from tests.tiers.older_torch.marks import needs_fsdp2_on_cpu, needs_imitated_gpu
 
 pytestmark = real_jobs
 LAYOUTS = {
@@ -24,8 +24,13 @@ LAYOUTS = {
 }
 
 
+def cases(numbers):
+    sharded = ("fsdp", "fsdp_tensor", "hsdp")
+    return [pytest.param(*each, marks=[needs_fsdp2_on_cpu] * (each[0] in sharded)) for each in numbers.items()]
+
+
 @pytest.mark.long_after_first
-@pytest.mark.parametrize(("layout", "ranks"), LAYOUTS.items())
+@pytest.mark.parametrize(("layout", "ranks"), cases(LAYOUTS))
 def test_a_killed_rank_changes_no_bit(layout, ranks, tmp_path):
     job = Job("layouts.py", ranks, tmp_path, every=5, LAYOUT=layout, FAULTS=f"kill:{ranks - 1}:13").run()
     assert (job.code, job.results) == (0, unmodified("layouts.py", ranks, LAYOUT=layout)), job.errors
@@ -47,11 +52,11 @@ def test_uneven_inputs_with_join_have_savepoints_and_block_nobody(every, tmp_pat
     job = Job("epochs.py", 2, tmp_path, every=every, UNEVEN=1, FAULTS="kill:0:9,kill:1:8").run()
     assert (job.code, job.results) == (0, unmodified("epochs.py", 2, UNEVEN=1)), job.errors
     assert [position > 0 for position in job.told("savepoint_resumed", "position")] == [True, True]
-    assert not caplog.records
+    assert not [each for each in caplog.records if each.name != "coxless.stores.listening"]  # of an older torch
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("layout", "copies"), [("ddp", 1), ("fsdp", 1), ("diloco", 3)])
+@pytest.mark.parametrize(("layout", "copies"), cases({"ddp": 1, "fsdp": 1, "diloco": 3}))
 def test_what_ranks_have_in_common_is_kept_once(layout, copies, tmp_path):
     weights = 4 * (64 * 128 + 128 * 64 + 64 * 64)
     # Adam has two moments. DiLoCo has the anchor and its momentum in common, but not the weights or their moments.
@@ -78,6 +83,7 @@ def test_ddp_ranks_whose_weights_part_keep_their_own_and_the_user_is_told(tmp_pa
 
 
 @pytest.mark.long
+@needs_fsdp2_on_cpu
 @pytest.mark.parametrize("kind", ["variable", "named"])
 def test_dtensors_of_the_scripts_own_come_back(kind, tmp_path):
     job = Job("layouts.py", 2, tmp_path, every=5, LAYOUT="fsdp", AVERAGE=kind, FAULTS="kill:1:7").run()

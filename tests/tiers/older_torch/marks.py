@@ -20,6 +20,10 @@ needs_imitated_gpu = pytest.mark.skipif(
     reason=f"torch {torch.__version__} cannot register a device from Python",
 )
 
+needs_fsdp2_on_cpu = pytest.mark.skipif(
+    not hasattr(torch.cpu.Stream, "record_event"), reason=f"FSDP2 of torch {torch.__version__} does not run on a CPU"
+)
+
 needs_server_without_libuv = pytest.mark.skipif(
     torch.__version__ >= (2, 16), reason=f"torch {torch.__version__} ignores use_libuv=False"
 )

@@ -30,12 +30,13 @@ if layout in ("fsdp", "fsdp_tensor", "hsdp"):
     for part in model[0], model[2], model:
         fully_shard(part, mesh=shards)
 elif layout == "pipeline":
-    from torch.distributed.pipelining import PipelineStage, Schedule1F1B
+    from torch.distributed.pipelining import PipelineStage, Schedule1F1B, ScheduleGPipe
 
     model = model[:2] if rank == 0 else model[2:]
     example = (torch.zeros(4, 64), torch.zeros(4, 128, requires_grad=True), torch.zeros(4, 64, requires_grad=True))
     stage = PipelineStage(model, rank, 2, torch.device("cpu"), input_args=example[rank], output_args=example[rank + 1])
-    schedule = Schedule1F1B(stage, 4, loss_fn=nn.functional.mse_loss)
+    kind = Schedule1F1B if torch.__version__ >= "2.13" else ScheduleGPipe  # 1F1B of torch 2.6 hangs on Gloo
+    schedule = kind(stage, 4, loss_fn=nn.functional.mse_loss)
 elif layout in ("ddp", "zero", "local_sgd", "power_sgd", "rank_0_average", "bucket_views", "static_graph", "drifting"):
     options = {"gradient_as_bucket_view": layout == "bucket_views", "static_graph": layout == "static_graph"}
     model = DistributedDataParallel(model, bucket_cap_mb=0.02, **options)
