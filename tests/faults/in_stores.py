@@ -311,7 +311,7 @@ FAULTS: tuple[Fault, ...] = (
         "a store that was stopped with SIGSTOP delays the end of the run by five seconds",
         (f"{STORE}test_a_server_that_was_frozen_is_woken_to_end",)),
     Fault("stores.server:_stop_when_stdin_ends",
-        "os.kill(os.getpid(), signal.SIGTERM)", "pass",
+        "signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)", "pass",
         "after its supervisor was killed, a store runs for ever",
         (f"{STORE}test_a_server_ends_when_its_parent_is_gone",)),
     # --- a full etcd, and a learner

@@ -7,6 +7,7 @@ import logging
 import signal
 import socket
 import subprocess
+import threading
 import time
 from collections.abc import Callable, Iterator
 from datetime import timedelta
@@ -291,12 +292,10 @@ def test_a_server_that_was_frozen_is_woken_to_end(running: StoreServer) -> None:
 def test_a_server_ends_when_its_parent_is_gone(monkeypatch: pytest.MonkeyPatch) -> None:
     told: list[int] = []
     said = [b"x", b"y", b""]
-    own = SimpleNamespace(
-        read=lambda *_: said.pop(0), getpid=lambda: 7, kill=lambda pid, number: told.extend((pid, number))
-    )
-    monkeypatch.setattr(server, "os", own)
+    monkeypatch.setattr(server, "os", SimpleNamespace(read=lambda *_: said.pop(0)))
+    monkeypatch.setattr(signal, "pthread_kill", lambda thread, number: told.extend((thread, number)))
     server._stop_when_stdin_ends()
-    assert told == [7, signal.SIGTERM]
+    assert told == [threading.main_thread().ident, signal.SIGTERM]
     assert said == []
 
 
