@@ -7,6 +7,7 @@ process starts, and takes every signal as they do.
 tests/impl/stores/test_server.py, tests/impl/launcher and tests/docs/test_quickstart.py start processes as users do.
 """
 
+import atexit
 import ctypes
 import gc
 import os
@@ -189,6 +190,8 @@ def _run(wanted: _Wanted, streams: Sequence[int], between: int) -> None:
         subprocess.Popen = Forked  # type: ignore[misc]
         _serve_this_process()
     _prepare()
+    if "triton" in sys.modules:  # it comes with CUDA builds, and would print the frozen objects as leaks
+        atexit.register(gc.unfreeze)
     how, *arguments = wanted.arguments
     if how == "-m":
         sys.path.insert(0, wanted.folder)
