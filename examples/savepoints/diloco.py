@@ -41,8 +41,8 @@ for step in state.range(STEPS):  # was: range(STEPS)
         print(f"step {step}: loss {loss.item():.4f}")
     if (step + 1) % INNER_STEPS == 0:  # only here do the ranks communicate
         for shared, own in zip(anchor.parameters(), model.parameters(), strict=True):
-            shared.grad = (shared - own).detach() / dist.get_world_size()
-            dist.all_reduce(shared.grad)
+            shared.grad = change = (shared - own).detach() / dist.get_world_size()
+            dist.all_reduce(change)
         outer.step()
         model.load_state_dict(anchor.state_dict())
 

@@ -11,7 +11,7 @@ from coxless.runtime.config import COLLECTIVE_TIMEOUT, Settings
 from coxless.savepoints.client import SHARED, Client
 from coxless.savepoints.trees import Flattened
 from coxless.tracking.ddp import Wrappers
-from coxless.tracking.gradients import Gradients
+from coxless.tracking.gradients import Gradients, script_reads_gradients
 from coxless.tracking.in_place import InPlace
 from coxless.tracking.signals import Signals
 from coxless.tracking.tensors import Saved, Tensors
@@ -138,7 +138,8 @@ class SlotEngine:
             "loaders": {feed.name: feed.state_dict(own_pass(loop, feed)) for feed in self.feeds.values()},
         }
         shared = self._tensors.state_dict()
-        shared |= {"gradients": self.gradients.of(shared["parameters"]), "objects": moment.large}
+        gradients = self.gradients.of(shared["parameters"], may_be_read=script_reads_gradients())
+        shared |= {"gradients": gradients, "objects": moment.large}
         with self._signals.undone():
             shared["in place"] = self._in_place.state_dict(len(position["loops"]))
             differing = self._client.save({SHARED: shared, "own": own}, self._tensors.weights(), self._iterations)

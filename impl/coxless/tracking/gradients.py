@@ -1,22 +1,29 @@
 """Which gradients belong to a savepoint.
 
-All do, except those that a step has used and that the script is going to drop. It counts as dropping them if it has
-done so between all steps of their optimizer so far, as `zero_grad()` does.
+All do, except those that a step has used and that the script is going to drop unread. It counts as dropping them if it
+has done so between all steps of their optimizer so far, as `zero_grad()` does, and if none of its files reads `.grad`.
 """
 
+import functools
+import re
+import sys
 import weakref
 from collections.abc import Callable, Mapping
 from operator import attrgetter, call
+from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 from torch import Tensor
 from torch.optim import Optimizer
 
 from coxless.training.elastic.tracked.parts.parameters import parameters_of
+from coxless.training.elastic.variables.kinds import is_script
 
 _GRADIENT, _VERSION = attrgetter("grad"), attrgetter("_version")
 _LONG = 500
 """Iterations without any update, after which the user is told."""
+_READ = re.compile(rb"""(?<!autograd)\._?grad\b(?!\s*=[^=])|["']grad["']""")
 
 
 class Gradients:
@@ -54,12 +61,12 @@ class Gradients:
                     _LONG,
                 )
 
-    def of(self, parameters: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """The gradients to save, by the name of their parameter."""
+    def of(self, parameters: Mapping[str, Tensor], *, may_be_read: bool) -> dict[str, Tensor]:
+        """The gradients to save, by the name of their parameter. may_be_read: also those that a step has used."""
         spent = {
             id(reference()): version
             for name, used in self._used.items()
-            if self._drops.get(name)
+            if self._drops.get(name) and not may_be_read
             for reference, version in zip(*used, strict=True)
         }
         present = ((name, each.grad) for name, each in parameters.items())
@@ -72,3 +79,24 @@ class Gradients:
     def load_state_dict(self, state: Mapping[str, bool]) -> None:
         """Undo `state_dict`."""
         self._drops, self._used, self.pending = dict(state), {}, False
+
+
+def script_reads_gradients() -> bool:
+    """Whether a file of the script reads `.grad`, as for a norm after the epoch. True if a source is not at hand."""
+    return _any_file_reads(len(sys.modules))
+
+
+@functools.lru_cache(maxsize=1)
+def _any_file_reads(imported: int) -> bool:
+    """imported: the number of modules, so that a later import is searched too."""
+    main = vars(sys.modules["__main__"])
+    home = (main.get("__package__") or "__main__").partition(".")[0]
+    # Past a lazy module's own look-up, which would load it.
+    modules = (each for each in list(sys.modules.values()) if issubclass(type(each), ModuleType))
+    namespaces = (object.__getattribute__(each, "__dict__") for each in modules)
+    files = {str(each.get("__file__")) for each in namespaces if is_script(each, home)}
+    sources = {each for each in files if each.endswith(".py")} | {str(main.get("__file__"))}
+    try:
+        return any(_READ.search(Path(each).read_bytes()) for each in sources)
+    except OSError:
+        return True

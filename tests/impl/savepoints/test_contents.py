@@ -92,4 +92,5 @@ def test_only_gradients_that_the_script_drops_are_left_out(steps, between, after
         gradients.stepped(optimizer)
     if after:
         after(weight)
-    assert list(gradients.of({"weight": weight})) == ["weight"] * is_saved
+    assert list(gradients.of({"weight": weight}, may_be_read=False)) == ["weight"] * is_saved
+    assert list(gradients.of({"weight": weight}, may_be_read=True)) == ["weight"]

@@ -12,7 +12,9 @@ pytestmark = real_jobs
 
 
 @pytest.mark.long_after_first
-@pytest.mark.parametrize(("every", "faults"), [(2, "kill:0:17"), (1, "kill:0:1,kill:0:3,kill:0:16,kill:0:end")])
+@pytest.mark.parametrize(
+    ("every", "faults"), [(2, "kill:0:17"), (1, "kill:0:1,kill:0:3,kill:0:tail2,kill:0:16,kill:0:end")]
+)
 def test_the_variables_of_a_script_at_module_level_are_carried(every, faults, tmp_path):
     job = Job("top_level.py", 1, tmp_path, every=every, FAULTS=faults).run()
     assert (job.code, job.results, job.errors) == (0, unmodified("top_level.py", 1), "")

@@ -98,8 +98,8 @@ for step in state.range(14):
     if layout == "diloco" and step % 4 == 3:
         with torch.no_grad():
             for shared, own in zip(anchor, model.parameters(), strict=True):
-                shared.grad = (shared - own) / size
-                dist.all_reduce(shared.grad)
+                shared.grad = change = (shared - own) / size
+                dist.all_reduce(change)
             outer.step()
             for shared, own in zip(anchor, model.parameters(), strict=True):
                 own.copy_(shared)
