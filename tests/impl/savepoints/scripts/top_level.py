@@ -55,7 +55,10 @@ for epoch in state.range(7):  # noqa: B007  (it is read after the loop)
     strike(f"tail{epoch}")
     if (mean := sum(each * scale for each in losses) / len(losses)) < best:
         best, best_model = mean, copy.deepcopy(model.state_dict())
+        best_table = copy.deepcopy(table)
     scale *= 0.99 + 1e-3 * sum(each.grad.norm().item() for each in model.parameters() if each.grad is not None)
 strike("end")
 model.load_state_dict(best_model)
-finish(model, table, best=best, total=meter.total, calls=calls, counts=sum(counts), last=(epoch, loss.item()))
+finish(
+    model, table, best_table, best=best, total=meter.total, calls=calls, counts=sum(counts), last=(epoch, loss.item())
+)

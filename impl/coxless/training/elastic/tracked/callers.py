@@ -11,7 +11,7 @@ from types import FrameType
 from typing import Any
 
 from coxless.training.elastic.loading import counting
-from coxless.training.elastic.variables import frames
+from coxless.training.elastic.variables import carried, frames
 
 _DRIVER = "coxless.training.elastic.driver.driver"
 _DEPTH = 6
@@ -22,6 +22,11 @@ _IMMUTABLE_TYPE = 1 << 8
 def caller() -> FrameType:
     """The innermost frame outside of coxless."""
     return next(frame for frame in frames.stack() if frames.package_of(frame.f_globals) != "coxless")
+
+
+def is_carrying() -> bool:
+    """Whether the call comes from saving or restoring a loop's variables, and not from the script."""
+    return any(frame.f_globals is vars(carried) for frame in frames.stack())
 
 
 def has_handler() -> bool:

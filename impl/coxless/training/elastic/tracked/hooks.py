@@ -21,7 +21,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 from torch.utils.data import DataLoader, dataloader
 
 from coxless.training.elastic.loading import counting_from
-from coxless.training.elastic.tracked.callers import caller
+from coxless.training.elastic.tracked.callers import caller, is_carrying
 from coxless.training.elastic.tracked.iterators import OTHER_THREAD, Link, Pass
 from coxless.training.elastic.tracked.loops import Loops
 from coxless.training.elastic.tracked.parts.things import Things
@@ -133,7 +133,7 @@ class Hooks:
         roots, install = set(map(id, things.modules.values())), self._replay.enter_context
 
         def used(module: nn.Module, *_: object) -> None:
-            if id(module) in roots and self._savepoints.has_later_weights:
+            if id(module) in roots and self._savepoints.has_later_weights and not is_carrying():
                 self._warn(
                     "The script uses, copies or saves its model before the loop that resumes. After a fault that code "
                     "runs again on later weights, so its results can differ from the first time. Move it to where "
