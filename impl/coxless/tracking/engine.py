@@ -18,6 +18,7 @@ from coxless.tracking.tensors import Saved, Tensors
 from coxless.tracking.timeouts import Timeouts
 from coxless.training.elastic.tracked.engine import OTHER_HOOKS, Moment, Tree, own_pass
 from coxless.training.elastic.tracked.feeds import Feed, Opened
+from coxless.training.elastic.tracked.loops import RANGE
 from coxless.training.elastic.tracked.parts import settings
 from coxless.training.elastic.tracked.parts.objects import Objects
 from coxless.training.elastic.tracked.parts.things import Things
@@ -95,6 +96,7 @@ class SlotEngine:
     ) -> Carried:
         """A loop begins: watch its variables."""
         self._signals.wrap()
+        self.gradients.in_epochs = place[0] > 0 and not place[1].startswith(RANGE)
         carried = Carried(frame, left_alone=left_alone, warn=warn, rarely=True, around=self._signals.undone)
         with self._signals.undone():
             self._in_place.watch(*place, carried.objects)

@@ -5,6 +5,7 @@ has done so between all steps of their optimizer so far, as `zero_grad()` does, 
 """
 
 import functools
+import os
 import re
 import sys
 import weakref
@@ -21,7 +22,7 @@ from coxless.training.elastic.tracked.parts.parameters import parameters_of
 from coxless.training.elastic.variables.kinds import is_script
 
 _GRADIENT, _VERSION = attrgetter("grad"), attrgetter("_version")
-_LONG = 500
+_LONG, _LONG_IN_EPOCHS = 500, 3
 """Iterations without any update, after which the user is told."""
 _READ = re.compile(rb"""(?<!autograd)\._?grad\b(?!\s*=[^=])|["']grad["']""")
 
@@ -34,6 +35,8 @@ class Gradients:
         self._names = {optimizer: name for name, optimizer in optimizers.items()}
         self.steps = 0
         self.pending = False
+        self.in_epochs = False
+        """Whether the iterations hold whole passes over a loader."""
         self._used: dict[str, tuple[list[weakref.ref[Tensor]], list[int]]] = {}
         """By optimizer: the gradients that its last step has used, and their versions then."""
         self._drops: dict[str, bool] = {}
@@ -54,11 +57,11 @@ class Gradients:
         """An iteration of a training loop is over. steps_before: `steps` at its start."""
         if self.steps == steps_before:
             self.pending, self._idle = bool(self._names), self._idle + 1
-            if self.pending and self._idle == _LONG and not self.steps:
+            if self.pending and self._idle == (_LONG_IN_EPOCHS if self.in_epochs else _LONG) and not self.steps:
                 self._warn(
                     "No tracked optimizer has stepped in %d iterations, so their gradients count as being accumulated, "
                     "and no savepoint is taken. If the script updates its weights by other means, track no optimizer.",
-                    _LONG,
+                    self._idle,
                 )
 
     def of(self, parameters: Mapping[str, Tensor], *, may_be_read: bool) -> dict[str, Tensor]:
@@ -82,7 +85,7 @@ class Gradients:
 
 
 def script_reads_gradients() -> bool:
-    """Whether a file of the script reads `.grad`, as for a norm after the epoch. True if a source is not at hand."""
+    """Whether a file of the script reads `.grad`, as for a norm after the epoch. True if one cannot be read."""
     return _any_file_reads(len(sys.modules))
 
 
@@ -95,7 +98,8 @@ def _any_file_reads(imported: int) -> bool:
     modules = (each for each in list(sys.modules.values()) if issubclass(type(each), ModuleType))
     namespaces = (object.__getattribute__(each, "__dict__") for each in modules)
     files = {str(each.get("__file__")) for each in namespaces if is_script(each, home)}
-    sources = {each for each in files if each.endswith(".py")} | {str(main.get("__file__"))}
+    # An older torch generates a module in a temporary folder, which a fork may have deleted.
+    sources = {each for each in files if each.endswith(".py") and os.path.exists(each)} | {str(main.get("__file__"))}
     try:
         return any(_READ.search(Path(each).read_bytes()) for each in sources)
     except OSError:

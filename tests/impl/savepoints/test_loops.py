@@ -44,3 +44,21 @@ def test_without_our_launcher_the_script_trains_as_before_and_says_once_that_it_
     done = subprocess.run([sys.executable, SCRIPTS / "top_level.py"], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == unmodified("top_level.py", 1)[0]
     assert ["not protected" in line and "coxless run" in line for line in done.stderr.splitlines()] == [True]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("keeps", ["persistent workers", "a generator of its own", "nothing"])
+def test_an_evaluation_loader_with_lasting_state_is_named_and_resumes_once_it_is_tracked(keeps, tmp_path):
+    untracked = Job("evaluation.py", 1, tmp_path, KEEPS=keeps).run()
+    named = [f"with {keeps} is not tracked" in line for line in untracked.errors.splitlines()]
+    assert named == [True] * (keeps != "nothing")
+    job = Job("evaluation.py", 1, tmp_path, every=1, KEEPS=keeps, TRACKED=1, FAULTS="kill:0:4,kill:0:10").run()
+    assert (job.code, job.results, job.errors) == (0, unmodified("evaluation.py", 1, KEEPS=keeps), "")
+    assert job.told("savepoint_resumed", "position") == [4, 10]
+
+
+@pytest.mark.long
+def test_a_script_whose_tracked_optimizer_never_steps_is_told_after_a_few_epochs(tmp_path, caplog):
+    job = Job("evaluation.py", 1, tmp_path, checkpoint=tmp_path / "saved", KEEPS="nothing", NO_STEP=1).run()
+    assert "nothing is saved" in caplog.text
+    assert job.errors.count("No tracked optimizer has stepped in 3 iterations") == 1

@@ -95,6 +95,11 @@ class History:
         """What a savepoint costs the slowest rank."""
         return median_low(self._pauses) if self._pauses else 0.0
 
+    @property
+    def has_trained(self) -> bool:
+        """Whether all ranks of some start have entered a tracked loop."""
+        return self._steps.began is not None
+
     def interval(self) -> float:
         """The time from the latest savepoint to the next."""
         seconds = interval(self.pause, time.monotonic() - self._began, self._failures)

@@ -294,6 +294,8 @@ class Keeper:
                 f"the last savepoint is that of step {saved.step}" if saved else "no savepoint was taken",
                 _NO_FINAL_ONE if finished else "a job that goes on repeats the steps in between",
             )
+        elif saved is None and self._history.has_trained:
+            logger.warning("no savepoint was taken, so nothing is saved: the tracked loops have counted no step")
 
     def _rescue(self, archiver: Archiver, saved: Saved, cancelled: Callable[[], bool]) -> None:
         try:

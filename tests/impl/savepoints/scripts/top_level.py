@@ -38,7 +38,7 @@ def noisy(inputs):
 meter = Meter()
 state = track(model, table, optimizer, never_zeroed, loader)
 step = 0
-for epoch in state.range(7):  # noqa: B007  (it is read after the loop)
+for epoch in state.range(7):
     model[1].p = 0.1 * random.random()
     for number, (inputs, targets) in enumerate(loader):
         strike(step)

@@ -39,6 +39,9 @@ class Hooks:
         self._optimizers = set(map(id, things.optimizers.values()))
         self._schedulers = _with_parts([*things.schedulers.values(), *things.others.values()])
         self._loaders = _with_parts(things.loaders.values())
+        held = [getattr(each, "generator", None) for each in things.loaders.values()]
+        self._generators = set(map(id, [None, torch.default_generator, *held, *things.given]))
+        """Those that a resume restores."""
         self._untracked: weakref.WeakKeyDictionary[Any, tuple[int, int]] = weakref.WeakKeyDictionary()
         """Iterators of other DataLoaders: their batches at the last savepoint, and at how many that had grown."""
         self._installed, self._replay = ExitStack(), ExitStack()
@@ -110,9 +113,20 @@ class Hooks:
             iterator = original(loader)
             if kind is DataLoader and id(loader) not in self._loaders and hasattr(iterator, "_num_yielded"):
                 self._untracked[iterator] = 0, 0
+                self._check_lasting_state(loader)
             return iterator
 
         return __iter__
+
+    def _check_lasting_state(self, loader: Any) -> None:
+        """Only a first pass seeds persistent workers, so a new one would shift the global generator as well."""
+        shuffles = id(getattr(loader.sampler, "generator", None)) not in self._generators
+        if self._loops.stack and (loader.persistent_workers or shuffles):
+            self._warn(
+                "A DataLoader with %s is not tracked. Its random state begins anew after a fault, so results can "
+                "differ: make it before coxless.track(), and name it there, even if it only serves an evaluation.",
+                "persistent workers" if loader.persistent_workers else "a generator of its own",
+            )
 
     def _find_earlier_iterators(self) -> None:
         kind = getattr(dataloader, "_BaseDataLoaderIter", None)
