@@ -21,6 +21,7 @@ from torch.utils.hooks import RemovableHandle
 
 from coxless.training.elastic.guard.broadcasts import sparing_broadcasts
 from coxless.training.state.delta.rooms import copy_of, room_like
+from coxless.training.state.structure import bucketed_parameters
 
 TESTED = "2.13"
 _PRIVATE = {
@@ -218,8 +219,7 @@ class _Followed:
         if ddp._has_rebuilt_buckets:
             self._stop_watching()
             index = {id(each): number for number, each in enumerate(self._alive())}
-            buckets = ddp.reducer._get_zeros_like_grad_buckets()
-            return [[index[id(each)] for each in bucket.parameters()] for bucket in buckets]
+            return [[index[id(each)] for each in bucket] for bucket in bucketed_parameters(ddp)]
         if ddp.find_unused_parameters and not ddp.static_graph:  # such a DDP never rebuilds
             self._stop_watching()
             return None

@@ -25,6 +25,7 @@ from coxless.training.elastic.variables.baseline import Baseline
 from coxless.training.elastic.variables.kinds import ATOMS, Kind, NotCarriedError, contents, kind_of
 from coxless.training.elastic.variables.snapshot import Snapshot, hides_changes, same
 from coxless.training.state.delta.probes import content_key
+from coxless.training.state.structure import bucketed_parameters
 from coxless.training.state.transfer import pack
 
 _LONG, _CHUNK = 32, 8
@@ -243,7 +244,7 @@ class Encoder:
             raise NotCarriedError(f"a new {type(ddp).__name__} around parameters from before the loop")
         options = {name: getattr(ddp, name) for name in _DDP_OPTIONS if hasattr(ddp, name)}
         options["bucket_cap_mb"] = None if ddp.bucket_bytes_cap_default else ddp.bucket_bytes_cap / 2**20
-        averaged = {id(each) for bucket in ddp.reducer._get_zeros_like_grad_buckets() for each in bucket.parameters()}
+        averaged = {id(each) for bucket in bucketed_parameters(ddp) for each in bucket}
         trained = [id(each) in averaged for each in ddp.parameters()]
         return ["ddp", id(ddp), self.value(ddp.module), trained, bool(ddp.device_ids), options]
 

@@ -14,6 +14,7 @@ from torch.nn.parallel import DistributedDataParallel
 import coxless
 from coxless.training.elastic.ddp_buckets import Buckets
 from coxless.training.elastic.guard import broadcasts
+from coxless.training.state.structure import bucketed_parameters
 
 STEPS = 5
 SMALL = {"bucket_cap_mb": 0.001}
@@ -93,6 +94,20 @@ def all_cases():
         same[name] = {stops: train(case, stops).equal(plain) for stops in [(), (1,), (2,), (1, 2, 3, 4)]}
         same[name]["unaided"] = train(case, (2,), follow=False).equal(plain)
     return same, old_ddp(), constructed()
+
+
+def layouts_and_bytes():
+    """DDP's buckets and the memory that reading them takes: as torch gives them, and as coxless does."""
+
+    def measured(read):
+        with torch.autograd.profiler.profile(profile_memory=True) as profile:
+            layout = [list(map(id, bucket)) for bucket in read()]
+        return layout, sum(max(each.self_cpu_memory_usage, 0) for each in profile.function_events)
+
+    dist.init_process_group("gloo")
+    ddp = nn.parallel.DistributedDataParallel(nn.Linear(100, 100))
+    of_torch = measured(lambda: [each.parameters() for each in ddp.reducer._get_zeros_like_grad_buckets()])
+    return of_torch, measured(lambda: bucketed_parameters(ddp))
 
 
 def script(case, *, elastic):

@@ -7,7 +7,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from coxless.training.elastic import ddp_buckets
 from coxless_traces.testkit.crew import run_plain
-from tests.impl.training.elastic.ddp.resumed import CASES, all_cases
+from tests.impl.training.elastic.ddp.resumed import CASES, all_cases, layouts_and_bytes
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
@@ -39,3 +39,9 @@ def test_a_torch_without_the_private_names_is_refused_with_the_tested_version(mo
     group = dist.ProcessGroup(0, 1)
     with ddp_buckets.Buckets(None), pytest.raises(RuntimeError, match=r"no _ddp_init_helper.*install torch 2\.13"):
         DistributedDataParallel(nn.Linear(1, 1), process_group=group)
+
+
+def test_the_layout_is_read_without_a_copy_of_the_gradients(coxless_processes):
+    [((layout, size), own)] = run_plain(coxless_processes, 1, layouts_and_bytes).results
+    assert size >= 4 * 100 * 101
+    assert own == (layout, 0)
