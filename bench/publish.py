@@ -88,6 +88,21 @@ def elastic(result: str) -> str:
     )
 
 
+def savepoints(result: str) -> str:
+    rows = zip(*(column(result, title) for title in ("unmodified", "times as long", "savepoints")), strict=True)
+    tracked = [(step, ratio) for step, ratio, taken in rows if taken]
+    short, usual = ([each for each in tracked if (each[0] >= USUAL_STEP) is long] for long in (False, True))
+    if not (short and usual):
+        raise ValueError("rows of the savepoints are missing: run python -m bench.recovery.savepoints in full")
+    kills = column(result, "beyond the set-up")
+    return (
+        f"[With savepoints]({PAGE}#savepoints), training takes at most {max(ratio for _, ratio in usual):.2f} times "
+        f"as long at steps of {min(usual)[0]:.0f} ms or more, and {max(ratio for _, ratio in short):.2f} times at "
+        f"{min(short)[0]:.0f} ms. With `--standby` a kill costs {min(kills):.1f} to {max(kills):.1f} s, besides the "
+        f"script's set-up and the repeated steps (up to {max(column(result, 'state')):.0f} MiB of state)."
+    )
+
+
 def readme(new: Mapping[str, Path]) -> str:
     """The README with its figures between the markers: from these files, and otherwise from the published ones."""
 
@@ -97,7 +112,12 @@ def readme(new: Mapping[str, Path]) -> str:
     before, _, rest = README.read_text(encoding="utf-8").partition(BEGIN)
     if END not in rest:
         raise ValueError(f"{README} lacks the markers {BEGIN.strip()} and {END}")
-    items = headline(json.loads(read("goodput.json"))), advance(read("advance.md")), elastic(read("elastic.md"))
+    items = (
+        savepoints(read("savepoints.md")),
+        headline(json.loads(read("goodput.json"))),
+        advance(read("advance.md")),
+        elastic(read("elastic.md")),
+    )
     lines = (textwrap.fill(f"- {item}", LINE, subsequent_indent="  ", break_on_hyphens=False) for item in items)
     return before + BEGIN + "".join(f"{line}\n" for line in lines) + rest[rest.index(END) :]
 

@@ -56,7 +56,7 @@ def turns(workload: Workload, seconds: float, *, tracked: bool) -> Turns:
     share that they take of a job alone.
     """
     with contextlib.ExitStack() as stack:
-        jobs = [Job(stack, workload, "--restarts", "0", tracked=each) for each in (False, tracked)]
+        jobs = [Job(stack, workload, "--restarts", "0", tracked=each, trims=False) for each in (False, tracked)]
         for job in jobs:
             job.await_start()
             job.steps(4)

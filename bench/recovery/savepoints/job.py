@@ -22,6 +22,8 @@ from coxless.launcher.rank_process import with_parent_death_signal
 
 LONGEST = 300.0
 """Seconds that a start or an order may take."""
+NO_TRIMMING = {"MALLOC_TRIM_THRESHOLD_": str(16 << 30), "MALLOC_MMAP_THRESHOLD_": str(32 << 20)}
+"""Whether freed gradients are faulted in again at each step depends on the heap's layout, and so on the job."""
 
 
 class Start(NamedTuple):
@@ -43,7 +45,10 @@ class Block(NamedTuple):
 class Job:
     """Its ranks wait between two orders. It ends with the stack."""
 
-    def __init__(self, stack: contextlib.ExitStack, workload: Workload, *options: str, tracked: bool = True) -> None:
+    def __init__(
+        self, stack: contextlib.ExitStack, workload: Workload, *options: str, tracked: bool = True, trims: bool = True
+    ) -> None:
+        """trims: whether glibc may return freed memory to the kernel, as it does by default."""
         self._folder = folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="coxless-bench-")))
         self._listener = stack.enter_context(socket.socket(socket.AF_UNIX))
         self._listener.bind(str(folder / "orders"))
@@ -55,6 +60,7 @@ class Job:
         command += ["tracked" if tracked else "plain", str(folder / "orders")]
         with (folder / "log").open("w") as log:
             environment = os.environ | {"TMPDIR": str(folder)}  # a launcher that is killed leaves its folder behind
+            environment |= {} if trims else NO_TRIMMING
             self._launcher = subprocess.Popen(
                 with_parent_death_signal(command), env=environment, stdout=log, stderr=log
             )

@@ -35,9 +35,9 @@ class Training(NamedTuple):
 
 
 TRAININGS = {
-    "control": Training(Workload("DDP, short steps, unmodified twice", 32, 3, 8), 15, tracked=False),
-    "range": Training(Workload("DDP, short steps, `state.range`", 32, 3, 8), 25),
-    "loader": Training(Workload("DDP, short steps, epochs over a DataLoader", 32, 3, 8, loader=True), 25),
+    "control": Training(Workload("DDP, short steps, unmodified twice", 32, 3, 8), 60, tracked=False),
+    "range": Training(Workload("DDP, short steps, `state.range`", 32, 3, 8), 60),
+    "loader": Training(Workload("DDP, short steps, epochs over a DataLoader", 32, 3, 8, loader=True), 60),
     "long": Training(Workload("DDP, 1024 rows", 512, 4, 1024), 35),
     "large": Training(Workload("DDP, large state", 2048, 21, 8), 80),
     "fsdp": Training(Workload("FSDP2, 1024 rows", 512, 4, 1024, sharded=True), 35),

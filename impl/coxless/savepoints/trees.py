@@ -23,8 +23,8 @@ from coxless.training.state.transfer import pack, unpack
 
 _TENSOR, _SPARSE = "(tensor)", "(sparse)"
 _ATOMS = frozenset({type(None), bool, int, float, str})
-_CACHED = 512 << 10
-"""Bytes that fit into a core's cache."""
+_CACHED = 256 << 10
+"""Bytes that fit into a core's cache, with their copy."""
 
 
 class Flattened:
