@@ -1,6 +1,7 @@
 """The process of a rank under the supervisor, and the processes that it starts."""
 
 import contextlib
+import ctypes
 import logging
 import os
 import shutil
@@ -244,6 +245,15 @@ class RankProcess:
                 (os.killpg if group else os.kill)(self.pid, number)
                 return True
             return False
+
+    def signal_main_thread(self, number: int) -> None:
+        """As `signal`. Of a stopped process any thread might take that, while the main thread runs on."""
+        if (tgkill := getattr(ctypes.CDLL(None), "tgkill", None)) is None:
+            self.signal(number)
+            return
+        with self._reaping:
+            if self.returncode is None:
+                tgkill(self.pid, self.pid, number)
 
     def signal_descendant(self, pid: int, number: int) -> None:
         """Send a signal to another process, if it is of this one's group: as the program that a shell script runs."""

@@ -132,7 +132,10 @@ class Starts:
     def _show_stacks(self, rank: Rank) -> None:
         if rank.process is not None and rank.number in self._keeper.start.attached:
             rank.report_hang(f"it {self._fault.reason}" if self._fault else "")
-            rank.process.signal(STACK_SIGNAL)
+            for other in self._ranks:  # or a stopped rank that is woken would train on with them
+                if other is not rank:
+                    other.end_with_the_others()
+            rank.process.signal_main_thread(STACK_SIGNAL)
             rank.process.signal(signal.SIGCONT)
 
     def _end_ranks(self, now: float) -> None:
