@@ -96,7 +96,7 @@ def savepoints(result: str) -> str:
         raise ValueError("rows of the savepoints are missing: run python -m bench.recovery.savepoints in full")
     kills = column(result, "beyond the set-up")
     return (
-        f"[With savepoints]({PAGE}#savepoints), training takes at most {max(ratio for _, ratio in usual):.2f} times "
+        f"[With savepoints]({PAGE}#savepoints), training takes up to {max(ratio for _, ratio in usual):.2f} times "
         f"as long at steps of {min(usual)[0]:.0f} ms or more, and {max(ratio for _, ratio in short):.2f} times at "
         f"{min(short)[0]:.0f} ms. With `--standby` a kill costs {min(kills):.1f} to {max(kills):.1f} s, besides the "
         f"script's set-up and the repeated steps (up to {max(column(result, 'state')):.0f} MiB of state)."
