@@ -59,6 +59,8 @@ class Client:
         os.close(descriptors[0])
         self.rank: int = welcome["rank"]
         self.size, self.row = len(rows), rows[self.rank]
+        self.full_size: int = welcome.get("full_size", self.size)
+        """The number of ranks when the job has all its machines."""
         self.tick: int = self.row[TICK]
         self.step: int = self.row[STEP]
         self.resume = [Sealed(each, welcome["number"]) for each in descriptors[1:]]
@@ -81,6 +83,10 @@ class Client:
                 os.close(slot.descriptor)
             self._is_new, self.resume, self.row[IN_LOOP] = False, [], 1
             self.call("running")
+
+    def refuse(self, reason: str) -> None:
+        """Say why the job cannot train with this number of ranks. The launcher ends this process."""
+        self.call("refused", reason=reason)
 
     def reached(self, *, stepped: bool, wanted: bool) -> bool:
         """Count a boundary, and return whether `save` has to be called there.

@@ -9,6 +9,7 @@ import math
 import mmap
 import os
 import struct
+from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from functools import cached_property
 from typing import Any, NamedTuple
@@ -81,39 +82,79 @@ def view(memory: Tensor, stored: Stored) -> Tensor:
     return flat.as_strided(stored.shape, stored.stride)
 
 
-class Sealed:
-    """A whole slot, for reading. Its descriptor has to stay open until `memory` was used."""
+class Reader(ABC):
+    """A whole slot, for reading, wherever its bytes lie."""
 
-    def __init__(self, descriptor: int, number: int) -> None:
+    def __init__(self, number: int) -> None:
         """Raises CorruptStateError unless the slot holds the savepoint with this number."""
-        self.descriptor = descriptor
-        header = os.pread(descriptor, _HEADER.size, 0).ljust(_HEADER.size, b"\0")
-        magic, version, found, self._offset, length = _HEADER.unpack(header)
+        self.number = number
+        self._offset, length = self.verify()
+        self.size: int = self._offset + length
+        """The bytes that are in use."""
+
+    @abstractmethod
+    def read(self, offset: int, length: int) -> memoryview:
+        """These bytes, without a copy where possible. A write to them does not reach the slot. Raises OSError."""
+
+    def _header(self) -> bytes:
+        return bytes(self.read(0, _HEADER.size))
+
+    def verify(self) -> tuple[int, int]:
+        """Return offset and length of the index. Raises CorruptStateError if the slot holds something else by now."""
+        magic, version, found, offset, length = _HEADER.unpack(self._header())
         if magic == _MAGIC and version != FORMAT:
             raise CorruptStateError(
                 f"a savepoint has the format {version}, and this coxless reads {FORMAT}: upgrade it"
             )
-        if (magic, found) != (_MAGIC, number):
-            raise CorruptStateError(f"a slot holds {found if magic == _MAGIC else 'nothing'}, not savepoint {number}")
-        self.size: int = self._offset + length
-        """The bytes that are in use."""
+        if (magic, found) != (_MAGIC, self.number):
+            held = found if magic == _MAGIC else "nothing"
+            raise CorruptStateError(f"a slot holds {held}, not savepoint {self.number}")
+        return offset, length
 
     @cached_property
     def index(self) -> Index:
         """Raises CorruptStateError."""
         try:
-            tree, tensors, weights = json.loads(os.pread(self.descriptor, self.size - self._offset, self._offset))
+            tree, tensors, weights = json.loads(bytes(self.read(self._offset, self.size - self._offset)))
             return Index(tree, {each[0]: Stored(*each) for each in tensors}, weights)
         except (ValueError, TypeError, LookupError) as error:
             raise CorruptStateError(f"the index of a savepoint is damaged: {error}") from None
 
+    def tensor(self, name: str) -> Tensor:
+        """A tensor that this slot owns, on the CPU. Its storage is just its own bytes."""
+        stored = self.index.tensors[name]
+        assert stored.offset is not None
+        dtype = getattr(torch, stored.dtype)
+        if not stored.nbytes:
+            return torch.empty_strided(stored.shape, stored.stride, dtype=dtype, device="cpu")
+        flat = torch.frombuffer(self.read(stored.offset, stored.nbytes), dtype=dtype)
+        return flat.as_strided(stored.shape, stored.stride)
+
+
+class Sealed(Reader):
+    """A slot in one file. Its descriptor has to stay open until the first `read`, and for `verify`."""
+
+    def __init__(self, descriptor: int, number: int) -> None:
+        self.descriptor = descriptor
+        super().__init__(number)
+
+    def _header(self) -> bytes:
+        return os.pread(self.descriptor, _HEADER.size, 0).ljust(_HEADER.size, b"\0")
+
     @cached_property
+    def _mapped(self) -> memoryview:
+        return memoryview(mmap.mmap(self.descriptor, self.size, access=mmap.ACCESS_COPY))
+
+    def read(self, offset: int, length: int) -> memoryview:
+        """The slot's next savepoint shows in these bytes."""
+        return self._mapped[offset : offset + length]
+
+    @property
     def memory(self) -> Tensor:
-        """Its bytes. A write does not reach the slot, but the slot's next savepoint shows here."""
-        return torch.frombuffer(mmap.mmap(self.descriptor, self.size, access=mmap.ACCESS_COPY), dtype=torch.uint8)
+        """All its bytes."""
+        return torch.frombuffer(self._mapped, dtype=torch.uint8)
 
 
-def tensor_of(slots: Sequence[Sealed] | Mapping[int, Sealed], stored: Stored) -> Tensor:
-    """A view of a tensor of any rank, on the CPU. slots: those of one savepoint, by rank."""
-    owner = slots[stored.owner]
-    return view(owner.memory, owner.index.tensors[stored.name])
+def tensor_of(slots: Sequence[Reader] | Mapping[int, Reader], stored: Stored) -> Tensor:
+    """A tensor of any rank, on the CPU. slots: those of one savepoint, by rank."""
+    return slots[stored.owner].tensor(stored.name)

@@ -147,8 +147,6 @@ class Folder:
             try:
                 if isinstance(manifest, Exception):
                     raise manifest
-                if manifest.saved.ranks != ranks:
-                    raise CheckpointError(f"its number of ranks is {manifest.saved.ranks}, and this job has {ranks}")
                 slots = _open_slots(path, manifest, descriptors)
             except CheckpointError as error:
                 way_out = f"Use --ranks {manifest.saved.ranks}" if isinstance(manifest, Manifest) else "Upgrade coxless"

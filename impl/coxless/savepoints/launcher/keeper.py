@@ -63,6 +63,7 @@ class Keeper:
         self._committer = Committer(store, run_id)
         self._thread = threading.Thread(target=self._commit, name="coxless-commits", daemon=True)
         self._opened = self._closing = False
+        self._saved_ranks = ranks
         self._steps = 0
         """Of the foremost rank of the last start that has made any."""
         self._server = Server(self._answer)
@@ -101,6 +102,9 @@ class Keeper:
                 start.timeout_is_ours |= not message["applied"]
             elif kind == "raised":
                 start.raised.setdefault(rank, Raised(*message["error"]))
+            elif kind == "refused":
+                self.fatal = message["reason"]
+                self._rounds.wait(start, lambda: False)
             elif kind == "finished":
                 start.finished.add(rank)
             return {}, ()
@@ -138,13 +142,13 @@ class Keeper:
 
     def _saved(self) -> Saved | None:
         committed, latest = self._rounds.ledger.committed, self._history.latest
-        return Saved(committed.number, committed.tick, latest.step, self._ranks) if committed and latest else None
+        return Saved(committed.number, committed.tick, latest.step, self._saved_ranks) if committed and latest else None
 
     def _descriptors(self) -> list[int]:
         """New ones, of the committed slots."""
         committed = self._rounds.ledger.committed
         assert committed is not None
-        slots = [self._memory.get(rank, committed.slot) for rank in range(self._ranks)]
+        slots = [self._memory.get(rank, committed.slot) for rank in range(self._saved_ranks)]
         return [os.dup(slot.descriptor) for slot in slots if slot is not None]
 
     # --- In the thread of the commits
@@ -169,6 +173,7 @@ class Keeper:
                     committed, reason = False, str(error)
                     logger.warning("a savepoint cannot be committed: %s", error)
                 with self._lock:
+                    self._saved_ranks = self._ranks if committed else self._saved_ranks
                     self._rounds.decided(committed=committed, reason=reason)
             elif self._closing:
                 self._committer.close()
@@ -183,6 +188,7 @@ class Keeper:
         with self._lock:
             if self._archiver and found is not None:
                 saved, descriptors = found
+                self._saved_ranks = saved.ranks
                 for rank, descriptor in enumerate(descriptors):
                     self._memory.put(rank, 0, Slot(descriptor, writable=False))
                 size = sum(os.fstat(each).st_size for each in descriptors)
