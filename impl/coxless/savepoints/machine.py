@@ -64,11 +64,15 @@ class Ledger:
     """The number of the latest round."""
     pinned: int | None = None
     """The slot from which a checkpoint is being written."""
+    aborted: int = -1
+    """On several machines: no savepoint of this start up to this tick can be committed any more."""
 
 
 def ask(ledger: Ledger, rank: int, tick: int) -> tuple[Ledger, Answer]:
     """A rank wants to write at this boundary. With WRITE, its slot is that of `ledger.round`."""
     current = ledger.round
+    if tick <= ledger.aborted:
+        return ledger, Answer.SKIP
     if current is None:
         slot = free_slot(ledger)
         if slot == ledger.pinned:
@@ -126,6 +130,18 @@ def decided(ledger: Ledger, *, committed: bool) -> Ledger:
     """The crew has decided the iteration of the vote."""
     assert ledger.round is not None
     return replace(ledger, round=None, committed=ledger.round.savepoint if committed else ledger.committed)
+
+
+def abort(ledger: Ledger, tick: int) -> Ledger:
+    """Some machine will never vote for the savepoint at this tick."""
+    ledger = replace(ledger, aborted=max(ledger.aborted, tick))
+    return fail(ledger) if ledger.round is not None and ledger.round.savepoint.tick <= ledger.aborted else ledger
+
+
+def outvoted(ledger: Ledger) -> Ledger:
+    """Another machine has voted no. It may have meant an earlier round, so this one stays unless it is aborted."""
+    assert ledger.round is not None
+    return abort(replace(ledger, round=replace(ledger.round, phase=Phase.OPEN)), ledger.aborted)
 
 
 def ranks_ended(ledger: Ledger) -> Ledger:

@@ -1,0 +1,233 @@
+"""What a job does between two starts, from the reports of its machines. It does no I/O, and reads no clock.
+
+- M1: The savepoint that is resumed was committed, and all its parts are there. No later one is both.
+- M2: When a plan is committed, each part is on two machines that stay, or on the only one.
+- M3: A job that has committed a savepoint never starts from step 0.
+"""
+
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from itertools import accumulate
+from typing import NamedTuple
+
+from coxless.savepoints.checkpoints import Saved
+from coxless.savepoints.cluster.blame import Verdict, cut_off, judge
+from coxless.savepoints.cluster.records import Action, Ending, Machine, Outcome, Part, Placed, Plan, Report
+
+_AGAIN = 60.0
+"""Seconds after which a job that waits says so again."""
+
+
+class Limits(NamedTuple):
+    """What the user has asked for. Times are in seconds."""
+
+    full: int
+    """The number of ranks with all machines."""
+    least: int
+    join_timeout: float
+    """How long the first start waits for all machines."""
+    rejoin_timeout: float
+    """The same for a later one."""
+    timeout: float
+    """How much longer a job waits that cannot go on."""
+
+
+class Fallback(NamedTuple):
+    """What there is beside the memory of the machines."""
+
+    saved: Saved | None = None
+    """The newest whole checkpoint, and so are `name` and `parts`."""
+    name: str = ""
+    parts: tuple[Part, ...] = ()
+    progress: int | None = None
+    """The step of a savepoint that this run has committed, if the store knows of one."""
+    error: str = ""
+    """Why the checkpoint folder cannot be used."""
+
+
+def plan(reports: Sequence[Report], limits: Limits, fallback: Fallback | None = None) -> Plan | None:
+    """The next plan; None if it depends on the fallback, which takes I/O to find out."""
+    reports = sorted(reports, key=lambda each: each.machine.first_rank)
+    latest, whole = savepoints_in(reports)
+    cut = cut_off(reports)
+    verdict = _verdict(reports, limits, latest, excused=bool(cut))
+    past = verdict.past
+    draft = Plan(Action.WAIT, past, tuple(each.machine for each in reports), latest, cause=verdict.cause)
+    if (ending := _ending(reports, verdict)) is not None:
+        return _end(draft, reports, ending)
+
+    waited, patience = max(each.waited for each in reports), limits.rejoin_timeout if past.size else limits.join_timeout
+    left = patience + limits.timeout - waited
+    connected = [each for each in reports if each.machine.member not in cut]
+    departures = _departures(reports, verdict) | cut
+    stayers = [place for place, each in enumerate(reports) if each.machine.member not in departures]
+    if cut and (2 * len(cut) > len(reports) or savepoints_in(connected)[1] != whole or not stayers):
+        note = f"the job cannot do without a machine, and {next(iter(cut.values()))}"
+        return draft._replace(note=note, delay=1.0) if left > 0 else _end(draft, reports, Ending(Outcome.FAILED, note))
+    if not stayers:
+        return _end(draft, reports, Ending(Outcome.FAILED, f"no machine is left: {max(departures.values())}"))
+    draft = draft._replace(parts=_spread(_sources(reports, latest, without=cut), stayers, 2))
+    if departures:
+        return draft._replace(departures=tuple(departures.items()))
+
+    size = sum(each.machine.ranks for each in reports)
+    here = f"{size} of {limits.full} ranks have a machine"
+    needs = f"at least {limits.least}" if limits.least < limits.full else "all, unless it has --nnodes MIN:MAX"
+    if obstacle := dict(past.refused).get(size, f"the job needs {needs}" * (size < limits.least)):
+        if left <= 0:
+            reason = f"after {waited:.0f} s (--rejoin-timeout and --advance-timeout) only {here}: {obstacle}"
+            return _end(draft, reports, Ending(Outcome.FAILED, reason))
+        note = f"{here}, so the job waits for up to {left:.0f} s: {obstacle}"
+        return draft._replace(note=note, delay=min(left, _AGAIN))
+    if size < (past.size or limits.full) and waited < patience:
+        note = f"{here}: unless more come within {patience - waited:.0f} s, the job goes on with these"
+        return draft._replace(note=note, delay=patience - waited)
+    if whole is not None and whole == latest:
+        return _start(draft, reports, limits)
+    return None if fallback is None else _fall_back(draft, reports, limits, fallback)
+
+
+def savepoints_in(reports: Sequence[Report]) -> tuple[Saved | None, Saved | None]:
+    """The last savepoint that these machines know to be committed, and the last of which they have all parts."""
+    known = sorted({copy.saved for each in reports for copy in each.copies if copy.committed}, key=_age, reverse=True)
+    whole = (saved for saved in known if is_whole(saved, _sources(reports, saved)))
+    return next(iter(known), None), next(whole, None)
+
+
+def is_whole(saved: Saved, parts: Collection[Part]) -> bool:
+    """Whether these are all its parts."""
+    return sum(part.stop - part.first for part in parts) == saved.ranks
+
+
+def parts_of(machines: Sequence[Machine]) -> list[Part]:
+    """The ranks that each machine of a start runs."""
+    stops = accumulate(each.ranks for each in machines)
+    return [Part(stop - each.ranks, stop) for each, stop in zip(machines, stops, strict=True)]
+
+
+def _age(saved: Saved) -> tuple[int, ...]:
+    return saved.tick, saved.step, saved.number
+
+
+def _verdict(reports: Sequence[Report], limits: Limits, latest: Saved | None, *, excused: bool) -> Verdict:
+    past = max((each.past for each in reports), key=lambda each: each.plans)
+    ran = [each for each in reports if each.ran and each.past.plans == past.plans]
+    damaged = dict(past.damaged) | {name: why for each in reports for name, why in each.damaged}
+    past = past._replace(plans=past.plans + 1, damaged=tuple(damaged.items()))
+    if excused or len(ran) < past.machines or any(each.leaving for each in ran):
+        return Verdict(past._replace(trial=None))  # without a machine, the ranks of the others fail in any way
+    if refusal := next((each.refusal for each in ran if each.refusal), ""):
+        verdict = Verdict(past, hopeless=refusal)
+    else:
+        verdict = judge(past, [each.failure for each in ran if each.failure], latest.step if latest else 0)
+    untried = latest is None or latest.ranks != past.size
+    if verdict.hopeless and past.size < limits.full and (refusal or untried):
+        why = refusal or f"the script fails with {past.size} ranks: {verdict.hopeless}"
+        return verdict._replace(past=verdict.past._replace(refused=(*past.refused, (past.size, why))), hopeless="")
+    return verdict
+
+
+def _ending(reports: Sequence[Report], verdict: Verdict) -> Ending | None:
+    if told := [each.ending for each in reports if each.ending is not None]:
+        return min(told, key=lambda each: each.outcome is not Outcome.FINISHED)
+    if all(each.leaving for each in reports):
+        return Ending(Outcome.STOPPED)
+    if not verdict.past.size and (unlike := _unlike(reports)):
+        return Ending(Outcome.FAILED, next(iter(unlike.values())))
+    return Ending(Outcome.FAILED, verdict.hopeless) if verdict.hopeless else None
+
+
+def _unlike(reports: Sequence[Report]) -> dict[str, str]:
+    senior = max(reports, key=lambda each: each.past.plans)
+    return {
+        each.machine.member: f"{each.machine} has {each.settings}, and {senior.machine} has {senior.settings}: give "
+        "all machines the same flags"
+        for each in reports
+        if each.settings != senior.settings
+    }
+
+
+def _departures(reports: Sequence[Report], verdict: Verdict) -> dict[str, str]:
+    broken = {
+        each.member: f"its ranks fail at each start, whichever it runs. Last, rank {each.rank} {each.reason}"
+        for each in verdict.broken
+    }
+    return {each.machine.member: "" for each in reports if each.leaving} | _unlike(reports) | broken
+
+
+def _fall_back(draft: Plan, reports: Sequence[Report], limits: Limits, fallback: Fallback) -> Plan:
+    latest, whole = savepoints_in(reports)
+    step = latest.step if latest else fallback.progress
+    how = "a machine and its mirror" if latest else "all machines"
+    lost = "" if step is None else f"the savepoint of step {step} was lost with {how}"
+    if fallback.saved is not None and (whole is None or _age(whole) < _age(fallback.saved)):
+        parts = _spread(dict.fromkeys(fallback.parts, ()), range(len(reports)), 1)
+        note = lost if step is not None and step > fallback.saved.step else ""
+        return draft._replace(
+            action=Action.LOAD, saved=fallback.saved, parts=parts, checkpoint=fallback.name, note=note
+        )
+    if whole is None and (lost or fallback.error):
+        reason = fallback.error or (
+            f"{lost}, and there is no checkpoint. Give --checkpoint with a folder that has one, or begin again from "
+            "step 0 with another --run-id"
+        )
+        return _end(draft, reports, Ending(Outcome.FAILED, reason))
+    return _start(draft._replace(saved=whole, note=lost), reports, limits)
+
+
+def _start(draft: Plan, reports: Sequence[Report], limits: Limits) -> Plan:
+    past, note = draft.past, draft.note
+    if past.trial is not None and draft.cause is not None:
+        reports = [*reports[1:], reports[0]]  # each runs the ranks whose mirror it has
+        note = "each rank moves to the next machine, to tell a broken machine from a bug of the script"
+    else:
+        past = past._replace(trial=None)
+    machines = tuple(each.machine for each in reports)
+    ranks, sources = parts_of(machines), _sources(reports, draft.saved)
+    if list(sources) == ranks:
+        ring = [tuple(dict.fromkeys((place, (place + 1) % len(ranks)))) for place in range(len(ranks))]
+        parts = tuple(map(Placed, ranks, sources.values(), ring))
+    else:
+        parts = _spread(sources, range(len(machines)), 2)
+    adopts = ranks[-1].stop == limits.full and all(each.unplanned for each in reports)
+    return draft._replace(
+        action=Action.START,
+        past=past._replace(machines=len(machines), size=ranks[-1].stop),
+        machines=machines,
+        parts=parts,
+        note=note,
+        delay=(draft.cause.delay if draft.cause else None) or 0.0,
+        rendezvous_port=0 if adopts else reports[0].rendezvous_port,
+    )
+
+
+def _end(draft: Plan, reports: Sequence[Report], ending: Ending) -> Plan:
+    latest, whole = savepoints_in(reports)
+    parts = _spread(_sources(reports, whole or latest), range(len(reports)), 1)
+    return draft._replace(action=Action.END, saved=whole or latest, parts=parts, ending=ending)
+
+
+def _sources(
+    reports: Sequence[Report], saved: Saved | None, without: Collection[str] = ()
+) -> dict[Part, tuple[int, ...]]:
+    found: dict[Part, tuple[int, ...]] = {}
+    for place, report in enumerate(reports):
+        for copy in report.copies if saved and report.machine.member not in without else ():
+            for part in copy.parts if saved and copy.saved.number == saved.number else ():
+                found[part] = (*found.get(part, ()), place)
+    return dict(sorted(found.items()))
+
+
+def _spread(sources: Mapping[Part, tuple[int, ...]], places: Sequence[int], copies: int) -> tuple[Placed, ...]:
+    """Give each part so many keepers: those that have it, and then those that keep the fewest."""
+    load, first, allowed = Counter[int](), Counter[int](), set(places)
+    keepers = {}
+    for part, have in sources.items():
+        keepers[part] = sorted(allowed.intersection(have), key=lambda each: (first[each], each))[:copies]
+        load.update(keepers[part])
+        first.update(keepers[part][:1])
+    for chosen in keepers.values():
+        while len(chosen) < min(copies, len(places)):
+            chosen.append(min((each for each in places if each not in chosen), key=load.__getitem__))
+            load[chosen[-1]] += 1
+    return tuple(Placed(part, sources[part], tuple(chosen)) for part, chosen in keepers.items())

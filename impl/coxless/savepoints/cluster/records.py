@@ -1,0 +1,198 @@
+"""What the launchers tell each other through the store, as JSON."""
+
+import json
+from enum import StrEnum, auto
+from types import UnionType
+from typing import Any, NamedTuple, TypeVar, get_args, get_origin
+
+from coxless.errors import CorruptStoreError
+from coxless.savepoints.checkpoints import Saved
+
+T = TypeVar("T")
+
+
+class Machine(NamedTuple):
+    """One launcher."""
+
+    member: str
+    """Its name in the crew, which no other process has."""
+    first_rank: int
+    """When the job has all its machines."""
+    ranks: int
+    host: str = ""
+    address: str = ""
+    port: int = 0
+    probe_port: int = 0
+    secret: str = ""
+    """It answers only calls that begin with this."""
+
+    def __str__(self) -> str:
+        return f"machine {self.first_rank // self.ranks} ({self.host})"
+
+
+class Part(NamedTuple):
+    """The ranks of a savepoint that one machine has run. Their slots are copied together."""
+
+    first: int
+    stop: int
+
+
+class Copy(NamedTuple):
+    """What a machine has of one savepoint."""
+
+    saved: Saved
+    parts: tuple[Part, ...]
+    committed: bool = True
+    """False: the machine has voted for it, and has missed the decision."""
+
+
+class Failure(NamedTuple):
+    """Why the ranks of a machine have ended, as far as its launcher can tell."""
+
+    member: str
+    rank: int
+    reason: str
+    identity: str = ""
+    """Equal for the same error at the same place; "" for a signal."""
+    lateness: int = 0
+    """Of several failures, the one with the lowest is the likeliest cause."""
+    delay: float | None = 0.0
+    """The backoff (s) if it is the cause; None: the rank has no restart left."""
+    step: int = 0
+    boundary: int = 0
+    """The tick of the rank's last boundary."""
+
+
+class Outcome(StrEnum):
+    """How a job ends."""
+
+    FINISHED = auto()
+    FAILED = auto()
+    STOPPED = auto()
+
+
+class Ending(NamedTuple):
+    """That a job ends."""
+
+    outcome: Outcome
+    reason: str = ""
+
+
+class Trial(NamedTuple):
+    """A start in which each rank runs on another machine, to see whether a failure moves with it."""
+
+    failure: str
+    suspects: tuple[str, ...]
+    step: int
+
+
+class Past(NamedTuple):
+    """What the job remembers. Each machine keeps that of the last plan that was committed."""
+
+    job: str
+    """A random name, under which the job owns its checkpoint folder."""
+    plans: int = 0
+    machines: int = 0
+    """Of the last start, and so is `size`."""
+    size: int = 0
+    errors: tuple[str, ...] = ()
+    """The identities of the latest failures."""
+    culprit: str = ""
+    """The member that has caused the last one."""
+    trial: Trial | None = None
+    refused: tuple[tuple[int, str], ...] = ()
+    """Numbers of ranks with which the script cannot train, and why."""
+    damaged: tuple[tuple[str, str], ...] = ()
+    """Checkpoints, and what is wrong with them."""
+
+
+class Report(NamedTuple):
+    """A machine between two starts."""
+
+    machine: Machine
+    past: Past
+    copies: tuple[Copy, ...] = ()
+    settings: str = ""
+    """The flags that have to be equal on all machines."""
+    ran: bool = False
+    """It took part in the start of its last plan."""
+    unplanned: bool = False
+    """Its ranks were started before the launcher knew of savepoints, and still run."""
+    leaving: bool = False
+    waited: float = 0.0
+    """Seconds since its last start has ended."""
+    failure: Failure | None = None
+    refusal: str = ""
+    """Why the script cannot train with the number of ranks of that start."""
+    ending: Ending | None = None
+    unreachable: tuple[tuple[str, str], ...] = ()
+    """Members, and how their probes fail."""
+    damaged: tuple[tuple[str, str], ...] = ()
+    rendezvous_port: int = 0
+
+
+class Action(StrEnum):
+    """What a plan asks for."""
+
+    START = auto()
+    WAIT = auto()
+    LOAD = auto()
+    """Read a checkpoint. The next plan finds it in memory."""
+    END = auto()
+
+
+class Placed(NamedTuple):
+    """Where a part is, and where it has to be. The numbers are places in `Plan.machines`."""
+
+    part: Part
+    sources: tuple[int, ...]
+    keepers: tuple[int, ...]
+    """The first one writes it to a checkpoint."""
+
+
+class Plan(NamedTuple):
+    """What all machines do next. It counts when the crew has committed the iteration in which they have prepared it."""
+
+    action: Action
+    past: Past
+    machines: tuple[Machine, ...]
+    """For a start, in the order of their ranks."""
+    saved: Saved | None = None
+    parts: tuple[Placed, ...] = ()
+    departures: tuple[tuple[str, str], ...] = ()
+    """Members that leave, each with the reason why it is left out; "" if it has asked to."""
+    note: str = ""
+    """What the user is told."""
+    delay: float = 0.0
+    """Seconds until the start, or until the next plan."""
+    cause: Failure | None = None
+    ending: Ending | None = None
+    checkpoint: str = ""
+    rendezvous_port: int = 0
+    """Of the first machine, where the ranks meet. 0: the ranks that run already go on."""
+
+
+def decoded(kind: type[T], text: str) -> T:
+    """Undo `json.dumps` of a record. Raises CorruptStoreError."""
+    try:
+        found: T = _typed(kind, json.loads(text))
+    except (ValueError, RecursionError):
+        raise CorruptStoreError(
+            f"the store holds {text[:80]!r}, which is no {kind.__name__.lower()} of a launcher: run the same version "
+            "of coxless on all machines, and no other program on this store"
+        ) from None
+    return found
+
+
+def _typed(kind: Any, value: object) -> Any:
+    if isinstance(kind, UnionType):  # with None
+        return None if value is None else _typed(get_args(kind)[0], value)
+    if isinstance(value, list) and get_origin(kind) is tuple:
+        kinds = get_args(kind)
+        pairs = zip(kinds[:1] * len(value) if kinds[-1] is ... else kinds, value, strict=True)
+        return tuple(_typed(*pair) for pair in pairs)
+    if isinstance(value, list) and hasattr(kind, "_fields"):
+        return kind(*(_typed(*pair) for pair in zip(kind.__annotations__.values(), value, strict=True)))
+    if type(value) is kind or (type(value), kind) in ((int, float), (str, Action), (str, Outcome)):
+        return kind(value)
+    raise ValueError(f"not a value of {kind}")
