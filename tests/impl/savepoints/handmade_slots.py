@@ -102,8 +102,10 @@ def _rank(rank, folder):
             torch.save(whole, folder / f"{name}.pt")
             sealed = [slots.Sealed(os.open(folder / f"{name}.{each}", os.O_RDONLY), 1) for each in range(4)]
             checkpoints = Folder(folder / name, "run")
-            checkpoints.open(4)
-            checkpoints.write(Saved(1, 1, 1, 4), sealed, progress=lambda: None, released=lambda: None)
+            checkpoints.take()
+            for ranks in (range(2, 4), range(2)):
+                part = {ranks: [sealed[each] for each in ranks]}
+                checkpoints.write_parts(Saved(1, 1, 1, 4), part, progress=lambda: None, released=lambda: None)
         dist.barrier()
         other = {
             key: distribute_tensor(torch.full_like(each, 9), line, [Shard(each.ndim - 1)])

@@ -1,11 +1,13 @@
-"""Committed savepoints on disk. docs/reference/formats.md describes the files.
+"""Savepoints in a folder or a bucket, which several machines write together. See docs/reference/formats.md.
 
 folder.py       which checkpoint is resumed, how one is committed, and which ones stay. Start here
-manifest.py     the file that makes a checkpoint count
+catalogue.py    the names of the files, and what a listing says about each checkpoint
+manifest.py     the files that make a part and a checkpoint count
 files.py        writing and verifying files in pieces, with checksums
 weights.py      the weights for users, as `torch.load` or `torch.distributed.checkpoint` reads them
 shards.py       where the shards of a DTensor lie in the whole tensor
 """
 
+from coxless.savepoints.checkpoints.folder import Checkpoint as Checkpoint
 from coxless.savepoints.checkpoints.folder import Folder as Folder
 from coxless.savepoints.checkpoints.manifest import Saved as Saved

@@ -1,264 +1,381 @@
 """A folder of checkpoints: which one is resumed, how one is committed, and which ones stay.
 
-Each write goes to a subfolder of its own, `savepoint-STEP.RANDOM`, so it never touches a whole checkpoint or the write
-of another job. The manifest commits it. Only then are others deleted, and the suffix dropped.
+Each machine writes its part, and then looks for the others. The last to finish sees them all, writes the weights and
+the manifest, and prunes. All of that follows from the parts, so anybody may do it, also twice.
 """
 
+import json
 import logging
 import os
-import re
-import shutil
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import NamedTuple
 
 from coxless.errors import CheckpointError, CorruptStateError
-from coxless.savepoints.checkpoints.files import Files, open_verified, put, sync_folder
-from coxless.savepoints.checkpoints.manifest import MANIFEST, Manifest, NonFinite, Saved
-from coxless.savepoints.checkpoints.weights import Weights
-from coxless.savepoints.slots import Sealed
+from coxless.savepoints.checkpoints import catalogue, files
+from coxless.savepoints.checkpoints.catalogue import RECORD, Found, Step, cover, folder_of, key_of, ranks_of, slots_of
+from coxless.savepoints.checkpoints.files import Files, Place
+from coxless.savepoints.checkpoints.manifest import MANIFEST, Manifest, Saved
+from coxless.savepoints.checkpoints.weights import Weights, non_finite, survey
+from coxless.savepoints.slots import Reader
 
 logger = logging.getLogger(__name__)
 
-_NAME = re.compile(r"savepoint-(\d{9,})(\.[0-9a-f]{8})?")
 _OWNER = ".owner"
-"""This file names the one job that may write to the folder."""
+"""This file names the one job that may write to the folder, and tells its machines which parts are damaged."""
+_CACHED = 5.0
+"""Seconds for which a network file system may hide another machine's claim."""
 
 
-class _Found(NamedTuple):
-    """A subfolder that is named like a checkpoint."""
+class Checkpoint(NamedTuple):
+    """A committed checkpoint."""
 
-    path: Path
-    step: int
-    manifest: Manifest | Exception
-    """Or why it cannot be read."""
-
-    @property
-    def is_debris(self) -> bool:
-        """Whether it is a write that was never committed. Without a suffix it was whole once, and so is damaged."""
-        return isinstance(self.manifest, FileNotFoundError) and bool(self.path.suffix)
-
-    @property
-    def order(self) -> tuple[int, int]:
-        """The step and the tick."""
-        return self.step, self.manifest.saved.tick if isinstance(self.manifest, Manifest) else -1
+    name: str
+    """Its path in the folder."""
+    saved: Saved
+    parts: tuple[range, ...]
+    """The ranks of each machine that had the savepoint."""
 
 
 class Folder:
-    """The checkpoints of one job. Its methods block for as long as the file system does; call one at a time."""
+    """The checkpoints of one job, as one machine sees them. Its methods block for as long as the storage does."""
 
-    def __init__(self, path: Path, run_id: str, *, keep: int = 3) -> None:
+    def __init__(self, place: Place, run_id: str, *, keep: int = 3) -> None:
         """Nothing is read or written yet. `keep` is the number of checkpoints that stay."""
         if keep < 1:
             raise ValueError(f"keep is {keep}: at least 1 checkpoint has to stay")
-        self.path = path
-        self._keep = keep
-        self._claim = f"{os.urandom(8).hex()} {run_id!a}\n".encode()  # a job that is submitted again has the same id
-        self._damaged: set[Path] = set()
-        self._left_out: set[str] = set()
+        self.path = place
+        self.job = os.urandom(8).hex()
+        """Set it to the same on all machines. The run id does not do: a job that is submitted again has the same."""
+        self._run_id, self._keep = run_id, keep
+        self._warned: set[str] = set()
 
-    def open(self, ranks: int) -> tuple[Saved, list[int]] | None:
-        """Make the folder, take it over from any other job, and open its newest whole checkpoint.
+    def take(self, passed_over: Mapping[str, str] = {}) -> Checkpoint | None:
+        """Make the folder, take it over from any other job, and return its newest checkpoint. One machine calls this.
 
-        Returns:
-            The savepoint and a read-only descriptor of each rank's slot, which the caller closes. None if the folder
-            has no checkpoint.
+        Args:
+            passed_over: The names of checkpoints that `open_part` has found damaged, each with the reason.
 
         Raises:
-            CheckpointError: The job cannot continue from the checkpoints, or cannot write. The folder is not taken.
+            CheckpointError: The job cannot continue from the checkpoints, or cannot write.
         """
-        with ExitStack() as descriptors:
-            try:
+        try:
+            if isinstance(self.path, Path):
                 self.path.mkdir(parents=True, exist_ok=True)
-                newest = self._open_newest([each for each in self._list() if not each.is_debris], ranks, descriptors)
-                put(self.path / _OWNER, self._claim)
-                # Listed anew: until the claim, another job could commit its write and delete the earlier ones.
-                for each in self._list():
-                    if each.is_debris:  # it may take the room that the first write needs
-                        self._delete(each.path)
-            except OSError as error:
-                raise CheckpointError(
-                    f"no checkpoint can be written to {self.path}: {error}. Give a folder in which this user can "
-                    "create and rename files"
-                ) from error
-            descriptors.pop_all()
+            try:
+                known = self._check_owner()
+            except CheckpointError:
+                known = None
+            damaged = set(known or ())
+            steps = self._list(damaged)
+            if not steps:
+                self._refuse_other_front_ends()
+            for step in steps:
+                for found in step.found.values():
+                    if found.name in passed_over:
+                        damaged.update(found.manifest.parts if found.manifest else found.parts)
+            if damaged != known:
+                claim = {"job": self.job, "run": self._run_id, "damaged": sorted(damaged)}
+                files.put(self.path, _OWNER, json.dumps(claim).encode())
+            steps = self._list(damaged)  # anew: until the claim, another job could commit and prune
+            newest = self._newest(steps, passed_over)
+            if known is None:  # later, it may be a write of another machine
+                for step in steps:
+                    if not step.damage:  # debris may take the room that the first write needs
+                        self._delete(step, lambda each: not (each.parts or each.manifest or each.damage))
+        except OSError as error:
+            raise CheckpointError(
+                f"no checkpoint can be written to {self.path}: {error}. Give a folder in which this user can list, "
+                "read, create and delete files"
+            ) from error
         return newest
 
-    def write(
-        self, saved: Saved, slots: Sequence[Sealed], *, progress: Callable[[], None], released: Callable[[], None]
-    ) -> Path:
-        """Write a checkpoint, delete those that are too many, and return its folder.
+    def check_shared(self) -> None:
+        """Raises CheckpointError unless this machine sees the folder that another has taken, OSError in an outage."""
+        deadline = time.monotonic() + _CACHED
+        while True:
+            with suppress(CheckpointError, FileNotFoundError):
+                for folder in (self.path.parent, self.path) if isinstance(self.path, Path) else ():
+                    with suppress(OSError):
+                        os.close(os.open(folder, os.O_RDONLY))  # NFS then asks its server
+                self._check_owner()
+                return
+            if time.monotonic() >= deadline:
+                raise CheckpointError(
+                    f"{self.path} is not the same folder on all machines, or another job has taken it over. Give "
+                    "--checkpoint a folder on a shared file system, or a URL such as s3://bucket/run"
+                )
+            time.sleep(0.2)
+
+    def open_part(self, name: str, ranks: range, allocate: Callable[[int], int]) -> list[int]:
+        """Return a verified descriptor of each of these ranks' slots, which the caller closes.
+
+        Args:
+            name: That of a `Checkpoint`.
+            ranks: Any of its ranks.
+            allocate: Returns a new descriptor with room for so many bytes. Slots at a URL are downloaded into these.
+
+        Raises:
+            ValueError: The checkpoint is damaged.
+            OSError: The storage fails, which says nothing about the checkpoint.
+        """
+        try:
+            step = Step(self.path, name.partition("/")[0], ())
+            found = next((each for each in step.found.values() if each.name == name), None)
+            if found is None or found.manifest is None:
+                raise ValueError((found.damage if found else None) or step.damage or f"{MANIFEST} is missing")
+            slots, descriptors = slots_of(found.manifest.parts), []
+            with ExitStack() as opened:
+                for slot in (slots[rank] for rank in ranks):
+                    descriptors.append(files.open_verified(step.path / slot, found.manifest.files[slot], allocate))
+                    opened.callback(os.close, descriptors[-1])
+                opened.pop_all()
+        except ValueError:
+            (self.path / _OWNER).read_bytes()  # a disk that is no longer mounted is an outage
+            raise
+        return descriptors
+
+    def write_parts(
+        self,
+        saved: Saved,
+        parts: Mapping[range, Sequence[Reader]],
+        *,
+        progress: Callable[[], None],
+        released: Callable[[], None],
+    ) -> str | None:
+        """Write those of these parts that are not there yet. If no other is missing, commit, and return the location.
 
         Args:
             saved: The savepoint.
-            slots: Its slots, by rank.
-            progress: Called every few MiB, and once after `released`. What it raises cancels the write, and propagates.
+            parts: The slots of each part, by its ranks.
+            progress: Called every few MiB. What it raises cancels the write, and propagates.
             released: Called exactly once, also after an error, when the slots are no longer read.
 
         Raises:
-            OSError: The disk is full, or fails. The earlier checkpoints are still there.
+            OSError: The storage is full, or fails. The earlier checkpoints are still there.
             CheckpointError: The folder is gone or belongs to another job, or a slot has changed.
         """
-        path = self.path / f"savepoint-{saved.step:09d}.{os.urandom(4).hex()}"
-        files = Files(path, progress)
         try:
-            try:
-                self._check_owner()
-                path.mkdir()
-                non_finite = self._copy(saved, slots, files, progress)
-            finally:
-                released()
-            manifest = Manifest(saved, non_finite, files.sync())
-            progress()
-            self._check_owner()
-            put(path / MANIFEST, manifest.encoded())
-            sync_folder(self.path)
-        except BaseException as error:
-            files.abandon()
-            self._delete(path)
-            if isinstance(error, FileNotFoundError):
-                self._check_owner()  # a job that takes over deletes this write as debris: name the cause
+            with ExitStack() as holding:
+                holding.callback(released)
+                slots = {ranks: dict(zip(ranks, part, strict=True)) for ranks, part in parts.items()}
+                found = self._find(saved)
+                if found.manifest:
+                    return str(found.location)
+                whole = [*map(ranks_of, found.step.records(each for each in found.parts if ranks_of(each) in parts))]
+                missing = {catalogue.new_part(saved, ranks): slots[ranks] for ranks in parts if ranks not in whole}
+                # Files give the weights back from the page cache, while a bucket would have to send them.
+                local = isinstance(self.path, Path)
+                if missing:
+                    self._write(saved, missing, progress, holding.close if local else lambda: None)
+                    found = self._find(saved)
+                held = {} if local else {rank: slot for part in slots.values() for rank, slot in part.items()}
+                if not found.manifest and not self._commit(found, held, progress):
+                    return None
+        except (CorruptStateError, ValueError) as error:
+            raise CheckpointError(f"the savepoint of step {saved.step} cannot be written: {error}") from error
+        except FileNotFoundError:
+            self._check_owner()  # a job that takes over deletes this write as debris: name the cause
             raise
         try:
-            self._check_owner()
-            self._prune(path, manifest)
-            if not os.path.lexists(plain := path.with_suffix("")):
-                path = path.rename(plain)
-                sync_folder(self.path)
+            self._prune(found)
         except (OSError, CheckpointError) as error:
-            logger.warning("the checkpoint %s is whole, but its folder cannot be tidied: %s", path, error)
-        return path
+            logger.warning("the checkpoint %s is whole, but its folder cannot be tidied: %s", found.location, error)
+        return str(found.location)
 
-    def _list(self) -> list[_Found]:
-        """Return the subfolders, the newest first."""
-        found = []
-        for path in self.path.iterdir():
-            if name := _NAME.fullmatch(path.name):
-                try:
-                    found.append(_Found(path, int(name[1]), Manifest.decoded((path / MANIFEST).read_bytes())))
-                except (OSError, ValueError, CheckpointError) as error:
-                    found.append(_Found(path, int(name[1]), error))
-        return sorted(found, key=lambda each: each.order, reverse=True)
+    def committed(self, saved: Saved) -> str | None:
+        """The location of this savepoint, if it is whole. It is committed if need be. Raises as `write_parts` does."""
+        return self.write_parts(saved, {}, progress=lambda: None, released=lambda: None)
 
-    def _open_newest(self, found: list[_Found], ranks: int, descriptors: ExitStack) -> tuple[Saved, list[int]] | None:
-        damage = []
-        for path, _, manifest in found:
+    def open(self, ranks: int) -> tuple[Saved, list[int]] | None:
+        """`take` and `open_part` for one machine."""
+        passed_over: dict[str, str] = {}
+        while found := self.take(passed_over):
             try:
-                if isinstance(manifest, Exception):
-                    raise manifest
-                slots = _open_slots(path, manifest, descriptors)
-            except CheckpointError as error:
-                way_out = f"Use --ranks {manifest.saved.ranks}" if isinstance(manifest, Manifest) else "Upgrade coxless"
-                raise CheckpointError(
-                    f"the job cannot continue from {path}: {error}. {way_out}, or give another folder"
-                ) from None
-            except (OSError, ValueError) as error:
-                logger.warning("the checkpoint %s is damaged and passed over: %s", path, error)
-                self._damaged.add(path)
-                damage.append(f"{path.name}: {error}")
-                continue
-            if manifest.non_finite.nans:
-                logger.warning("the checkpoint %s has NaN weights. To continue from an earlier one, delete it", path)
-            return manifest.saved, slots
+                return found.saved, self.open_part(found.name, range(found.saved.ranks), lambda _: os.memfd_create("s"))
+            except ValueError as error:
+                passed_over[found.name] = str(error)
+        return None
+
+    def write(
+        self, saved: Saved, slots: Sequence[Reader], *, progress: Callable[[], None], released: Callable[[], None]
+    ) -> str | None:
+        """`write_parts` for one machine."""
+        return self.write_parts(saved, {range(saved.ranks): slots}, progress=progress, released=released)
+
+    def _check_owner(self) -> set[str]:
+        """Return the damaged parts. Raises CheckpointError unless the folder is this job's."""
+        try:
+            claim = json.loads((self.path / _OWNER).read_bytes())
+            if claim["job"] == self.job:
+                return set(claim["damaged"])
+            run = ascii(claim["run"])
+        except FileNotFoundError:
+            raise CheckpointError(
+                f"{self.path / _OWNER} is gone: the folder was deleted, or its disk is no longer mounted"
+            ) from None
+        except (ValueError, TypeError, LookupError):
+            run = "unknown"
+        raise CheckpointError(f"another job (run {run}) has taken over {self.path}. Give each job a folder of its own")
+
+    def _refuse_other_front_ends(self) -> None:
+        if other := max((each for each in files.names_in(self.path) if each.startswith("position-")), default=None):
+            raise CheckpointError(
+                f"{self.path} holds checkpoints of DataParallel or @coxless.elastic, such as {other}, and this "
+                "script cannot continue from those. Run the script that wrote them, or give another folder"
+            )
+
+    def _find(self, saved: Saved) -> Found:
+        return Step(self.path, folder_of(saved), self._check_owner()).of(saved)
+
+    def _list(self, damaged: set[str]) -> list[Step]:
+        """Return the steps, the newest first."""
+        names = filter(catalogue.STEP.fullmatch, files.names_in(self.path))
+        return sorted((Step(self.path, name, damaged) for name in names), key=lambda each: each.step, reverse=True)
+
+    def _newest(self, steps: list[Step], passed_over: Mapping[str, str]) -> Checkpoint | None:
+        damage = []
+        for step in steps:
+            for found in sorted(step.found.values(), key=lambda each: each.order, reverse=True):
+                try:
+                    if found.name in passed_over:
+                        raise ValueError(passed_over[found.name])
+                    if manifest := found.manifest or self._commit(found, {}, lambda: None):
+                        self._warn_of_weights(found, manifest)
+                        return Checkpoint(found.name, found.saved, tuple(map(ranks_of, manifest.parts)))
+                    if found.damage or step.damage:
+                        raise ValueError(found.damage or step.damage)
+                except (ValueError, CorruptStateError) as error:
+                    damage.append(self._pass_over(step, str(error)))
+                    continue
+                if found.parts:
+                    held = slots_of(step.records(found.parts))
+                    self._warn(
+                        f"the checkpoint {step.path} is passed over: it has only {len(held)} of {found.saved.ranks} "
+                        "ranks. If other machines have saved the rest, stop the job and copy their folders into this "
+                        "one. It is deleted once the job has a later checkpoint"
+                    )
+            if step.damage and not step.found:
+                damage.append(self._pass_over(step, step.damage))
         if damage:
             raise CheckpointError(
                 f"no checkpoint in {self.path} can be read ({damage[0]}). To begin the training again, delete them or "
                 "give another folder"
             )
-        if other := max(self.path.glob("position-*"), default=None):
-            raise CheckpointError(
-                f"{self.path} holds checkpoints of DataParallel or @coxless.elastic, such as {other.name}, and this "
-                "script cannot continue from those. Run the script that wrote them, or give another folder"
-            )
+        self._refuse_other_front_ends()
+        if steps:
+            self._warn(f"there is no checkpoint to resume: {steps[0].path} was never completed")
         return None
 
-    def _check_owner(self) -> None:
-        try:
-            claim = (self.path / _OWNER).read_bytes()
-        except FileNotFoundError:
-            raise CheckpointError(
-                f"{self.path / _OWNER} is gone: the folder was deleted, or its disk is no longer mounted"
-            ) from None
-        if claim != self._claim:
-            run = claim.decode("ascii", "replace").partition(" ")[2].strip()
-            raise CheckpointError(
-                f"another job (run {run}) has taken over {self.path}. Give each job a folder of its own"
-            )
+    def _pass_over(self, step: Step, reason: str) -> str:
+        self._warn(f"the checkpoint {step.path} is damaged and passed over: {reason}")
+        return f"{step.path.name}: {reason}"
 
-    def _copy(self, saved: Saved, slots: Sequence[Sealed], files: Files, progress: Callable[[], None]) -> NonFinite:
-        """Write all that is read from the slots."""
-        if len(slots) != saved.ranks:
-            raise ValueError(f"a savepoint of {saved.ranks} ranks cannot have {len(slots)} slots")
-        try:
-            for rank, slot in enumerate(slots):
-                files.create(_slot_name(rank)).write(slot.memory.numpy().data)
-            weights = Weights(slots, progress)
-            weights.write(files)
-            non_finite = weights.non_finite()
-            for slot in slots:  # a slot that was reused meanwhile would be a torn state with valid checksums
-                Sealed(slot.descriptor, saved.number)
-        except CorruptStateError as error:
-            raise CheckpointError(f"the savepoint of step {saved.step} cannot be written: {error}") from error
-        for key in sorted(weights.left_out.keys() - self._left_out):
-            logger.warning("the weights in the checkpoints lack %r: %s. Resuming works", key, weights.left_out[key])
-            self._left_out.add(key)
-        return non_finite
+    def _warn_of_weights(self, found: Found, manifest: Manifest) -> None:
+        if manifest.non_finite.nans:
+            self._warn(f"the checkpoint {found.location} has NaN weights. To continue from an earlier one, delete it")
+        for name in manifest.weights:  # a user may have moved them away, and no rank reads them
+            if found.step.sizes.get(name) != manifest.files[name].size:
+                self._warn(f"the weights {found.step.path / name} are missing or damaged. Resuming works")
 
-    def _prune(self, written: Path, manifest: Manifest) -> None:
-        """Delete debris, and earlier checkpoints. Later ones are damaged, and stay until the job has passed them."""
-        step = manifest.saved.step
-        whole = {written: manifest}
-        doomed = []
-        for each in self._list():
-            if each.is_debris:
-                doomed.append(each.path)
-            elif each.step > step or each.path == written:
-                continue
-            elif each.path in self._damaged or isinstance(each.manifest, FileNotFoundError | ValueError):
-                doomed.append(each.path)
-            elif isinstance(each.manifest, Manifest):  # else it may be whole: the disk has failed, or the format is new
-                whole[each.path] = each.manifest
-        by_step: dict[int, Path] = {}
-        for path, there in whole.items():
-            by_step.setdefault(there.saved.step, path)
-        least_diverged = min(whole, key=lambda path: whole[path].non_finite)  # of equals, the newest
-        if least_diverged != written:
-            logger.warning("the weights of step %d have NaN or infinity, so %s is kept", step, least_diverged)
-        kept = {*list(by_step.values())[: self._keep], least_diverged}
-        for path in [*doomed, *(whole.keys() - kept)]:
-            self._delete(path)
+    def _warn(self, text: str) -> None:
+        if text not in self._warned:
+            self._warned.add(text)
+            logger.warning("%s", text)
 
-    def _delete(self, path: Path) -> None:
+    def _write(
+        self,
+        saved: Saved,
+        parts: Mapping[str, Mapping[int, Reader]],
+        progress: Callable[[], None],
+        copied: Callable[[], None],
+    ) -> None:
+        with ExitStack() as stack:
+            written = []
+            for part, slots in parts.items():
+                output = stack.enter_context(Files(self.path / folder_of(saved), progress))
+                for rank, name in slots_of([part]).items():
+                    file = output.create(name)
+                    for piece in files.pieces(slots[rank], 0, slots[rank].size):
+                        file.write(piece)
+                written.append((part, output, survey(slots, output, part.replace("/", "."))))
+                _verify(saved, slots)
+            copied()
+            records = [
+                Manifest(saved, non_finite(tensors), [part], output.sync(), tensors)
+                for part, output, tensors in written
+            ]
+            progress()
+            self._check_owner()
+        for record in records:  # an error deletes nothing from here on: another machine may have seen the record
+            files.put(self.path / folder_of(saved), f"{record.parts[0]}/{RECORD}", record.encoded())
+
+    def _commit(self, found: Found, held: Mapping[int, Reader], progress: Callable[[], None]) -> Manifest | None:
+        """Write the weights and the manifest, if all parts are whole. held: slots that need not be read back."""
+        step, saved = found.step, found.saved
+        records = step.records(found.parts) if cover(found.parts, saved.ranks) else {}
+        if not (parts := cover(records, saved.ranks)):
+            return None
+        tensors = [tensor for part in parts for tensor in records[part].tensors]
+        checksums = {name: each for part in parts for name, each in records[part].files.items()}
+        counts, found.home, replaced = non_finite(tensors), "", set()
+        for other in step.found.values():
+            if other.manifest and not other.home:
+                if other.order > found.order or other.manifest.non_finite < counts:
+                    found.home = f"{key_of(saved)}/"
+                else:
+                    replaced = set(other.manifest.weights)
+        with Files(step.path, progress, shared=True) as output:
+            slots = {}
+            for rank, name in slots_of(parts).items():
+                progress()
+                slots[rank] = held.get(rank) or files.StoredSlot(step.path / name, saved.number)
+            weights = Weights(slots, tensors, held.keys(), output)
+            weights.write(found.home, key_of(saved), ranks_of(parts[0]))
+            _verify(saved, held)
+            self._check_owner()
+            written = output.sync()
+        for key, reason in weights.left_out.items():
+            self._warn(f"the weights in the checkpoints lack {key!r}: {reason}. Resuming works")
+        self._check_owner()
+        found.manifest = Manifest(saved, counts, parts, checksums | written, [])
+        files.put(step.path, found.home + MANIFEST, found.manifest.encoded())
+        step.sizes.update({name: each.size for name, each in written.items()})
+        for name in replaced - written.keys():
+            with suppress(OSError):
+                files.remove(step.path / name)
+        return found.manifest
+
+    def _prune(self, written: Found) -> None:
+        """Delete earlier checkpoints. Later ones are being written, or are damaged and stay until the job is there."""
+        steps = [each for each in self._list(self._check_owner()) if each.step <= written.saved.step]
+        found = [each for step in steps for each in step.found.values() if each.order <= written.order]
+        found.sort(key=lambda each: each.order, reverse=True)
+        whole = [(each.manifest.non_finite, each) for each in found if each.manifest]
+        if not whole or whole[0][1].saved != written.saved:  # a later one has replaced it
+            return
+        by_step: dict[int, Saved] = {}
+        for _, each in whole:
+            by_step.setdefault(each.saved.step, each.saved)
+        _, finite = min(whole, key=lambda each: each[0])  # of equals, the newest
+        if finite.saved != written.saved:
+            self._warn(f"the weights of step {written.saved.step} have NaN or infinity, so {finite.location} is kept")
+        doomed = {each.saved for each in found} - {*list(by_step.values())[: self._keep], finite.saved}
+        for step in steps:
+            self._delete(step, lambda each: each.saved in doomed or each.damage is not None)
+
+    def _delete(self, step: Step, doomed: Callable[[Found], bool]) -> None:
         try:
-            if path.is_symlink():  # its target is not ours
-                path.unlink()
-            else:
-                (path / MANIFEST).unlink(missing_ok=True)  # first, so that half a checkpoint never counts
-                shutil.rmtree(path)
+            step.delete(list(filter(doomed, step.found.values())))
         except OSError as error:
-            if os.path.lexists(path):
-                logger.warning("%s cannot be deleted: %s", path, error)
-                return
-        self._damaged.discard(path)
+            self._warn(f"{step.path} cannot be deleted: {error}")
 
 
-def _slot_name(rank: int) -> str:
-    return f"rank{rank}.slot"
-
-
-def _open_slots(path: Path, manifest: Manifest, descriptors: ExitStack) -> list[int]:
-    """Verify a checkpoint, and open its rank files until `descriptors` closes. Raises OSError or ValueError."""
-    others = dict(manifest.files)
-    slots = []
-    with ExitStack() as opened:
-        for name in map(_slot_name, range(manifest.saved.ranks)):
-            slots.append(open_verified(path / name, others.pop(name)))
-            opened.callback(os.close, slots[-1])
-        descriptors.push(opened.pop_all())
-    for name, checksum in others.items():
-        try:
-            os.close(open_verified(path / name, checksum))
-        except (OSError, ValueError) as error:  # a user may have moved them away, and no rank reads them
-            logger.warning("the weights in %s are damaged: %s. Resuming works", path, error)
-    return slots
+def _verify(saved: Saved, slots: Mapping[int, Reader]) -> None:
+    """A slot that was reused meanwhile would be a torn state with valid checksums."""
+    for slot in slots.values():
+        if slot.number != saved.number:
+            raise CorruptStateError(f"a slot holds {slot.number}, not savepoint {saved.number}")
+        slot.verify()

@@ -1,4 +1,4 @@
-"""The manifest of a checkpoint: it is written last, and a checkpoint counts only with it."""
+"""The manifest of a checkpoint, and the record of a part: each is written last, and makes the other files count."""
 
 import json
 from typing import Any, NamedTuple, Self
@@ -31,12 +31,33 @@ class NonFinite(NamedTuple):
     infinities: int
 
 
+class Surveyed(NamedTuple):
+    """A tensor of the weights, as a part describes it to the machine that commits."""
+
+    owner: int
+    name: str
+    digest: str
+    """Of its layout and all its bytes."""
+    nans: int
+    infinities: int
+    exported: tuple[str, int, int] | None
+    """The file in `model/` that has it, with offset and length."""
+
+
 class Manifest(NamedTuple):
-    """The content of `manifest.json`."""
+    """The content of `manifest.json` or `part.json`."""
 
     saved: Saved
     non_finite: NonFinite
+    parts: list[str]
     files: dict[str, Checksum]
+    tensors: list[Surveyed]
+    """Only in the record of a part."""
+
+    @property
+    def weights(self) -> list[str]:
+        """The files that are for users."""
+        return [name for name in self.files if not name.endswith(".slot")]
 
     def encoded(self) -> bytes:
         """The manifest as it lies on the disk."""
@@ -44,7 +65,9 @@ class Manifest(NamedTuple):
             "format": FORMAT,
             **self.saved._asdict(),
             **self.non_finite._asdict(),
+            "parts": self.parts,
             "files": {name: checksum._asdict() for name, checksum in self.files.items()},
+            "tensors": self.tensors,
         }
         return json.dumps({**content, "xxh3_64": _hash_of(content)}, indent=1).encode() + b"\n"
 
@@ -57,10 +80,14 @@ class Manifest(NamedTuple):
                 raise CheckpointError(f"it has format {content['format']}, and this coxless reads up to {FORMAT}")
             if content.pop("xxh3_64") != _hash_of(content):
                 raise ValueError("it does not match its checksum")
+            if any({"", ".", ".."} & {*name.split("/")} for name in content["files"]):  # pruning deletes them
+                raise ValueError("it names a file outside its folder")
             return cls(
                 Saved(*(content[name] for name in Saved._fields)),
                 NonFinite(*(content[name] for name in NonFinite._fields)),
+                content["parts"],
                 {name: Checksum(each["size"], each["xxh3_64"]) for name, each in content["files"].items()},
+                [Surveyed(*each) for each in content["tensors"]],
             )
         except (ValueError, TypeError, LookupError) as error:
             raise ValueError(f"{MANIFEST} is not valid ({error})") from None

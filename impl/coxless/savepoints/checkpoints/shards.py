@@ -73,6 +73,12 @@ def blocks_of(dtensor: dict[str, Any], shards: Mapping[int, Stored]) -> list[Blo
     )
 
 
+def is_first_replica(dtensor: dict[str, Any], rank: int) -> bool:
+    """Whether `blocks_of` takes this rank's shard."""
+    first = (0 if kind == "Replicate" else slice(None) for kind, *_ in dtensor["placements"])
+    return rank in np.array(dtensor["mesh"])[(*first, ...)]
+
+
 def _divided(runs: list[range], cut: _Cut) -> list[range]:
     """Return the indices that a rank keeps of these: its chunk of each of `split_factor` chunks."""
     local = range(sum(map(len, runs)))

@@ -1,20 +1,23 @@
-"""The weights for users: files that PyTorch reads without coxless, written straight from the slots."""
+"""The weights for users: files that PyTorch reads without coxless.
+
+Each part hashes its tensors and exports its shards. The machine that commits compares the hashes, and writes the rest.
+"""
 
 import math
-import tempfile
-from collections.abc import Callable, Iterator, Sequence
-from pathlib import Path
+import pickle
+from collections.abc import Collection, Iterable, Mapping
+from functools import cache
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
+import xxhash
 from torch import Tensor
 
-from coxless.savepoints.checkpoints.files import PIECE_BYTES, Files
-from coxless.savepoints.checkpoints.manifest import NonFinite
-from coxless.savepoints.checkpoints.shards import Block, blocks_of
-from coxless.savepoints.slots import Sealed, Stored
+from coxless.savepoints.checkpoints.files import Files, pieces
+from coxless.savepoints.checkpoints.manifest import NonFinite, Surveyed
+from coxless.savepoints.checkpoints.shards import Block, blocks_of, is_first_replica
+from coxless.savepoints.slots import Reader
 
 _STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
 """The buffers of normalisation layers. They differ between data-parallel ranks, which still train one model."""
@@ -27,7 +30,6 @@ _INFINITY: dict[str, np.unsignedinteger[Any]] = {
     "complex128": np.uint64(0x7FF0 << 48),
 }
 """The bits of +inf. Without its sign, every NaN is greater."""
-_DCP_DATA = "__0_0.distcp"
 
 
 class _Whole(NamedTuple):
@@ -40,51 +42,94 @@ class _Whole(NamedTuple):
     """The rank that has it. Of a DTensor, the lowest in its mesh."""
 
 
+def survey(slots: Mapping[int, Reader], files: Files, stem: str) -> list[Surveyed]:
+    """Describe the weights of one part, and export its shards to `model/STEM.distcp`."""
+    tensors: dict[tuple[int, str], Surveyed] = {}
+    meshes: dict[str, object] = {}
+    for rank, slot in slots.items():
+        for key, name in slot.index.weights.items():
+            stored = slot.index.tensors[name]
+            owner, dtensor = slots[stored.owner], stored.dtensor
+            tensor = tensors.get((stored.owner, name)) or _scanned(owner, name, files)
+            in_model = dtensor and meshes.setdefault(key, dtensor["mesh"]) == dtensor["mesh"]
+            if dtensor and in_model and is_first_replica(dtensor, rank) and not tensor.exported:
+                tensor = tensor._replace(exported=_export(owner.tensor(name), files, "model", stem))
+            tensors[stored.owner, name] = tensor
+    return list(tensors.values())
+
+
+def non_finite(tensors: Iterable[Surveyed]) -> NonFinite:
+    """Count replicas once, so that a job which grows does not seem to diverge."""
+    distinct = {(each.name, each.digest): each for each in tensors}.values()
+    return NonFinite(sum(each.nans for each in distinct), sum(each.infinities for each in distinct))
+
+
+def _scanned(slot: Reader, name: str, files: Files) -> Surveyed:
+    """With numpy, since torch would start its thread pool and take cores from the ranks. It skips 8-bit floats."""
+    stored = slot.index.tensors[name]
+    assert stored.offset is not None
+    digest = xxhash.xxh3_128(repr((stored.dtype, stored.shape, stored.stride)).encode())
+    nans = infinities = 0
+    for piece in pieces(slot, stored.offset, stored.nbytes):
+        files.progress()
+        digest.update(piece)
+        if (infinity := _INFINITY.get(stored.dtype)) is not None:
+            magnitude = np.frombuffer(piece, infinity.dtype) & (np.iinfo(infinity.dtype).max >> 1)
+            if magnitude.max() >= infinity:
+                nans += int(np.count_nonzero(magnitude > infinity))
+                infinities += int(np.count_nonzero(magnitude == infinity))
+    return Surveyed(stored.owner, name, digest.hexdigest(), nans, infinities, None)
+
+
+def _export(tensor: Tensor, files: Files, folder: str, stem: str) -> tuple[str, int, int]:
+    data = files.create(f"{folder}/{stem}.distcp")
+    begin = data.size
+    data.save(tensor)
+    return f"{stem}.distcp", begin, data.size - begin
+
+
 class Weights:
-    """The `state_dict` of every rank of one savepoint.
+    """The `state_dict` of every rank of one savepoint."""
 
-    Values are scanned with numpy, since torch would start its thread pool and take cores from the ranks.
-    """
-
-    def __init__(self, slots: Sequence[Sealed], progress: Callable[[], None]) -> None:
-        self._slots = slots
-        self._progress = progress
-        self._tensors: dict[tuple[int, str], Tensor] = {}
-        self._stored = [
-            {key: slot.index.tensors[name] for key, name in slot.index.weights.items()} for slot in self._slots
-        ]
+    def __init__(
+        self, slots: Mapping[int, Reader], tensors: list[Surveyed], near: Collection[int], files: Files
+    ) -> None:
+        """near: the ranks whose slots are cheap to read. They stand in for any rank that has an equal tensor."""
+        self._slots, self._files = slots, files
+        self._surveyed = {(each.owner, each.name): each for each in tensors}
+        self._near = {each.digest: each for each in tensors if each.owner in near}
+        self._stored = []
+        for rank in range(len(slots)):
+            files.progress()
+            index = slots[rank].index
+            self._stored.append({key: index.tensors[name] for key, name in index.weights.items()})
         self.left_out: dict[str, str] = {}
         """The keys of DTensors that `write` could not put together, each with the reason."""
 
-    def write(self, files: Files) -> None:
-        """Write `model`, with the lowest rank's value of each key, and `model-rank<N>` for each rank that differs."""
-        sharded = any(stored.dtensor for weights in self._stored for stored in weights.values())
-        write = self._write_sharded if sharded else self._write_plain
+    def write(self, home: str, stem: str, first: range) -> None:
+        """Write `model`, with the lowest rank's value of each key, and `model-rank<N>` for each rank that differs.
+
+        Args:
+            home: The prefix of these names.
+            stem: The name of data files in them.
+            first: The ranks of the first machine. `torch.save` needs all tensors at once, so it gets only theirs.
+        """
         states = self._states()
         union: dict[str, _Whole] = {}
         for state in states:
             for key, whole in state.items():
                 union.setdefault(key, whole)
-        if union:
-            write(files, "model", union)
+        models = {"model": union} if union else {}
         for rank, state in enumerate(states):
             own = (key for key in state if state[key].rank == rank and key.rpartition(".")[2] not in _STATISTICS)
-            if not all(self._equal(state[key], union[key]) for key in own):
-                write(files, f"model-rank{rank}", state)
-
-    def non_finite(self) -> NonFinite:
-        """Count the NaNs and infinities in the weights of all ranks. 8-bit floats are not looked at."""
-        nans = infinities = 0
-        distinct = {(each.owner, each.name): each for weights in self._stored for each in weights.values()}
-        for stored in distinct.values():
-            if (infinity := _INFINITY.get(stored.dtype)) is None:
-                continue
-            for piece in self._pieces(stored):
-                magnitude = piece.view(infinity.dtype) & (np.iinfo(infinity.dtype).max >> 1)
-                if magnitude.max() >= infinity:
-                    nans += int(np.count_nonzero(magnitude > infinity))
-                    infinities += int(np.count_nonzero(magnitude == infinity))
-        return NonFinite(nans, infinities)
+            if any(self._content(state[key]) != self._content(union[key]) for key in own):
+                models[f"model-rank{rank}"] = state
+        sharded = any(stored.dtensor for weights in self._stored for stored in weights.values())
+        for name, state in models.items():
+            if sharded or (state is union and any(whole.rank not in first for whole in union.values())):
+                self._write_sharded(home + name, stem, state)
+            else:
+                self._write_plain(home + name, state)
 
     def _states(self) -> list[dict[str, _Whole]]:
         states: list[dict[str, _Whole]] = [{} for _ in self._slots]
@@ -106,71 +151,44 @@ class Weights:
                         states[each][key] = _Whole(stored.dtype, stored.dtensor["shape"], blocks, min(mesh))
         return states
 
-    def _bytes(self, stored: Stored) -> NDArray[np.uint8]:
-        owner = self._slots[stored.owner]
-        offset = owner.index.tensors[stored.name].offset
-        assert offset is not None
-        memory: NDArray[np.uint8] = owner.memory.numpy()
-        return memory[offset : offset + stored.nbytes]
+    def _content(self, whole: _Whole) -> object:
+        digests = [self._surveyed[each.stored.owner, each.stored.name].digest for each in whole.blocks]
+        return whole.shape, digests, [(each.offsets, each.sizes) for each in whole.blocks]
 
-    def _pieces(self, stored: Stored) -> Iterator[NDArray[np.uint8]]:
-        data = self._bytes(stored)
-        for start in range(0, len(data), PIECE_BYTES):
-            self._progress()
-            yield data[start : start + PIECE_BYTES]
+    def _tensor(self, owner: int, name: str) -> Tensor:
+        self._files.progress()
+        source = self._surveyed[owner, name]
+        source = self._near.get(source.digest, source)
+        return self._slots[source.owner].tensor(source.name)
 
-    def _equal(self, one: _Whole, other: _Whole) -> bool:
-        """Whether two values have the same layout and the same bytes."""
+    def _write_plain(self, name: str, state: dict[str, _Whole]) -> None:
+        tensor = cache(self._tensor)  # so tied weights are written once
+        stored = {key: whole.blocks[0].stored for key, whole in state.items()}
+        self._files.create(f"{name}.pt").save({key: tensor(each.owner, each.name) for key, each in stored.items()})
 
-        def layout(whole: _Whole) -> object:
-            return whole.dtype, whole.shape, [(each.stored.stride, each.offsets, each.sizes) for each in whole.blocks]
+    def _write_sharded(self, name: str, stem: str, state: dict[str, _Whole]) -> None:
+        """Write the format of `torch.distributed.checkpoint`, one tensor at a time.
 
-        return layout(one) == layout(other) and all(
-            (a.stored.owner, a.stored.name) == (b.stored.owner, b.stored.name)
-            or all(map(np.array_equal, self._pieces(a.stored), self._pieces(b.stored)))
-            for a, b in zip(one.blocks, other.blocks, strict=True)
-        )
-
-    def _tensor(self, stored: Stored) -> Tensor:
-        """Return a tensor whose storage is just its bytes in the slot, since `torch.save` writes whole storages."""
-        stored = self._slots[stored.owner].index.tensors[stored.name]
-        if (stored.owner, stored.name) not in self._tensors:  # so tied weights are written once
-            dtype = getattr(torch, stored.dtype)
-            flat = torch.frombuffer(self._bytes(stored), dtype=dtype) if stored.nbytes else torch.empty(0, dtype=dtype)
-            self._tensors[stored.owner, stored.name] = flat.as_strided(stored.shape, stored.stride)
-        return self._tensors[stored.owner, stored.name]
-
-    def _write_plain(self, files: Files, name: str, state: dict[str, _Whole]) -> None:
-        files.create(f"{name}.pt").save({key: self._tensor(whole.blocks[0].stored) for key, whole in state.items()})
-
-    def _write_sharded(self, files: Files, name: str, state: dict[str, _Whole]) -> None:
-        """Write the format of `torch.distributed.checkpoint`.
-
-        Its FileSystemWriter gets only the metadata: for tensors it reports no progress, has no checksums, and
-        initialises CUDA. `_StorageInfo` is private, but each `.metadata` names it, so it is part of the format.
+        Its FileSystemWriter reports no progress, has no checksums, renames, and initialises CUDA. `_StorageInfo` is
+        private, but each `.metadata` names it, so it is part of the format.
         """
         from torch.distributed.checkpoint import metadata as dcp  # the import takes a second
-        from torch.distributed.checkpoint.filesystem import FileSystemWriter, _StorageInfo
-        from torch.distributed.checkpoint.storage import WriteResult
+        from torch.distributed.checkpoint.filesystem import _StorageInfo
 
-        data = files.create(f"{name}/{_DCP_DATA}")
         tensors: dict[str, Any] = {}
-        results = []
+        places = {}
         for key, whole in state.items():
             chunks = []
-            for block in whole.blocks:
-                tensor = self._tensor(block.stored)
-                if math.prod(block.sizes) < tensor.numel():  # only a strided shard has several blocks
-                    box = tuple(slice(at, at + size) for at, size in zip(block.start, block.sizes, strict=True))
-                    tensor = tensor[box].clone()
-                begin = data.size
-                data.save(tensor)
-                place = _StorageInfo(_DCP_DATA, begin, data.size - begin)
-                results.append(WriteResult(dcp.MetadataIndex(key, block.offsets), place.length, place))
-                chunks.append(dcp.ChunkStorageMetadata(torch.Size(block.offsets), torch.Size(block.sizes)))
+            for stored, start, offsets, sizes in whole.blocks:
+                place = self._surveyed[stored.owner, stored.name].exported
+                if math.prod(sizes) < math.prod(stored.shape):  # only a strided shard has several blocks
+                    box = tuple(slice(at, at + size) for at, size in zip(start, sizes, strict=True))
+                    place = _export(self._tensor(stored.owner, stored.name)[box].clone(), self._files, name, stem)
+                elif place is None or name != "model":
+                    place = _export(self._tensor(stored.owner, stored.name), self._files, name, stem)
+                places[dcp.MetadataIndex(key, offsets)] = _StorageInfo(*place)
+                chunks.append(dcp.ChunkStorageMetadata(torch.Size(offsets), torch.Size(sizes)))
             properties = dcp.TensorProperties(dtype=getattr(torch, whole.dtype))
             tensors[key] = dcp.TensorStorageMetadata(properties, torch.Size(whole.shape), chunks)
-        metadata = dcp.Metadata(tensors, planner_data={key: (key,) for key in state})
-        with tempfile.TemporaryDirectory(prefix="coxless-metadata-") as folder:  # the copy gets a checksum
-            FileSystemWriter(folder).finish(metadata, [results])
-            files.create(f"{name}/.metadata").write(Path(folder, ".metadata").read_bytes())
+        metadata = dcp.Metadata(tensors, planner_data={key: (key,) for key in state}, storage_data=places)
+        self._files.create(f"{name}/.metadata").write(pickle.dumps(metadata, protocol=4))

@@ -1,0 +1,169 @@
+"""The names of the files, and what a listing says about each checkpoint.
+
+    savepoint-STEP/                 the manifest and the weights
+        TICK-NUMBER/                one savepoint: a step can have several
+            ranks0-3of8.RANDOM/     one attempt to write a part: its slots, and last its record
+
+So machines agree on the place without a word, and no file that a job resumes from is ever overwritten or renamed.
+"""
+
+import os
+import re
+from collections.abc import Collection, Iterable
+from contextlib import suppress
+from dataclasses import dataclass
+
+from coxless.errors import CheckpointError
+from coxless.savepoints.checkpoints.files import Place, remove, sizes_in
+from coxless.savepoints.checkpoints.manifest import MANIFEST, Manifest, Saved
+
+RECORD = "part.json"
+STEP = re.compile(r"savepoint-(\d{9,})")
+_PART = re.compile(r"((\d+)-([0-9a-f]{13}))/ranks(\d+)-(\d+)of(\d+)\.[0-9a-f]{8}")
+
+
+def folder_of(saved: Saved) -> str:
+    """The folder of a savepoint's step. All other names are relative to it."""
+    return f"savepoint-{saved.step:09d}"
+
+
+def key_of(saved: Saved) -> str:
+    """What tells a savepoint from others of its step."""
+    return f"{saved.tick}-{saved.number:013x}"
+
+
+def new_part(saved: Saved, ranks: range) -> str:
+    """The name of an attempt to write a part."""
+    return f"{key_of(saved)}/ranks{ranks[0]}-{ranks[-1]}of{saved.ranks}.{os.urandom(4).hex()}"
+
+
+def ranks_of(part: str) -> range:
+    """The ranks in a part with this name. Raises ValueError."""
+    if not (name := _PART.fullmatch(part)):
+        raise ValueError(f"{part!r} is not the name of a part")
+    return range(int(name[4]), int(name[5]) + 1)
+
+
+def slots_of(parts: Iterable[str]) -> dict[int, str]:
+    """The names of the slots in these parts, by rank."""
+    return {rank: f"{part}/rank{rank}.slot" for part in parts for rank in ranks_of(part)}
+
+
+def cover(parts: Iterable[str], ranks: int) -> list[str] | None:
+    """Choose parts that hold each rank once. None if there are none."""
+    reaching: dict[int, list[str]] = {0: []}
+    for part in sorted(parts, key=lambda part: (ranks_of(part).start, part)):
+        if (held := ranks_of(part)).start in reaching:
+            reaching.setdefault(held.stop, [*reaching[held.start], part])
+    return reaching.get(ranks)
+
+
+@dataclass
+class Found:
+    """What there is of one savepoint."""
+
+    step: "Step"
+    saved: Saved
+    parts: list[str]
+    """Those with a record that are not known to be damaged."""
+    manifest: Manifest | None = None
+    """Only if all its slots are there."""
+    home: str = ""
+    """The prefix of its manifest and weights. It is empty unless another savepoint of the step has that place."""
+    damage: str | None = None
+
+    @property
+    def name(self) -> str:
+        """Its path in the job's folder."""
+        return f"{folder_of(self.saved)}/{key_of(self.saved)}"
+
+    @property
+    def location(self) -> Place:
+        """The folder of its manifest and weights."""
+        return self.step.path / key_of(self.saved) if self.home else self.step.path
+
+    @property
+    def order(self) -> tuple[int, int, int]:
+        """The number only breaks ties, so that two checkpoints never prune each other."""
+        return self.saved.step, self.saved.tick, self.saved.number
+
+
+class Step:
+    """The folder of one step, as it was listed."""
+
+    def __init__(self, root: Place, name: str, damaged: Collection[str]) -> None:
+        """damaged: the parts to pass over. Raises OSError, or CheckpointError if the format is newer."""
+        self.path, self.step = root / name, int(name.partition("-")[2])
+        self.sizes = sizes_in(self.path)
+        self.found: dict[Saved, Found] = {}
+        self.damage: str | None = None
+        """What is wrong with the manifest of a step that had one."""
+        for file in self.sizes:
+            if part := _PART.match(file):
+                found = self.of(Saved(int(part[3], 16), int(part[2]), self.step, int(part[6])))
+                if part[0] in damaged:
+                    found.damage = "a slot does not match its checksum"
+                elif file == f"{part[0]}/{RECORD}":
+                    found.parts.append(part[0])
+        # The weights are written when all parts are whole. Before that, only parts and their shards lie here.
+        if MANIFEST not in self.sizes and not all(_PART.match(each) or ".ranks" in each for each in self.sizes):
+            self.damage = f"{MANIFEST} is missing"
+        for home in [*(f"{key_of(saved)}/" for saved in self.found), ""]:
+            try:
+                if home + MANIFEST in self.sizes:
+                    manifest = self._read(home + MANIFEST)
+                    found = self.of(manifest.saved)
+                    found.home, found.damage = home, self._lacks(manifest) or found.damage
+                    if not self._lacks(manifest) and not any(part in damaged for part in manifest.parts):
+                        found.manifest, found.damage = manifest, None
+            except ValueError as error:
+                self.damage = str(error)
+
+    def of(self, saved: Saved) -> Found:
+        """What there is of this savepoint, which may be nothing."""
+        return self.found.setdefault(saved, Found(self, saved, []))
+
+    def records(self, parts: Iterable[str]) -> dict[str, Manifest]:
+        """The records of those of these parts that are whole."""
+        records = {}
+        for part in parts:
+            with suppress(ValueError):  # without a rename, a kill can leave half a record
+                if not self._lacks(record := self._read(f"{part}/{RECORD}")):
+                    records[part] = record
+        return records
+
+    def delete(self, doomed: Collection[Found]) -> None:
+        """Delete these savepoints, and the folder if it has no others."""
+        if len(doomed) == len(self.found):
+            if not os.path.islink(str(self.path)):  # its target is not ours
+                remove(self.path / MANIFEST)  # first, so that half a checkpoint never counts
+            remove(self.path)
+            return
+        for found in doomed:
+            key = key_of(found.saved)
+            if found.manifest and not found.home:
+                for name in [MANIFEST, *found.manifest.weights]:
+                    remove(self.path / name)
+            for name in [*(each for each in self.sizes if f"/{key}." in each), key]:
+                remove(self.path / name)
+
+    def _read(self, name: str) -> Manifest:
+        try:
+            manifest = Manifest.decoded((self.path / name).read_bytes())
+        except FileNotFoundError:
+            raise ValueError(f"{name} is missing") from None
+        except CheckpointError as error:
+            raise CheckpointError(
+                f"the job cannot continue from {self.path}: {error}. Upgrade coxless, or give another folder"
+            ) from None
+        if manifest.saved.step != self.step:
+            raise ValueError(f"it was renamed from {folder_of(manifest.saved)}")
+        return manifest
+
+    def _lacks(self, manifest: Manifest) -> str | None:
+        for name in slots_of(manifest.parts).values():
+            if name not in self.sizes:
+                return f"{name} is missing"
+            if self.sizes[name] != manifest.files[name].size:
+                return f"{name} has {self.sizes[name]} bytes instead of {manifest.files[name].size}"
+        return None
