@@ -98,7 +98,7 @@ $(STAMP): pyproject.toml constraints.txt
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
 	$(INSTALL) --upgrade pip  # older ones know no dependency groups
 	$(INSTALL) torch
-	PIP_CONSTRAINT=constraints.txt $(INSTALL) --editable '.[etcd,metrics,model,prove,demo-finetune,lightning,bench]' --group dev
+	PIP_CONSTRAINT=constraints.txt $(INSTALL) --editable '.[etcd,s3,metrics,model,prove,demo-finetune,lightning,bench]' --group dev
 	touch $(STAMP)
 
 clean:

@@ -17,6 +17,7 @@ import click
 
 from coxless.cli.parameters import VariableOption, as_time
 from coxless.cli.placement_options import placed, placement_options
+from coxless.cli.script_source import keeps_savepoints
 from coxless.protocol.text import printable
 from coxless.protocol.variables import variable
 
@@ -108,6 +109,12 @@ Exit code:
 )
 @click.option("--checkpoint", metavar="FOLDER", help="Save checkpoints in this folder, and go on from the newest one.")
 @click.option(
+    "--savepoints",
+    is_flag=True,
+    help="SCRIPT calls coxless.track() outside of an elastic function. On several machines or with etcd, the launcher "
+    "has to know that before the first start.  [default: if its source shows it]",
+)
+@click.option(
     "--savepoint-every",
     metavar="N",
     help="Take a savepoint of a script with coxless.track() every N steps.  [default: by its cost and the failures]",
@@ -134,6 +141,7 @@ Exit code:
 def run(
     placement: "Placement",
     sharded: bool,
+    savepoints: bool,
     restarts: int,
     restart_window: timedelta,
     backoff: timedelta,
@@ -160,7 +168,7 @@ def run(
     COXLESS_MIN_RANKS and so on.
 
     A line of torchrun works here too, with its `PET_` variables. Without --ranks, SLURM's variables or the index of a
-    Kubernetes Job tell which machine this is.
+    Kubernetes Job tell which machine this is. A launcher beyond --nnodes waits as a spare.
 
     To stop the run, each rank gets SIGTERM. A second Ctrl-C kills all ranks. SIGUSR1 and SIGUSR2 are forwarded to the
     ranks; a rank that does not handle them ends. Only the rank's own process gets a signal, not its DataLoader workers.
@@ -178,6 +186,8 @@ def run(
         raise click.UsageError("--standby-import and --standby-exclude have no effect without --standby: add it")
     if standby and no_python:
         raise click.UsageError("--standby needs a Python script or module: leave out --no-python, or --standby")
+    if sharded and savepoints:
+        raise click.UsageError("--savepoints protects a sharded model as it is: leave out --sharded")
     if sharded:
         _refuse_no_replica(placement)
     if events is not None:
@@ -199,6 +209,8 @@ def run(
     except KeyboardInterrupt:  # from here on `run` handles the signal
         sys.exit(130)
     chosen = _variables(settings, placement.all_ranks)
+    if savepoints or (not sharded and not no_python and _shows_savepoints(placement, script, module=module)):
+        chosen["COXLESS_USES_SAVEPOINTS"] = "1"
     inherited = {name for name in placement.defaults if variable(name, os.environ)}
     defaults = {name: text for name, text in placement.defaults.items() if name not in inherited}
     restarts = restarts if placement.restarts is None else placement.restarts
@@ -215,7 +227,7 @@ def run(
                 where, environment = served.enter_context(serving.served_run(metrics_port, placement.host))
                 if where is not None and not quiet:
                     click.echo(f"[coxless] metrics: {where}", err=True)
-            place = served.enter_context(placed(placement, chosen, quiet=quiet))
+            place = served.enter_context(placed(placement, chosen, quiet=quiet, spares=True))
             crew = (place.replica_supervisor if sharded else place.supervisor)(
                 command,
                 restart=supervisor.backoff(restarts, first=backoff, window=restart_window, stable=stable),
@@ -251,7 +263,17 @@ def _variables(settings: dict[str, str | None], world_size: int) -> dict[str, st
         folder = together.checkpoint()
     except ValueError as error:
         raise click.UsageError(str(error)) from None
-    return flags if folder is None else flags | {config.CHECKPOINT: str(folder)}
+    if folder is None:
+        return flags
+    return flags | {config.CHECKPOINT: str(folder) if isinstance(folder, Path) else folder.with_credentials()}
+
+
+def _shows_savepoints(placement: "Placement", script: str, *, module: bool) -> bool:
+    """The source is read only where it is too late to learn of savepoints at the first call of `track`."""
+    if placement.alone and "://" not in (placement.store or "").removeprefix("tcp://"):
+        return False
+    folders = [Path(each) for each in (variable("PYTHONPATH", os.environ) or "").split(os.pathsep) if each]
+    return keeps_savepoints(script, module=module, folders=folders)
 
 
 def _refuse_no_replica(placement: "Placement") -> None:

@@ -15,6 +15,7 @@ from typing import Any
 
 from coxless.protocol import variables
 from coxless.protocol.values import MOST_RANKS
+from coxless.stores.objects import Url, locate
 
 logger = logging.getLogger(__name__)
 
@@ -241,14 +242,20 @@ class Settings:
             raise ValueError(f"{self._said(SAVEPOINT_EVERY)} is not allowed: give a whole number of steps, at least 1")
         return None if text is None else int(text)
 
-    def checkpoint(self) -> Path | None:
-        """The absolute path of the checkpoint folder, which need not exist yet, or None."""
+    def checkpoint(self) -> Path | Url | None:
+        """The absolute path or the URL of the checkpoint folder, which need not exist yet, or None."""
         text = self._text(CHECKPOINT, variables.path_variable)
         if text is None:
             return None
         if not text:
             raise ValueError(f"{self._said(CHECKPOINT)} is empty: give the path of a folder")
-        folder = Path(os.path.expanduser(text)).absolute()
+        try:
+            place = locate(text)
+        except ValueError as error:
+            raise ValueError(f"{_flag(CHECKPOINT) if CHECKPOINT in self._flags else CHECKPOINT}: {error}") from None
+        if isinstance(place, Url):
+            return place
+        folder = Path(os.path.expanduser(place)).absolute()
         if (there := _file_in_the_way(folder)) is not None:
             raise ValueError(
                 f"{self._said(CHECKPOINT)} is not a folder, since {str(there)!r} is a file: give the folder that "

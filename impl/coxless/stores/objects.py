@@ -1,0 +1,337 @@
+"""Files in object storage, through fsspec: each call has a deadline, and no text holds a credential."""
+
+from __future__ import annotations
+
+import io
+import logging
+import os
+import re
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Any, BinaryIO, TypeVar, cast
+from urllib.parse import parse_qsl, quote, unquote
+
+from coxless.protocol.text import printable
+
+T = TypeVar("T")
+
+PART = 16 << 20
+"""The bytes of one request. S3 takes 10,000 parts for a file."""
+DEADLINE = 120.0
+"""Seconds for one request. The clients' own timeouts do not cover a server that stops reading."""
+_URL = re.compile(r"([a-zA-Z][\w+.:-]*)://(?:([^/?]*)@)?([^?]*)(?:\?(.*))?", re.DOTALL)
+_SECRET_NAME = re.compile("key|secret|token|passw|credential|sig|connection_string", re.IGNORECASE)
+_S3 = ("s3", "s3a")
+_EXTRAS = {"s3": "s3", "s3a": "s3", "gs": "gcs", "gcs": "gcs"}
+_clients: dict[tuple[object, ...], Any] = {}
+
+
+class NoBucketError(OSError):
+    """The storage answers, and has no such bucket."""
+
+
+def locate(place: str | os.PathLike[str] | Url) -> Path | Url:
+    """What a user has given as a folder. Nothing is contacted.
+
+    Raises:
+        ValueError: It is a URL that cannot be used here.
+    """
+    if isinstance(place, Url):
+        return place
+    text = os.fspath(place)
+    if (found := _URL.fullmatch(text.strip())) is None:
+        if (scheme := text.partition(":/")[0]) in _EXTRAS and scheme != text and not os.path.isdir(text):
+            raise ValueError(f"a URL begins with {scheme}://, not {scheme}:/. Give it as a str: a Path drops a slash")
+        return Path(text)
+    scheme, rest = found[1].lower(), text.strip().partition("://")[2]
+    if scheme in ("file", "local"):
+        return Path(rest)
+    if ":" in rest.partition("/")[0] and "@" in found[3] + (found[4] or ""):  # any part of it may be the password
+        raise ValueError(f"the {scheme}:// URL is ambiguous: in its credentials write / as %2F, ? as %3F and @ as %40")
+    url = Url(scheme, found[3].rstrip("/"), found[2] or "", found[4] or "")
+    if ":" in scheme or scheme == "memory" or not url.path or (scheme in _EXTRAS and url.path.startswith("/")):
+        raise ValueError(f"{url} names no lasting storage: give one URL with a bucket, such as s3://bucket/folder")
+    import fsspec
+
+    try:
+        fsspec.get_filesystem_class(scheme)
+    except ImportError as error:
+        way_out = f"pip install 'coxless[{_EXTRAS[scheme]}]'" if scheme in _EXTRAS else error
+        raise ValueError(f"{url} needs a package that is not installed: {way_out}") from None
+    except ValueError:
+        raise ValueError(f"fsspec does not know the scheme of {url}: give a folder, or s3://… or gs://…") from None
+    return url
+
+
+@dataclass(frozen=True, repr=False)
+class Url:
+    """A file or a folder in object storage. Its methods block, and nothing is cached.
+
+    They raise only OSError, without a cause or a context that could hold a credential. FileNotFoundError means that the
+    storage has answered, and has the bucket but not the file.
+    """
+
+    scheme: str
+    path: str
+    userinfo: str = ""
+    query: str = ""
+    """Options for the file system, such as `endpoint_url`."""
+
+    def __repr__(self) -> str:
+        return printable(f"{self.scheme}://{self.path}")
+
+    def __truediv__(self, name: str) -> Url:
+        return replace(self, path=f"{self.path}/{name}")
+
+    @property
+    def name(self) -> str:
+        """The last part of the path."""
+        return self.path.rpartition("/")[2]
+
+    def with_credentials(self) -> str:
+        """The whole URL, only for the environment of a child process."""
+        return f"{self.scheme}://{self.userinfo and self.userinfo + '@'}{self.path}{self.query and '?' + self.query}"
+
+    def names(self) -> list[str]:
+        """The files and folders in this folder, sorted. There are none in one that does not exist."""
+        try:
+            paths = self._find(lambda fs, path: {each.rstrip("/") for each in fs.ls(path, detail=False)} - {path})
+        except FileNotFoundError:
+            return []
+        return sorted(each.rpartition("/")[2] for each in paths)
+
+    def read_bytes(self) -> bytes:
+        """All of a small file."""
+        return self._find(lambda fs, path: bytes(fs.cat_file(path)))
+
+    def write_bytes(self, data: bytes) -> None:
+        """Make or replace the file."""
+        with self.writing() as file:
+            file.write(data)
+
+    @contextmanager
+    def reading(self) -> Iterator[BinaryIO]:
+        """The file, which can seek. If the storage fails, the block raises that, whatever a parser has made of it."""
+        with self._stream(self._find(lambda fs, path: fs.open(path, "rb", block_size=PART)), self._find) as stream:
+            yield stream
+
+    @contextmanager
+    def writing(self) -> Iterator[BinaryIO]:
+        """A new file. In a bucket it appears as a whole at the end of the block, and not at all after an error."""
+
+        def begin(fs: Any, path: str) -> Any:
+            if path.startswith("/"):  # real folders, as over SFTP. Elsewhere this would make a bucket
+                fs.makedirs(path.rpartition("/")[0], exist_ok=True)
+            return fs.open(path, "wb", block_size=PART)
+
+        file = self._call(begin)
+        file._unclosable = True  # else its finalizer commits half a file, also in a forked child
+        try:
+            with self._stream(file, self._call) as stream:
+                yield stream
+                if stream.failure is None:
+                    file._unclosable = False
+        except BaseException:
+            with suppress(OSError):
+                self._call(lambda *_: file.discard())
+            raise
+
+    def delete(self) -> None:
+        """Delete this file, or this folder with all in it. It need not exist."""
+        with suppress(FileNotFoundError):
+            for each in self._find(lambda fs, path: fs.find(path)):
+                with suppress(FileNotFoundError):
+                    self._find(partial(lambda each, fs, _: fs.rm_file(each), each))
+
+    def abort_uploads(self, abandoned: Callable[[str], bool]) -> None:
+        """Free the parts that killed writers have left below this folder on S3. No listing shows them, but they cost.
+
+        `abandoned` gets the path below this folder. Without the permission for it, nothing is done.
+        """
+
+        def abort(fs: Any, path: str) -> None:
+            bucket, _, prefix = f"{path}/".partition("/")
+            for each in fs.call_s3("list_multipart_uploads", Bucket=bucket, Prefix=prefix).get("Uploads", []):
+                if abandoned(each["Key"].removeprefix(prefix)):
+                    with suppress(FileNotFoundError):
+                        fs.call_s3("abort_multipart_upload", Bucket=bucket, Key=each["Key"], UploadId=each["UploadId"])
+
+        if self.scheme in _S3:
+            with suppress(PermissionError):
+                self._call(abort)
+
+    @contextmanager
+    def _stream(self, file: Any, call: Callable[..., Any]) -> Iterator[Any]:
+        stream = _Stream(file, call)
+        try:
+            yield stream
+        except Exception:
+            if stream.failure is None:
+                raise
+        if stream.failure is not None:
+            raise stream.failure
+        call(lambda *_: file.close())
+
+    def _find(self, work: Callable[[Any, str], T]) -> T:
+        return self._call(work, missing=FileNotFoundError)
+
+    def _call(self, work: Callable[[Any, str], T], missing: type[OSError] = OSError) -> T:
+        # A forked child makes its own client. It keeps the parent's, whose finalizers would close shared connections.
+        key = (os.getpid(), self.scheme, self.path.partition("/")[0], self.userinfo, self.query)
+
+        def attempt() -> T:
+            fs = _clients.get(key) or _clients.setdefault(key, self._connect())
+            path = (
+                self.path if self.scheme in _EXTRAS else fs._strip_protocol(replace(self, query="").with_credentials())
+            )
+            try:
+                return work(fs, path)
+            except FileNotFoundError:
+                if bucket := path.partition("/")[0]:
+                    _check_bucket(fs, bucket)
+                raise
+
+        future = _Threads().submit(attempt)
+        error = future.exception() if wait([future], DEADLINE).done else TimeoutError(f"no answer in {DEADLINE:.0f} s")
+        if error is None:
+            return cast("T", future.result())
+        kind = next((each for each in (NoBucketError, PermissionError) if isinstance(error, each)), OSError)
+        if isinstance(error, FileNotFoundError) and key in _clients:
+            kind = missing
+        elif not getattr(_clients.get(key), "async_impl", True):  # such a client has one connection, and keeps it
+            _clients.pop(key, None)
+        raise kind(f"{self}: {self._redacted(str(error) or type(error).__name__)}")
+
+    def _options(self) -> dict[str, Any]:
+        from fsspec.config import conf
+
+        given = parse_qsl(self.query.replace("+", "%2B"))
+        options = {name: {"true": True, "false": False}.get(value.lower(), value) for name, value in given}
+        return {**conf.get("s3" if self.scheme in _S3 else self.scheme, {}), **options}
+
+    def _connect(self) -> Any:
+        import asyncio
+
+        import fsspec
+
+        for each in map(logging.getLogger, ("botocore", "aiobotocore", "s3fs", "gcsfs")):
+            each.setLevel(each.level or logging.CRITICAL)  # else they log headers and raw errors, with credentials
+        kind = fsspec.get_filesystem_class(self.scheme)
+        options = kind._get_kwargs_from_urls(replace(self, query="").with_credentials()) | self._options()
+        if self.scheme in _S3:
+            if self.userinfo:
+                options["key"], _, options["secret"] = map(unquote, self.userinfo.partition(":"))
+            if "AWS_MAX_ATTEMPTS" not in os.environ:  # s3fs repeats each request, too
+                options["config_kwargs"] = {"retries": {"total_max_attempts": 2}, **options.get("config_kwargs", {})}
+        if kind.async_impl:
+            if (loop := _clients.get((os.getpid(),))) is None:
+                loop = asyncio.new_event_loop()
+                loop.set_default_executor(_Threads())
+                threading.Thread(target=loop.run_forever, name="coxless-objects", daemon=True).start()
+                _clients[os.getpid(),] = loop
+            options["loop"] = loop
+        return kind(**options | {"use_listings_cache": False, "skip_instance_cache": True})
+
+    def _redacted(self, text: str) -> str:
+        secrets = {*self.userinfo.split(":", 1), *_secrets(self._options())}
+        secrets |= {each for each in _secrets(dict(os.environ)) if len(each) >= 8}  # not TOKENIZERS_PARALLELISM=0
+        forms = {form for each in secrets for form in (each, unquote(each), quote(each, safe=""), *each.split())}
+        for form in sorted(forms - {""}, key=len, reverse=True):
+            text = text.replace(form, "***")
+        text = re.sub(r"(?<=://)[^/\s]*@|\?[^\s\"']+|(?:Credential=|Signature=|Bearer )\S+|\bA[KS]IA\w{16}", "", text)
+        return printable(" ".join(text.split())[:300])
+
+
+def _secrets(options: dict[str, Any]) -> Iterator[str]:
+    for name, value in options.items():
+        if isinstance(value, dict):
+            yield from _secrets(value)
+        elif isinstance(value, str) and _SECRET_NAME.search(name):
+            yield value
+
+
+def _check_bucket(fs: Any, bucket: str) -> None:
+    """The clients have one error for a missing file, a missing bucket, and the 404 of a proxy without its server."""
+    try:
+        with suppress(PermissionError):  # the rights may be for one folder only
+            fs.info(bucket)
+    except FileNotFoundError:
+        raise NoBucketError(f"there is no bucket {bucket!r}. Create it, or check its name and the endpoint") from None
+
+
+class _Threads(ThreadPoolExecutor):
+    """A daemon thread for each call. A pool takes no work after the script's last line, when a last upload may run."""
+
+    def submit(self, work: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        future: Future[Any] = Future()
+
+        def run() -> None:
+            try:
+                future.set_result(work(*args, **kwargs))
+            except Exception as error:  # noqa: BLE001  (the caller gets it)
+                future.set_exception(error)
+
+        future.set_running_or_notify_cancel()
+        try:
+            threading.Thread(target=run, name="coxless-objects", daemon=True).start()
+        except RuntimeError:  # the interpreter ends
+            run()
+        return future
+
+
+class _Stream(io.RawIOBase):
+    """A file of fsspec that moves at most one part in a call, and remembers how the storage has failed."""
+
+    def __init__(self, file: Any, call: Callable[..., Any]) -> None:
+        self._file, self._call = file, call
+        self.failure: OSError | None = None
+
+    def _do(self, work: Callable[[Any], Any], argument: object) -> Any:
+        if self.failure is None:
+            try:
+                return self._call(lambda *_: work(argument))
+            except OSError as error:
+                self.failure = error
+        raise self.failure
+
+    def readinto(self, buffer: Any) -> int:
+        view, done = _bytes_of(buffer), 0
+        while done < len(view) and (data := self._do(self._file.read, min(PART, len(view) - done))):
+            view[done : done + len(data)] = data
+            done += len(data)
+        return done
+
+    def readall(self) -> bytes:
+        return b"".join(iter(partial(self._do, self._file.read, PART), b""))
+
+    def write(self, data: Any) -> int:
+        view = _bytes_of(data)
+        for start in range(0, len(view), PART):
+            self._do(self._file.write, bytes(view[start : start + PART]))  # a call may outlive the caller's memory
+        return len(view)
+
+    def seek(self, offset: int, whence: int = 0) -> int:
+        self._file.seek(offset, whence)
+        return self.tell()
+
+    def tell(self) -> int:
+        return int(self._file.tell())
+
+    def readable(self) -> bool:
+        return bool(self._file.readable())
+
+    def writable(self) -> bool:
+        return not self.readable()
+
+    def seekable(self) -> bool:
+        return self.readable()
+
+
+def _bytes_of(buffer: Any) -> memoryview:
+    view = memoryview(buffer)
+    return view.cast("B") if view.nbytes else memoryview(b"")
