@@ -22,7 +22,7 @@ ONE_TICK = Savepoints(2, 1, Budgets(crashes=2, failed_votes=1, store_losses=1))
 TWO_TICKS = Savepoints(2, 2, Budgets(crashes=1, failed_votes=1))
 THREE_TICKS = Savepoints(2, 3, Budgets(crashes=1))
 ALONE = Savepoints(1, 3, Budgets(crashes=1))
-SEARCHED = (ONE_TICK, ALONE, TWO_TICKS, THREE_TICKS)
+SEARCHED = (ONE_TICK, ALONE, TWO_TICKS, THREE_TICKS, Savepoints(2, 2, Budgets(vetoes=2)))
 BOUNDS = {
     "other_slot": ALONE,
     "await_unpin": ALONE,

@@ -50,6 +50,7 @@ class Ledger(NamedTuple):
     round: Round | None = None
     rounds: int = 0
     pinned: int | None = None
+    aborted: int = -1
 
 
 class Rules(NamedTuple):
@@ -65,6 +66,8 @@ class Rules(NamedTuple):
 
     def ask(self, ledger: Ledger, rank: int, tick: int) -> tuple[Ledger, str]:
         last, now = ledger.committed, ledger.round
+        if tick <= ledger.aborted:
+            return ledger, SKIP
         if now is None:
             slot = 1 - last.slot if last and self.has("other_slot") else 0
             if slot == ledger.pinned and self.has("await_unpin"):
@@ -114,6 +117,15 @@ class Rules(NamedTuple):
         if ledger.round and (committed or not self.has("obey_crew")):
             ledger = ledger._replace(committed=ledger.round.savepoint)
         return ledger._replace(round=None)
+
+    def abort(self, ledger: Ledger, tick: int) -> Ledger:
+        now, ledger = ledger.round, ledger._replace(aborted=max(tick, ledger.aborted))
+        return self.fail(ledger) if now and now.savepoint.tick <= tick else ledger
+
+    def outvoted(self, ledger: Ledger) -> Ledger:
+        now = ledger.round
+        assert now is not None
+        return ledger._replace(round=now._replace(phase=OPEN if now.savepoint.tick > ledger.aborted else FAILED))
 
     def ranks_ended(self, ledger: Ledger) -> Ledger:
         now = ledger.round

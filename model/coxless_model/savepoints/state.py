@@ -35,6 +35,8 @@ class Budgets(NamedTuple):
     """A copy fails, or the launcher gives up a round."""
     store_losses: int = 0
     """A yes ends as not committed."""
+    vetoes: int = 0
+    """Another machine aborts a tick, or outvotes a yes. `mirrors/` has the reasons for what the ledger does then."""
 
 
 class Start(NamedTuple):

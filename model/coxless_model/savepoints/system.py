@@ -32,7 +32,7 @@ USUAL_FAULTS = Budgets(crashes=2, failed_votes=1, store_losses=1)
 """A crash during a resume is a second one."""
 NO_CHANGE = "no change"
 """The note of a call that the launcher refuses or ignores. It is a step, so that a replay makes the call too."""
-_UNPROMISED = frozenset({"crash", "fail_copy", "give_up", "lose_vote", "pass_by", "pin"})
+_UNPROMISED = frozenset({"crash", "fail_copy", "give_up", "lose_vote", "pass_by", "pin", "abort", "outvoted"})
 _BITS = 16
 """For the values of each field of the shared part."""
 
@@ -148,6 +148,8 @@ class Savepoints(NamedTuple):
     def shared_steps(self, shared: Shared) -> Iterator[Move]:
         yield from self._start(shared)
         yield from self._commit(shared)
+        if shared.budgets.vetoes:
+            yield from self._veto(_spend(shared, "vetoes"))
         ledger = shared.ledger
         if shared.checkpoint:
             yield _action(ENVIRONMENT, "unpin"), shared._replace(ledger=ledger._replace(pinned=None), checkpoint=None)
@@ -190,6 +192,13 @@ class Savepoints(NamedTuple):
         if shared.decision is not None:
             ledger = rules.decided(shared.ledger, shared.decision)
             yield _action(ENVIRONMENT, "decided"), shared._replace(ledger=ledger, decision=None)
+
+    def _veto(self, shared: Shared) -> Iterator[Move]:
+        for tick in range(FIRST_TICK, self.ticks + 1):
+            yield _action(ENVIRONMENT, "abort", tick), shared._replace(ledger=self.rules.abort(shared.ledger, tick))
+        if shared.vote:
+            ledger = self.rules.outvoted(shared.ledger)
+            yield _action(ENVIRONMENT, "outvoted"), shared._replace(ledger=ledger, vote=None)
 
     def _record(self, shared: Shared, action: Action, ledger: Ledger, *, moves: bool = False) -> Move:
         """A call that may fail the round, checked for P5. moves: it changes more than the ledger."""

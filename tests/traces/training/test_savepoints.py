@@ -29,6 +29,7 @@ SMALL = (
     Savepoints(2, 2, Budgets()),
     Savepoints(2, 1, Budgets(crashes=1)),
     Savepoints(2, 1, Budgets(failed_votes=1, store_losses=1)),
+    Savepoints(1, 2, Budgets(vetoes=2)),
 )
 LARGER = (Savepoints(2, 1, Budgets(crashes=2)), Savepoints(2, 2, Budgets(crashes=1)))
 

@@ -81,7 +81,7 @@ class Lockstep:
     def step(self, before: State, action: Action, after: State) -> None:
         """Raises Mismatch, or what the library raises."""
         if action.rank == ENVIRONMENT:
-            result = self._launcher_step(action.name)
+            result = self._launcher_step(action)
         else:
             result = self._rank_step(action.name, action.rank, before.ranks[action.rank].tick)
         _compare("the result", result, action.result)
@@ -116,9 +116,14 @@ class Lockstep:
                 assert name == "pass_by", name
         return None
 
-    def _launcher_step(self, name: str) -> object:
+    def _launcher_step(self, action: Action) -> object:
         rules = self._machine
-        match name:
+        match name := action.name:
+            case "abort":
+                self._ledger = rules.abort(self._ledger, action.result)
+                return action.result
+            case "outvoted":
+                self._ledger = rules.outvoted(self._ledger)
             case "may_start":
                 if known := rules.may_start(self._ledger):
                     self._chosen = self._ledger.committed
@@ -199,4 +204,4 @@ def _in_model_terms(ledger: Any) -> model.Ledger:
 
     last, now = ledger.committed, ledger.round
     now = now and model.Round(savepoint(now.savepoint), now.phase.name.lower(), now.writing, now.whole)
-    return model.Ledger(last and savepoint(last), now, ledger.rounds, ledger.pinned)
+    return model.Ledger(last and savepoint(last), now, ledger.rounds, ledger.pinned, ledger.aborted)
