@@ -121,7 +121,7 @@ def _count(device: str) -> int:
 
 @contextlib.contextmanager
 def placed(
-    placement: "Placement", variables: Mapping[str, str] | None = None, *, quiet: bool = False
+    placement: "Placement", variables: Mapping[str, str] | None = None, *, quiet: bool = False, spares: bool = False
 ) -> Iterator["Place"]:
     """Print the notes of a placement, and meet the other launchers: see `rendezvous.met`.
 
@@ -129,6 +129,7 @@ def placed(
         placement: from `placement_options`.
         variables: those that the ranks will get in addition to the environment.
         quiet: print only the notes.
+        spares: whether a launcher beyond --nnodes waits for a place. Otherwise it is refused.
     """
     from coxless.launcher.rendezvous import met
 
@@ -137,5 +138,6 @@ def placed(
 
     for note in placement.notes:
         say(note)
-    with met(placement, {**os.environ, **(variables or {})}, (lambda line: None) if quiet else say) as place:
+    environ = {**os.environ, **(variables or {})}
+    with met(placement, environ, (lambda line: None) if quiet else say, with_spares=spares) as place:
         yield place

@@ -107,7 +107,11 @@ Exit code:
     help="How long the others wait for a rank that is being restarted, where they need it.  "
     "[default: 60; 0 with --restarts 0]",
 )
-@click.option("--checkpoint", metavar="FOLDER", help="Save checkpoints in this folder, and go on from the newest one.")
+@click.option(
+    "--checkpoint",
+    metavar="FOLDER",
+    help="Save checkpoints in this folder or URL (s3://, gs://), and go on from the newest one.",
+)
 @click.option(
     "--savepoints",
     is_flag=True,
@@ -253,6 +257,7 @@ def run(
 def _variables(settings: dict[str, str | None], world_size: int) -> dict[str, str]:
     """The variables for these flags. They are checked with the inherited ones: one error, not one from each rank."""
     from coxless.runtime import config
+    from coxless.stores.objects import Url
 
     flags = {f"COXLESS_{name.upper()}": text for name, text in settings.items() if text is not None}
     together = config.Settings({**os.environ, **flags}, flags=flags)
@@ -261,6 +266,8 @@ def _variables(settings: dict[str, str | None], world_size: int) -> dict[str, st
             together.min_ranks(1, world_size)
         together.check()
         folder = together.checkpoint()
+        if isinstance(folder, Url):
+            folder.refuse_missing_bucket()
     except ValueError as error:
         raise click.UsageError(str(error)) from None
     if folder is None:

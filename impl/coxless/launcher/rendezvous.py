@@ -1,7 +1,8 @@
 """What the launchers of a torchrun line do before and after their ranks run.
 
-One of them runs the store, and the others wait for it. Each takes a node rank. At the end they wait for each other, so
-that the store stays while a rank needs it, and the next job of a script does not meet this one's store.
+One of them runs the store, and the others wait for it. Each takes a node rank, or waits as a spare until one is vacant.
+At the end they wait for each other, so that the store stays while a rank needs it, and the next job of a script does
+not meet this one's store.
 """
 
 import contextlib
@@ -19,11 +20,12 @@ from coxless.errors import AddressError, CoxlessError, StoreUnreachableError
 from coxless.events import happened
 from coxless.launcher import supervisor
 from coxless.launcher.events import Event, Kind
-from coxless.launcher.placement import Placement, Rendezvous, nodes
+from coxless.launcher.placement import Placement, Rendezvous, nodes, spares
 from coxless.launcher.replica import Replica, ReplicaSupervisor
 from coxless.launcher.signals import STOPPING, handling
 from coxless.launcher.watch.store_server import SupervisedServer
 from coxless.protocol.operations import ConnectionBroken
+from coxless.protocol.variables import variable
 from coxless.runtime.config import Settings
 from coxless.runtime.run_identity import prefix_of, wanted_run
 from coxless.stores.address import is_loopback, redacted
@@ -42,8 +44,13 @@ _PATIENCE = timedelta(minutes=10)
 """How long a launcher waits for the store, as with torchrun."""
 _EXIT_BARRIER = 300.0
 """Seconds that a launcher without the store waits for the others at its end, as with torchrun."""
-_SILENCE, _SHORTEST_SILENCE = 30.0, 5 * nodes.BEAT
+_SILENCE, _SILENCE_WITH_SAVEPOINTS, _SHORTEST_SILENCE = 30.0, 10.0, 5 * nodes.BEAT
 """Seconds after which a launcher counts as gone: the heartbeat timeout, by default and at least."""
+_JOIN_TIMEOUT = timedelta(minutes=5)  # as that of `join`
+_SETTLE = 3 * nodes.BEAT
+"""For so long (s) a newcomer only reads: in a store that was restarted, the keys of live launchers are missing."""
+_STORE_ERRORS = (CoxlessError, ConnectionBroken, RuntimeError)
+_STOPPED = (*STOPPING.values(), supervisor.KILLED)
 _LAST_WORDS = timedelta(seconds=10)
 """How long the store stays after a signal, for ranks elsewhere that were stopped at the same time."""
 
@@ -92,32 +99,43 @@ class Place:
 
 
 @contextlib.contextmanager
-def met(placement: Placement, environ: Mapping[str, str], say: Say) -> Iterator[Place]:
+def met(placement: Placement, environ: Mapping[str, str], say: Say, *, with_spares: bool = False) -> Iterator[Place]:
     """Meet the other launchers, where the placement asks for it. Only in the main thread.
 
     Args:
         placement: what the command line asks for.
         environ: the variables of the ranks.
         say: called with each line for the user, also from other threads.
+        with_spares: whether a launcher beyond --nnodes waits for a place.
 
     Raises:
         CoxlessError: the store cannot be started, or did not come in time.
         ValueError: the other launchers disagree with this one, or need no further one.
-        SystemExit: a signal came before the ranks were started.
+        SystemExit: a signal came before the ranks were started, or the job has ended without this spare.
     """
     asked = placement
     place = Place(asked.ranks, asked.first_rank, asked.world_size, asked.store, asked.host, asked.port, asked.run_id)
-    if placement.rendezvous is None:
+    meeting = placement.rendezvous
+    if meeting is not None and meeting.fixed and not with_spares and (meeting.node or 0) >= meeting.nodes:
+        raise ValueError(f"machine {meeting.node} is a spare with --nnodes {meeting.nodes}: count it in --nnodes here")
+    if meeting is None or (meeting.fixed and meeting.endpoint is None and not with_spares):
         yield place
         return
-    with contextlib.closing(_Node(placement, placement.rendezvous, environ, say)) as node:
-        # Not the default action: the first process of a container has none.
-        with handling(sys.exit, lambda number: None):
-            number = node.arrive()
-        place = replace(place, first_rank=number * place.ranks, store=node.store)
-        yield place
+    with contextlib.closing(_Node(placement, meeting, environ, say, place.supervisors, with_spares)) as node:
+        try:
+            # Not the default action: the first process of a container has none.
+            with handling(sys.exit, lambda number: None):
+                number = node.arrive()
+        except _JobEnded as ended:
+            node.wait_for_the_others(ended.args[0])
+            raise
+        yield replace(place, first_rank=number * place.ranks, store=node.store)
         if place.supervisors and (code := place.supervisors[-1].exit_code) is not None:
             node.wait_for_the_others(code)
+
+
+class _JobEnded(SystemExit):
+    """The job has not needed this spare."""
 
 
 def _own_address(host: str) -> str | None:
@@ -136,7 +154,16 @@ def _own_address(host: str) -> str | None:
 class _Node:
     """This launcher among the others."""
 
-    def __init__(self, placement: Placement, rendezvous: Rendezvous, environ: Mapping[str, str], say: Say) -> None:
+    def __init__(
+        self,
+        placement: Placement,
+        rendezvous: Rendezvous,
+        environ: Mapping[str, str],
+        say: Say,
+        supervisors: Sequence[supervisor.Supervisor],
+        with_spares: bool,
+    ) -> None:
+        self._supervisors, self._with_spares = supervisors, with_spares
         self.store = str(rendezvous.endpoint) if placement.store is None else placement.store
         self._rendezvous = rendezvous
         self._say = say
@@ -146,8 +173,13 @@ class _Node:
         joining, silence = settings.duration("COXLESS_JOIN_TIMEOUT"), settings.duration("COXLESS_HEARTBEAT_TIMEOUT")
         self._patience = (rendezvous.patience or max(joining or _PATIENCE, CONNECT_TIMEOUT)).total_seconds()
         self._deadline = time.monotonic() + self._patience
-        self._silence = max(silence.total_seconds() if silence else _SILENCE, _SHORTEST_SILENCE)
+        usual = _SILENCE_WITH_SAVEPOINTS if variable("COXLESS_USES_SAVEPOINTS", environ) else _SILENCE
+        self._silence = max(silence.total_seconds() if silence else usual, _SHORTEST_SILENCE)
+        joining = joining or Settings(placement.defaults).duration("COXLESS_JOIN_TIMEOUT")
+        self._join_timeout = (joining or _JOIN_TIMEOUT).total_seconds()
+        self._longest_outage = (settings.duration("COXLESS_ADVANCE_TIMEOUT") or _PATIENCE).total_seconds()
         self._server: SupervisedServer | None = None
+        self._code: int | None = None
         self._closing = contextlib.ExitStack()
         self._ranks_ended, self._left = threading.Event(), threading.Event()
         self._left.set()
@@ -226,29 +258,128 @@ class _Node:
         return connection
 
     def _take(self, connection: Connection) -> int:
-        node, serves = self._rendezvous.node, self._server is not None
-        if node is None or not self._rendezvous.fixed:
-            return nodes.take(connection, self._me, node, serves=serves, timeout=self._silence, say=self._say)
-        nodes.beat(connection, node, self._me)
-        return node
+        wanted, fixed, size = self._rendezvous.node, self._rendezvous.fixed, self._me.nodes
+        watch = nodes.Watch(connection, size, self._silence)
+        watch.read()
+        first, told = watch.values, False
+        was_full = not fixed and len(watch.running()) == size
+        if not fixed and self._server is None:  # so the store's launcher has the same node rank after each restart
+            time.sleep(_SETTLE)
+            watch.read()
+        while True:
+            sight = spares.Sight(first, watch.values, watch.silent)
+            spares.check_size(self._me, sight)
+            if was_full and self._with_spares and spares.outcome(sight) == 0:
+                break
+            if (free := spares.candidates(sight, wanted, fixed=fixed)) is None:
+                break
+            if (node := self._take_one(connection, sight, free)) is not None:
+                return node
+            if not free and not told:
+                told = True
+                taken = f"node rank {wanted} is" if fixed else f"all {size} node ranks are"
+                self._say(f"{taken} taken: waiting up to {self._silence:g} s for a sign of life")
+            time.sleep(watch.pause)
+            watch.read()
+        if not self._with_spares:
+            free = [] if fixed else [node for node in sight.now if node not in sight.held]
+            if (node := self._take_one(connection, sight, free)) is not None:
+                return node
+            raise ValueError(f"the job has all its {size} machines already: count this one in --nnodes")
+        self._say(
+            f"this launcher is a spare: it takes over when one of the {size} machines is lost, or has not come "
+            f"within {self._join_timeout:g} s"
+        )
+        try:
+            return self._wait_as_a_spare(connection, watch, sight)
+        finally:
+            with contextlib.suppress(*_STORE_ERRORS):
+                if connection.broken:  # by a signal
+                    connection.reconnect(time.monotonic() + nodes.BEAT)
+                nodes.write_spare(connection, size, nodes.Left(self._me.token, 0))
+
+    def _take_one(self, connection: Connection, sight: spares.Sight, free: Sequence[int]) -> int | None:
+        mine = [node for node, each in sight.held.items() if each.token == self._me.token]  # the reply was lost
+        for node in mine or free:
+            given = self._rendezvous.fixed and node == self._rendezvous.node
+            me = self._me.flagged(nodes.FIXED, given).flagged(nodes.MET, sight.all_came)
+            if nodes.take(connection, node, sight.now[node], me):
+                self._me = me
+                return node
+        return None
+
+    def _wait_as_a_spare(self, connection: Connection, watch: nodes.Watch, sight: spares.Sight) -> int:
+        began = read_at = time.monotonic()
+        beat, quiet, patience = -1, 0.0, max(self._patience, self._join_timeout)
+        while (code := spares.outcome(sight)) is None:
+            time.sleep(watch.pause)
+            if self._server is not None:
+                self._server.check()
+            try:
+                watch.read()
+                before, sight = sight, spares.Sight(sight.first, watch.values, watch.silent)
+                read_at, quiet = time.monotonic(), quiet + watch.pause
+                spares.check_size(self._me, sight)
+                vacant = []
+                # Only a beat after the loss shows that the job goes on.
+                if spares.Sight(before.now, sight.now).live and spares.outcome(sight) is None:
+                    earlier = spares.vacancies(before, self._join_timeout)
+                    vacant = [node for node in spares.vacancies(sight, self._join_timeout) if node in earlier]
+                if (node := self._take_one(connection, sight, vacant)) is not None:
+                    self._say(f"this spare takes over node {node}")
+                    return node
+                if sight.now != before.now:
+                    quiet, patience = 0.0, self._silence + _SILENCE
+                if beat != (beat := int((read_at - began) / nodes.BEAT)):
+                    nodes.write_spare(connection, self._me.nodes, self._me._replace(beat=beat))
+            except _STORE_ERRORS as error:
+                if time.monotonic() - read_at > self._longest_outage:
+                    logger.error("this spare ends after %g s without the store: %s", self._longest_outage, error)
+                    raise _JobEnded(supervisor.SOME_RANK_FAILED) from None
+            if quiet > patience:
+                logger.error(
+                    "this spare ends: no launcher has given a sign of life for %g s. If the job runs, give all its "
+                    "launchers the same --nnodes, --run-id and store",
+                    patience,
+                )
+                raise _JobEnded(supervisor.SOME_RANK_FAILED)
+        self._say(f"the job has {f'ended with exit code {code}' if code else 'finished'}: this spare ends")
+        raise _JobEnded(code)
 
     # --- While they run
 
     def _beat(self, connection: Connection, node: int) -> None:
+        seat, next_key = nodes.Seat(connection, node), nodes.key_of((node + 1) % self._me.nodes)
+        of_the_next: set[str | None] = set()
         ended = False
         try:
-            while not ended:
-                ended = self._ranks_ended.wait(nodes.BEAT)
+            while True:
                 if self._server is not None:
                     self._server.check()
-                self._me = self._me._replace(beat=self._me.beat + 1)
+                stopping = any(each._stop_code is not None for each in self._supervisors)
+                self._me = self._me._replace(beat=self._me.beat + 1).flagged(nodes.STOPPING, stopping)
                 # The ranks tell what is wrong with the store. The next beat tries again.
-                with contextlib.suppress(CoxlessError, ConnectionBroken, RuntimeError):
+                with contextlib.suppress(*_STORE_ERRORS):
                     if connection.broken:
                         connection.reconnect(time.monotonic() + nodes.BEAT)
-                    nodes.beat(connection, node, None if ended else self._me)
+                    if nodes.MET not in self._me.flags:
+                        of_the_next.add(text := connection.read(next_key))
+                        self._me = self._me.flagged(
+                            nodes.MET, len(of_the_next) > 1 and bool(nodes.Launcher.parse(text))
+                        )
+                    seat.write(self._farewell() if ended else self._me)
+                if ended:
+                    return
+                ended = self._ranks_ended.wait(nodes.BEAT)
         finally:
             self._left.set()
+
+    def _farewell(self) -> nodes.Left:
+        if self._code is None:
+            return nodes.Left(self._me.token, nodes.NOT_STARTED)
+        if self._code in _STOPPED:  # a spare cannot stand in for the store
+            return nodes.Left(self._me.token, self._code, vacates=self._server is None)
+        return nodes.Left(self._me.token, self._code, getattr(self._supervisors[-1], "_vacates", False))
 
     def _report(self, kind: Kind, *, pid: int | None = None, detail: str = "") -> None:
         event = Event(kind, time.monotonic(), pid=pid, detail=detail)
@@ -266,27 +397,49 @@ class _Node:
         """Wait while other launchers run. `code` is the exit code of this one. A signal ends the wait."""
         stopped: list[int] = []
         with handling(stopped.append, lambda number: None):
+            self._code = code
             self._leave()
             serves = self._server is not None
             if self._rendezvous.endpoint is None or not (serves or code == supervisor.ALL_ENDED_WELL):
                 return
             limit = float("inf") if serves else _EXIT_BARRIER
-            if code in (*STOPPING.values(), supervisor.KILLED):
-                limit = _LAST_WORDS.total_seconds()
-            began, told = time.monotonic(), False
-            with contextlib.suppress(CoxlessError, ConnectionBroken):  # the store has ended, so all have
-                watch = nodes.Watch(self._connect(timedelta(seconds=2)), self._me.nodes, self._silence)
-                while not stopped and time.monotonic() - began < limit:
-                    watch.read()
-                    running = sorted(set(watch.running().values()))
-                    to_come = serves and code == 0 and time.monotonic() < self._deadline
-                    if not running and not (to_come and watch.seen() < self._rendezvous.least):
-                        return
-                    if not told and time.monotonic() - began > 2:
-                        told = True
-                        whom = f"on {', '.join(running[:8])}" if running else "that have not started yet"
-                        self._say(f"{'the store stays' if serves else 'waiting'} for the launchers {whom}")
-                    time.sleep(watch.pause)
+            end = time.monotonic() + (_LAST_WORDS.total_seconds() if code in _STOPPED else limit)
+
+            def waits() -> bool:
+                if self._server is not None:
+                    self._server.check()
+                return not stopped and time.monotonic() < end
+
+            while waits():
+                with contextlib.suppress(CoxlessError, ConnectionBroken):
+                    self._watch_the_others(waits)
+                    return
+                if self._server is None or self._server.lost:  # the store has ended, so all have
+                    return
+                back = time.monotonic() + self._silence  # the store is restarted, and the keys come back
+                while waits() and time.monotonic() < back:
+                    time.sleep(0.2)
+
+    def _watch_the_others(self, waits: Callable[[], bool]) -> None:
+        serves, told = self._server is not None, False
+        connection = self._connect(timedelta(seconds=2))
+        watch = nodes.Watch(connection, self._me.nodes, self._silence)
+        began = needed = time.monotonic()
+        while waits():
+            watch.read()
+            running = sorted(set(watch.running().values()))
+            to_come = serves and self._code == 0 and time.monotonic() < self._deadline
+            if running or (to_come and watch.seen() < self._rendezvous.least):
+                needed = time.monotonic()
+            else:  # the spares have to see the end, but the key of a dead one stays
+                waiting = any(map(nodes.Launcher.parse, nodes.spare_keys(connection.read, self._me.nodes).values()))
+                if not waiting or time.monotonic() - needed > _SHORTEST_SILENCE + 2 * watch.pause:
+                    return
+            if not told and needed - began > 2:
+                told = True
+                whom = f"on {', '.join(running[:8])}" if running else "that have not started yet"
+                self._say(f"{'the store stays' if serves else 'waiting'} for the launchers {whom}")
+            time.sleep(watch.pause)
 
     def close(self) -> None:
         self._leave()

@@ -1,7 +1,7 @@
 """Which ranks run on this machine, and where their store is.
 
 Start with `translation.py`, which makes a `Placement` of flags and variables without any I/O. What only the store can
-tell is left to `launcher.rendezvous`, and `nodes.py` has its keys.
+tell is left to `launcher.rendezvous`: `nodes.py` has its keys, and `spares.py` its decisions.
 """
 
 from collections.abc import Mapping
@@ -19,7 +19,7 @@ class Rendezvous:
     least: int
     """So many are sure to come."""
     node: int | None
-    """The number of this machine, if anything says it."""
+    """The number of this machine, if anything says it. A fixed one from `nodes` on makes it a spare."""
     fixed: bool
     """Whether it has to be that number. Otherwise it is one that is free."""
     endpoint: TcpAddress | None = None

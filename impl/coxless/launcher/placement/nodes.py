@@ -1,25 +1,27 @@
 """The launchers of a job, as the store shows them: each holds the key of its node rank, and writes it every second.
 
 This gives a launcher a node rank where nothing else does, and tells when the others have ended. The crew's protocol
-reads none of it.
+reads none of it. Spares hold the keys after the last node rank.
 """
 
 import os
 import re
 import socket
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import NamedTuple, Self
 
 from coxless.protocol.text import printable
-from coxless.protocol.values import LEFT, Member
+from coxless.protocol.values import MOST_RANKS, Member
 from coxless.runtime.failure_detector import FailureDetector
-from coxless.stores.connection import Connection
+from coxless.stores.connection import ATTEMPT_LIMIT, Connection
 
 BEAT = 1.0
 """Seconds between two writes of a launcher."""
-_SETTLE = 3 * BEAT
-"""For so long (s) a newcomer only reads: in a store that was restarted, the keys of live launchers are missing."""
+FIXED, MET, STOPPING = "fixed", "met", "stopping"
+"""Flags of a launcher: it was given this node rank; it has seen the next node's launcher alive; a signal has come."""
+NOT_STARTED = 2
+"""The exit code of a launcher that has started no rank, perhaps since another one still runs them."""
 
 
 def key_of(node: int) -> str:
@@ -28,13 +30,15 @@ def key_of(node: int) -> str:
 
 
 class Launcher(NamedTuple):
-    """The value of a key, unless it is `left`."""
+    """The value of a key, while its launcher runs."""
 
     nodes: int
     ranks: int
     token: str
     beat: int
     host: str
+    flags: frozenset[str] = frozenset()
+    """They are written as a part of the token, which earlier releases do not look into."""
 
     @classmethod
     def here(cls, nodes: int, ranks: int) -> Self:
@@ -45,43 +49,35 @@ class Launcher(NamedTuple):
     def parse(cls, text: str | None) -> Self | None:
         """None for a key that names no launcher."""
         found = re.fullmatch(r"([0-9]{1,9}) ([0-9]{1,9}) (\w+) ([0-9]{1,18}) (\S{1,255})", text or "")
-        return found and cls(int(found[1]), int(found[2]), found[3], int(found[4]), printable(found[5]))
+        if found is None:
+            return None
+        token, *flags = found[3].split("_")
+        return cls(int(found[1]), int(found[2]), token, int(found[4]), printable(found[5]), frozenset(flags))
+
+    def flagged(self, flag: str, holds: bool) -> Self:
+        """With the flag added, if it holds."""
+        return self._replace(flags=self.flags | {flag}) if holds else self
 
     def __str__(self) -> str:
-        return " ".join(map(str, self))
+        return f"{self.nodes} {self.ranks} {'_'.join([self.token, *sorted(self.flags)])} {self.beat} {self.host}"
 
 
-def candidates(
-    me: Launcher, wanted: int | None, first: Mapping[int, str | None], now: Mapping[int, str | None], silent: set[int]
-) -> list[int]:
-    """The node ranks that a launcher may take, the best first; none while it has to watch for longer.
+class Left(NamedTuple):
+    """The value of a key after its launcher has ended."""
 
-    Args:
-        me: the launcher that asks.
-        wanted: the node rank that it prefers.
-        first: the value of each key when it began to watch.
-        now: their values now.
-        silent: those that have not changed for the heartbeat timeout.
+    token: str
+    code: int
+    vacates: bool = False
+    """A spare may take its place."""
 
-    Raises:
-        ValueError: a live launcher has another idea of the job's size, or all node ranks are held by live ones.
-    """
-    held = {node: launcher for node, text in now.items() if (launcher := Launcher.parse(text))}
-    live = {node: launcher for node, launcher in held.items() if now[node] != first[node] and node not in silent}
-    for other in live.values():
-        if (other.nodes, other.ranks) != (me.nodes, me.ranks):
-            raise ValueError(
-                f"the launcher on {other.host} runs {other.ranks} ranks on each of {other.nodes} machines, and this "
-                f"one {me.ranks} on each of {me.nodes}: give the same --nnodes and --nproc-per-node everywhere"
-            )
-    if len(live) == me.nodes:
-        hosts = ", ".join(launcher.host for launcher in list(live.values())[:8]) + (", …" if len(live) > 8 else "")
-        raise ValueError(
-            f"the job has all its {me.nodes} machines already ({hosts}): stop one of them first, or give another "
-            "job another --rdzv-id and store"
-        )
-    free = [node for node in now if node not in held or node in silent]
-    return sorted(free, key=lambda node: (node in held, node != wanted, node))
+    @classmethod
+    def parse(cls, text: str | None) -> Self | None:
+        """None for any other value."""
+        found = re.fullmatch(r"(left|vacated) (\w+) ([0-9]{1,3})", text or "")
+        return found and cls(found[2], int(found[3]), found[1] == "vacated")
+
+    def __str__(self) -> str:
+        return f"{'vacated' if self.vacates else 'left'} {self.token} {self.code}"
 
 
 class Watch:
@@ -90,15 +86,22 @@ class Watch:
     def __init__(self, connection: Connection, nodes: int, timeout: float) -> None:
         self._connection = connection
         self._detector = FailureDetector(timeout=timeout, longest_gap=timeout / 2)
+        self._read_at = self._deaf_until = time.monotonic()
         self.pause = 0.2 + nodes / 50
         """Seconds between two reads, so that the store's load does not grow with the square of the machines."""
         self.values: dict[int, str | None] = dict.fromkeys(range(nodes))
         self.silent: set[int] = set()
 
     def read(self) -> None:
-        """Raises ConnectionBroken."""
+        """Raises ConnectionBroken or StoreUnreachableError, and may be called again after that."""
+        if self._connection.broken:
+            self._connection.reconnect(time.monotonic() + BEAT)
+            # The longer the store was away, the later the others may find it again.
+            self._deaf_until = time.monotonic() + min(time.monotonic() - self._read_at, ATTEMPT_LIMIT)
         self.values = {node: self._connection.read(key_of(node)) for node in self.values}
-        now = time.monotonic()
+        self._read_at = now = time.monotonic()
+        if now < self._deaf_until:
+            self._detector.forget_all_but(set())
         self.silent = {
             node for node, text in self.values.items() if self._detector.observe(Member(node, 0, "0"), text, now)
         }
@@ -113,41 +116,41 @@ class Watch:
         return sum(text is not None for text in self.values.values())
 
 
-def take(
-    connection: Connection,
-    me: Launcher,
-    wanted: int | None,
-    *,
-    serves: bool,
-    timeout: float,
-    say: Callable[[str], None],
-) -> int:
-    """Take a node rank that is free, or whose launcher has been silent for `timeout` seconds.
+class Seat:
+    """The key that a launcher has taken."""
 
-    The launcher that `serves` the store takes one at once. So it is the same one after each of its restarts.
+    def __init__(self, connection: Connection, node: int) -> None:
+        self._connection, self._key = connection, key_of(node)
+        self._replaced = False
 
-    Raises:
-        ValueError: as `candidates`.
-        ConnectionBroken: the store did not answer.
-    """
-    watch = Watch(connection, me.nodes, timeout)
-    watch.read()
-    first, told = watch.values, False
-    if not serves:
-        time.sleep(_SETTLE)
-    while True:
-        watch.read()
-        free = candidates(me, wanted, first, watch.values, watch.silent)
-        for node in free:
-            if connection.compare_set(key_of(node), watch.values[node] or "", str(me)) == str(me):
-                return node
-        if not free and not told:
-            told = True
-            say(f"all {me.nodes} node ranks are taken: waiting up to {timeout:g} s for one whose launcher is gone")
-        time.sleep(watch.pause)
+    def write(self, value: Launcher | Left) -> None:
+        """Write the key, unless a successor has it. Raises ConnectionBroken."""
+        text = self._connection.read(self._key)
+        if (holder := Launcher.parse(text) or Left.parse(text)) is not None:
+            withdrew = isinstance(holder, Left) and holder.code == NOT_STARTED
+            self._replaced = holder.token != value.token and not withdrew
+        if not self._replaced:
+            self._connection.compare_set(self._key, text or "", str(value))
 
 
-def beat(connection: Connection, node: int, me: Launcher | None) -> None:
-    """Write the key of a node rank; with None, give it up. Raises ConnectionBroken."""
-    connection.set(key_of(node), LEFT if me is None else str(me))
-    connection.ping()
+def take(connection: Connection, node: int, seen: str | None, me: Launcher) -> bool:
+    """Take a key, if it still holds what was seen there. Raises ConnectionBroken."""
+    return connection.compare_set(key_of(node), seen or "", str(me)) == str(me)
+
+
+def spare_keys(read: Callable[[str], str | None], nodes: int) -> dict[int, str | None]:
+    """The keys after the last node rank, up to the first that is missing."""
+    found = {}
+    for number in range(nodes, nodes + MOST_RANKS):
+        found[number] = read(key_of(number))
+        if found[number] is None:
+            break
+    return found
+
+
+def write_spare(connection: Connection, nodes: int, value: Launcher | Left) -> None:
+    """Write the key of this spare, or else a free one. Raises ConnectionBroken."""
+    texts = spare_keys(connection.read, nodes)
+    tokens = {number: launcher.token for number, text in texts.items() if (launcher := Launcher.parse(text))}
+    number = min(texts, key=lambda each: (tokens.get(each) != value.token, each in tokens))
+    connection.compare_set(key_of(number), texts[number] or "", str(value))

@@ -97,7 +97,7 @@ def _on_nodes(placement: Placement, line: Line) -> Placement:
             f"{scheduled.node} does not tell how many machines there are: add --nnodes, or --standalone for a job "
             "of its own on each"
         )
-    if node and node.number >= nodes:
+    if node and node.number >= nodes and (nodes == 1 or node.said.source == "--first-rank"):  # else it is a spare
         how_many = f"{said_nodes} allows only" if said_nodes else "without --nnodes there is only"
         numbers = "machine 0" if nodes == 1 else f"the machines 0 to {nodes - 1}"
         raise ValueError(f"{node.said} makes this machine {node.number}, but {how_many} {numbers}")
@@ -128,6 +128,8 @@ def _on_nodes(placement: Placement, line: Line) -> Placement:
         and "master" in str(said_endpoint and said_endpoint.source).lower()
     )
     serves = number == 0 if by_number else None
+    if fixed and endpoint is None:
+        serves = False
     rendezvous = Rendezvous(nodes, least, number, fixed, endpoint, serves, line.flags.get("host"), patience)
     defaults = {}
     if least < nodes:
@@ -136,9 +138,9 @@ def _on_nodes(placement: Placement, line: Line) -> Placement:
         defaults["COXLESS_JOIN_TIMEOUT"] = str(last_call)
     return replace(
         placement,
-        first_rank=(number or 0) * placement.ranks,
+        first_rank=number * placement.ranks if number and number < nodes else 0,
         world_size=nodes * placement.ranks,
-        rendezvous=None if fixed and endpoint is None else rendezvous,
+        rendezvous=rendezvous,
         defaults=defaults,
     )
 

@@ -199,7 +199,37 @@ class Cluster:
         self.until(lambda: "ready to serve client requests" in server.output, "etcd is ready")
         return "etcd://store/job"
 
+    def etcd_on(self, *hosts: Host) -> str:
+        """Start an etcd with a member on each of these hosts. Returns the address of a run on it."""
+        if (program := find_etcd()) is None:
+            pytest.skip("etcd is not installed: apt-get install etcd-server")
+        peers = ",".join(f"{host.name}=http://{host.address}:2380" for host in hosts)
+        members = [
+            host.start(
+                f"{program} --name {host.name} --initial-cluster {peers} "
+                f"--{{listen,advertise}}-client-urls=http://{host.address}:2379 "
+                f"--{{listen,initial-advertise}}-peer-urls=http://{host.address}:2380"
+            )
+            for host in hosts
+        ]
+        self.until(lambda: all("ready to serve client requests" in each.output for each in members), "etcd is ready")
+        return f"etcd://{','.join(host.name for host in hosts)}/job"
+
     # --- Faults
+
+    def lose(self, host: Host) -> None:
+        """Make a host vanish: its peers see no connection close."""
+        self._switch.run(f"ip link delete {host.name}")
+        host.close()
+
+    def replace(self, host: Host) -> Host:
+        """A new host with the name and the address of a lost one."""
+        self.hosts[self.hosts.index(host)] = new = self._plug_in(host.name, host.address)
+        new._processes += host._processes  # so that their logs stay
+        for other in (*self.hosts, self.store):
+            if other._unshare.returncode is None:
+                other.run("ip neighbour flush all")
+        return new
 
     def cut(
         self, host: Host, *others: Host, how: Literal["drop", "reject", "large"] = "drop", one_way: bool = False

@@ -1,20 +1,16 @@
 """What a command line and a scheduler's variables mean."""
 
-import contextlib
 import shlex
 from datetime import timedelta
 
 import click
 import pytest
 from click.testing import CliRunner
-from torch.distributed import HashStore
 from torch.distributed.run import get_args_parser
 
 from coxless.cli import main
 from coxless.cli import placement_options as options
-from coxless.launcher.placement import Placement, nodes, torchrun_flags
-from coxless.launcher.placement.nodes import Launcher, candidates
-from coxless.stores.connection import Connection
+from coxless.launcher.placement import Placement, torchrun_flags
 
 STEP = "SLURM_STEP_ID=0 SLURM_NODEID=1 SLURM_STEP_NUM_NODES=3 SLURM_NNODES=3 SLURM_STEP_NUM_TASKS=3"
 BATCH = "ENVIRONMENT=BATCH SLURM_NODEID=0 SLURM_NNODES=3"
@@ -68,10 +64,11 @@ def placed(line: str) -> Placement:
         ("JOB_COMPLETION_INDEX=5 --nproc-per-node 2", range(2), 2),  # a sweep: each pod has its own store
     ],
 )
-def test_a_line_that_says_everything_needs_no_rendezvous(line: str, ranks: range, world_size: int) -> None:
+def test_a_line_that_says_everything_gives_the_ranks(line: str, ranks: range, world_size: int) -> None:
     got = placed(line)
     assert (range(got.first_rank, got.first_rank + got.ranks), got.all_ranks) == (ranks, world_size)
-    assert got.rendezvous is None
+    if (meeting := got.rendezvous) is not None:
+        assert (meeting.fixed, meeting.node, meeting.endpoint) == (True, ranks.start // len(ranks), None)
 
 
 @pytest.mark.parametrize("variables", [STEP, "JOB_COMPLETION_INDEX=1", "PET_NNODES=2 PET_LOG_DIR=x PET_RDZV_ID=y"])
@@ -93,6 +90,9 @@ def test_no_variable_of_a_scheduler_changes_a_line_with_ranks(variables: str, li
         (f"{STEP} --master-addr a", "a:29500", 1, True, None),
         (f"{STEP} --nnodes 2:6 --rdzv-endpoint b:7", "b:7", None, False, None),  # one of several steps
         (f"--nnodes 2 --rdzv-endpoint b:7 {STORE}", "None", None, False, None),
+        ("--nnodes 2 --node-rank 2 --master-addr a", "a:29500", 2, True, False),  # spares
+        (f"JOB_COMPLETION_INDEX=2 --nnodes 2 {STORE}", "None", 2, True, False),
+        (f"{STEP} SLURM_NODEID=2 --nnodes 2 --master-addr a", "a:29500", 2, True, None),
     ],
 )
 def test_who_runs_the_store(line: str, endpoint: str, node: int | None, fixed: bool, serves: bool | None) -> None:
@@ -156,8 +156,8 @@ def test_what_has_no_effect_is_said(line: str, note: str) -> None:
         ("--log-dir x", "--log-dir cannot be used with coxless, since it writes no log files"),
         ("PET_VIRTUAL_LOCAL_RANK=1", "PET_VIRTUAL_LOCAL_RANK cannot be used"),
         ("--node-rank 1", "without --nnodes there is only machine 0"),
-        (f"--nnodes 2 --node-rank 2 {STORE}", "--nnodes 2 allows only the machines 0 to 1"),
-        (f"JOB_COMPLETION_INDEX=2 --nnodes 2 {STORE}", "JOB_COMPLETION_INDEX=2 makes this machine 2"),
+        (f"--nnodes 1 --node-rank 1 {STORE}", "--nnodes 1 allows only machine 0"),
+        (f"--nnodes 2 --first-rank 2 {STORE}", "--nnodes 2 allows only the machines 0 to 1"),
         (f"JOB_COMPLETION_INDEX=1 {STORE}", "does not tell how many machines there are: add --nnodes"),
         ("--nnodes 2 --node-rank 1", "give --store, or --master-addr"),
         (f"{STEP} --master-port 7", "SLURM_STEP_NUM_NODES=3 makes this a job of several machines"),
@@ -192,33 +192,3 @@ def test_run_knows_every_flag_of_the_installed_torchrun() -> None:
 def test_an_abbreviated_flag_is_not_taken_for_the_script() -> None:
     done = CliRunner().invoke(main, ["run", "--nproc=2", __file__])
     assert (done.exit_code, "No such option" in done.output, "--nproc-per-node" in done.output) == (2, True, True)
-
-
-def beat(number: int, ranks: int = 1) -> str:
-    return str(Launcher(4, ranks, "token", number, "host"))
-
-
-def test_a_launcher_prefers_its_own_node_rank_then_a_free_one_then_a_silent_one() -> None:
-    me = Launcher.here(4, 1)
-    first, now = {0: beat(1), 1: None, 2: "left", 3: beat(1)}, {0: beat(1), 1: None, 2: "left", 3: beat(2)}
-    assert candidates(me, None, first, now, set()) == [1, 2]
-    assert candidates(me, 2, first, now, {0}) == [2, 1, 0]
-    assert candidates(me, 3, first, now, set()) == [1, 2]
-
-
-def test_only_a_live_launcher_can_turn_another_away() -> None:
-    me, first = Launcher.here(4, 1), dict.fromkeys(range(4), beat(1, ranks=8))
-    assert candidates(me, None, first, first, set()) == []
-    with pytest.raises(ValueError, match="on host runs 8 ranks on each of 4 machines, and this one 1 on each of 4"):
-        candidates(me, None, first, first | {2: beat(2, ranks=8)}, set())
-    with pytest.raises(ValueError, match="the job has all its 4 machines already"):
-        candidates(me, None, first, dict.fromkeys(range(4), beat(2)), set())
-
-
-def test_the_node_rank_of_a_lost_machine_is_taken_over_once_it_is_silent() -> None:
-    me, said = Launcher.here(1, 1), []
-    with contextlib.closing(Connection(HashStore())) as connection:
-        nodes.beat(connection, 0, me._replace(token="lost"))
-        assert nodes.take(connection, me, None, serves=True, timeout=0.4, say=said.append) == 0
-        assert Launcher.parse(connection.read(nodes.key_of(0))) == me
-    assert said == ["all 1 node ranks are taken: waiting up to 0.4 s for one whose launcher is gone"]

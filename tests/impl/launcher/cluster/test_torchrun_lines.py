@@ -40,15 +40,15 @@ def test_machines_without_a_node_rank_get_one_and_can_be_added_and_drained(clust
     job.train_on(cluster, [h0, h1, h2])
     assert [job.steps(host)[0].rank for host in cluster.hosts] == [1, 0, 2]
 
-    code, said = cluster.store.attempt(line)
-    assert (code, "the job has all its 3 machines already (h1, h0, h2)" in said) == (2, True), said
+    spare = cluster.store.start(line)
+    cluster.until(lambda: "this launcher is a spare" in spare.output, "the fourth machine waits")
 
     launchers[h0].signal(signal.SIGTERM)
     assert launchers[h0].wait() == 143
-    job.train_on(cluster, [h1, h2])
-    cluster.store.start(line)
     job.train_on(cluster, [cluster.store, h1, h2])
     assert job.steps(cluster.store)[0].rank == 1
+    spare.signal(signal.SIGTERM)
+    job.train_on(cluster, [h1, h2])
     assert len({step.pid for step in job.steps(h1)}) == 1
     assert job.never_went_back(h1)
 

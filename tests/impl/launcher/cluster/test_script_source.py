@@ -1,0 +1,115 @@
+"""The launcher knows before the first start that a script keeps savepoints, and never takes another one for such."""
+
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from coxless.cli import main
+from coxless.cli.script_source import keeps_savepoints
+from coxless.launcher import rendezvous, supervisor
+
+EXAMPLES = Path(__file__).parents[4] / "examples"
+TRAIN = "def train(): coxless.track()\n"
+CLASS = "class T:\n def fit(self): self.set_up()\n def set_up(self): self.state = coxless.track()\n"
+FILES = {
+    "own/__init__.py": "from .loop import train",
+    "own/__main__.py": "from . import loop\nloop.train()",
+    "own/loop.py": f"import coxless\n{TRAIN}if __name__ == '__main__': train()",
+    "protection.py": "import coxless as c\nprotect = c.elastic()",
+    "broken.py": "def",
+}
+
+
+@pytest.fixture(autouse=True)
+def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("own").mkdir()
+    for name, text in FILES.items():
+        Path(name).write_text(text)
+
+
+def keeps(source: str) -> bool:
+    Path("train.py").write_text(f"import coxless, library, torch\n{source}")
+    return keeps_savepoints("train.py", module=False)
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "state = coxless.track()\nfor step in state.range(3): print(state)",
+        "for step in coxless.track().range(3): pass",
+        "from coxless import track as keep, CoxlessError\nkeep()",
+        f"{TRAIN}def main(): model.train(args.train); train()\nif __name__ == '__main__': exit(main())",
+        f"import hydra\n@hydra.main(config_path='.')\n@torch.no_grad()\n{TRAIN}train()",
+        "from own import train\ntrain()",
+        "import own.loop\nown.loop.train()",
+        f"{CLASS}trainer = T()\ntrainer.fit()",
+        "class T:\n def __init__(self): coxless.track()\nT().fit()",
+    ],
+)
+def test_plain_calls_of_track_are_found(source: str) -> None:
+    assert keeps(source)
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "from rich.progress import track\ntrack()",
+        TRAIN,
+        f"@coxless.elastic\n{TRAIN}train()",
+        f"@library.protect\n{TRAIN}train()",
+        f"{TRAIN}if flag: train = library.protect(train)\ntrain()",
+        f"{TRAIN}library.run(train) if flag else train()",
+        f"{TRAIN}library.run(lambda: train())",
+        f"{TRAIN}@library.protect\ndef safe(): train()\nsafe() if flag else train()",
+        f"{TRAIN}getattr(coxless, 'elastic')\ntrain()",
+        f"from coxless import *\n{TRAIN}train()",
+        f"import protection\n{TRAIN}train()",
+        f"import broken\n{TRAIN}train()",
+        "import coxless.training\ncoxless.track()",
+        "import own\nlibrary.run('own.train')",
+        "import own\nown.train = library.protect(own.train)\nown.train()",
+        CLASS.replace("T:", "T(library.Protected):") + "T().fit()",
+        f"{CLASS}t = T()\nt.fit = library.protect(t.fit)\nt.fit()",
+        f"{CLASS}t = T()\nt = library.protect(t)\nt.fit()",
+        "def train(): coxless.track(); train()",
+    ],
+)
+def test_a_track_that_may_run_in_an_elastic_function_is_not(source: str) -> None:
+    assert not keeps(source)
+
+
+def test_a_module_is_found_as_python_finds_it() -> None:
+    found = [keeps_savepoints(name, module=True) for name in ("own", "protection", "missing", "")]
+    assert found == [True, False, False, False]
+
+
+def test_the_examples_are_told_apart() -> None:
+    for script in (*EXAMPLES.glob("savepoints/*.py"), *EXAMPLES.glob("elastic/*.py")):
+        assert keeps_savepoints(str(script), module=False) == (script.parent.name == "savepoints"), script
+
+
+@pytest.mark.parametrize(
+    ("line", "told"),
+    [
+        ("-m own", None),
+        ("--store localhost:1 -m own", None),
+        ("--store etcd://localhost/job -m own", "1"),
+        ("--nnodes 2 --master-addr localhost -m own", "1"),
+        ("--nnodes 2 --master-addr localhost --sharded -m own", None),
+        ("--nnodes 2 --master-addr localhost protection.py", None),
+        ("--savepoints --no-python true", "1"),
+    ],
+)
+def test_the_supervisor_is_told(line: str, told: str | None, monkeypatch: pytest.MonkeyPatch) -> None:
+    got = []
+    monkeypatch.setattr(rendezvous._Node, "arrive", lambda _: 0)
+    monkeypatch.setattr(supervisor.Supervisor, "run", lambda self, **_: got.append(self._environment))
+    assert CliRunner().invoke(main, f"run {line}").exit_code == 0
+    assert got[0].get("COXLESS_USES_SAVEPOINTS") == told
+
+
+def test_savepoints_and_sharded_are_refused_together() -> None:
+    done = CliRunner().invoke(main, "run --savepoints --sharded -m own")
+    assert (done.exit_code, "leave out --sharded" in done.output) == (2, True)
