@@ -36,7 +36,7 @@ LAYERS: dict[str, set[str]] = {
         "coxless.training.state",
         "coxless.training.state.delta",
     },
-    "coxless.savepoints.checkpoints": {"coxless", "coxless.savepoints"},
+    "coxless.savepoints.checkpoints": {"coxless", "coxless.savepoints", "coxless.stores"},
     "coxless.savepoints.launcher": {
         "coxless",
         "coxless.metrics",
@@ -47,7 +47,19 @@ LAYERS: dict[str, set[str]] = {
         "coxless.savepoints.checkpoints",
         "coxless.stores",
     },
+    "coxless.tracking.resizing": {
+        "coxless",
+        "coxless.savepoints",
+        "coxless.savepoints.checkpoints",
+        "coxless.training.elastic",
+        "coxless.training.elastic.loading",
+        "coxless.training.elastic.sharded",
+        "coxless.training.elastic.tracked",
+        "coxless.training.elastic.tracked.parts",
+        "coxless.training.elastic.variables",
+    },
     "coxless.tracking": {
+        "coxless.tracking.resizing",
         "coxless",
         "coxless.protocol",
         "coxless.runtime",
@@ -208,7 +220,7 @@ LAYERS: dict[str, set[str]] = {
         "coxless.training.driver",
         "coxless.runtime.crew",
     },
-    "coxless.training.restart": {"coxless", "coxless.protocol", "coxless.training.state"},
+    "coxless.training.restart": {"coxless", "coxless.protocol", "coxless.stores", "coxless.training.state"},
     "coxless.training.elastic": {
         "coxless",
         "coxless.hosts",
@@ -248,6 +260,8 @@ LAYERS: dict[str, set[str]] = {
     },
     "coxless.training.elastic.loading": {"coxless", "coxless.training.data", "coxless.training.state"},
     "coxless.training.elastic.sharded": {
+        "coxless.protocol",
+        "coxless.stores",
         "coxless.training.state.delta",
         "coxless",
         "coxless.hosts",

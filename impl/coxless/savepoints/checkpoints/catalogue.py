@@ -151,6 +151,8 @@ class Step:
         try:
             manifest = Manifest.decoded((self.path / name).read_bytes())
         except FileNotFoundError:
+            if name in sizes_in(self.path):  # an outage, and not another machine that prunes
+                raise
             raise ValueError(f"{name} is missing") from None
         except CheckpointError as error:
             raise CheckpointError(

@@ -4,18 +4,19 @@ import errno
 import os
 import shutil
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import cached_property
 from pathlib import Path
-from typing import IO, NamedTuple, Self, cast
+from typing import IO, Any, NamedTuple, cast
 
 import torch
 import xxhash
 from torch import Tensor
 
 from coxless.savepoints.slots import Reader, Sealed
+from coxless.stores.objects import PART, Url
 
-Place = Path
+Place = Path | Url
 
 _GONE = FileNotFoundError, NotADirectoryError
 _NO_RENAME = {errno.ENOSYS, errno.EOPNOTSUPP, errno.EPERM, errno.EXDEV, errno.EINVAL, errno.EEXIST}
@@ -32,8 +33,8 @@ class Checksum(NamedTuple):
 class Output:
     """A new file, which hashes what is written and calls `progress` before each piece."""
 
-    def __init__(self, path: Path, progress: Callable[[], None]) -> None:
-        self.path, self.file = path, path.open("xb")
+    def __init__(self, file: IO[bytes], progress: Callable[[], None]) -> None:
+        self._file = file
         self.size = 0
         self._hash = xxhash.xxh3_64()
         self._progress = progress
@@ -49,7 +50,7 @@ class Output:
                 self._progress()
                 piece = view[start : start + PIECE_BYTES]
                 self._hash.update(piece)
-                self.size += self.file.write(piece)
+                self.size += self._file.write(piece)
         except BaseException as error:
             self._error = error
             raise
@@ -74,54 +75,48 @@ class Output:
         return Checksum(self.size, self._hash.hexdigest())
 
 
-class Files:
+class Files(ExitStack):
     """New files, which an error in the `with` block deletes. They stay open until `sync`: NFS waits in `close`."""
 
     def __init__(self, folder: Place, progress: Callable[[], None], *, shared: bool = False) -> None:
         """shared: others may read or write the same names. Each file then appears whole in `sync`, and stays."""
+        super().__init__()
         self._folder, self._shared = folder, shared
         self.progress = progress
-        self._outputs: dict[str, Output] = {}
+        self._outputs: dict[str, tuple[Output, ExitStack]] = {}
         self._folders: set[Path] = set()
+        self.push(self._clean_up)
 
     def create(self, name: str) -> Output:
         """Open a new file, or return the one that is open."""
         if name not in self._outputs:
-            path = self._folder / name
-            for folder in reversed(path.parents[: name.count("/") + 1]):  # no higher: its disk may be unmounted
-                folder.mkdir(exist_ok=True)
-                self._folders.add(folder)
-            if self._shared:
-                path = path.with_name(f".partial-{os.urandom(4).hex()}")
-            self._outputs[name] = Output(path, self.progress)
-        return self._outputs[name]
+            path, opened = self._folder / name, self.enter_context(ExitStack())
+            if isinstance(path, Path):
+                for folder in reversed(path.parents[: name.count("/") + 1]):  # no higher: its disk may be unmounted
+                    folder.mkdir(exist_ok=True)
+                    self._folders.add(folder)
+            file = opened.enter_context(path.writing() if isinstance(path, Url) else _writing(path, self._shared))
+            self._outputs[name] = Output(file, self.progress), opened
+        return self._outputs[name][0]
 
     def sync(self) -> dict[str, Checksum]:
-        """Flush all files and their names to the disk, close them, and return their checksums."""
-        for name, output in self._outputs.items():
-            with output.file as file:
-                file.flush()
-                os.fsync(file.fileno())
-            if self._shared:
-                _move(output.path, self._folder / name)
+        """Flush all files and their names to the storage, close them, and return their checksums."""
+        for _, opened in self._outputs.values():
+            self.progress()
+            opened.close()
         for folder in self._folders:
             _sync_folder(folder)
         if self._folders and not self._shared:
             _sync_folder(min(self._folders).parent)
-        return {name: output.checksum for name, output in self._outputs.items()}
+        return {name: output.checksum for name, (output, _) in self._outputs.items()}
 
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        if kind is None:
+    def _clean_up(self, kind: type[BaseException] | None, *_: object) -> None:
+        if kind is None or self._shared:
             return
-        for output in self._outputs.values():
-            with suppress(OSError):
-                output.file.close()
-            with suppress(OSError):
-                output.path.unlink()
-        for folder in () if self._shared else sorted(self._folders, reverse=True):
+        with suppress(OSError):  # in an outage, one attempt is enough: a later commit prunes the rest
+            for name in self._outputs:
+                remove(self._folder / name)
+        for folder in sorted(self._folders, reverse=True):
             with suppress(OSError):
                 folder.rmdir()
 
@@ -129,22 +124,30 @@ class Files:
 class StoredSlot(Reader):
     """A slot in a checkpoint. Its index is read without keeping a descriptor, since there may be thousands."""
 
-    def __init__(self, path: Place, number: int) -> None:
-        self._path = path
+    def __init__(self, path: Place, size: int, number: int) -> None:
+        self._path, self._size = path, size
         super().__init__(number)
 
     def read(self, offset: int, length: int) -> memoryview:
         """A copy of these bytes."""
+        if offset + length > self._size:
+            raise ValueError(f"{self._path.name} points beyond its end")
+        if isinstance(self._path, Url):  # `reading` would fetch 16 MiB for a header
+            data = bytearray()
+            for start in range(offset, offset + length, PART):
+                data += _fetch(self._path, start, min(start + PART, offset + length))
+            return memoryview(data)
         with self._path.open("rb") as file:
             file.seek(offset)
-            return memoryview(file.read(min(length, os.fstat(file.fileno()).st_size)))
+            return memoryview(file.read(length))
 
     def tensor(self, name: str) -> Tensor:
         """A file is mapped, so its tensors take no memory."""
-        return self._mapped.tensor(name)
+        return super().tensor(name) if isinstance(self._path, Url) else self._mapped.tensor(name)
 
     @cached_property
     def _mapped(self) -> Sealed:
+        assert isinstance(self._path, Path)
         with self._path.open("rb") as file:
             sealed = Sealed(file.fileno(), self.number)
             sealed.read(0, 0)
@@ -159,14 +162,23 @@ def pieces(slot: Reader, offset: int, length: int) -> Iterator[memoryview]:
 
 def open_verified(path: Place, expected: Checksum, allocate: Callable[[int], int]) -> int:
     """Return a descriptor with the bytes of a file. Raises OSError, or ValueError if its checksum differs."""
-    with path.open("rb", buffering=0) as file:
-        found = xxhash.xxh3_64()
-        while piece := file.read(PIECE_BYTES):
-            found.update(piece)
+    with ExitStack() as stack:
+        with path.reading() if isinstance(path, Url) else path.open("rb", buffering=0) as file:
+            descriptor = allocate(expected.size) if isinstance(path, Url) else os.dup(file.fileno())
+            stack.callback(os.close, descriptor)
+            found, size = xxhash.xxh3_64(), 0
+            while piece := file.read(PIECE_BYTES):
+                found.update(piece)
+                size += len(piece)
+                while piece and isinstance(path, Url):
+                    piece = piece[os.pwrite(descriptor, piece, size - len(piece)) :]
+        if size < expected.size:  # it was listed with that size
+            raise OSError(f"reading {path} has ended after {size} of {expected.size} bytes")
         if found.hexdigest() != expected.xxh3_64:
             raise ValueError(f"{path.name} does not match its checksum")
-        file.seek(0)
-        return os.dup(file.fileno())
+        os.lseek(descriptor, 0, os.SEEK_SET)
+        stack.pop_all()
+    return descriptor
 
 
 def put(folder: Place, name: str, content: bytes) -> None:
@@ -178,24 +190,26 @@ def put(folder: Place, name: str, content: bytes) -> None:
 
 def names_in(folder: Place) -> list[str]:
     """The files and folders in a folder."""
-    return [each.name for each in folder.iterdir()]
+    return folder.names() if isinstance(folder, Url) else [each.name for each in folder.iterdir()]
 
 
 def sizes_in(folder: Place) -> dict[str, int]:
     """The files at any depth, by relative name. Unlike `rglob` it hides no error, which would look like damage."""
     sizes = {}
-    with suppress(*_GONE), os.scandir(folder) as entries:
-        for entry in entries:
-            with suppress(*_GONE):
-                if entry.is_dir(follow_symlinks=False):
-                    sizes.update({f"{entry.name}/{name}": size for name, size in sizes_in(Path(entry)).items()})
-                else:
-                    sizes[entry.name] = entry.stat().st_size
+    with suppress(*_GONE):
+        for name, size in (folder._find(_objects) if isinstance(folder, Url) else _entries(folder)).items():
+            if size is None:
+                sizes.update({f"{name}/{below}": each for below, each in sizes_in(folder / name).items()})
+            else:
+                sizes[name] = size
     return sizes
 
 
 def remove(path: Place) -> None:
     """Delete a file or a tree, which another machine may be deleting too."""
+    if isinstance(path, Url):
+        path.delete()
+        return
     with suppress(*_GONE):
         if path.is_symlink() or not path.is_dir():
             path.unlink()
@@ -204,6 +218,53 @@ def remove(path: Place) -> None:
             remove(each)
         with suppress(PermissionError):  # in a mounted bucket, a folder vanishes by itself
             path.rmdir()
+
+
+def _entries(folder: Path) -> dict[str, int | None]:
+    """The sizes by name, and None for a folder."""
+    sizes = {}
+    for entry in list(os.scandir(folder)):
+        with suppress(*_GONE):
+            sizes[entry.name] = None if entry.is_dir(follow_symlinks=False) else entry.stat().st_size
+    return sizes
+
+
+def _objects(fs: Any, path: str) -> dict[str, int | None]:
+    """As `_entries`. S3 and GCS list a tree in one request, while the `find` of others hides errors."""
+    flat = any(each in fs.protocol for each in ("s3", "gcs"))
+    try:
+        listed = fs.find(path, detail=True).values() if flat else fs.ls(path, detail=True)
+    except FileNotFoundError as error:
+        if flat:  # they have no folder that could be missing
+            raise OSError(f"it cannot be listed: {error}") from None
+        raise
+    return {
+        name: None if each["type"] == "directory" else each["size"]
+        for each in listed
+        if (name := each["name"].removeprefix(path).strip("/")) and not (flat and each["name"].endswith("/"))
+    }
+
+
+def _fetch(url: Url, start: int, end: int) -> bytes:
+    return url._find(lambda fs, path: bytes(fs.cat_file(path, start=start, end=end)))
+
+
+@contextmanager
+def _writing(path: Path, atomic: bool) -> Iterator[IO[bytes]]:
+    target = path.with_name(f".partial-{os.urandom(4).hex()}") if atomic else path
+    file = target.open("xb")
+    try:
+        yield file
+        file.flush()
+        os.fsync(file.fileno())
+        file.close()
+        if atomic:
+            _move(target, path)
+    except BaseException:
+        for undo in (file.close, target.unlink):
+            with suppress(OSError):
+                undo()
+        raise
 
 
 def _move(source: Path, target: Path) -> None:

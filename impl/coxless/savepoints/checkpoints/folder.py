@@ -4,8 +4,10 @@ Each machine writes its part, and then looks for the others. The last to finish 
 the manifest, and prunes. All of that follows from the parts, so anybody may do it, also twice.
 """
 
+import errno
 import json
 import logging
+import math
 import os
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -13,9 +15,21 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import NamedTuple
 
+import xxhash
+
 from coxless.errors import CheckpointError, CorruptStateError
 from coxless.savepoints.checkpoints import catalogue, files
-from coxless.savepoints.checkpoints.catalogue import RECORD, Found, Step, cover, folder_of, key_of, ranks_of, slots_of
+from coxless.savepoints.checkpoints.catalogue import (
+    RECORD,
+    STEP,
+    Found,
+    Step,
+    cover,
+    folder_of,
+    key_of,
+    ranks_of,
+    slots_of,
+)
 from coxless.savepoints.checkpoints.files import Files, Place
 from coxless.savepoints.checkpoints.manifest import MANIFEST, Manifest, Saved
 from coxless.savepoints.checkpoints.weights import Weights, non_finite, survey
@@ -69,7 +83,7 @@ class Folder:
             except CheckpointError:
                 known = None
             damaged = set(known or ())
-            steps = self._list(damaged)
+            steps = self._list(damaged, claimed=False)
             if not steps:
                 self._refuse_other_front_ends()
             for step in steps:
@@ -85,10 +99,11 @@ class Folder:
                 for step in steps:
                     if not step.damage:  # debris may take the room that the first write needs
                         self._delete(step, lambda each: not (each.parts or each.manifest or each.damage))
+                self._abort_uploads(before=math.inf)
         except OSError as error:
             raise CheckpointError(
-                f"no checkpoint can be written to {self.path}: {error}. Give a folder in which this user can list, "
-                "read, create and delete files"
+                f"no checkpoint can be written to {self.path}: {error}. Give a folder that answers, and in which this "
+                "user can list, read, create and delete files"
             ) from error
         return newest
 
@@ -179,6 +194,12 @@ class Folder:
         except FileNotFoundError:
             self._check_owner()  # a job that takes over deletes this write as debris: name the cause
             raise
+        except OSError as error:
+            if error.errno in (errno.ENOSPC, errno.EDQUOT):  # abandoned parts may keep out the commit that prunes them
+                for step in self._list(self._check_owner()):
+                    if step.step < saved.step:
+                        self._delete(step, lambda each: not (each.manifest or cover(each.parts, each.saved.ranks)))
+            raise
         try:
             self._prune(found)
         except (OSError, CheckpointError) as error:
@@ -230,10 +251,13 @@ class Folder:
     def _find(self, saved: Saved) -> Found:
         return Step(self.path, folder_of(saved), self._check_owner()).of(saved)
 
-    def _list(self, damaged: set[str]) -> list[Step]:
+    def _list(self, damaged: set[str], *, claimed: bool = True) -> list[Step]:
         """Return the steps, the newest first."""
-        names = filter(catalogue.STEP.fullmatch, files.names_in(self.path))
-        return sorted((Step(self.path, name, damaged) for name in names), key=lambda each: each.step, reverse=True)
+        names = files.names_in(self.path)
+        if claimed and _OWNER not in names:  # an outage must not look like an empty folder
+            raise OSError(f"its listing lacks {_OWNER}, which this job has written")
+        steps = [Step(self.path, name, damaged) for name in names if STEP.fullmatch(name)]
+        return sorted(steps, key=lambda each: each.step, reverse=True)
 
     def _newest(self, steps: list[Step], passed_over: Mapping[str, str]) -> Checkpoint | None:
         damage = []
@@ -255,7 +279,7 @@ class Folder:
                     self._warn(
                         f"the checkpoint {step.path} is passed over: it has only {len(held)} of {found.saved.ranks} "
                         "ranks. If other machines have saved the rest, stop the job and copy their folders into this "
-                        "one. It is deleted once the job has a later checkpoint"
+                        "one. It is deleted once the job has passed its step"
                     )
             if step.damage and not step.found:
                 damage.append(self._pass_over(step, step.damage))
@@ -293,20 +317,20 @@ class Folder:
         copied: Callable[[], None],
     ) -> None:
         with ExitStack() as stack:
-            written = []
+            records, outputs = [], []
             for part, slots in parts.items():
                 output = stack.enter_context(Files(self.path / folder_of(saved), progress))
                 for rank, name in slots_of([part]).items():
                     file = output.create(name)
                     for piece in files.pieces(slots[rank], 0, slots[rank].size):
                         file.write(piece)
-                written.append((part, output, survey(slots, output, part.replace("/", "."))))
+                tensors = survey(slots, output, part.replace("/", "."))
+                records.append(Manifest(saved, non_finite(tensors), [part], {}, tensors, _indexes(slots, progress)))
+                outputs.append(output)
                 _verify(saved, slots)
             copied()
-            records = [
-                Manifest(saved, non_finite(tensors), [part], output.sync(), tensors)
-                for part, output, tensors in written
-            ]
+            for record, output in zip(records, outputs, strict=True):
+                record.files.update(output.sync())
             progress()
             self._check_owner()
         for record in records:  # an error deletes nothing from here on: another machine may have seen the record
@@ -331,7 +355,9 @@ class Folder:
             slots = {}
             for rank, name in slots_of(parts).items():
                 progress()
-                slots[rank] = held.get(rank) or files.StoredSlot(step.path / name, saved.number)
+                slots[rank] = held.get(rank) or files.StoredSlot(step.path / name, checksums[name].size, saved.number)
+            if _indexes(slots, progress) != [each for part in parts for each in records[part].indexes]:
+                raise ValueError("the index of a slot does not match its checksum")
             weights = Weights(slots, tensors, held.keys(), output)
             weights.write(found.home, key_of(saved), ranks_of(parts[0]))
             _verify(saved, held)
@@ -340,7 +366,7 @@ class Folder:
         for key, reason in weights.left_out.items():
             self._warn(f"the weights in the checkpoints lack {key!r}: {reason}. Resuming works")
         self._check_owner()
-        found.manifest = Manifest(saved, counts, parts, checksums | written, [])
+        found.manifest = Manifest(saved, counts, parts, checksums | written, [], [])
         files.put(step.path, found.home + MANIFEST, found.manifest.encoded())
         step.sizes.update({name: each.size for name, each in written.items()})
         for name in replaced - written.keys():
@@ -365,12 +391,26 @@ class Folder:
         doomed = {each.saved for each in found} - {*list(by_step.values())[: self._keep], finite.saved}
         for step in steps:
             self._delete(step, lambda each: each.saved in doomed or each.damage is not None)
+        self._abort_uploads(before=written.saved.step)
+
+    def _abort_uploads(self, before: float) -> None:
+        if not isinstance(self.path, Path):
+            with suppress(OSError):  # not every server can list them
+                self.path.abort_uploads(lambda name: bool((step := STEP.match(name)) and int(step[1]) < before))
 
     def _delete(self, step: Step, doomed: Callable[[Found], bool]) -> None:
         try:
             step.delete(list(filter(doomed, step.found.values())))
         except OSError as error:
             self._warn(f"{step.path} cannot be deleted: {error}")
+
+
+def _indexes(slots: Mapping[int, Reader], progress: Callable[[], None]) -> list[str]:
+    hashes = []
+    for slot in slots.values():
+        progress()
+        hashes.append(xxhash.xxh3_64_hexdigest(slot.index.encoded()))
+    return hashes
 
 
 def _verify(saved: Saved, slots: Mapping[int, Reader]) -> None:

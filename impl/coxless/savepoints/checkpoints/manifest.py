@@ -52,7 +52,9 @@ class Manifest(NamedTuple):
     parts: list[str]
     files: dict[str, Checksum]
     tensors: list[Surveyed]
-    """Only in the record of a part."""
+    """Only in the record of a part, as is `indexes`."""
+    indexes: list[str]
+    """The hash of each slot's index, since the machine that commits reads no whole slot."""
 
     @property
     def weights(self) -> list[str]:
@@ -68,6 +70,7 @@ class Manifest(NamedTuple):
             "parts": self.parts,
             "files": {name: checksum._asdict() for name, checksum in self.files.items()},
             "tensors": self.tensors,
+            "indexes": self.indexes,
         }
         return json.dumps({**content, "xxh3_64": _hash_of(content)}, indent=1).encode() + b"\n"
 
@@ -88,6 +91,7 @@ class Manifest(NamedTuple):
                 content["parts"],
                 {name: Checksum(each["size"], each["xxh3_64"]) for name, each in content["files"].items()},
                 [Surveyed(*each) for each in content["tensors"]],
+                content["indexes"],
             )
         except (ValueError, TypeError, LookupError) as error:
             raise ValueError(f"{MANIFEST} is not valid ({error})") from None

@@ -98,11 +98,8 @@ class Weights:
         self._slots, self._files = slots, files
         self._surveyed = {(each.owner, each.name): each for each in tensors}
         self._near = {each.digest: each for each in tensors if each.owner in near}
-        self._stored = []
-        for rank in range(len(slots)):
-            files.progress()
-            index = slots[rank].index
-            self._stored.append({key: index.tensors[name] for key, name in index.weights.items()})
+        indexes = [slots[rank].index for rank in range(len(slots))]
+        self._stored = [{key: index.tensors[name] for key, name in index.weights.items()} for index in indexes]
         self.left_out: dict[str, str] = {}
         """The keys of DTensors that `write` could not put together, each with the reason."""
 
