@@ -24,9 +24,11 @@ PART = 16 << 20
 """The bytes of one request. S3 takes 10,000 parts for a file."""
 DEADLINE = 120.0
 """Seconds for one request. The clients' own timeouts do not cover a server that stops reading."""
+_FIRST_LOOK = 10.0
 _URL = re.compile(r"([a-zA-Z][\w+.:-]*)://(?:([^/?]*)@)?([^?]*)(?:\?(.*))?", re.DOTALL)
 _SECRET_NAME = re.compile("key|secret|token|passw|credential|sig|connection_string", re.IGNORECASE)
 _S3 = ("s3", "s3a")
+_UNFIT = ("memory", "http", "https")
 _EXTRAS = {"s3": "s3", "s3a": "s3", "gs": "gcs", "gcs": "gcs"}
 _clients: dict[tuple[object, ...], Any] = {}
 
@@ -54,8 +56,8 @@ def locate(place: str | os.PathLike[str] | Url) -> Path | Url:
     if ":" in rest.partition("/")[0] and "@" in found[3] + (found[4] or ""):  # any part of it may be the password
         raise ValueError(f"the {scheme}:// URL is ambiguous: in its credentials write / as %2F, ? as %3F and @ as %40")
     url = Url(scheme, found[3].rstrip("/"), found[2] or "", found[4] or "")
-    if ":" in scheme or scheme == "memory" or not url.path or (scheme in _EXTRAS and url.path.startswith("/")):
-        raise ValueError(f"{url} names no lasting storage: give one URL with a bucket, such as s3://bucket/folder")
+    if ":" in scheme or scheme in _UNFIT or not url.path or (scheme in _EXTRAS and url.path.startswith("/")):
+        raise ValueError(f"{url} cannot keep files: give one URL with a bucket, such as s3://bucket/folder")
     import fsspec
 
     try:
@@ -96,6 +98,12 @@ class Url:
     def with_credentials(self) -> str:
         """The whole URL, only for the environment of a child process."""
         return f"{self.scheme}://{self.userinfo and self.userinfo + '@'}{self.path}{self.query and '?' + self.query}"
+
+    def refuse_missing_bucket(self) -> None:
+        """Raise ValueError if the storage says so soon. An outage must not keep a machine from joining its job."""
+        listing = _Threads().submit(self.names)
+        if wait([listing], _FIRST_LOOK).done and isinstance(listing.exception(), NoBucketError):
+            raise ValueError(str(listing.exception()))
 
     def names(self) -> list[str]:
         """The files and folders in this folder, sorted. There are none in one that does not exist."""
@@ -257,11 +265,12 @@ def _secrets(options: dict[str, Any]) -> Iterator[str]:
 
 def _check_bucket(fs: Any, bucket: str) -> None:
     """The clients have one error for a missing file, a missing bucket, and the 404 of a proxy without its server."""
-    try:
-        with suppress(PermissionError):  # the rights may be for one folder only
-            fs.info(bucket)
-    except FileNotFoundError:
-        raise NoBucketError(f"there is no bucket {bucket!r}. Create it, or check its name and the endpoint") from None
+    for look in (fs.info, fs.ls):  # with rights to objects only, gcsfs has no `info` of an empty bucket
+        with suppress(FileNotFoundError):
+            with suppress(PermissionError):  # the rights may be for one folder only
+                look(bucket)
+            return
+    raise NoBucketError(f"there is no bucket {bucket!r}. Create it, or check its name and the endpoint")
 
 
 class _Threads(ThreadPoolExecutor):

@@ -139,7 +139,7 @@ class DataParallel:
                 StateLostError.
             on_error: What follows an error inside of `with step:`. "retry": the attempt fails on all ranks, and is made
                 again. "leave": this rank gets the error, and the others go on.
-            checkpoint: A folder. The first participant saves the state there. When all ranks begin anew, each looks
+            checkpoint: A folder or URL. The first participant saves there. When all ranks begin anew, each looks
                 there, and the furthest state goes on. `coxless run --checkpoint` wins over it.
             every: After the death of all ranks, at most so many updates are made again. So a checkpoint begins after
                 half as many, and the training waits for a disk that needs longer than the other half.
@@ -183,9 +183,9 @@ class DataParallel:
         )
         self._state.check()
         _trainers[crew] = weakref.ref(self)
-        timeout, checkpoint = duration_from_env(COLLECTIVE_TIMEOUT, timeout), Settings().checkpoint() or checkpoint
+        timeout, folder = duration_from_env(COLLECTIVE_TIMEOUT, timeout), Settings().checkpoint() or checkpoint
         patience = timeout.total_seconds() / 2  # the others wait for a rank that waits for its disk
-        saver = None if checkpoint is None else Saver(Checkpoints(checkpoint, keep=keep), every, patience=patience)
+        saver = None if folder is None else Saver(Checkpoints(folder, keep=keep), every, patience=patience)
         until = math.inf if start_over else 0 if saver is None else every  # the first checkpoint may still be due
         recorded = RecordedSteps()
         self._driver = Driver(

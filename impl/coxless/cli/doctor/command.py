@@ -19,6 +19,7 @@ from coxless.launcher.signals import handling
 from coxless.protocol.text import printable
 from coxless.protocol.variables import path_variable
 from coxless.runtime.config import CHECKPOINT
+from coxless.stores.objects import locate
 
 if TYPE_CHECKING:
     from coxless.launcher.placement import Placement
@@ -83,7 +84,7 @@ def _as_seconds(context: click.Context, parameter: click.Parameter, seconds: flo
     "--checkpoint",
     metavar="FOLDER",
     # No click.Path: its look at the folder may hang.
-    help="The job's checkpoint folder. Nothing is left there, and no checkpoint is touched.  "
+    help="The job's checkpoint folder or URL. Nothing is left there, and no checkpoint is touched.  "
     "[env var: COXLESS_CHECKPOINT]",
 )
 @click.option(
@@ -128,6 +129,8 @@ def doctor(
     try:
         if placement.store is not None:
             parse(placement.store)
+        if folder := checkpoint or path_variable(CHECKPOINT, os.environ):
+            locate(folder)
         run = wanted_run(placement.run_id).run or ""
     except ValueError as error:
         raise click.UsageError(printable(str(error))) from None
@@ -144,7 +147,7 @@ def doctor(
         run_id=run,
         backend=backend,
         device=device or ("cuda" if backend == "nccl" else "cpu"),
-        checkpoint=checkpoint or path_variable(CHECKPOINT, os.environ),
+        checkpoint=folder,
         join_timeout=join_timeout,
         timeout=collective_timeout,
     )

@@ -173,11 +173,12 @@ def judge_sharing(folder: str, unseen: Mapping[Host, Sequence[Host]]) -> list[Fi
     if apart := [f"{host} does not see what {listed(others)} wrote" for host, others in unseen.items() if others]:
         text = (
             f"{folder} is not the same folder on all hosts ({listed(apart, '; ')}), so a checkpoint is lost with the "
-            "host that wrote it: give a folder on a shared file system"
+            "host that wrote it: give a folder on a shared file system, or the URL of a bucket"
         )
         return [Finding(Level.FAILED, text)]
     shared = f", and all {len(unseen)} hosts see the same" if len(unseen) > 1 else ""
-    return [Finding(Level.OK, f"{folder} can be written, files can be renamed there{shared}")]
+    also = " and listed" if "://" in folder else ", files can be renamed there"
+    return [Finding(Level.OK, f"{folder} can be written{also}{shared}")]
 
 
 def judge_backend(backend: str, outcomes: Mapping[int, Outcome], size: int) -> list[Finding]:

@@ -10,7 +10,9 @@ from typing import TypeVar
 
 from coxless.cli.doctor.findings import Finding, Host, Level
 from coxless.stores.blocking_calls import Attempt
+from coxless.stores.objects import Url, locate
 from coxless.training.restart.folder_check import check_folder
+from coxless.training.restart.mount import suspect_of
 
 T = TypeVar("T")
 
@@ -24,7 +26,8 @@ class Folder:
     """Every access runs in a thread of its own: a mount that hangs gives no error."""
 
     def __init__(self, path: str, me: Host) -> None:
-        self.path = Path(os.path.abspath(os.path.expanduser(path)))
+        place = locate(path)
+        self.path = place if isinstance(place, Url) else Path(os.path.abspath(os.path.expanduser(place)))
         self._me = me
         self._made: list[Path] = []
         """The folders that were missing, the innermost first."""
@@ -35,7 +38,8 @@ class Folder:
         try:
             return self._within(HANG + 2.0, self._write)
         except OSError as error:
-            how = "hangs. Check its mount" if self._hangs else f"cannot be used: {error.strerror or error}"
+            hangs = f"hangs. Check its {suspect_of(self.path)}"
+            how = hangs if self._hangs else f"cannot be used: {error.strerror or error}"
             return [Finding(Level.FAILED, f"the checkpoint folder {self.path} {how}")]
 
     def unseen(self, hosts: Sequence[Host]) -> list[Host]:
@@ -44,7 +48,7 @@ class Folder:
         def look() -> list[Host]:
             deadline = time.monotonic() + _CACHED
             while True:
-                names = os.listdir(self.path)
+                names = self.path.names() if isinstance(self.path, Url) else os.listdir(self.path)
                 missing = [host for host in hosts if _name_of(host) not in names]
                 if not missing or time.monotonic() > deadline:
                     return missing
@@ -57,8 +61,9 @@ class Folder:
 
     def remove_file(self) -> None:
         """Take away what `write` has left."""
+        file = self.path / _name_of(self._me)
         with suppress(OSError):
-            self._within(1.0 if self._hangs else HANG, (self.path / _name_of(self._me)).unlink)
+            self._within(1.0 if self._hangs else HANG, file.delete if isinstance(file, Url) else file.unlink)
 
     def remove_folders(self) -> None:
         """Take away the folders that `write` has made, unless something is in them."""
@@ -67,10 +72,13 @@ class Folder:
                 self._within(1.0, folder.rmdir)
 
     def _write(self) -> list[Finding]:
-        self._made = [folder for folder in (self.path, *self.path.parents) if not os.path.lexists(folder)]
+        if isinstance(self.path, Path):
+            self._made = [folder for folder in (self.path, *self.path.parents) if not os.path.lexists(folder)]
         if (trouble := check_folder(self.path, HANG)) is not None:
             return [Finding(Level.FAILED, trouble)]
-        (self.path / _name_of(self._me)).touch()
+        (self.path / _name_of(self._me)).write_bytes(b"")
+        if isinstance(self.path, Url):
+            return []
         largest = 0
         for file in self.path.glob("position-*.pt"):
             with suppress(FileNotFoundError):  # a job deletes its old ones

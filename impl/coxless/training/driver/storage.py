@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import logging
 import os
+import shutil
+import time
 import weakref
 import zlib
 from collections import Counter
@@ -17,10 +19,12 @@ from coxless.errors import CheckpointError
 from coxless.protocol.text import printable
 from coxless.protocol.variables import path_variable
 from coxless.runtime.config import RESCUE
+from coxless.stores.objects import Url
 from coxless.stores.torch_stores import address, base_of
 from coxless.training.group.crew_interface import CrewLike
 from coxless.training.restart.checkpoints import Checkpoints
-from coxless.training.restart.mount import Mount
+from coxless.training.restart.mount import SLICE, Mount, suspect_of
+from coxless.training.restart.places import OutageError
 from coxless.training.restart.saver import GRACE, Saver
 from coxless.training.state.training_state import TrainingState
 from coxless.training.state.transfer import pack, unpack
@@ -51,13 +55,33 @@ class Storage:
         if self.saver is not None:
             self.saver.copy(self._state.position, state, self._state.structure().fixed)
             self.saver.write()
-            if wait or self.saver.mount.trouble():  # then `finish` returns at once
+            if isinstance(self.saver.checkpoints.folder, Url):
+                self._await_upload(self.saver, state)
+            elif wait or self.saver.mount.trouble():  # then `finish` returns at once
                 self._keep_unless(self.saver.finish(), state)
+
+    def _await_upload(self, saver: Saver, state: Callable[[], Mapping[str, Any]]) -> None:
+        """Rescue the state meanwhile: the grace period may end first, or the upload of another shard may fail."""
+        rescue, position = self._rescue, self._state.position
+        if rescue is None or not self._write(rescue, state):
+            saver.finish()
+            return
+        assert isinstance(rescue.folder, Path)
+        with suppress(OSError):
+            (rescue.folder / UNSAVED).touch()
+        if not saver.finish():
+            logger.error("the state of position %d is saved in %s instead", position, printable(str(rescue.folder)))
+            return
+        with suppress(OSError, CheckpointError):
+            if position in saver.mount.call(saver.checkpoints.positions, grace=0.0, waiting=self._waiting):
+                for each in [*rescue.folder.glob(f"position-{position:09d}[.-]*"), rescue.folder / UNSAVED]:
+                    shutil.rmtree(each, ignore_errors=True) if each.is_dir() else each.unlink(missing_ok=True)
 
     def _keep_unless(self, saved: bool, state: Callable[[], Mapping[str, Any]]) -> None:
         """Put a state that the user's folder lacks into the rescue folder, and have the launcher keep that."""
         if (rescue := self._rescue) is None:
             return
+        assert isinstance(rescue.folder, Path)
         with suppress(OSError):
             if saved:
                 (rescue.folder / UNSAVED).unlink()
@@ -89,7 +113,7 @@ class Storage:
     def furthest(self, beyond: int) -> dict[str, Any] | None:
         """The furthest state on disk after a position.
 
-        Raises what `Checkpoints.furthest` does, and CheckpointError for a folder that hangs.
+        Raises what `Checkpoints.furthest` does, and CheckpointError for a folder that hangs or has a long outage.
         """
         rescue, saver = self._rescue, self.saver
         rescued = None if rescue is None else self._read(rescue, Mount(rescue.folder), GRACE, beyond)
@@ -101,12 +125,18 @@ class Storage:
 
     def _read(self, folder: Checkpoints, mount: Mount, grace: float, beyond: int) -> dict[str, Any] | None:
         read = partial(folder.furthest, self._state.structure().fixed, beyond=beyond)
+        deadline = time.monotonic() + grace
         try:
+            while time.monotonic() < deadline:
+                with suppress(OutageError):
+                    return mount.call(read, grace=grace, waiting=self._waiting)
+                self._waiting()
+                time.sleep(SLICE)
             return mount.call(read, grace=grace, waiting=self._waiting)
-        except TimeoutError as error:
+        except (TimeoutError, OutageError) as error:
             raise CheckpointError(
                 f"{error}. No rank holds the state, so the training cannot go on without knowing what is saved there. "
-                "Check the mount, and start the job again"
+                f"Check the {suspect_of(folder.folder)}, and start the job again"
             ) from None
 
 

@@ -77,7 +77,7 @@ def elastic(
         timeout: How long a rank may keep the others waiting. `coxless run --collective-timeout` wins over it.
         max_attempts: After so many failures at one savepoint with the same ranks, the job ends. The rank whose script
             has raised an error gets that error, and the others get AttemptsFailedError.
-        checkpoint: A folder, for the case that all ranks die at once. `coxless run --checkpoint` wins over it.
+        checkpoint: A folder or URL, in case all ranks die at once. `coxless run --checkpoint` wins over it.
         every: After the death of all ranks, at most so many savepoints are lost.
         keep: The number of checkpoints that stay.
         compare_every: Within so many savepoints the ranks compare each bit of their weights, and raise DivergedError

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import cmath
+import json
 import logging
+import math
 import os
 import re
 import time
@@ -19,7 +21,9 @@ from torch.utils._pytree import tree_leaves
 
 from coxless.errors import CheckpointError, StateMismatchError
 from coxless.protocol.text import printable
+from coxless.stores.objects import Url, locate
 from coxless.training.restart.mount import COMPUTING, SLOW, Errand, InPieces, doing
+from coxless.training.restart.places import OutageError, names_in, no_damage
 from coxless.training.state.structure import Words, differences
 from coxless.training.state.transfer import digest_of
 
@@ -28,6 +32,7 @@ logger = logging.getLogger(__name__)
 FORMAT = 1
 """The version of the files. Increase it when earlier versions of this library could misread a file."""
 _NAME = re.compile(r"position-(\d{9,})\.pt")
+_MANIFEST = re.compile(r"position-(\d{9,})\.json")
 _PARTIAL = ".partial-"
 """Begins the names of files that are being written."""
 _ABANDONED = 600.0
@@ -56,6 +61,9 @@ class Checkpoints:
     A checkpoint is written under another name, flushed to the disk and renamed. So a process that dies at any moment
     leaves the earlier ones as they are. A digest in the file shows whether it was damaged later.
 
+    Object storage has no rename. There a manifest follows the file, and only then is anything deleted. A file without
+    one is read if its digest is right, so that a checkpoint can be copied there from a disk.
+
     The newest finite checkpoint is never deleted or replaced for one with NaN or infinity in its parameters or in the
     state of its optimizer. It stays in addition to the `keep` newest. If none is finite, the least diverged one stays.
 
@@ -66,7 +74,7 @@ class Checkpoints:
     that is spread over ranks, and here each rank has all of it.
     """
 
-    def __init__(self, folder: str | os.PathLike[str], *, keep: int = 3) -> None:
+    def __init__(self, folder: str | os.PathLike[str] | Url, *, keep: int = 3) -> None:
         """Nothing is read or written yet.
 
         Args:
@@ -74,13 +82,13 @@ class Checkpoints:
             keep: The number of checkpoints that stay.
 
         Raises:
-            ValueError: `keep` is below 1, or the folder is a file.
+            ValueError: `keep` is below 1, the folder is a file, or its URL cannot be used.
         """
         if keep < 1:
             raise ValueError(f"keep is {keep}: at least 1 checkpoint has to stay")
-        self.folder = Path(folder)
-        is_file = Errand(self.folder.is_file)
-        if is_file.wait(_FIRST_LOOK) and is_file.result():
+        self.folder = locate(folder)
+        is_file = Errand(self.folder.is_file) if isinstance(self.folder, Path) else None
+        if is_file and is_file.wait(_FIRST_LOOK) and is_file.result():
             raise ValueError(f"checkpoint is {str(self.folder)!r}: this is a file, and a folder is needed")
         self._keep = keep
         self._run: str | None = None
@@ -106,6 +114,7 @@ class Checkpoints:
         runs = self._runs()
         if runs[-1:] == [run] or (run in runs and not begins):
             return
+        self._abort_uploads(math.inf)
         self._put("\n".join([*runs, run][-_MOST_RUNS:]), self.folder / _RUNS)
 
     def check(self) -> None:
@@ -116,18 +125,22 @@ class Checkpoints:
             CheckpointError: It cannot be listed, or its file system does not rename.
         """
         self._runs()
-        trial = self._partial("trial")
+        trial = self.folder / _partial_name("trial")
         self._put("trial", trial)
         doing("deleting a file")
         with suppress(OSError):
-            trial.unlink()
+            trial.unlink() if isinstance(trial, Path) else trial.delete()
         self.positions()
 
-    def _put(self, text: str, path: Path) -> None:
+    def _put(self, text: str, path: Path | Url) -> None:
+        if isinstance(path, Url):
+            doing(f"writing {path.name}", SLOW)
+            path.write_bytes(text.encode("ascii"))
+            return
         partial = self._partial(path.name)
         try:
             doing("making a file")
-            self.folder.mkdir(parents=True, exist_ok=True)
+            path.parent.mkdir(parents=True, exist_ok=True)
             with partial.open("x", encoding="ascii") as file:
                 file.write(text)
                 file.flush()
@@ -140,8 +153,8 @@ class Checkpoints:
                     raise
                 raise CheckpointError(
                     f"no checkpoint can be saved in {printable(str(self.folder))}: files cannot be renamed there "
-                    f"({error.strerror}), as in most buckets under Mountpoint for S3. Give a folder on a disk or a "
-                    "network file system, and copy the checkpoints from there"
+                    f"({error.strerror}), as in most buckets under Mountpoint for S3. Give the bucket's URL instead, "
+                    "such as s3://bucket/folder"
                 ) from error
         finally:
             with suppress(OSError):
@@ -169,6 +182,9 @@ class Checkpoints:
         content = {"format": FORMAT, "trains": trains, **state}
         doing("checking the state", COMPUTING)
         content["digest"] = digest_of(content)
+        if isinstance(self.folder, Url):
+            self._upload(self.folder / _name(position), content, own)
+            return
         partial = self._partial(_name(position))
         try:
             doing("making a file")
@@ -199,6 +215,33 @@ class Checkpoints:
             self._clean_up(position, own)
         except OSError as error:
             logger.warning("an earlier checkpoint cannot be deleted: %s", error)
+
+    def _upload(self, url: Url, content: dict[str, Any], own: _NonFinite) -> None:
+        position = int(content["position"])
+        self._refuse_other_run()  # also finds an outage before the state is sent
+        with url.writing() as file:
+            torch.save(content, InPieces(file, url.name))
+            self._refuse_other_run()
+            doing(f"writing {url.name}", SLOW)
+        self._put(json.dumps({"format": FORMAT, "non_finite": own}), self.folder / _manifest(position))
+        try:
+            self._clean_up(position, own)
+        except (OSError, OutageError) as error:
+            logger.warning("an earlier checkpoint cannot be deleted: %s", error)
+
+    def _abort_uploads(self, before: float) -> None:
+        def abandoned(name: str) -> bool:
+            return (found := re.match(r"position-(\d+)", name)) is not None and int(found[1]) < before
+
+        if isinstance(self.folder, Url):
+            doing("aborting uploads", SLOW)
+            with suppress(OSError):  # not every server can, and the next checkpoint tries again
+                self.folder.abort_uploads(abandoned)
+
+    def _has_shards(self) -> bool:
+        if isinstance(self.folder, Path):
+            return any(self.folder.glob("position-*/shard-*"))
+        return any(re.fullmatch(r"position-\d+-\w+", name) for name in names_in(self.folder))
 
     def furthest(self, trains: Words, *, beyond: int = -1) -> dict[str, Any] | None:
         """Read the furthest checkpoint that is undamaged.
@@ -247,7 +290,7 @@ class Checkpoints:
             return saved if position > beyond else None
         if diverged:
             return diverged
-        if not failed and any(self.folder.glob("position-*/shard-*")):
+        if not failed and self._has_shards():
             raise StateMismatchError(
                 f"the checkpoints in {self.folder} are sharded: start the job with 'coxless run --sharded', or give "
                 "another folder"
@@ -265,22 +308,23 @@ class Checkpoints:
         Raises:
             CheckpointError: The folder cannot be read.
         """
-        doing("listing it")
         try:
-            names = os.listdir(self.folder)
+            names = names_in(self.folder)
         except FileNotFoundError:
             return []
         except OSError as error:
             raise CheckpointError(f"the folder of the checkpoints cannot be read: {error}") from error
-        return sorted((int(found[1]) for found in map(_NAME.fullmatch, names) if found), reverse=True)
+        kinds = [_NAME] if isinstance(self.folder, Path) else [_NAME, _MANIFEST]
+        return sorted({int(found[1]) for kind in kinds for found in map(kind.fullmatch, names) if found}, reverse=True)
 
     def _partial(self, name: str) -> Path:
-        return self.folder / f"{_PARTIAL}{os.urandom(4).hex()}-{name}"
+        assert isinstance(self.folder, Path)
+        return self.folder / _partial_name(name)
 
     def _runs(self) -> list[str]:
-        doing(f"reading {_RUNS}")
+        doing(f"reading {_RUNS}", SLOW if isinstance(self.folder, Url) else None)
         try:
-            return (self.folder / _RUNS).read_text(encoding="ascii", errors="ignore").splitlines()
+            return (self.folder / _RUNS).read_bytes().decode("ascii", errors="ignore").splitlines()
         except FileNotFoundError:
             return []
 
@@ -297,9 +341,15 @@ class Checkpoints:
         path = self.folder / _name(position)
         doing(f"looking at {path.name}")
         try:
+            if isinstance(path, Url):
+                with suppress(FileNotFoundError, ValueError), no_damage(path):
+                    return _NonFinite(*json.loads((self.folder / _manifest(position)).read_bytes())["non_finite"])
+                return _non_finite(_read(path))
             changed = path.stat().st_mtime_ns
             if position not in self._counted or self._counted[position][0] != changed:
                 self._counted[position] = changed, _non_finite(_read(path))
+        except OutageError:
+            raise
         except Exception as error:
             if isinstance(error, MemoryError) or getattr(error, "errno", None) not in (None, ENOENT, EINVAL):
                 raise OSError(f"{path} cannot be read: {error!r}") from error
@@ -322,8 +372,15 @@ class Checkpoints:
             )
         for position in set(positions[self._keep :]) - {best}:
             doing(f"deleting {_name(position)}", SLOW)
-            (self.folder / _name(position)).unlink(missing_ok=True)
+            if isinstance(self.folder, Url):
+                (self.folder / _manifest(position)).delete()
+                (self.folder / _name(position)).delete()
+            else:
+                (self.folder / _name(position)).unlink(missing_ok=True)
             self._counted.pop(position, None)
+        if isinstance(self.folder, Url):
+            self._abort_uploads(saved)
+            return
         doing("listing it")
         for partial in self.folder.glob(f"{_PARTIAL}*"):
             doing(f"deleting {partial.name}", SLOW)
@@ -335,6 +392,14 @@ class Checkpoints:
 
 def _name(position: int) -> str:
     return f"position-{position:09d}.pt"
+
+
+def _manifest(position: int) -> str:
+    return f"position-{position:09d}.json"
+
+
+def _partial_name(name: str) -> str:
+    return f"{_PARTIAL}{os.urandom(4).hex()}-{name}"
 
 
 def _non_finite(state: Mapping[str, Any]) -> _NonFinite:
@@ -354,10 +419,10 @@ def _suspects(values: Iterable[object]) -> list[Tensor]:
     return [each for each in tensors if not cmath.isfinite(each.detach().sum().item())]
 
 
-def _read(path: Path) -> dict[str, Any]:
-    """Reads a file. Raises CheckpointError for one of a later version, and anything else for one that is damaged."""
+def _read(path: Path | Url) -> dict[str, Any]:
+    """Reads a file. Raises CheckpointError for an outage or a later version, and anything else for damage."""
     doing(f"opening {path.name}")
-    with path.open("rb") as file:
+    with no_damage(path), path.open("rb") if isinstance(path, Path) else path.reading() as file:
         doing(f"reading {path.name}", SLOW)
         saved: dict[str, Any] = torch.load(InPieces(file, path.name), map_location="cpu", weights_only=True, mmap=False)
     doing("checking the state", COMPUTING)

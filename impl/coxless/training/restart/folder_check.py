@@ -6,20 +6,22 @@ import os
 
 from coxless.errors import CheckpointError
 from coxless.protocol.text import printable
+from coxless.stores.objects import Url, locate
 from coxless.training.restart.checkpoints import Checkpoints
-from coxless.training.restart.mount import Errand
+from coxless.training.restart.mount import Errand, suspect_of
 
 
-def check_folder(folder: str | os.PathLike[str], limit: float = 10.0) -> str | None:
+def check_folder(folder: str | os.PathLike[str] | Url, limit: float = 10.0) -> str | None:
     """Say in a sentence why no checkpoint could be saved in a folder; None if one could.
 
     It makes the folder, and writes, renames and deletes a small file there. It returns after `limit` seconds at most.
     """
-    name = printable(os.fspath(folder))
+    place = locate(folder)
+    name = printable(str(place))
     errand = Errand(lambda: Checkpoints(folder).check())
     if not errand.wait(limit):
-        what = errand.operation.what
-        return f"the checkpoint folder {name} hangs: {what} got no answer within {limit:g} s. Check its mount"
+        what, suspect = errand.operation.what, suspect_of(place)
+        return f"the checkpoint folder {name} hangs: {what} got no answer within {limit:g} s. Check its {suspect}"
     try:
         errand.result()
     except OSError as error:

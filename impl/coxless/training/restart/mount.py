@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, BinaryIO, Generic, NamedTuple, TypeVar
 
 from coxless.protocol.text import printable
+from coxless.stores.objects import Url
 
 logger = logging.getLogger(__name__)
 
@@ -55,6 +56,11 @@ def doing(what: str, limit: float | None = None, *, size: int = 0) -> None:
     """
     if (errand := _errand.get()) is not None:
         errand.operation = _Operation(what, time.monotonic(), (limit or QUICK) + size / _LEAST_RATE)
+
+
+def suspect_of(folder: Path | Url) -> str:
+    """What to check when this folder hangs."""
+    return "mount" if isinstance(folder, Path) else "endpoint"
 
 
 class InPieces:
@@ -132,8 +138,9 @@ class Errand(Generic[T]):
 class Mount:
     """Runs the errands on one folder, and knows whether it hangs. The log says when that begins and ends."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path | Url) -> None:
         self._folder = printable(str(folder))
+        self._suspect = suspect_of(folder)
         self._lock = threading.Lock()
         self._open: list[Errand[Any]] = []
         self._trouble = ""
@@ -179,7 +186,7 @@ class Mount:
             if stuck is not None and not self._trouble:
                 self._trouble = self._describe(stuck)
                 self._pause, self._probe_at = QUICK, time.monotonic() + QUICK
-                logger.error("%s. Nothing is saved there until it answers: check its mount", self._trouble)
+                logger.error("%s. Nothing is saved there until it answers: check its %s", self._trouble, self._suspect)
             elif stuck is None and self._trouble:
                 self._trouble = ""
                 logger.warning("the checkpoint folder %s answers again", self._folder)

@@ -16,9 +16,11 @@ from torch import Tensor
 from coxless.errors import CheckpointError
 from coxless.events import happened
 from coxless.protocol.text import printable
+from coxless.stores.objects import NoBucketError, Url
 from coxless.training.restart.checkpoints import Checkpoints
 from coxless.training.restart.host_copy import copy_to_host
 from coxless.training.restart.mount import SLICE, SLOW, Errand, Mount, doing
+from coxless.training.restart.places import OutageError
 from coxless.training.state.structure import Words
 
 logger = logging.getLogger(__name__)
@@ -127,7 +129,9 @@ class Saver:
             if begins:
                 self.checkpoints.check()
         except (OSError, CheckpointError) as error:
-            if begins and isinstance(error, CheckpointError):
+            if begins and isinstance(error, NoBucketError):
+                raise CheckpointError(str(error)) from None
+            if begins and isinstance(error, CheckpointError) and not isinstance(error, OutageError):
                 raise
             before, self._failure = self._failure, _first_line(error)
             if self._failure != before:
@@ -303,6 +307,7 @@ class Saver:
             doing("writing a checkpoint", SLOW)
             self.checkpoints.write(copy.state, copy.trains)
         except Exception as error:  # noqa: BLE001  (no reason to end the training)
+            self._given_up |= isinstance(self.checkpoints.folder, Url)  # in an outage each attempt takes seconds
             self._fail(copy.position, _first_line(error))
         else:
             self._whole, self._spare = max(self._whole, copy.position), copy.tensors

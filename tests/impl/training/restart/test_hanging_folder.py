@@ -170,6 +170,7 @@ def test_a_file_system_without_rename_is_refused_at_the_start(
     (error,) = job(store, [tmp_path])
     assert isinstance(error, CheckpointError)
     assert f"no checkpoint can be saved in {tmp_path}: files cannot be renamed there" in str(error)
+    assert "Give the bucket's URL instead" in str(error)
     assert "Mountpoint for S3" in (check_folder(tmp_path, 60) or "")
     assert not os.listdir(tmp_path)
 

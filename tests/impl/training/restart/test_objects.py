@@ -1,15 +1,25 @@
-"""Files in object storage, against a real S3 server."""
+"""Files and checkpoints in object storage, against a real S3 server."""
 
 import gc
 import logging
 import os
+import subprocess
+import sys
 import traceback
 from urllib.parse import quote
 
+import fsspec
 import pytest
 import torch
+from click.testing import CliRunner
 
+from coxless.cli import main
+from coxless.errors import CheckpointError, StateMismatchError
 from coxless.stores.objects import PART, NoBucketError, locate
+from coxless.training.elastic.sharded.checkpoints import ShardedCheckpoints
+from coxless.training.restart.checkpoints import Checkpoints
+from coxless.training.restart.saver import Saver
+from tests.impl.training.restart.test_checkpoints import TRAINS, state_at
 from tests.s3 import KEY, SECRET
 
 pytestmark = pytest.mark.slow
@@ -46,7 +56,7 @@ def test_a_write_that_fails_leaves_nothing(s3, size):
     assert s3.keys() == s3.uploads() == []
 
 
-@pytest.mark.parametrize("how", [503, 404, 403, pytest.param("reset", marks=pytest.mark.long)])
+@pytest.mark.parametrize("how", [503, 404, 403])
 def test_an_outage_is_no_missing_file_and_shows_no_credentials(s3, how, caplog):
     caplog.set_level(logging.DEBUG)
     url = locate(f"s3://{KEY}:{quote(SECRET, safe='')}@{s3.bucket}/job?token=a-session-token")
@@ -73,3 +83,132 @@ def test_an_outage_within_a_parser_is_no_damage(s3):
 def test_a_missing_bucket_is_no_empty_folder(s3):
     with pytest.raises(NoBucketError, match="there is no bucket 'absent'"):
         locate("s3://absent/job").names()
+    with pytest.raises(CheckpointError, match="there is no bucket 'absent'"):
+        Saver(Checkpoints("s3://absent/job"), 2, patience=60).claim("run", begins=True)
+
+
+@pytest.mark.parametrize(
+    ("url", "said"),
+    [
+        ("s3://someone:hidden@absent/job", "there is no bucket 'absent'"),
+        ("s4://someone:hidden@bucket/job?token=hidden", "does not know the scheme of s4://bucket/job:"),
+        ("s3://someone:hidden/hidden@bucket/job", "write / as %2F"),
+        ("s3:/someone:hidden@bucket/job", "a Path drops a slash"),
+        ("s3://", "one URL with a bucket"),
+        ("memory://job", "cannot keep files"),
+        ("simplecache::s3://someone:hidden@bucket", "cannot keep files"),
+    ],
+)
+def test_a_bad_url_is_one_error_without_its_credentials(s3, url, said, tmp_path):
+    (script := tmp_path / "train.py").touch()
+    result = CliRunner().invoke(main, ["run", "--ranks=1", "--checkpoint", url, str(script)])
+    assert result.exit_code == 2 and result.output.count(said) == 1 and "hidden" not in result.output
+
+
+def test_a_missing_package_is_named(monkeypatch):
+    monkeypatch.setattr(fsspec, "get_filesystem_class", lambda _: __import__("absent_package"))
+    with pytest.raises(ValueError, match=r"gs://bucket needs .* pip install 'coxless\[gcs\]'"):
+        locate("gs://bucket?token=hidden")
+
+
+def test_a_request_without_an_answer_ends(s3, monkeypatch):
+    monkeypatch.setattr("coxless.stores.objects.DEADLINE", 0.1)
+    with s3.hold("") as met:
+        with pytest.raises(OSError, match="no answer"):
+            locate(s3.url).names()
+        assert met.wait(60)
+
+
+FORKS_AND_ENDS = """
+import gc, os, sys, threading
+from coxless.stores.objects import locate
+folder = locate(sys.argv[1])
+folder.names()
+with (folder / "parent").writing() as file:
+    file.write(b"one")
+    if not os.fork():
+        (folder / "child").write_bytes(b"child")
+        gc.collect()
+        os._exit(0)
+    os.wait()
+    file.write(b" two")
+
+def last():  # a host name is looked up on a thread
+    threading.main_thread().join()
+    locate(f"{folder}/last?endpoint_url={sys.argv[2]}").write_bytes(bytes(2 << 20))
+
+threading.Thread(target=last).start()
+"""
+
+
+def test_a_forked_child_and_a_thread_that_outlives_the_script_can_upload(s3):
+    command = [sys.executable, "-Wignore", "-c", FORKS_AND_ENDS, s3.url, s3.endpoint.replace("127.0.0.1", "localhost")]
+    assert subprocess.run(command, capture_output=True, text=True, timeout=120, check=True).stderr == ""
+    assert [s3.get(name) for name in ("parent", "child", "last")] == [b"one two", b"child", bytes(2 << 20)]
+
+
+@pytest.fixture(params=["whole", "sharded"])
+def kind(request):
+    if request.param == "whole":
+        return lambda folder: Checkpoints(folder, keep=2)
+    return lambda folder: ShardedCheckpoints(folder, 0, 1, keep=2)
+
+
+def test_damage_leads_to_an_earlier_checkpoint_and_an_outage_does_not(s3, kind):
+    folder = kind(s3.url)
+    for position in (1, 2, 3):
+        folder.write(state_at(position), TRAINS)
+    assert {key[:18] for key in set(s3.keys())} == {"position-000000002", "position-000000003"}
+    for pattern in ("list-type", r"GET .*03.*\.(pt|distcp)"):
+        with s3.outage(pattern), pytest.raises(CheckpointError, match="outage"):
+            folder.furthest(TRAINS)
+    older, newer = (key for key in sorted(s3.keys()) if key.endswith((".pt", ".distcp")))
+    s3.put(newer, s3.get(newer)[:-40])
+    assert folder.furthest(TRAINS)["model"]["a"].tolist() == [2, 2, 2]
+    s3.client.delete_object(Bucket=s3.bucket, Key=f"job/{older}")
+    with pytest.raises(CheckpointError, match="To begin the training again"):
+        folder.furthest(TRAINS)
+
+
+def test_a_checkpoint_from_a_disk_counts_in_a_bucket_and_outlasts_diverged_ones(s3, kind, tmp_path):
+    kind(tmp_path).write(state_at(1), TRAINS)
+    for file in filter(os.path.isfile, tmp_path.rglob("*")):
+        s3.put(str(file.relative_to(tmp_path)), file.read_bytes())
+    for position in (2, 3, 4):
+        kind(s3.url).write({"position": position, "model": {"a": torch.full((3,), torch.nan)}}, TRAINS)
+    assert kind(s3.url).positions() == [4, 3, 1] and kind(s3.url).furthest(TRAINS)["position"] == 1
+    other = ShardedCheckpoints(s3.url, 0, 1, keep=1) if type(kind(s3.url)) is Checkpoints else Checkpoints(s3.url)
+    with pytest.raises(StateMismatchError, match="--sharded"):
+        other.furthest(TRAINS)
+
+
+def test_abandoned_uploads_are_aborted_and_an_earlier_run_writes_no_more(s3, kind):
+    first, second = kind(s3.url), kind(s3.url)
+    first.claim("first", begins=True)
+    for name in ("other", "position-000000001.pt", "position-000000009.pt"):
+        s3.client.create_multipart_upload(Bucket=s3.bucket, Key=f"job/{name}")
+    first.write(state_at(2), TRAINS)
+    assert sorted(s3.uploads()) == ["other", "position-000000009.pt"]
+    second.claim("second", begins=True)
+    with pytest.raises(OSError, match="run 'second' writes to"):
+        first.write(state_at(3), TRAINS)
+    assert s3.uploads() == ["other"] and second.positions() == [2]
+
+
+def test_after_a_failed_upload_the_training_does_not_wait_for_the_next(s3):
+    saver = Saver(Checkpoints(s3.url), 2, patience=60)
+
+    def save(position):
+        assert saver.due(position, first=True)
+        saver.copy(position, lambda: state_at(position), TRAINS)
+        saver.write()
+
+    with s3.outage():
+        save(5)
+        assert not saver.finish()
+    with s3.hold() as met, pytest.MonkeyPatch.context() as patch:
+        save(6)
+        assert met.wait(60)
+        patch.setattr(saver, "waiting", lambda: pytest.fail("it waits"))
+        saver.keep_up(7)
+    assert saver.finish() and s3.keys() == ["position-000000006.json", "position-000000006.pt"]

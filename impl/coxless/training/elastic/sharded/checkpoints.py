@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import os
 import re
 import shutil
 import time
@@ -17,11 +16,13 @@ from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
 from coxless.errors import CheckpointError, StateMismatchError
-from coxless.training.elastic.sharded import shard_files
+from coxless.stores.objects import Url
+from coxless.training.elastic.sharded import shard_files, uploads
 from coxless.training.elastic.sharded.label import label_of
 from coxless.training.elastic.sharded.sources import NO_STAMP
 from coxless.training.restart.checkpoints import _ABANDONED, _PARTIAL, Checkpoints, _flush_folder, _suspects
 from coxless.training.restart.mount import COMPUTING, SLOW, doing
+from coxless.training.restart.places import OutageError, names_in
 from coxless.training.state.structure import Words
 
 logger = logging.getLogger(__name__)
@@ -34,7 +35,7 @@ class _Found(NamedTuple):
     """The folder of a checkpoint."""
 
     position: int
-    path: Path
+    path: Path | Url
     shards: int
     """How many it has, if it has all; else 0."""
 
@@ -46,7 +47,7 @@ class ShardedCheckpoints(Checkpoints):
     The newest checkpoint without NaN or infinity stays in addition to the `keep` newest.
     """
 
-    def __init__(self, folder: Path, shard: int, shards: int, *, keep: int) -> None:
+    def __init__(self, folder: Path | Url, shard: int, shards: int, *, keep: int) -> None:
         """shard: which of the `shards` this rank holds. Raises as `Checkpoints`."""
         super().__init__(folder, keep=keep)
         self._shard, self._shards = shard, shards
@@ -65,13 +66,13 @@ class ShardedCheckpoints(Checkpoints):
         """
         position, label = int(state["position"]), label_of(state.get("shared"))
         path = self.folder / f"position-{position:09d}-{NO_STAMP if label is None else label.stamp:015x}"
-        if not self._index_of(path, self._shard).exists():  # another replica has the same numbers
+        if not _holds(path, self._index_of(path, self._shard).name):  # another replica has the same numbers
             self._add_shard(state, path)
-        if _shards_in(path) and not (path / shard_files.METADATA).exists():
+        if _shards_in(path) and not _holds(path, shard_files.METADATA):
             self._complete(path)
             try:
                 self._delete_earlier(position)
-            except OSError as error:
+            except (OSError, OutageError) as error:
                 logger.warning("an earlier checkpoint cannot be deleted: %s", error)
 
     def furthest(self, trains: Words, *, beyond: int = -1) -> dict[str, Any] | None:
@@ -100,7 +101,7 @@ class ShardedCheckpoints(Checkpoints):
             if position <= beyond:
                 return None
             try:
-                state = shard_files.read_shard(self._index_of(path, self._shard))
+                state = uploads.read_shard(path, self._index_of(path, self._shard).name)
             except CheckpointError:
                 raise
             except Exception as error:  # noqa: BLE001  (whatever damage does to a file, an older one may be whole)
@@ -119,14 +120,21 @@ class ShardedCheckpoints(Checkpoints):
             )
         return None
 
-    def _index_of(self, path: Path, shard: int) -> Path:
+    def _index_of(self, path: Path | Url, shard: int) -> Path | Url:
         return path / f"shard-{shard}-of-{self._shards}.json"
 
-    def _add_shard(self, state: Mapping[str, Any], path: Path) -> None:
+    def _add_shard(self, state: Mapping[str, Any], path: Path | Url) -> None:
         doing("checking the state", COMPUTING)
         weights, moments = (_suspects(tree_leaves(state.get(name))) for name in ("model", "optimizer"))
         notes = {"nan": any(bool(each.isnan().any()) for each in weights), "infinite": _any_infinite(weights + moments)}
-        partial, own = self._partial(path.name), self._index_of(path, self._shard)
+        index = self._index_of(path, self._shard).name
+        if isinstance(path, Url):
+            with uploads.staging() as local:
+                for file in [*shard_files.write_shard(state, notes, local / index, self._shard), local / index]:
+                    self._refuse_other_run()
+                    uploads.upload(file, path)
+            return
+        partial, own = self._partial(path.name), path / index
         try:
             doing("making a folder")
             partial.mkdir(parents=True)
@@ -144,13 +152,17 @@ class ShardedCheckpoints(Checkpoints):
         finally:
             shutil.rmtree(partial, ignore_errors=True)
         _flush_folder(path)
-        _flush_folder(self.folder)
+        _flush_folder(path.parent)
 
-    def _complete(self, path: Path) -> None:
+    def _complete(self, path: Path | Url) -> None:
         """Several ranks may do this at once. No rank of a job needs the result."""
+        shards = [self._index_of(path, shard) for shard in range(self._shards)]
+        if isinstance(path, Url):
+            with uploads.staging() as local:
+                uploads.upload(shard_files.write_metadata(shards, local / "whole"), path)
+            return
         partial = self._partial(path.name)
         try:
-            shards = [self._index_of(path, shard) for shard in range(self._shards)]
             shard_files.write_metadata(shards, partial).replace(path / shard_files.METADATA)
         finally:
             shutil.rmtree(partial, ignore_errors=True)
@@ -163,8 +175,15 @@ class ShardedCheckpoints(Checkpoints):
         without_nan = next((each for each in complete if not self._has(each.path, "nan")), None)
         for each in set(found) - {*complete[: self._keep], finite or without_nan}:
             doing(f"deleting {each.path.name}", SLOW)
+            if isinstance(each.path, Url):
+                (each.path / self._index_of(each.path, 0).name).delete()  # from now on it does not count
+                each.path.delete()
+                continue
             with suppress(FileNotFoundError):  # so that it is gone as a whole, also if this process dies now
                 shutil.rmtree(each.path.rename(self._partial(each.path.name)), ignore_errors=True)
+        if isinstance(self.folder, Url):
+            self._abort_uploads(saved)
+            return
         doing("listing it")
         for partial in self.folder.glob(f"{_PARTIAL}*"):
             doing(f"deleting {partial.name}", SLOW)
@@ -173,7 +192,7 @@ class ShardedCheckpoints(Checkpoints):
                 if int(name[1]) < saved if name else time.time() - partial.stat().st_mtime > _ABANDONED:
                     shutil.rmtree(partial, ignore_errors=True) if partial.is_dir() else partial.unlink()
 
-    def _has(self, path: Path, flaw: str) -> bool:
+    def _has(self, path: Path | Url, flaw: str) -> bool:
         """Whether any shard has noted it. What cannot be read is left to the rank that needs it."""
         for shard in range(self._shards):
             with suppress(OSError, ValueError, LookupError, TypeError):
@@ -183,22 +202,25 @@ class ShardedCheckpoints(Checkpoints):
 
     def _found(self) -> list[_Found]:
         """The furthest first."""
-        doing("listing it")
         try:
-            names = [found for found in map(_NAME.fullmatch, os.listdir(self.folder)) if found]
+            names = [found for found in map(_NAME.fullmatch, sorted(names_in(self.folder))) if found]
             paths = [(int(name[1]), self.folder / name[0]) for name in names]
-            return sorted((_Found(position, path, _shards_in(path)) for position, path in paths), reverse=True)
+            found = [_Found(position, path, _shards_in(path)) for position, path in paths]
+            return sorted(found, key=lambda each: each.position)[::-1]
         except FileNotFoundError:
             return []
         except OSError as error:
             raise CheckpointError(f"the folder of the checkpoints cannot be read: {error}") from error
 
 
-def _shards_in(path: Path) -> int:
+def _holds(path: Path | Url, name: str) -> bool:
+    return (path / name).exists() if isinstance(path, Path) else name in names_in(path, path.name)
+
+
+def _shards_in(path: Path | Url) -> int:
     """How many shards a checkpoint has, if all are there; else 0."""
-    doing(f"listing {path.name}")
     try:
-        counts = [int(found[2]) for found in map(_SHARD.fullmatch, os.listdir(path)) if found]
+        counts = [int(found[2]) for found in map(_SHARD.fullmatch, names_in(path, path.name)) if found]
     except (FileNotFoundError, NotADirectoryError):
         return 0
     return len(counts) if set(counts) == {len(counts)} else 0

@@ -34,8 +34,10 @@ from torch.distributed.checkpoint.planner import LoadItemType, TensorWriteData, 
 from torch.distributed.checkpoint.storage import WriteResult
 
 from coxless.errors import CheckpointError
+from coxless.stores.objects import Url
 from coxless.training.elastic.sharded.shards import LOCAL, is_shard, offsets
 from coxless.training.restart.mount import COMPUTING, SLOW, doing
+from coxless.training.restart.places import no_damage
 from coxless.training.state.transfer import digest_of, pack, tensors_of, unpack
 
 FORMAT = 1
@@ -110,16 +112,22 @@ def write_shard(state: Mapping[str, Any], notes: dict[str, Any], index: Path, sh
     return [index.parent / name for name in {block.file for block in blocks}]
 
 
-def read_index(index: Path) -> dict[str, Any]:
+def read_index(index: Path | Url) -> dict[str, Any]:
     """What it holds. Raises CheckpointError if a later version wrote it, and anything else for damage."""
     doing(f"reading {index.name}", SLOW)
-    content: dict[str, Any] = json.loads(index.read_bytes())
+    with no_damage(index):
+        content: dict[str, Any] = json.loads(index.read_bytes())
     if content["format"] > FORMAT:
         raise CheckpointError(
             f"a later version of coxless has written {index} (format {content['format']}; this version reads formats "
             f"up to {FORMAT}). Install that version, or give another folder"
         )
     return content
+
+
+def files_of(index: Path | Url) -> set[str]:
+    """The names of the files beside this index that belong to it."""
+    return {Path(_Block(*each).file).name for each in read_index(index)["blocks"]}
 
 
 def read_shard(index: Path) -> dict[str, Any]:
@@ -138,7 +146,7 @@ def read_shard(index: Path) -> dict[str, Any]:
     return state
 
 
-def write_metadata(indices: Sequence[Path], folder: Path) -> Path:
+def write_metadata(indices: Sequence[Path | Url], folder: Path) -> Path:
     """Describe the whole tensors in a new folder, and return that file. Of equal blocks the first shard's counts."""
     tensors: dict[str, TensorStorageMetadata] = {}
     results: dict[MetadataIndex, WriteResult] = {}

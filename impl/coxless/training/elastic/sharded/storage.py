@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from coxless.hosts import CrewOfHosts
+from coxless.stores.objects import Url
 from coxless.training.driver.storage import Storage
 from coxless.training.elastic.options import Options
 from coxless.training.elastic.sharded.checkpoints import ShardedCheckpoints
@@ -17,7 +18,7 @@ class ShardSaver(Saver):
 
     def due(self, position: int, *, first: bool) -> bool:
         """As `Saver.due`, also while the last shard is still written: `keep_up` lets no third one follow."""
-        return super().due(position, first=first) or (self._due and not self.mount.trouble())
+        return super().due(position, first=first) or (self._due and not (self.mount.trouble() or self._given_up))
 
     def rejoined(self) -> None:
         """Begin as a new process does: one of the other ranks of this replica may be one."""
@@ -30,7 +31,7 @@ class ShardedStorage(Storage):
     saver: ShardSaver | None
 
     def __init__(
-        self, state: TrainingState, crew: CrewOfHosts, folder: Path | None, options: Options, *, patience: float
+        self, state: TrainingState, crew: CrewOfHosts, folder: Path | Url | None, options: Options, *, patience: float
     ) -> None:
         """folder: of the user's checkpoints. patience: see `Saver`."""
         shard, shards, saver = crew.local.rank, crew.local.world.world_size, None
