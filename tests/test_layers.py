@@ -37,6 +37,18 @@ LAYERS: dict[str, set[str]] = {
         "coxless.training.state.delta",
     },
     "coxless.savepoints.checkpoints": {"coxless", "coxless.savepoints", "coxless.stores"},
+    "coxless.savepoints.cluster": {
+        "coxless",
+        "coxless.metrics",
+        "coxless.protocol",
+        "coxless.runtime",
+        "coxless.runtime.crew",
+        "coxless.savepoints",
+        "coxless.savepoints.checkpoints",
+        "coxless.savepoints.launcher",
+        "coxless.stores",
+        "coxless.training.health",
+    },
     "coxless.savepoints.launcher": {
         "coxless",
         "coxless.metrics",
@@ -59,6 +71,7 @@ LAYERS: dict[str, set[str]] = {
         "coxless.training.elastic.variables",
     },
     "coxless.tracking": {
+        "coxless.savepoints.launcher",
         "coxless.tracking.resizing",
         "coxless",
         "coxless.protocol",
@@ -99,6 +112,7 @@ LAYERS: dict[str, set[str]] = {
     "coxless.runtime.peers": {"coxless", "coxless.protocol", "coxless.stores", "coxless.runtime", "coxless.metrics"},
     "coxless.launcher.placement": {"coxless.protocol", "coxless.runtime", "coxless.stores"},
     "coxless.launcher.watch": {
+        "coxless.savepoints.cluster",
         "coxless",
         "coxless.savepoints",
         "coxless.savepoints.launcher",
@@ -110,6 +124,7 @@ LAYERS: dict[str, set[str]] = {
     },
     "coxless.launcher.standby": {"coxless.launcher", "coxless.protocol"},
     "coxless.launcher": {
+        "coxless.savepoints.cluster",
         "coxless",
         "coxless.protocol",
         "coxless.stores",
@@ -131,6 +146,7 @@ LAYERS: dict[str, set[str]] = {
     },
     "coxless.launcher.status": {
         "coxless",
+        "coxless.launcher.placement",
         "coxless.protocol",
         "coxless.stores",
         "coxless.runtime",

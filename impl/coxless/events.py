@@ -44,6 +44,11 @@ EVENTS = {
     "`repeated` steps are made again.",
     "rank_failed": "A rank that keeps savepoints is why all ranks end, for a `reason`, at a `position`. The last "
     "`savepoint` has that position, and an `age` (s).",
+    "machine_lost": "The launcher on a `host` is gone, in a job with savepoints.",
+    "machine_left": "The launcher on a `host` has handed its state over: left out for a `reason`, or stopped.",
+    "savepoint_lost": "No machine has a part of the last savepoint, so a checkpoint is used.",
+    "job_waiting": "A job with savepoints waits for machines, for a `reason`.",
+    "job_starting": "The machines of a job with savepoints start `world_size` ranks, from a `position`.",
     "store_away": "The store does not answer this rank.",
     "store_back": "The store answers again.",
     "store_nearly_full": "etcd's database is near its quota, at which it refuses every write.",

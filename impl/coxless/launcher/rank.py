@@ -4,6 +4,7 @@ import contextlib
 import math
 import signal
 import time
+from collections import deque
 from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple, Protocol
@@ -67,6 +68,8 @@ class Rank:
         """A finding: the token of a member that has a successor."""
         self.returncode: int | None = None
         """Of its last process that has ended."""
+        self.last_lines: deque[str] = deque(maxlen=100)
+        """Of the stderr of its latest process."""
         self._pid: int | None = None
         self._ran = 0.0
         self._why_ended: str | None = None
@@ -87,6 +90,7 @@ class Rank:
         with contextlib.suppress(OSError):
             self._end_file.unlink()
         self._signals, self._regroups, self._why_ended = None, False, self._why_ended and ""
+        self.last_lines.clear()
         self.process = start(self._end_file)
         if self.restarts.count:
             self._report(Kind.RESTARTED, self.number, pid=self.process.pid, detail=self.process.origin)

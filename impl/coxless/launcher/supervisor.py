@@ -30,6 +30,7 @@ from coxless.launcher.rank_process import RankProcess, rank_environment, whole_e
 from coxless.launcher.signals import handling
 from coxless.launcher.standby.keeper import Keeper, check_command
 from coxless.launcher.standby.keeper import Standby as Standby  # public, but `import *` binds what it always has
+from coxless.launcher.watch.cluster_starts import ClusterStarts
 from coxless.launcher.watch.starts import ANY_LATER_STORE, Starts
 from coxless.launcher.watch.store_server import SupervisedServer
 from coxless.launcher.watch.watcher import Watcher
@@ -40,6 +41,10 @@ from coxless.runtime.crew.launchers import END_FILE, MEMBER_FILE
 from coxless.runtime.recording import Recorder, recorder_from_env
 from coxless.runtime.run_identity import wanted_run, without_run
 from coxless.savepoints import messages
+from coxless.savepoints.cluster.context import Ranks
+from coxless.savepoints.cluster.node import Node
+from coxless.savepoints.launcher.alone import Alone
+from coxless.savepoints.launcher.holdings import Job
 from coxless.savepoints.launcher.keeper import Keeper as SavepointKeeper
 from coxless.stores.address import normalized, parse
 from coxless_deprecated.signatures import with_max_restarts
@@ -58,6 +63,8 @@ _TICK = 0.01
 _RESCUE_FOLDER = "rescue"
 _STANDBY_FOLDER = "standby"
 _PER_PROCESS = ("TORCHELASTIC_RESTART_COUNT", MEMBER_FILE, END_FILE, messages.ADDRESS)
+_PER_PLAN = ("MASTER_ADDR", *(f"{of}{name}" for of in ("", "ROLE_", "GROUP_") for name in ("RANK", "WORLD_SIZE")))
+_USES_SAVEPOINTS = "COXLESS_USES_SAVEPOINTS"
 _FOR_THE_SAVEPOINT = 0.8
 """The share of the grace period in which the ranks may come to a last savepoint."""
 _JOIN_TIMEOUT = timedelta(minutes=5)  # as that of `join`
@@ -188,27 +195,28 @@ class Supervisor:
                 self._server = SupervisedServer(*self._serve_at, self._report)
                 self._server.start()
             patience = self._settings.duration(JOIN_TIMEOUT) or _JOIN_TIMEOUT
+            on_linux, alone = sys.platform.startswith("linux"), self.world_size == len(self._ranks)
+            script = _script_of(self.command) if on_linux and not alone else ""
             self._watcher = Watcher(
-                self.store_address, self.run_id, self._ranks.values(), self.world_size, patience.total_seconds()
+                self.store_address, self.run_id, self._ranks.values(), self.world_size, patience.total_seconds(), script
             )
+            self._watcher.keeps_savepoints = on_linux and _USES_SAVEPOINTS in self._environment
             self._watcher.start(cancelled=lambda: self._stop_code is not None)
             if self._given_store is not None:
                 expect_ranks(self._given_store, self.run_id, self._ranks)
-            self._forwarder = OutputForwarder(self._on_line)
+            self._forwarder = OutputForwarder(self._forward)
             self._folder = Path(tempfile.mkdtemp(prefix="coxless-run-"))
-            if sys.platform.startswith("linux"):
-                self._savepoints = SavepointKeeper(
-                    len(self._ranks),
-                    self.store_address,
-                    self.run_id,
-                    every=self._settings.savepoint_every(),
-                    checkpoint=self._settings.checkpoint(),
-                    report=self._report_savepoints,
-                )
+            if on_linux:
+                place = self._numbers, self.world_size, self.store_address, self.run_id
+                job = Job(*place, script, self._settings, self._folder / _RESCUE_FOLDER, self._report_savepoints)
+                self._savepoints = SavepointKeeper(job, Alone if alone else Node)
             if self._standby is not None:
                 folder = self._folder / _STANDBY_FOLDER
                 self._keeper = Keeper(self._standby, self.command, folder, self._sample_environments, self._report)
-            for rank in self._ranks:
+            planned = self._protected() is not None
+            if not planned and (node := self._node) is not None:
+                node.context.move(Ranks.UNPLANNED)
+            for rank in () if planned else self._ranks:
                 if self._stop_code is None:  # a signal may have stopped the run meanwhile
                     self._launch(rank)
             self._marker = DeadMarker(self.store_address, self._marked, run_id=self.run_id)
@@ -239,11 +247,16 @@ class Supervisor:
         return self._lost_the_store or all(state.ended is not None for state in self._ranks.values())
 
     def _protected(self) -> Starts | None:
-        if self._starts is None and self._savepoints is not None and self._savepoints.protects:
+        savepoints, watcher = self._savepoints, self._watcher
+        if self._starts is None and savepoints and watcher and (savepoints.protects or watcher.keeps_savepoints):
             assert self._forwarder is not None
+            savepoints.protect()
             stall = self._settings.duration(STALL_TIMEOUT)
             ranks, seconds = list(self._ranks.values()), None if stall is None else stall.total_seconds()
-            self._starts = Starts(ranks, self._savepoints, self._launch, self._forwarder, seconds)
+            kind = Starts if self._node is None else ClusterStarts
+            self._starts = kind(ranks, savepoints, self._launch, self._forwarder, seconds)
+            if self._node is not None and self._keeper is not None:
+                self._keeper.close()  # the next standby knows that the ranks can change
         return self._starts
 
     def _check_ranks(self, watcher: Watcher, *, held: bool) -> None:
@@ -368,9 +381,8 @@ class Supervisor:
             self._keeper.close()
         unsaved = False
         if self._savepoints is not None:
-            assert self._folder is not None
             finished = self._outcome() == ALL_ENDED_WELL
-            unsaved = self._savepoints.close(self._folder / _RESCUE_FOLDER, lambda: self._stops > 1, finished=finished)
+            unsaved = self._savepoints.close(lambda: self._stops > 1, finished=finished)
         if self._starts is not None:
             self._starts.close()
         if self._marker is not None:
@@ -385,7 +397,7 @@ class Supervisor:
         if self._forwarder is not None:
             self._forwarder.close()
         if self._starts is not None and self._starts.reason:  # after the traceback
-            logger.error("the job ends: %s", printable(self._starts.reason))
+            logger.error("the %s ends: %s", "launcher" if self._vacates else "job", printable(self._starts.reason))
         if self._folder is not None:
             self._clean_up(self._folder, unsaved=unsaved)
 
@@ -397,10 +409,11 @@ class Supervisor:
         saved = [*rescue.rglob("position-*.pt"), *sharded, *savepoints]
         newest = max(saved, key=os.path.getmtime, default=None)  # each crew has a folder
         unsaved |= any(rescue.rglob(".unsaved"))  # the checkpoint folder lacks the last state: see training's Storage
-        if (self._outcome() == ALL_ENDED_WELL and not unsaved) or newest is None:
+        parts = any(rescue.rglob("part.json"))  # other machines have the rest
+        if (self._outcome() == ALL_ENDED_WELL and not unsaved) or (newest is None and not parts):
             shutil.rmtree(folder, ignore_errors=True)
             return
-        self.rescued = newest.parent
+        self.rescued = newest and newest.parent
         for entry in set(folder.iterdir()) - {rescue}:
             shutil.rmtree(entry, ignore_errors=True)
             with contextlib.suppress(OSError):
@@ -454,6 +467,22 @@ class Supervisor:
         return Settings({**os.environ, **self._environment})
 
     @property
+    def _node(self) -> Node | None:
+        driver = self._savepoints and self._savepoints.driver
+        return driver if isinstance(driver, Node) else None
+
+    @property
+    def _vacates(self) -> bool:
+        """Whether the job goes on without this launcher."""
+        return self._node is not None and self._node.vacates
+
+    @property
+    def _numbers(self) -> range:
+        """The ranks of the processes here. With savepoints they are lower while the job lacks a machine."""
+        given = range(self._first_rank, self._first_rank + len(self._ranks))
+        return given if self._savepoints is None else self._savepoints.start.ranks
+
+    @property
     def _lost_the_store(self) -> bool:
         return self._server is not None and self._server.lost
 
@@ -467,10 +496,10 @@ class Supervisor:
     def _place_of(self, rank: int, store: str) -> dict[str, str]:
         """The variables that tell a rank who it is, and where the others are."""
         return rank_environment(
-            rank=rank,
+            rank=self._numbers[rank - self._first_rank],
             local_rank=rank - self._first_rank,
             ranks=len(self._ranks),
-            world_size=self.world_size,
+            world_size=self.world_size if self._savepoints is None else self._savepoints.start.world_size,
             restarts=self._ranks[rank].restarts.count,
             max_restarts=self._restart.max_restarts,
             store=store,
@@ -489,9 +518,11 @@ class Supervisor:
 
     def _sample_environments(self) -> list[dict[str, str]]:
         """Two processes of each rank: they differ in every variable in which any two processes may."""
-        later = ANY_LATER_STORE if self._savepoints is not None and self.world_size == len(self._ranks) else None
+        moves = self._node is not None and self._starts is not None
+        later = ANY_LATER_STORE if moves or (self._savepoints is not None and self._node is None) else None
+        varying = _PER_PROCESS + _PER_PLAN * moves
         return [
-            whole_environment(self._environment_of(rank, store) | dict.fromkeys(_PER_PROCESS, life))
+            whole_environment(self._environment_of(rank, store) | dict.fromkeys(varying, life))
             for rank in self._ranks
             for life, store in (("0", self.store_address), ("1", later or self.store_address))
         ]
@@ -503,9 +534,15 @@ class Supervisor:
         def start(end_file: Path) -> RankProcess:
             store = (self._starts and self._starts.store) or self.store_address
             environment = {END_FILE: str(end_file), **self._environment_of(rank, store)}
-            return RankProcess(rank, self.command, environment, forwarder, folder, self._keeper)
+            number = self._numbers[rank - self._first_rank]
+            return RankProcess(number, self.command, environment, forwarder, folder, self._keeper)
 
         self._ranks[rank].launch(folder, start)
+
+    def _forward(self, rank: int, stream: str, line: str) -> None:
+        if stream == "stderr" and rank in (numbers := self._numbers):
+            self._ranks[self._first_rank + numbers.index(rank)].last_lines.append(line[:1000])
+        self._on_line(rank, stream, line)
 
     def _marked(self, rank: int, tokens: tuple[str, ...]) -> None:
         self._report(Kind.MARKED_DEAD, rank, detail=", ".join(map(without_run, tokens)))
@@ -523,6 +560,7 @@ class Supervisor:
         detail: str = "",
     ) -> None:
         restarts = 0 if rank is None else self._ranks[rank].restarts.count
+        rank = None if rank is None else self._numbers[rank - self._first_rank]
         event = Event(kind, time.monotonic(), rank, pid, restarts, code, signal, detail)
         fields = {"pid": pid, "restarts": restarts, "code": code, "signal": signal, "detail": detail}
         happened(event.name, logger, logging.DEBUG, "%s", event, rank=rank, **fields)
@@ -544,3 +582,9 @@ class Supervisor:
                     self._on_event(event)
             except Exception:  # an error in the callback must not end the supervisor and leave the ranks running
                 logger.exception("the on_event callback failed at %r", event)
+
+
+def _script_of(command: Sequence[str]) -> str:
+    """A name that is equal on the machines of a job, whatever their paths and arguments."""
+    words = [word for word in command[Path(command[0]).name.startswith("python") :] if not word.startswith("-")]
+    return ascii(Path(words[0] if words else command[0]).name[:200])

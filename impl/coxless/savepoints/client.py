@@ -4,7 +4,7 @@ import os
 import socket
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from torch import Tensor
@@ -13,7 +13,8 @@ from coxless.errors import CoxlessError
 from coxless.protocol.variables import variable
 from coxless.savepoints import messages, trees
 from coxless.savepoints.messages import BOUNDARY, DUE, IN_LOOP, PRIVATE, READY, RELEASED, SEGMENT, STEP, TICK, Message
-from coxless.savepoints.slots import Sealed
+from coxless.savepoints.resumed import Resumed
+from coxless.savepoints.slots import Reader
 from coxless.savepoints.writer import Layout, Mapped
 from coxless.training.elastic.buffers import local
 
@@ -58,12 +59,15 @@ class Client:
         rows = messages.rows_of(descriptors[0])
         os.close(descriptors[0])
         self.rank: int = welcome["rank"]
-        self.size, self.row = len(rows), rows[self.rank]
-        self.full_size: int = welcome.get("full_size", self.size)
+        self.size: int = welcome["size"]
+        self.row: memoryview = rows[welcome["row"]]
+        self._neighbours = range(self.rank - welcome["row"], self.rank - welcome["row"] + len(rows))
+        """The ranks of this machine. The launcher counts them from 0."""
+        self.full_size: int = welcome["full_size"]
         """The number of ranks when the job has all its machines."""
         self.tick: int = self.row[TICK]
         self.step: int = self.row[STEP]
-        self.resume = [Sealed(each, welcome["number"]) for each in descriptors[1:]]
+        self.resume: Sequence[Reader] = Resumed(self.call, *welcome["resume"]) if "resume" in welcome else ()
         """The slots of all ranks, while this start has a savepoint to resume."""
         self._every: int = welcome["every"] or messages.NEVER
         self._owners: dict[str, int] = {}
@@ -79,8 +83,6 @@ class Client:
     def running(self) -> None:
         """The script trains, from its start or from the savepoint, which it does not read any more."""
         if self._is_new:
-            for slot in self.resume:
-                os.close(slot.descriptor)
             self._is_new, self.resume, self.row[IN_LOOP] = False, [], 1
             self.call("running")
 
@@ -99,18 +101,22 @@ class Client:
         self.step = row[STEP] = self.step + stepped
         self.tick = row[TICK] = row[BOUNDARY] = self.tick + 1
         row[IN_LOOP] = 1
-        if wanted or self.tick >= row[DUE] or (stepped and self.step % self._every == 0):
-            return self._ask()
+        wanted = wanted or (stepped and self.step % self._every == 0)
+        if wanted or self.tick >= row[DUE]:
+            return self._ask(wanted=wanted) or self._has_to_prepare()
         if self._is_new:
             self.running()
-        return not self._prepared and self.step >= self._prepare_at
+        return self._has_to_prepare()
+
+    def _has_to_prepare(self) -> bool:
+        return not self._prepared and self.step >= self._prepare_at and not self.row[RELEASED]
 
     def loop_ended(self, *, outermost: bool) -> None:
         """A tracked loop is over."""
         self.tick = self.row[TICK] = (self.tick // SEGMENT + 1) * SEGMENT
         self.row[IN_LOOP] = not outermost
 
-    def _ask(self) -> bool:
+    def _ask(self, *, wanted: bool) -> bool:
         self.running()
         if self._grant is not None:  # the script has caught an error of the last one
             self.call("written", whole=False, reason=f"rank {self.rank} has raised an error in it")
@@ -118,7 +124,7 @@ class Client:
             self._grant = None
             return False
         self._began = time.perf_counter()
-        answer, _ = self.call("ask", tick=self.tick, step=self.step, plan=self._plan)
+        answer, _ = self.call("ask", tick=self.tick, step=self.step, plan=self._plan, wanted=wanted)
         self._began += answer["waited"]
         self._learn(answer)
         self._grant = answer if "slot" in answer else None
@@ -149,11 +155,12 @@ class Client:
                 self.call("written", whole=False, reason=slot)
             else:
                 slot.pin()
-                shared = layout.write(slot, grant["number"], digests)
+                owned = layout.write(slot, grant["number"], digests)
+                shared = {name: (owner - self._neighbours.start, digest) for name, (owner, digest) in owned.items()}
                 facts = {"pause": time.perf_counter() - self._began, "size": layout.size, "plan": self._plan}
                 self.call("written", whole=True, shared=shared, place=place, **facts)
             self._grant = None
-        if not self._prepared and self.step >= self._prepare_at:
+        if self._has_to_prepare():
             self._prepared = True
             ready = [self._slot(number, layout.size, pin=on_cuda) for number in (0, 1)]
             self._toucher = threading.Thread(target=self._touch, args=(ready,), name="coxless-slots", daemon=True)
@@ -162,7 +169,7 @@ class Client:
 
     def _survey(self, flat: trees.Flattened) -> dict[str, str]:
         """Have the launcher find owners for the tensors that it does not know yet. Returns their checksums."""
-        if self.size == 1:
+        if len(self._neighbours) == 1:
             return {}
         if self._plan < 0:
             self._learn(self.call("plan")[0])
@@ -180,7 +187,8 @@ class Client:
 
     def _learn(self, answer: Message) -> None:
         if "owners" in answer:
-            self._plan, self._owners = answer["plan"], answer["owners"]
+            self._plan, ranks = answer["plan"], self._neighbours
+            self._owners = {name: each if each == PRIVATE else ranks[each] for name, each in answer["owners"].items()}
 
     def _slot(self, number: int, size: int, *, pin: bool) -> Mapped | str:
         """The slot, with room for so many bytes; or why there is none."""

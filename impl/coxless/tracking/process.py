@@ -4,7 +4,6 @@ import atexit
 import faulthandler
 import io
 import os
-import re
 import sys
 import threading
 import traceback
@@ -17,13 +16,12 @@ import torch.distributed as dist
 from coxless.errors import CoxlessError
 from coxless.runtime.crew.launchers import STACK_SIGNAL
 from coxless.savepoints.client import Client
+from coxless.savepoints.launcher.faults import OF_GLOO
 from coxless.savepoints.messages import RELEASED
 from coxless.training.elastic.tracked.callers import instruction
 from coxless.training.elastic.variables import frames
 from coxless.training.elastic.variables.kinds import is_script
 
-_OF_GLOO = re.compile(r"gloo/|pair closure|Timed out waiting")
-"""Its errors have no class of their own. Most name one of its source files."""
 _LONGEST_CHAIN = 20
 _LONGEST_MESSAGE = 300
 
@@ -96,4 +94,4 @@ def _chain(error: BaseException | None) -> Iterator[BaseException]:
 
 def is_of_a_collective(error: BaseException) -> bool:
     """Whether another rank may be its cause."""
-    return isinstance(error, dist.DistError) or (type(error) is RuntimeError and bool(_OF_GLOO.search(str(error))))
+    return isinstance(error, dist.DistError) or (type(error) is RuntimeError and bool(OF_GLOO.search(str(error))))

@@ -167,14 +167,14 @@ def test_a_wrong_argument_of_track_ends_the_job_with_one_traceback(tmp_path):
 
 @pytest.mark.long
 def test_a_last_checkpoint_that_the_folder_does_not_take_is_rescued(tmp_path, monkeypatch):
-    write = Folder.write
+    write = Folder.write_parts
 
     def full(folder, *arguments, **named):
         if folder.path.is_relative_to(tmp_path):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         return write(folder, *arguments, **named)
 
-    monkeypatch.setattr(Folder, "write", full)
+    monkeypatch.setattr(Folder, "write_parts", full)
     job = survived(Job("epochs.py", 2, tmp_path, checkpoint=tmp_path / "saved").run())
     assert [each.name for each in job.supervisor.rescued.glob("savepoint-*")] == ["savepoint-000000015"]
     shutil.rmtree(job.supervisor.rescued.parent)

@@ -30,7 +30,9 @@ ANY_LATER_STORE = f"{_LOOPBACK}:1"
 """Stands for `Starts.store` where only the variables that differ between starts matter."""
 
 
-class _Phase(Enum):
+class Phase(Enum):
+    """Where the ranks of this machine are."""
+
     RUNNING = auto()
     FAILED = auto()
     """The cause is not known yet, or the other ranks are completing a savepoint."""
@@ -60,7 +62,8 @@ class Starts:
         self._server: Any = None
         self._errors: set[object] = set()
         self._fault: Fault | None = None
-        self._phase, self._since = _Phase.RUNNING, time.monotonic()
+        self._has_started = any(rank.process is not None or rank.returncode is not None for rank in ranks)
+        self._phase, self._since = Phase.RUNNING if self._has_started else Phase.WAITING, time.monotonic()
         self._failed_at = self._kill_at = self._restart_at = self._looked_at = 0.0
         self._forget_start()
         for rank in ranks:
@@ -79,41 +82,59 @@ class Starts:
         for rank in self._ranks:
             if rank.process is not None:
                 rank.has_ended(rank.process)
-        if self._phase in (_Phase.RUNNING, _Phase.FAILED):
+        if self._phase in (Phase.RUNNING, Phase.FAILED):
             self._watch(now, grace)
-        if self._phase is _Phase.ENDING:
+        if self._phase is Phase.ENDING:
             self._end_ranks(now)
-        if self._phase is _Phase.WAITING and now >= self._restart_at and not held:
-            self._restart(now)
+        if self._phase is Phase.WAITING:
+            self._wait(now, held=held)
 
     def _watch(self, now: float, grace: float) -> None:
         order = list(self._keeper.start.raised)
-        seen = [self._evidence(rank, now, grace) for rank in self._ranks]
+        seen = [self._evidence(number, now, grace) for number in range(len(self._ranks))]
         seen.sort(key=lambda each: order.index(each.rank) if each.rank in order else len(order))
         failed = {each.rank for each in seen if has_failed(each)}
-        if self._keeper.fatal or any(rank.taken_by for rank in self._ranks):
-            self._fault, self._phase, self._kill_at = None, _Phase.ENDING, now
-        elif failed:
-            if self._phase is _Phase.RUNNING:
-                self._phase, self._failed_at, self._fault = _Phase.FAILED, now, None
-            self._fault = self._fault or first_cause(seen, now - self._failed_at)
-            if self._fault and now - self._failed_at >= self._keeper.time_to_complete(failed):
-                self._phase, self._kill_at = _Phase.ENDING, now
+        if self._is_cancelled(seen, now):
+            self._fault, self._phase, self._kill_at = None, Phase.ENDING, now
+        elif failed or self._has_failed_elsewhere():
+            if self._phase is Phase.RUNNING:
+                self._phase, self._failed_at, self._fault = Phase.FAILED, now, None
+            self._fault = self._fault or self._cause(seen, now - self._failed_at)
+            if self._fault and now - self._failed_at >= self._time_to_complete(failed):
+                self._phase, self._kill_at = Phase.ENDING, now
                 self._since = self._failed_at
                 if self._fault.hung:
-                    self._show_stacks(self._ranks[self._fault.rank])
+                    self._show_stacks(self._fault.rank)
                     self._since, self._kill_at = self._moved[self._fault.rank][1], now + _TIME_FOR_STACKS
         elif all(each.code is not None for each in seen):
-            self._phase = _Phase.OVER
-            for rank in self._ranks:
-                rank.end(Kind.FINISHED)
+            self._finished()
         if now - self._looked_at >= 0.5:
             self._looked_at = now
-            stopped = [each.number for each in self._ranks if each.process and state_of(each.process.pid) == "T"]
+            stopped = [n for n, each in enumerate(self._ranks) if each.process and state_of(each.process.pid) == "T"]
             self._stopped = {number: self._stopped.get(number, now) for number in stopped}
 
-    def _evidence(self, rank: Rank, now: float, grace: float) -> Evidence:
-        start, number = self._keeper.start, rank.number
+    def _is_cancelled(self, seen: Sequence[Evidence], now: float) -> bool:
+        holdings = self._keeper.holdings
+        if refusal := self._keeper.start.refusal:
+            holdings.fatal = refusal
+        return bool(holdings.fatal) or any(rank.taken_by for rank in self._ranks)
+
+    def _has_failed_elsewhere(self) -> bool:
+        return False
+
+    def _cause(self, seen: Sequence[Evidence], waited: float) -> Fault | None:
+        return first_cause(seen, waited)
+
+    def _time_to_complete(self, failed: set[int]) -> float:
+        return self._keeper.time_to_complete(failed)
+
+    def _finished(self) -> None:
+        self._phase = Phase.OVER
+        for rank in self._ranks:
+            rank.end(Kind.FINISHED)
+
+    def _evidence(self, number: int, now: float, grace: float) -> Evidence:
+        start, rank = self._keeper.start, self._ranks[number]
         row, hangs, signalled = start.rows[number], "", False
         if row[TICK] != self._moved[number][0]:
             self._moved[number] = row[TICK], now
@@ -129,8 +150,9 @@ class Starts:
             return Evidence(number, row[STEP], code, start.raised.get(number), number in start.finished)
         return Evidence(number, row[STEP], None, start.raised.get(number), hangs=hangs, signalled=signalled)
 
-    def _show_stacks(self, rank: Rank) -> None:
-        if rank.process is not None and rank.number in self._keeper.start.attached:
+    def _show_stacks(self, number: int) -> None:
+        rank = self._ranks[number]
+        if rank.process is not None and number in self._keeper.start.attached:
             rank.report_hang(f"it {self._fault.reason}" if self._fault else "")
             for other in self._ranks:  # or a stopped rank that is woken would train on with them
                 if other is not rank:
@@ -140,16 +162,19 @@ class Starts:
 
     def _end_ranks(self, now: float) -> None:
         fault = self._fault
-        for rank in self._ranks:
-            raised = fault and rank.number == fault.rank and rank.number in self._keeper.start.raised
+        for number, rank in enumerate(self._ranks):
+            raised = fault and number == fault.rank and number in self._keeper.start.raised
             if rank.process is not None and now >= self._kill_at + _TIME_TO_END * bool(raised):
                 rank.end_with_the_others()
-        if any(rank.process is not None for rank in self._ranks):
-            return
+        if all(rank.process is None for rank in self._ranks):
+            self._ranks_ended(now)
+
+    def _ranks_ended(self, now: float) -> None:
+        fault = self._fault
         step = self._keeper.start.rows[fault.rank][STEP] if fault else 0
         self._keeper.ranks_ended(fault, self._since)
         if fault is None:
-            self._give_up(self._keeper.fatal or "another launcher has taken over a rank")
+            self._give_up(self._keeper.holdings.fatal or "another launcher has taken over a rank")
         elif fault.identity is not None and fault.identity in self._errors:
             advice = ". If it only needs longer there, raise --collective-timeout" * fault.hung
             self._give_up(f"for the second time after step {step}, rank {fault.rank} {fault.reason}{advice}")
@@ -157,39 +182,49 @@ class Starts:
             self._give_up(f"rank {fault.rank} {fault.reason}, and has no restart left (--restarts)")
         else:
             self._errors.add(fault.identity)
-            self._phase, self._restart_at = _Phase.WAITING, now + delay
+            self._phase, self._restart_at = Phase.WAITING, now + delay
 
     def _give_up(self, reason: str) -> None:
-        self._phase = _Phase.OVER
+        self._phase = Phase.OVER
         if self._fault is not None:
             self._output.write(self._fault.rank, "stderr", self._fault.traceback)
         self.reason = reason
         for rank in self._ranks:
             rank.end(Kind.GAVE_UP)
 
-    def _restart(self, now: float) -> None:
-        self._phase = _Phase.RUNNING
+    def _wait(self, now: float, *, held: bool) -> None:
+        if now >= self._restart_at and not held:
+            self._restart(now, self._fault and self._fault.rank, self._serve)
+
+    def _serve(self) -> str:
+        self._server = listen(bind(_LOOPBACK, 0), _LOOPBACK)
+        return f"{_LOOPBACK}:{self._server.port}"
+
+    def _restart(self, now: float, culprit: int | None, store: Callable[[], str]) -> None:
+        again, self._has_started, self._phase = self._has_started, True, Phase.RUNNING
         self._forget_start()
         try:
-            self._server = listen(bind(_LOOPBACK, 0), _LOOPBACK)
-            self.store = f"{_LOOPBACK}:{self._server.port}"
-            for rank in self._ranks:
-                rank.restarts.restarted(now, counts=self._fault is not None and rank.number == self._fault.rank)
+            self.store = store()
+            for number, rank in enumerate(self._ranks):
+                if again:
+                    rank.restarts.restarted(now, counts=number == culprit)
                 rank.ended = None
                 self._launch(rank.number)
         except (OSError, RuntimeError, CoxlessError) as error:  # no port, process or memory is left
-            self._keeper.fatal = f"the ranks cannot be restarted: {error}"
+            self._keeper.holdings.fatal = f"the ranks cannot be {'re' * again}started: {error}"
 
     def take_last(self, late: Callable[[], bool]) -> None:
         """Before the ranks are stopped: wait for a savepoint at their next step, unless it is `late` or one fails."""
-        while self._phase is _Phase.RUNNING and not self._keeper.take_last() and not self._keeper.start.raised:
-            if any(rank.process is None or rank.has_ended(rank.process) for rank in self._ranks):
-                break
+        while self._may_save() and not self._keeper.take_last():
             if late():
                 logger.warning("the ranks have not come to a savepoint within --grace, so the last one has to do")
                 break
             self._keeper.check()
             time.sleep(0.002)
+
+    def _may_save(self) -> bool:
+        run = all(rank.process is not None and not rank.has_ended(rank.process) for rank in self._ranks)
+        return run and self._phase is Phase.RUNNING and not self._keeper.start.raised
 
     def close(self) -> None:
         """End the store of the last restart."""

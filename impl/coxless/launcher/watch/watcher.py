@@ -6,13 +6,16 @@ import threading
 import time
 from collections.abc import Callable, Iterable
 
-from coxless.errors import CoxlessError, StoreUnreachableError
-from coxless.launcher.dead_marks import connection_to
+from coxless.errors import CorruptStoreError, CoxlessError, StoreUnreachableError
+from coxless.launcher.dead_marks import connection_to, present_run
 from coxless.launcher.rank import Rank
 from coxless.launcher.watch.claims import Claims
 from coxless.launcher.watch.hangs import Hangs
 from coxless.launcher.watch.process_groups import ProcessGroups
 from coxless.protocol.operations import ConnectionBroken
+from coxless.protocol.values import published_text
+from coxless.runtime.run_identity import prefix_of
+from coxless.savepoints.cluster.membership import SCRIPT
 from coxless.stores.address import redacted
 from coxless.stores.connection import Connection
 from coxless.stores.outage import Outage
@@ -30,8 +33,13 @@ _STORE_ERRORS = (ConnectionBroken, CoxlessError, RuntimeError, ValueError)
 class Watcher:
     """Claims the ranks of a launcher, and then sets their findings until it is closed."""
 
-    def __init__(self, address: str, run_id: str, ranks: Iterable[Rank], world_size: int, join_timeout: float) -> None:
+    def __init__(
+        self, address: str, run_id: str, ranks: Iterable[Rank], world_size: int, join_timeout: float, script: str = ""
+    ) -> None:
         """Nothing is read yet. run_id "": the ranks will agree on one. `join_timeout` is in seconds."""
+        self.keeps_savepoints = False
+        """A finding: other launchers of the run keep savepoints of the `script`. Set it if that is known before."""
+        self._script, self._prefix = script, prefix_of(run_id) if run_id else ""
         self._ranks = list(ranks)
         self._address = address
         self._interval = min(max(1.0, world_size / _RANKS_A_SECOND), _LONGEST_INTERVAL)
@@ -73,12 +81,21 @@ class Watcher:
         if cancelled():
             self._farewell = self.claims.release
             return
+        if self._finds_savepoints(connection):
+            return
         self.groups.begin(connection)
         self.groups.look(connection)
-        while self.groups.broken is not None and not cancelled():
+        while self.groups.broken is not None and not cancelled() and not self._finds_savepoints(connection):
             time.sleep(_BETWEEN_ROUNDS)
             self.claims.look(connection)
             self.groups.look(connection)
+
+    def _finds_savepoints(self, connection: Connection) -> bool:
+        if self._script and not self.keeps_savepoints and not any(rank.joined for rank in self._ranks):
+            key, text = published_text(SCRIPT, self._script)
+            with contextlib.suppress(CorruptStoreError):  # the ranks will say so
+                self.keeps_savepoints = connection.read((self._prefix or present_run(connection)) + key) == text
+        return self.keeps_savepoints
 
     def hurry(self) -> None:
         """Look at once."""
@@ -115,6 +132,7 @@ class Watcher:
                     connection.reconnect(time.monotonic() + 1.0)
                     looked = time.monotonic()
                 self.claims.look(connection)
+                self._finds_savepoints(connection)
                 self.groups.look(connection)
                 # Time in which the store or this process stood still is nobody's silence.
                 before, looked = looked, time.monotonic()

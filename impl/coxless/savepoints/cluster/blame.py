@@ -43,7 +43,7 @@ def judge(past: Past, failures: Sequence[Failure], step: int) -> Verdict:
     repeated, exhausted = cause.identity in past.errors, cause.delay is None
     if (repeated or (exhausted and past.culprit == cause.member)) and 2 * len(suspects) <= past.machines:
         if trial is None or step != trial.step:  # trials use up no restart, so they need progress
-            return Verdict(noted._replace(trial=Trial(kind, suspects, step)), cause)
+            return Verdict(noted._replace(trial=None if trial else Trial(kind, suspects, step)), cause)
         if trial.suspects == suspects:  # a broken device need not fail in the same way each time
             return Verdict(noted._replace(errors=earlier), cause, broken=alike)
     if repeated:

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from coxless.savepoints.checkpoints import Saved
 from coxless.savepoints.cluster.blame import Verdict, cut_off, judge
-from coxless.savepoints.cluster.records import Action, Ending, Machine, Outcome, Part, Placed, Plan, Report
+from coxless.savepoints.cluster.records import Action, Ending, Machine, Outcome, Part, Past, Placed, Plan, Report
 
 _AGAIN = 60.0
 """Seconds after which a job that waits says so again."""
@@ -94,6 +94,13 @@ def savepoints_in(reports: Sequence[Report]) -> tuple[Saved | None, Saved | None
     return next(iter(known), None), next(whole, None)
 
 
+def past_of(reports: Sequence[Report]) -> Past:
+    """What these machines remember together."""
+    past = max((each.past for each in reports), key=lambda each: each.plans)
+    damaged = dict(past.damaged) | {name: why for each in reports for name, why in each.damaged}
+    return past._replace(damaged=tuple(damaged.items()))
+
+
 def is_whole(saved: Saved, parts: Collection[Part]) -> bool:
     """Whether these are all its parts."""
     return sum(part.stop - part.first for part in parts) == saved.ranks
@@ -110,10 +117,9 @@ def _age(saved: Saved) -> tuple[int, ...]:
 
 
 def _verdict(reports: Sequence[Report], limits: Limits, latest: Saved | None, *, excused: bool) -> Verdict:
-    past = max((each.past for each in reports), key=lambda each: each.plans)
+    past = past_of(reports)
     ran = [each for each in reports if each.ran and each.past.plans == past.plans]
-    damaged = dict(past.damaged) | {name: why for each in reports for name, why in each.damaged}
-    past = past._replace(plans=past.plans + 1, damaged=tuple(damaged.items()))
+    past = past._replace(plans=past.plans + 1)
     if excused or len(ran) < past.machines or any(each.leaving for each in ran):
         return Verdict(past._replace(trial=None))  # without a machine, the ranks of the others fail in any way
     if refusal := next((each.refusal for each in ran if each.refusal), ""):
@@ -177,7 +183,7 @@ def _fall_back(draft: Plan, reports: Sequence[Report], limits: Limits, fallback:
 
 def _start(draft: Plan, reports: Sequence[Report], limits: Limits) -> Plan:
     past, note = draft.past, draft.note
-    if past.trial is not None and draft.cause is not None:
+    if past.trial is not None and draft.cause is not None and len(reports) == past.machines:
         reports = [*reports[1:], reports[0]]  # each runs the ranks whose mirror it has
         note = "each rank moves to the next machine, to tell a broken machine from a bug of the script"
     else:

@@ -171,6 +171,15 @@ class Plan(NamedTuple):
     rendezvous_port: int = 0
     """Of the first machine, where the ranks meet. 0: the ranks that run already go on."""
 
+    def kept_by(self, machine: Machine) -> list[range]:
+        """The parts that a machine has to have."""
+        place = self.machines.index(machine)
+        return [range(*each.part) for each in self.parts if place in each.keepers]
+
+    def written_by(self, machine: Machine) -> list[range]:
+        """Those that it writes to a checkpoint."""
+        return [range(*each.part) for each in self.parts if self.machines[each.keepers[0]] == machine]
+
 
 def decoded(kind: type[T], text: str) -> T:
     """Undo `json.dumps` of a record. Raises CorruptStoreError."""

@@ -6,7 +6,8 @@ server.py       the socket, with a thread for each rank
 history.py      the figures and words for the log, the events and `coxless status`
 memory.py       makes the slots, in memory or as files
 sharing.py      which rank copies a tensor that several have
-committer.py    the launcher's place in the crew
+holdings.py     the last savepoint, and its ways to a checkpoint and back
+alone.py        commits on one machine, and committer.py is its place in the crew
 archiver.py     writes checkpoints in the background
 faults.py       whose fault ended a start, and whether another start can help
 """

@@ -1,17 +1,17 @@
 """Writes committed savepoints to a folder, in the background."""
 
 import logging
-import os
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 
 from coxless.errors import CoxlessError
 from coxless.protocol.text import printable
 from coxless.savepoints.checkpoints import Folder, Saved
 from coxless.savepoints.launcher.history import Report
-from coxless.savepoints.slots import Sealed
+from coxless.savepoints.slots import Reader
+from coxless.stores.objects import Url
 
 logger = logging.getLogger(__name__)
 
@@ -26,42 +26,50 @@ _RETRY = 10.0
 class Archiver:
     """One folder. One write runs at a time, in a thread of its own, which may hang as long as the file system does."""
 
-    def __init__(self, path: Path, run_id: str, report: Report) -> None:
-        self.path, self._folder, self._report = path, Folder(path, run_id), report
-        self.written: Saved | None = None
-        """The latest one that is whole on the disk."""
+    def __init__(self, path: Path | Url, run_id: str, report: Report) -> None:
+        self.folder, self._report = Folder(path, run_id), report
+        self.complete: Saved | None = None
+        """The latest one that is known to be whole in the folder."""
+        self._written: set[tuple[Saved, range]] = set()
+        """The parts of the last write that has succeeded."""
         self._thread: threading.Thread | None = None
         self._next_at = self._moved_at = 0.0
-        self._given_up = False
+        self._given_up = ""
         self._release: list[Callable[[], None]] = []
 
-    def open(self, ranks: int) -> tuple[Saved, list[int]] | None:
-        """Call it first. See `Folder.open`."""
-        found = self._folder.open(ranks)
-        self.written = found[0] if found else None
-        return found
+    def __str__(self) -> str:
+        return printable(str(self.folder.path))
+
+    def has(self, saved: Saved, parts: Iterable[range]) -> bool:
+        """Whether the folder is known to have these parts."""
+        return saved == self.complete or all((saved, each) in self._written for each in parts)
 
     @property
     def busy(self) -> bool:
         """Whether a write runs."""
         return self._thread is not None and self._thread.is_alive()
 
-    def wants(self, saved: Saved) -> bool:
-        """Whether to write this savepoint now."""
-        return saved != self.written and not self.busy and time.monotonic() >= self._next_at
+    @property
+    def is_due(self) -> bool:
+        """Whether the rest after the last write is over."""
+        return not self.busy and time.monotonic() >= self._next_at
 
-    def begin(self, saved: Saved, descriptors: Sequence[int], release: Callable[[], None]) -> None:
-        """Begin a write. It closes the descriptors, and calls `release` once, when it reads the slots no longer."""
-        self._release, self._given_up, self._moved_at = [release], False, time.monotonic()
-        self._thread = threading.Thread(target=self._write, args=(saved, descriptors), name="coxless-disk", daemon=True)
+    def begin(self, saved: Saved, parts: Mapping[range, Sequence[Reader]], release: Callable[[], None]) -> None:
+        """Begin a write. It calls `release` once, when it reads the slots no longer."""
+        self._release, self._given_up, self._moved_at = [release], "", time.monotonic()
+        self._thread = threading.Thread(target=self._write, args=(saved, dict(parts)), name="coxless-disk", daemon=True)
         self._thread.start()
 
     def check(self) -> None:
         """Give up a write that hangs while it has the slots."""
         if self.busy and self._release and time.monotonic() - self._moved_at > STALLED:
-            self._given_up = True
-            logger.warning("the checkpoint folder %s has not answered for %g s", printable(str(self.path)), STALLED)
-            self._released()
+            logger.warning("the checkpoint folder %s has not answered for %g s", self, STALLED)
+            self.give_up(f"the folder has not answered for {STALLED:g} s")
+
+    def give_up(self, reason: str) -> None:
+        """Cancel the write, and free its slots at once."""
+        self._given_up = reason
+        self._released()
 
     def wait(self, cancelled: Callable[[], bool], size: int) -> None:
         """Wait for the write, unless it hangs. size: its bytes, which a flush sends without a sign of progress."""
@@ -72,7 +80,7 @@ class Archiver:
 
     def _progress(self) -> None:
         if self._given_up:
-            raise TimeoutError(f"the folder has not answered for {STALLED:g} s")
+            raise TimeoutError(self._given_up)
         self._moved_at = time.monotonic()
 
     def _released(self) -> None:
@@ -80,22 +88,21 @@ class Archiver:
         while releases:
             releases.pop()()
 
-    def _write(self, saved: Saved, descriptors: Sequence[int]) -> None:
+    def _write(self, saved: Saved, parts: Mapping[range, Sequence[Reader]]) -> None:
         began, rest = time.monotonic(), 0.0
         try:
-            slots = [Sealed(each, saved.number) for each in descriptors]
-            path = self._folder.write(saved, slots, progress=self._progress, released=self._released)
+            path = self.folder.write_parts(saved, parts, progress=self._progress, released=self._released)
         except (OSError, CoxlessError) as error:
             rest, reason = _RETRY, printable(str(error))
-            text = f"the checkpoint of step {saved.step} cannot be written to {printable(str(self.path))}: {reason}"
+            text = f"the checkpoint of step {saved.step} cannot be written to {self}: {reason}"
             self._report("checkpoint_failed", None, text, position=saved.step, reason=reason)
             logger.error("%s", text)
         else:
-            self.written, seconds = saved, round(time.monotonic() - began, 3)
-            text = f"checkpoint of step {saved.step}: {printable(str(path))}"
-            self._report("checkpoint_saved", None, text, position=saved.step, seconds=seconds)
+            self._written = {(saved, each) for each in parts}
+            if path is not None:  # else the machine with the last part commits it
+                self.complete, seconds = saved, round(time.monotonic() - began, 3)
+                text = f"checkpoint of step {saved.step}: {printable(path)}"
+                self._report("checkpoint_saved", None, text, position=saved.step, seconds=seconds)
         finally:
             self._released()
-            for descriptor in descriptors:
-                os.close(descriptor)
             self._next_at = time.monotonic() + max(rest, min(_REST * (time.monotonic() - began), 600.0))

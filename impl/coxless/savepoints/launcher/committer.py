@@ -15,6 +15,8 @@ from coxless.stores.torch_stores import close_store
 
 STATUS = "savepoints"
 """The name under which the launcher publishes what `coxless status` shows."""
+PUBLISH_EVERY = 0.5
+"""Seconds."""
 _TIMING = Timing(
     heartbeat_interval=timedelta(seconds=1),
     heartbeat_timeout=timedelta(seconds=6),

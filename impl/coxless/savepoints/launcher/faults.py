@@ -9,6 +9,16 @@ _AFTER_A_TIMEOUT = 0.5
 """Seconds in which the other ranks that have waited get their timeouts, too."""
 _AFTER_A_CLOSE = 30.0
 """Seconds for a rank that has closed its group in a `finally` block to come out with its own error."""
+OF_A_COLLECTIVE = 5
+"""The lateness of an error that another rank may have caused."""
+WITH_LAST_WORDS = (1, -signal.SIGABRT)
+"""The exit codes after a traceback of Python, and after an exception in a thread of torch."""
+OF_GLOO = re.compile(r"gloo/|pair closure|Timed out waiting")
+"""Its errors have no class of their own. Most name one of its source files."""
+_PREFIX = re.compile(r"^\[rank\d+\]: ?")
+_FRAME = re.compile(r'  File "(.*)", line (\d+)')
+_ERROR = re.compile(r"([\w.]+)(?:: (.*))?")
+_WATCHDOG = "Watchdog caught collective operation timeout"
 
 
 class Raised(NamedTuple):
@@ -49,6 +59,9 @@ class Fault(NamedTuple):
     """Equal for the same error at the same place. None for a signal, which tells nothing about the script."""
     traceback: str = ""
     hung: bool = False
+    lateness: int = 0
+    """Of the faults of several machines, the one with the lowest is the likeliest cause."""
+    raised: Raised | None = None
 
 
 def ended_well(seen: Evidence) -> bool:
@@ -61,18 +74,40 @@ def has_failed(seen: Evidence) -> bool:
     return bool(seen.raised or seen.hangs or seen.signalled) or (seen.code is not None and not ended_well(seen))
 
 
-def first_cause(ranks: Sequence[Evidence], waited: float) -> Fault | None:
+def raised_in(lines: Sequence[str], code: int) -> Raised | None:
+    """The error of a process that has not told the launcher, from the last lines of its stderr."""
+    found, place = None, ""
+    for line in (_PREFIX.sub("", each) for each in lines):
+        if code == -signal.SIGABRT and _WATCHDOG in line:
+            return Raised("DistBackendError", _WATCHDOG, "NCCL's watchdog", "", in_collective=True)
+        if frame := _FRAME.match(line):
+            place = f"{frame[1]}:{frame[2]}"
+        elif place and code == 1 and (error := _ERROR.fullmatch(line)):
+            kind, message = error[1].rpartition(".")[2], (error[2] or "")[:300]
+            in_collective = error[1].startswith("torch.distributed.Dist") or bool(OF_GLOO.search(message))
+            found, place = Raised(kind, message, place, "", in_collective), ""
+    return found
+
+
+def is_timeout(raised: Raised) -> bool:
+    """Whether a collective has waited in vain, rather than lost its connection."""
+    return bool(re.search("timed? ?out", raised.message, re.IGNORECASE))
+
+
+def first_cause(ranks: Sequence[Evidence], waited: float, first_rank: int = 0) -> Fault | None:
     """The culprit among the ranks of a start that has failed.
 
     waited: the seconds since the first failure. None: only collectives have failed, and their cause may still show.
+    first_rank: the number in the job of what the evidence calls rank 0.
     """
     failed = [each for each in ranks if has_failed(each)]
     own = [each for each in failed if each.raised is None or not each.raised.in_collective]
     if own:
-        return _own_fault(min(own, key=_lateness))
+        seen = min(own, key=_lateness)
+        return _own_fault(seen)._replace(lateness=_lateness(seen))
     first = failed[0]
     assert first.raised is not None
-    patience = _AFTER_A_TIMEOUT if re.search("timed? ?out", first.raised.message, re.IGNORECASE) else _AFTER_A_CLOSE
+    patience = _AFTER_A_TIMEOUT if is_timeout(first.raised) else _AFTER_A_CLOSE
     if waited < patience and any(each.code is None and not has_failed(each) for each in ranks):
         return None
     error = f"{first.raised.kind} at {first.raised.place}: {first.raised.message}"
@@ -80,9 +115,10 @@ def first_cause(ranks: Sequence[Evidence], waited: float) -> Fault | None:
         if not has_failed(seen):
             hung = seen.code is None
             what = "has kept the others waiting" if hung else "has ended while the others needed it"
-            reason = f"{what} (rank {first.rank} has raised {error})"
-            return Fault(seen.rank, reason, (what, first.raised.place, seen.step), first.raised.traceback, hung)
-    return _own_fault(first)
+            reason = f"{what} (rank {first_rank + first.rank} has raised {error})"
+            identity = what, first.raised.place, seen.step
+            return Fault(seen.rank, reason, identity, first.raised.traceback, hung, OF_A_COLLECTIVE - 1)
+    return _own_fault(first)._replace(lateness=OF_A_COLLECTIVE, raised=first.raised)
 
 
 def _lateness(seen: Evidence) -> int:

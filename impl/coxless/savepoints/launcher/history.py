@@ -62,15 +62,15 @@ class _Steps:
         self._moves.clear()
         self._moves.append((self.moved_at, step))
 
-    def sample(self, positions: Sequence[int]) -> None:
+    def sample(self, positions: Sequence[int], first: int) -> None:
         now = time.monotonic()
         self.positions = self.positions or [self._moves[0][1] if self._moves else 0] * len(positions)
         for rank, step in enumerate(positions):
             if step > self.positions[rank]:
                 if self._moves:  # else the step may be that of a checkpoint
-                    COUNTS.add(ITERATIONS, rank, [step - self.positions[rank]])
+                    COUNTS.add(ITERATIONS, first + rank, [step - self.positions[rank]])
                 self.positions[rank], self.moved_at = step, now
-            COUNTS.tell(ITERATION, rank, self.positions[rank])
+            COUNTS.tell(ITERATION, first + rank, self.positions[rank])
         if self._moves and max(positions) > self._moves[-1][1]:
             self._moves.append((now, max(positions)))
 
@@ -82,6 +82,7 @@ class History:
         self._report = report
         self._began = time.monotonic()
         self._pauses: deque[float] = deque(maxlen=3)
+        self._mirrors: deque[float] = deque(maxlen=3)
         self.latest: Taken | None = None
         self._count = self._failures = 0
         self._faults: deque[dict[str, Any]] = deque(maxlen=_SHOWN)
@@ -102,8 +103,13 @@ class History:
 
     def interval(self) -> float:
         """The time from the latest savepoint to the next."""
-        seconds = interval(self.pause, time.monotonic() - self._began, self._failures)
+        cost = self.pause + (median_low(self._mirrors) if self._mirrors else 0.0)
+        seconds = interval(cost, time.monotonic() - self._began, self._failures)
         return seconds if len(self._pauses) > 1 else min(seconds, _SECOND_SAMPLE)
+
+    def mirrored(self, seconds: float) -> None:
+        """The launcher has taken this processor time for a savepoint, which the ranks may have needed."""
+        self._mirrors.append(seconds)
 
     def committed(self, taken: Taken, pause: float) -> None:
         """The crew has committed a savepoint."""
@@ -150,13 +156,13 @@ class History:
             text = f"all ranks have resumed at step {step}, after a pause of {pause:.1f} s: {again} repeated"
             self._report("savepoint_resumed", None, text, position=step, **facts)
 
-    def sample(self, positions: Sequence[int], every: int | None) -> dict[str, Any]:
+    def sample(self, positions: Sequence[int], every: int | None, first: int = 0) -> dict[str, Any]:
         """Update the metrics with each rank's present step, and return this part of `coxless status`.
 
-        every: the fixed number of steps between two savepoints.
+        every: the fixed number of steps between two savepoints. first: the lowest rank of this machine.
         """
         steps, latest, chosen = self._steps, self.latest, None if every else round(self.interval(), 3)
-        steps.sample([max(step, latest.step if latest else 0) for step in positions])  # a new page has zeros
+        steps.sample([max(step, latest.step if latest else 0) for step in positions], first)  # a new page has zeros
         if (since := latest.at if latest else steps.began) is not None:
             COUNTS.tell(SAVEPOINT_AGE, None, since)
         if chosen is not None:

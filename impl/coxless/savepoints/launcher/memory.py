@@ -29,12 +29,10 @@ class Slot(NamedTuple):
 
     descriptor: int
     in_memory: bool = False
-    writable: bool = True
-    """False for the file of a checkpoint, which stands in for a slot until the next savepoint."""
 
 
 class Memory:
-    """The slots of all ranks. The caller has to know that nobody uses a slot that it changes."""
+    """The slots of the ranks, and after them their mirrors. Nobody may use a slot while it is changed."""
 
     def __init__(self, folders: Sequence[Path]) -> None:
         """folders: where files may go, in the order of preference."""
@@ -56,7 +54,7 @@ class Memory:
     def reserve(self, rank: int, number: int, size: int) -> Slot:
         """Give a slot room for so many bytes. Its content may be lost. Raises OSError if there is no room anywhere."""
         old = self.get(rank, number)
-        held = os.fstat(old.descriptor).st_size if old and old.writable else 0
+        held = os.fstat(old.descriptor).st_size if old else 0
         if old and size <= held <= _padded(size):
             return old
         size = _padded(size)
@@ -71,6 +69,11 @@ class Memory:
         else:
             self.put(rank, number, slot := self._file(size, free))
         return slot
+
+    def detached(self, size: int) -> int:
+        """The descriptor of a new file with room for so many bytes, which the caller closes. Raises OSError."""
+        self.reserve(-1, 0, size)
+        return self._slots.pop((-1, 0)).descriptor
 
     def _file(self, size: int, free: int) -> Slot:
         reason = "no folder on a disk was found"

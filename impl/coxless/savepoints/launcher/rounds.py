@@ -24,18 +24,19 @@ _FAILURES = 6
 """After so many rounds in a row that fail, the user is told."""
 _OVERDUE = 60.0
 """Seconds after which the user is told of a rank that does not come to a savepoint."""
-_PASSED = "a rank has left the loop, or was past that step"
+PASSED = "a rank has left the loop, or was past that step"
+APART = "the ranks are in different iterations of their tracked loops"
 
 
 @dataclass
-class _Facts:
+class Facts:
     """What the ranks have said of one round."""
 
     step: int
     last: bool
     at: float = field(default_factory=time.monotonic)
     written: dict[int, Message] = field(default_factory=dict)
-    reason: str = _PASSED
+    reason: str = PASSED
     committed: bool | None = None
 
 
@@ -51,7 +52,8 @@ class Rounds:
         self._plan = sharing.Plan(0, ({},) * len(start.rows))
         self._surveys: dict[int, sharing.Survey] = {}
         self._surveyed_at = -1
-        self._facts = _Facts(0, last=False)
+        self._first_number = int.from_bytes(os.urandom(6))
+        self.facts = Facts(0, last=False)
         self._request = self._before_error = NEVER
         """Ticks at which the ranks have to ask."""
         self._next_at = math.inf if every else 0.0
@@ -69,8 +71,18 @@ class Rounds:
             awaited = (
                 current is not None and current.phase is Phase.OPEN and rank not in current.writing | current.whole
             )
-            row[DUE] = current.savepoint.tick if current and awaited else min(self._request, self._before_error)
+            row[DUE] = current.savepoint.tick if current and awaited else self._due()
         self.changed.notify_all()
+
+    def _due(self) -> int:
+        return min(self._request, self._before_error)
+
+    def _is_last(self, tick: int) -> bool:
+        return self.last_wanted
+
+    def number_of(self, savepoint: machine.Savepoint) -> int:
+        """The number in the headers of its slots. It also tells a checkpoint from those of other jobs."""
+        return self._first_number + savepoint.number
 
     def wait(self, start: Start, done: Callable[[], object], seconds: float | None = None) -> bool:
         """Wait in the thread of a rank of this start. Returns False after a timeout."""
@@ -94,20 +106,21 @@ class Rounds:
             else:
                 ledger, answer = machine.ask(before, rank, tick)
             if ledger.rounds > before.rounds:
-                self._facts, self._request = _Facts(message["step"], self.last_wanted), NEVER
+                self.facts, self._request = Facts(message["step"], self._is_last(tick)), NEVER
             self.move(ledger)
             left = began + self._patience - time.monotonic()
             if answer is Answer.WAIT and not self.wait(start, lambda: self.ledger != ledger, left):  # noqa: B023
                 if self._patience:
                     logger.warning(
                         "rank %d goes on without the savepoint of step %d, after waiting %g s for %s",
-                        *(rank, message["step"], PATIENCE, "the last one" if ledger.round else "the checkpoint"),
+                        *(start.ranks[rank], message["step"], PATIENCE),
+                        "the last one" if ledger.round else "the checkpoint",
                     )
                 answer, self._patience, self._next_at = Answer.SKIP, 0.0, 0.0
         reply = {"waited": time.monotonic() - began} | self.plan(start, rank, message)[0]
         if answer is Answer.WRITE and self.ledger.round is not None:
             savepoint = self.ledger.round.savepoint
-            reply |= {"slot": savepoint.slot, "number": savepoint.number, "step": self._facts.step}
+            reply |= {"slot": savepoint.slot, "number": self.number_of(savepoint), "step": self.facts.step}
         return reply, ()
 
     def plan(self, start: Start, rank: int, message: Message) -> Reply:
@@ -145,13 +158,13 @@ class Rounds:
             slot = self._memory.get(rank, number) if in_use else self._memory.reserve(rank, number, size)
         except OSError as error:
             return {"reason": str(error)}, ()
-        if slot is None or not slot.writable:
+        if slot is None:
             return {"reason": "the slot is in use"}, ()
         return {"in_memory": slot.in_memory}, [os.dup(slot.descriptor)]
 
     def written(self, start: Start, rank: int, message: Message) -> Reply:
         """The rank has ended its copy. After the last savepoint it waits, so that it makes no step in vain."""
-        facts, whole = self._facts, message["whole"]
+        facts, whole = self.facts, message["whole"]
         if whole:
             facts.written[rank] = message
         else:
@@ -162,10 +175,10 @@ class Rounds:
         self.wait(start, lambda: not facts.last or facts.committed is False or start.released)
         return {}, ()
 
-    def _objection(self, facts: _Facts) -> str:
+    def _objection(self, facts: Facts) -> str:
         """Why the whole copies of all ranks do not make one savepoint."""
         if any(each["place"] != facts.written[0]["place"] for each in facts.written.values()):
-            return "the ranks are in different iterations of their tracked loops"
+            return APART
         if not (names := sharing.differing({rank: each["shared"] for rank, each in facts.written.items()})):
             return ""
         if all(each["plan"] == self._plan.version for each in facts.written.values()):
@@ -181,16 +194,27 @@ class Rounds:
             for rank, row in enumerate(start.rows):
                 if rank not in current.writing:  # its message may be on the way
                     ledger = machine.passed(ledger, rank, row[TICK])
-            self._warn_if_overdue(current.whole | current.writing, self._facts.at, self._facts.step)
+            self._warn_if_overdue(current.whole | current.writing, self.facts.at, self.facts.step)
         elif len(start.running) < ledger.ranks:
             self._warn_if_overdue(start.running, 0.0, self._history.latest.step if self._history.latest else 0)
-        elif self._request == NEVER and machine.free_slot(ledger) != ledger.pinned:
-            due = now >= self._next_at and all(row[READY] for row in start.rows)
-            if due or (self.last_wanted and not self.last_taken):
-                self._request = max(row[TICK] for row in start.rows) + 1
-                self.move(ledger)
+        else:
+            self._request_if_due(now)
         if ledger != self.ledger:  # else it would wake all threads at each look
             self.move(ledger)
+
+    def _request_if_due(self, now: float) -> None:
+        rows, ledger = self.start.rows, self.ledger
+        if self._request == NEVER and machine.free_slot(ledger) != ledger.pinned:
+            due = now >= self._next_at and all(row[READY] for row in rows)
+            if due or (self.last_wanted and not self.last_taken):
+                self._request = max(row[TICK] for row in rows) + 1
+                self.move(ledger)
+
+    def time_to_complete(self, failed: set[int]) -> float:
+        """Seconds that the other ranks may take for a savepoint which these ranks have written before they failed."""
+        current = self.ledger.round
+        possible = current is not None and current.phase is Phase.OPEN and failed <= current.whole
+        return 1.0 + 20 * self._history.pause if possible else 0.0
 
     def _warn_if_overdue(self, present: set[int] | frozenset[int], since: float, step: int) -> None:
         missing, now = set(range(self.ledger.ranks)) - present, time.monotonic()
@@ -200,12 +224,12 @@ class Rounds:
             logger.warning(
                 "no savepoint can be taken, since rank %d does not come to one while others have made %d steps. Call "
                 "coxless.track() on all ranks, and give them the same tracked loops",
-                *(min(missing), ahead),
+                *(self.start.ranks[min(missing)], ahead),
             )
 
     def decided(self, *, committed: bool, reason: str = "") -> None:
         """The crew has decided the round. reason: why it could not, despite a vote for it."""
-        facts, now = self._facts, time.monotonic()
+        facts, now = self.facts, time.monotonic()
         facts.committed = committed
         if committed:
             taken = Taken(facts.step, facts.at, sum(each["size"] for each in facts.written.values()))
@@ -215,19 +239,22 @@ class Rounds:
             self.last_taken |= facts.last
         else:
             self._history.failed(facts.step, reason or facts.reason)
-            self._failures += 1
-            self._next_at = now + (self._failures > 2) * min(0.01 * 2 ** min(self._failures, 20), _OVERDUE)
-            if self._failures % 30 == _FAILURES:
-                logger.warning(
-                    "the last %d savepoints have failed, so a fault would repeat all steps since step %d: %s",
-                    *(self._failures, self._history.latest.step if self._history.latest else 0, reason or facts.reason),
-                )
+            self._back_off(reason or facts.reason)
         self.move(machine.decided(self.ledger, committed=committed))
+
+    def _back_off(self, reason: str) -> None:
+        self._failures += 1
+        self._next_at = time.monotonic() + (self._failures > 2) * min(0.01 * 2 ** min(self._failures, 20), _OVERDUE)
+        if self._failures % 30 == _FAILURES:
+            logger.warning(
+                "the last %d savepoints have failed, so a fault would repeat all steps since step %d: %s",
+                *(self._failures, self._history.latest.step if self._history.latest else 0, reason),
+            )
 
     def ranks_ended(self, following: Start, before_error: int | None) -> None:
         """No process of the start is left. before_error: a tick at which the next one has to take a savepoint."""
         if (current := self.ledger.round) is not None and len(current.whole) < self.ledger.ranks:
-            self._facts.reason = "the ranks have ended"
+            self.facts.reason = "the ranks have ended"
             for rank in current.writing:  # a process that has escaped the kill may still write there
                 self._memory.put(rank, current.savepoint.slot, None)
         self.start, self._surveyed_at, self._patience = following, -1, PATIENCE

@@ -7,6 +7,7 @@ import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from typing import Self
 
 from coxless.savepoints import messages
 from coxless.savepoints.launcher.faults import Raised
@@ -20,9 +21,12 @@ Reply = tuple[Message, Sequence[int]]
 
 @dataclass(eq=False)
 class Start:
-    """One start of all ranks, and what they have said."""
+    """One start of this machine's ranks, and what they have said. Its sets and `rows` count them from 0."""
 
     number: int
+    ranks: range
+    """Their numbers in the job."""
+    world_size: int
     page: int
     rows: list[memoryview]
     attached: set[int] = field(default_factory=set)
@@ -40,6 +44,14 @@ class Start:
     """Its torch cannot shorten the timeout of a group, so the launcher has to watch the time."""
     released: bool = False
     """No rank has to wait for the launcher any more."""
+    refusal: str = ""
+    """Why the script cannot train with this number of ranks."""
+
+    @classmethod
+    def new(cls, number: int, ranks: range, world_size: int) -> Self:
+        """A start with a new page, which the caller closes."""
+        page = messages.new_page(len(ranks))
+        return cls(number, ranks, world_size, page, messages.rows_of(page))
 
 
 @dataclass

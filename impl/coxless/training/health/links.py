@@ -73,10 +73,11 @@ def own_host() -> str | None:
                 f"{INTERFACE} is {names!r}, and host {socket.gethostname()} has no interface {name!r}: set it to the "
                 f"interface over which this host reaches the others. It has {', '.join(known)}"
             )
-    return _address_of_interface(wanted[0]) if wanted else None
+    return address_of_interface(wanted[0]) if wanted else None
 
 
-def _address_of_interface(name: str) -> str | None:
+def address_of_interface(name: str) -> str | None:
+    """Its IPv4 address, if it has one."""
     if sys.platform == "linux":
         with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as any_socket:
             return socket.inet_ntoa(fcntl.ioctl(any_socket, _SIOCGIFADDR, struct.pack("256s", name.encode()))[20:24])

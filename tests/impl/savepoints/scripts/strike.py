@@ -52,6 +52,7 @@ def _await(event):
 
 _KINDS = {
     "kill": lambda: os.kill(os.getpid(), signal.SIGKILL),
+    "lose": lambda: (os.kill(os.getppid(), signal.SIGKILL), time.sleep(1000)),
     "term": lambda: (os.kill(os.getpid(), signal.SIGTERM), time.sleep(0.2)),
     "freeze": lambda: os.kill(os.getpid(), signal.SIGSTOP),
     "hang": lambda: time.sleep(1000),

@@ -1,0 +1,51 @@
+"""Tells the user what the plans say. Each launcher does, since its log may be the only one that is left."""
+
+from coxless.savepoints.cluster.context import Context
+from coxless.savepoints.cluster.planning import parts_of
+from coxless.savepoints.cluster.records import Action, Machine, Plan
+from coxless.savepoints.launcher.faults import Fault
+
+
+class News:
+    """It says each thing once."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._running: dict[Machine, int] = {}
+        """The machines of the last start that are still there, with their first ranks."""
+        self._told_cause = False
+
+    def tell(self, plan: Plan) -> None:
+        """Report the events of a plan that counts."""
+        context, report = self._context, self._context.holdings.job.report
+        present, departures = {each.secret for each in plan.machines}, dict(plan.departures)
+        fault = plan.cause and Fault(plan.cause.rank, plan.cause.reason, None)
+        for machine in [each for each in self._running if each.secret not in present]:
+            first = self._running.pop(machine)
+            report("machine_lost", None, f"{machine} is lost", host=machine.host)
+            fault = Fault(first, f"was lost with {machine}", None)
+        if fault is not None and not self._told_cause:
+            self._told_cause = True
+            with context.holdings.lock:
+                context.holdings.history.fault(fault, context.step, context.since)
+        for machine in plan.machines:
+            if (reason := departures.get(machine.member)) is not None:
+                self._running.pop(machine, None)
+                kept = f", and has handed over the savepoint of step {plan.saved.step}" if plan.saved else ""
+                text = f"{machine} is left out: {reason}" if reason else f"{machine} was told to stop{kept}"
+                report("machine_left", None, text, host=machine.host, reason=reason)
+        context.waiting = plan.note if plan.action is Action.WAIT else ""
+        if plan.action is Action.START:
+            self._tell_start(plan)
+        elif plan.note:
+            report("job_waiting" if context.waiting else "savepoint_lost", None, plan.note, reason=plan.note)
+
+    def _tell_start(self, plan: Plan) -> None:
+        job, count, size = self._context.holdings.job, len(plan.machines), plan.past.size
+        self._running = {each: part.first for each, part in zip(plan.machines, parts_of(plan.machines), strict=True)}
+        self._told_cause, step = False, plan.saved.step if plan.saved else 0
+        text = (
+            f"{'1 machine starts' if count == 1 else f'{count} machines start'} {size} of {job.world_size} ranks from "
+            f"step {step}{'' if plan.saved else ', since there is no savepoint and no checkpoint'}"
+        )
+        job.report("job_starting", None, f"{text}: {plan.note}" if plan.note else text, position=step, world_size=size)

@@ -1,0 +1,137 @@
+"""Copies slots from another machine. A tensor whose bytes are on this one already is neither sent nor kept twice."""
+
+import os
+import threading
+import weakref
+from collections.abc import Callable
+from typing import NamedTuple
+
+import numpy as np
+import xxhash
+
+from coxless.errors import CorruptStateError
+from coxless.savepoints.cluster.records import Machine
+from coxless.savepoints.cluster.wire import Answer, Check, Wire
+from coxless.savepoints.images import Extent, File, Image
+from coxless.savepoints.launcher.holdings import Held
+from coxless.savepoints.messages import Message
+from coxless.savepoints.slots import ALIGNMENT, Stored
+
+_WORTH_A_DIGEST = 16 << 10
+_CACHED = 256 << 10
+"""Bytes."""
+
+
+class Piece(NamedTuple):
+    """A tensor in a slot that another machine may have, too."""
+
+    offset: int
+    length: int
+    digest: str
+
+
+class Transfers:
+    """Both sides of a copy. Any thread may call its methods, which raise OSError or CorruptStateError."""
+
+    def __init__(self) -> None:
+        self._pieces: weakref.WeakKeyDictionary[Image, list[Piece]] = weakref.WeakKeyDictionary()
+        self._hashing = threading.Lock()
+
+    def answer(self, held: Held | None, message: Message) -> Answer:
+        """Answer "describe" or "read". held: what is here of the savepoint that is meant."""
+        if held is None or (image := held.slot(message["rank"])) is None:
+            raise ConnectionError("it no longer has that savepoint")
+        if message["kind"] == "describe":
+            return {"size": image.size, "pieces": self._pieces_of(image, held.saved.ranks)}, ()
+        return {}, [extent for offset, length in message["spans"] for extent in image.cut(offset, length)]
+
+    def pull(
+        self, wire: Wire, peer: Machine, held: Held, ranks: range, allocate: Callable[[int, int], int], check: Check
+    ) -> list[Image]:
+        """Fetch the slots of these ranks.
+
+        Args:
+            wire: This launcher's.
+            peer: A machine that has them.
+            held: What is here of their savepoint.
+            ranks: One part.
+            allocate: Gives the descriptor of a file, for the nth of the ranks and a number of bytes.
+            check: See `Check`.
+        """
+        here = {
+            (piece.length, piece.digest): next(image.cut(piece.offset, piece.length))
+            for images in list(held.parts.values())
+            for image in images
+            for piece in self._pieces_of(image, held.saved.ranks)
+        }
+        images = []
+        for nth, rank in enumerate(ranks):
+            slot = {"number": held.saved.number, "rank": rank}
+            described = wire.call(peer, {"kind": "describe", **slot}, check)
+            pieces = [Piece(*each) for each in described["pieces"]]
+            known = [each for each in pieces if each[1:] in here]
+            # Each span begins on a multiple of the alignment, so that the tensors keep theirs in the file.
+            ends = [0, *(each.offset + each.length for each in known)]
+            stops = [*(each.offset for each in known), described["size"]]
+            spans = [
+                (end - end % ALIGNMENT, stop - end + end % ALIGNMENT) for end, stop in zip(ends, stops, strict=True)
+            ]
+            file = File(allocate(nth, sum(length for _, length in spans)))
+            wire.call(peer, {"kind": "read", "spans": spans, **slot}, check, _Appender(file))
+            extents, position = [], 0
+            for (start, length), end, piece in zip(spans, ends, [*known, None], strict=True):
+                extents.append(Extent(file, position + end - start, start + length - end))
+                extents += [here[piece[1:]]] if piece else []
+                position += length
+            images.append(Image([each for each in extents if each.length], held.saved.number))
+            self._pieces[images[-1]] = pieces
+        return images
+
+    def _pieces_of(self, image: Image, world_size: int) -> list[Piece]:
+        with self._hashing:
+            if image not in self._pieces:
+                buffer = memoryview(bytearray(_CACHED))
+                self._pieces[image] = sorted(
+                    Piece(each.offset, each.nbytes, _digest(next(image.cut(each.offset, each.nbytes)), buffer))
+                    for each in image.index.tensors.values()
+                    if each.offset is not None and each.nbytes >= _WORTH_A_DIGEST and not _is_unique(each, world_size)
+                )
+            return self._pieces[image]
+
+
+def fill(wire: Wire, peer: Machine, check: Check, number: int, rank: int, offset: int, buffer: memoryview) -> None:
+    """Copy bytes of a rank's slot from a peer. Raises OSError."""
+
+    def sink(piece: memoryview) -> None:
+        nonlocal buffer
+        buffer[: len(piece)], buffer = piece, buffer[len(piece) :]
+
+    wire.call(peer, {"kind": "read", "number": number, "rank": rank, "spans": [(offset, len(buffer))]}, check, sink)
+
+
+class _Appender:
+    """Writes without a mapping, whose page faults would take longer than the copy."""
+
+    def __init__(self, file: File) -> None:
+        self._file, self._position = file, 0
+
+    def __call__(self, piece: memoryview) -> None:
+        while piece:
+            written = os.pwrite(self._file.descriptor, piece, self._position)
+            self._position, piece = self._position + written, piece[written:]
+
+
+def _is_unique(stored: Stored, world_size: int) -> bool:
+    """Whether it is a shard that no other rank has."""
+    division = stored.dtensor
+    return bool(division and ["Replicate"] not in division["placements"] and np.size(division["mesh"]) == world_size)
+
+
+def _digest(extent: Extent, buffer: memoryview) -> str:
+    hasher, end = xxhash.xxh3_128(), extent.offset + extent.length
+    for position in range(extent.offset, end, len(buffer)):
+        piece = buffer[: end - position]
+        if os.preadv(extent.file.descriptor, [piece], position) < len(piece):
+            raise CorruptStateError("a slot was cut short")
+        hasher.update(piece)
+    return hasher.hexdigest()

@@ -1,0 +1,81 @@
+"""Slots whose bytes lie in several files, or on another machine."""
+
+import mmap
+import os
+import weakref
+from bisect import bisect_right
+from collections.abc import Callable, Iterator, Sequence
+from functools import cached_property
+from itertools import accumulate
+from typing import NamedTuple, Self
+
+import numpy as np
+
+from coxless.errors import CorruptStateError
+from coxless.savepoints.slots import Reader
+
+
+class File:
+    """Owns a descriptor, and closes it when no image needs it any more."""
+
+    def __init__(self, descriptor: int) -> None:
+        self.descriptor = descriptor
+        weakref.finalize(self, os.close, descriptor).atexit = False
+
+    @cached_property
+    def mapped(self) -> memoryview:
+        """Its bytes. A write to them does not reach the file."""
+        return memoryview(mmap.mmap(self.descriptor, 0, access=mmap.ACCESS_COPY))
+
+
+class Extent(NamedTuple):
+    """Consecutive bytes of a file."""
+
+    file: File
+    offset: int
+    length: int
+
+
+class Image(Reader):
+    """A slot on this machine. In a mirror, the tensors that the machine has itself are extents of its own slots."""
+
+    def __init__(self, extents: Sequence[Extent], number: int) -> None:
+        self.extents = extents
+        self._starts = [0, *accumulate(each.length for each in extents)]
+        super().__init__(number)
+
+    @classmethod
+    def of_file(cls, descriptor: int, number: int) -> Self:
+        """The slot in one file. It owns the descriptor."""
+        return cls([Extent(File(descriptor), 0, os.fstat(descriptor).st_size)], number)
+
+    def cut(self, offset: int, length: int) -> Iterator[Extent]:
+        """Where these bytes of the slot lie. Raises CorruptStateError if it has no such bytes."""
+        if not 0 <= offset <= offset + length <= self._starts[-1]:
+            raise CorruptStateError(f"a slot of {self._starts[-1]} bytes has no {length} bytes at {offset}")
+        while length:
+            number = bisect_right(self._starts, offset) - 1
+            extent, skipped = self.extents[number], offset - self._starts[number]
+            taken = min(length, extent.length - skipped)
+            yield Extent(extent.file, extent.offset + skipped, taken)
+            offset, length = offset + taken, length - taken
+
+    def read(self, offset: int, length: int) -> memoryview:
+        """A tensor lies in one extent, so it is not copied."""
+        pieces = [file.mapped[start : start + size] for file, start, size in self.cut(offset, length)]
+        return pieces[0] if len(pieces) == 1 else memoryview(bytearray().join(pieces))
+
+
+class Remote(Reader):
+    """A slot on another machine."""
+
+    def __init__(self, fill: Callable[[int, memoryview], None], number: int) -> None:
+        """fill: copies the bytes at an offset into a buffer."""
+        self._fill = fill
+        super().__init__(number)
+
+    def read(self, offset: int, length: int) -> memoryview:
+        """Each call fetches them."""
+        buffer = np.empty(length, np.uint8).data
+        self._fill(offset, buffer)
+        return buffer

@@ -1,0 +1,138 @@
+"""Machines are lost, told to stop, replaced and added. The reference is the script without coxless."""
+
+import re
+import signal
+
+import pytest
+
+from tests.impl.savepoints.jobs import real_jobs, unmodified
+
+pytestmark = real_jobs
+long = pytest.mark.long
+
+
+def loss_in(results):
+    return pytest.approx(float(re.search(r"'loss': (.*?)}", results[0])[1]), rel=1e-10)
+
+
+@pytest.mark.parametrize(
+    ("layout", "each", "lost"),
+    [
+        ("zero", 1, 1),
+        *(pytest.param(*case, marks=long) for case in [("hsdp", 2, 0), ("ddp", 2, 1), ("pipeline", 1, 0)]),
+    ],
+)
+def test_a_replacement_resumes_from_the_mirror_bit_for_bit(machines, layout, each, lost):
+    flags = f"--nnodes 2 --nproc-per-node {each} --savepoint-every 2"
+    start = machines.job("layouts.py", flags, LAYOUT=layout, FAULTS=f"lose:{lost * each}:7,kill:1:11")
+    gone, survivor = start(lost), start(1 - lost)
+    assert gone.wait() == -signal.SIGKILL
+    assert machines.finish(survivor, start(lost)) == unmodified("layouts.py", 2 * each, LAYOUT=layout)
+    first, after_loss, after_kill = survivor.told("job_starting", "position")
+    assert (first, after_loss in (4, 6), after_kill in (8, 10)) == (0, True, True)
+    assert survivor.told("rank_failed", "rank") == [lost * each, 1]
+    assert "Traceback" not in survivor.output
+
+
+@long
+def test_sigterm_to_a_machine_and_its_mirror_loses_no_step(machines):
+    start = machines.job("paced.py", "--nnodes 3 --savepoints", LAYOUT="fsdp")
+    *leaving, survivor = map(start, range(3))
+    survivor.until("step 4 of")
+    for each in leaving:
+        each.process.terminate()
+    assert [each.wait() for each in leaving] == [143, 143]
+    assert machines.finish(survivor, start(0), start(1)) == unmodified("paced.py", 3, LAYOUT="fsdp")
+    assert machines.steps() == list(range(1, 151))
+    assert survivor.told("machine_left", "reason") == ["", ""]
+
+
+@long
+@pytest.mark.parametrize("layout", ["ddp", "fsdp"])
+def test_a_job_shrinks_and_grows_with_the_same_updates(machines, layout):
+    start = machines.job(
+        "paced.py", "--nnodes 1:3 --rejoin-timeout 0 --heartbeat-timeout 4 --savepoints", LAYOUT=layout
+    )
+    first, *others = map(start, range(3))
+    others[0].commits()
+    first.kill()
+    others[0].until(r"step \d+ of 2")
+    new = start(0)
+    new.until(r"step \d+ of 3")
+    assert loss_in(machines.finish(new, *others)).expected == loss_in(unmodified("paced.py", 3, LAYOUT=layout))
+    assert others[0].told("job_starting", "world_size") == [3, 2, 3]
+    grown_at = others[0].told("job_starting", "position")[-1]
+    assert grown_at == max(map(int, re.findall(r"step (\d+) of 2", others[0].output))), "growing repeats no step"
+
+
+@long
+def test_a_script_that_cannot_shrink_waits_and_says_why(machines):
+    start = machines.job("paced.py", "--nnodes 1:2 --rejoin-timeout 0", LEAST="2")
+    survivor, leaving = start(0), start(1)
+    survivor.commits()
+    leaving.process.terminate()
+    survivor.until("so the job waits .* the script fails with 1 rank.* the mesh needs more ranks")
+    assert machines.finish(survivor, start(1)) == unmodified("paced.py", 2)
+    assert machines.steps() == list(range(1, 151))
+
+
+@long
+def test_a_frozen_launcher_comes_back_with_its_memory(machines):
+    start = machines.job("paced.py", "--nnodes 2 --heartbeat-timeout 3 --savepoint-every 1")
+    frozen, other = start(0), start(1)
+    other.commits()
+    frozen.process.send_signal(signal.SIGSTOP)
+    other.until("is lost")
+    frozen.process.send_signal(signal.SIGCONT)
+    assert machines.finish(frozen, other) == unmodified("paced.py", 2)
+    assert other.told("job_starting", "position")[1] > 0
+
+
+@long
+def test_without_a_machine_and_its_mirror_the_checkpoint_is_used(machines):
+    flags = f"--nnodes 3 --savepoint-every 2 --checkpoint {machines.folder}/saved"
+    start = machines.job("paced.py", flags, LAYOUT="fsdp")
+    survivor, *lost = map(start, range(3))
+    survivor.until(lambda: list(machines.folder.glob("saved/*/manifest.json")))
+    for each in lost:
+        each.kill()
+    running = [survivor, start(1), start(2)]
+    assert survivor.until(lambda: survivor.told("checkpoint_loaded", "position"))[0] >= 2
+    survivor.commits()
+    for each in running:
+        each.process.terminate()
+    assert [each.wait() for each in running] == [143] * 3
+    stopped_at = int(re.findall(r"step (\d+) of 3", survivor.output)[-1])
+    fewer = [start(node, "--nnodes 2") for node in range(2)]
+    assert loss_in(machines.finish(*fewer)).expected == loss_in(unmodified("paced.py", 3, LAYOUT="fsdp"))
+    assert fewer[0].told("checkpoint_loaded", "position") == [stopped_at]
+    assert (machines.folder / "saved/savepoint-000000150/model/.metadata").exists()
+
+
+@long
+@pytest.mark.parametrize(("lost", "how"), [(2, "a machine and its mirror"), (3, "all machines")])
+def test_without_a_checkpoint_a_lost_savepoint_is_an_error(machines, lost, how):
+    start = machines.job("paced.py", "--nnodes 3 --savepoint-every 1")
+    launchers = list(map(start, range(3)))
+    launchers[0].until("step 4 of")
+    for each in launchers[:lost]:
+        each.kill()
+    for each in [*map(start, range(lost)), *launchers[lost:]]:
+        assert each.wait() == 1
+        assert re.search(rf"the savepoint of step \d+ was lost with {how}, and there is no checkpoint", each.output)
+    assert machines.steps().count(1) == 1
+
+
+@long
+def test_a_job_that_waits_in_vain_ends_with_its_whole_state_saved(machines):
+    flags = "--nnodes 3 --rejoin-timeout 0 --heartbeat-timeout 3 --advance-timeout 4"
+    start = machines.job("paced.py", flags, LAYOUT="fsdp")
+    first, second, lost = map(start, range(3))
+    first.commits()
+    lost.kill()
+    assert (first.wait(), second.wait()) == (1, 1)
+    assert "only 2 of 3 ranks have a machine: the job needs all, unless it has --nnodes MIN:MAX" in second.output
+    way_out = re.search("to go on from it, add (.*)", first.output)[1]
+    again = [start(None, f"--nnodes 1 --nproc-per-node 3 {way_out}")]
+    assert machines.finish(*again) == unmodified("paced.py", 3, LAYOUT="fsdp")
+    assert again[0].told("checkpoint_loaded", "position") == first.told("savepoint_committed", "position")[-1:]
