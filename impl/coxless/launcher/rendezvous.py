@@ -379,7 +379,7 @@ class _Node:
             return nodes.Left(self._me.token, nodes.NOT_STARTED)
         if self._code in _STOPPED:  # a spare cannot stand in for the store
             return nodes.Left(self._me.token, self._code, vacates=self._server is None)
-        return nodes.Left(self._me.token, self._code, getattr(self._supervisors[-1], "_vacates", False))
+        return nodes.Left(self._me.token, self._code, self._supervisors[-1]._vacates)
 
     def _report(self, kind: Kind, *, pid: int | None = None, detail: str = "") -> None:
         event = Event(kind, time.monotonic(), pid=pid, detail=detail)

@@ -10,6 +10,7 @@ import jsonschema
 import pytest
 from rich.console import Console
 
+from coxless.launcher.placement.nodes import Launcher
 from coxless.launcher.status import command
 from coxless.launcher.status.diagnosis import report_on
 from coxless.launcher.status.look import SAVEPOINTS, Look
@@ -108,6 +109,33 @@ def test_the_figures_of_a_launcher_without_heartbeats_are_called_old(beat: int |
 def test_the_figures_are_shown_while_a_restarted_store_lacks_the_register() -> None:
     first, later = (launcher(beat)._replace(record=None, members=()) for beat in (1, 2))
     assert (report(first, later).state, report(first, later).position) == ("running", 901)
+
+
+def machines(silent: int | None = None, **changed: Any) -> Report:
+    """Three machines of four, a spare that lives, and a dead one."""
+    figures = HEALTHY | {"machines": ["h0", "h1", "h2"], "world_size": 6, "full_size": 8} | changed
+    same = {
+        "notes": {rank: note(rank, host=f"h{rank}") for rank in range(3)},
+        "told": {SAVEPOINTS: json.dumps(figures)},
+    }
+    spare, dead = Launcher(4, 2, "a", 1, "h4"), Launcher(4, 2, "b", 1, "h5")
+    beats = {rank: 2 for rank in range(3) if rank != silent}
+    return report(look(spares=(spare, dead), **same), look(beats=beats, spares=(spare._replace(beat=2), dead), **same))
+
+
+def test_a_job_on_several_machines_shows_them_and_its_live_spares() -> None:
+    lines = screen(machines()).splitlines()
+    assert lines[1:3] == ["step 901 · 4 per second · 6 of 8 ranks", "machines of the last start: h0, h1, h2"]
+    assert lines[5:7] == ["spares: h4", "running: the ranks are at step 901"]
+    fits("status", asdict(machines()))
+
+
+def test_a_job_on_several_machines_says_what_it_waits_for() -> None:
+    assert [(each.state, each.summary) for each in (machines(0), machines(2), machines(waiting="one is missing"))] == [
+        ("waiting", "no launcher answers on h0, so these figures are old"),
+        ("waiting", "no launcher answers on h2"),
+        ("waiting", "one is missing"),
+    ]
 
 
 def test_one_heartbeat_settles_the_answer() -> None:

@@ -6,10 +6,10 @@
     report.py        the answers: who takes part, what is waited for and why
     causes.py        what the ranks have reported of links, evictions and mounts
     diagnosis.py     the words for it, and what to do next
-    savepoints.py    the answers for a job with savepoints, whose crew is only its launcher
+    savepoints.py    the answers for a job with savepoints, whose crew is only its launchers
     words.py         lists and times in a sentence
     screen.py        the report as text
     command.py       `coxless status` itself
 
-Start with `report.py`. It imports nothing else of the launcher.
+Start with `report.py`. Of the launcher it imports only the keys of the nodes.
 """

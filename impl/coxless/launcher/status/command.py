@@ -16,7 +16,7 @@ from coxless.launcher.status.diagnosis import STILL, report_on
 from coxless.launcher.status.look import look_at
 from coxless.launcher.status.observation import Observation, observe
 from coxless.launcher.status.report import Report
-from coxless.launcher.status.savepoints import launcher_is_silent
+from coxless.launcher.status.savepoints import launchers_are_known
 from coxless.launcher.status.screen import plain, screen_of
 from coxless.launcher.status.source import Source
 from coxless.protocol.text import printable
@@ -73,9 +73,10 @@ def settled_report(source: Source) -> Report:
 def _is_settled(seen: Observation, report: Report) -> bool:
     if any(cause.kind == "store_full" for cause in report.causes):
         return True
+    if seen.began in seen.spares.values() and seen.seconds < MOST:  # it may be dead
+        return False
     if report.savepoints is not None:  # the launcher has measured the rest, so only whether it lives is in question
-        beats = any(map(seen.has_beaten, seen.look.heartbeats))
-        return beats or launcher_is_silent(seen) or seen.seconds >= MOST
+        return launchers_are_known(seen) or seen.seconds >= MOST
     moves = seen.waited_since > seen.began
     if seen.seconds < (LEAST if moves else STILL):
         return False

@@ -18,8 +18,11 @@ QUIET = 5
 
 def report_on(seen: Observation, store: str) -> Report:
     """Answer the questions about what was seen. `store`: its address, without a password."""
-    if (report := report_on_savepoints(seen, store)) is not None:
-        return report
+    report = report_on_savepoints(seen, store) or _report_on_crew(seen, store)
+    return replace(report, spares=tuple(each.host for each, at in seen.spares.items() if at > seen.began))
+
+
+def _report_on_crew(seen: Observation, store: str) -> Report:
     report = _plain_report(seen, store)
     causes = causes_of(seen.look, report.processes)
     report = replace(report, causes=causes)

@@ -7,6 +7,7 @@ from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from coxless.errors import CoxlessError
+from coxless.launcher.placement import nodes
 from coxless.launcher.status.source import Reading
 from coxless.protocol import keys
 from coxless.protocol.notes import (
@@ -83,6 +84,8 @@ class Look(NamedTuple):
     """A process that was alive when a newer one took its rank."""
     lack_of_space: str | None = None
     """A sentence, if the store is full or nearly so."""
+    spares: tuple[nodes.Launcher, ...] = ()
+    """Also those that have died."""
 
 
 def look_at(reading: Reading) -> Look:
@@ -92,12 +95,22 @@ def look_at(reading: Reading) -> Look:
         CorruptStoreError: A value that no member of a crew wrote.
         CoxlessError: Several crews share the store.
     """
-    lack = reading.lack_of_space()
-    return _look_at(reading)._replace(lack_of_space=lack)
+    lack, names = reading.lack_of_space(), reading.names()
+    look = _look_at(reading, names)
+    # Launchers that were given no name do not know the one that the run has now.
+    spares = [each for run in sorted({"", look.run or ""}) for each in _spares(reading, prefix_of(run), names or [])]
+    return look._replace(lack_of_space=lack, spares=tuple(spares))
 
 
-def _look_at(reading: Reading) -> Look:
-    names = reading.names()
+def _spares(reading: Reading, prefix: str, names: list[str]) -> list[nodes.Launcher]:
+    stem = prefix + nodes.key_of(0).removesuffix("0")
+    found = reading.values([name for name in names if name.startswith(stem)])
+    size = next((each.nodes for each in map(nodes.Launcher.parse, found.values()) if each), 0)
+    texts = nodes.spare_keys(lambda key: found.get(prefix + key), size).values()
+    return [each for each in map(nodes.Launcher.parse, texts) if each]
+
+
+def _look_at(reading: Reading, names: list[str] | None) -> Look:
     count = None if names is None else len(names)
     root = _root(names or ())
     run_key = root + keys.RUN

@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from coxless.launcher.placement.nodes import BEAT, Launcher
 from coxless.launcher.status.look import Look
 from coxless.protocol.values import Member
 
@@ -26,6 +27,13 @@ class Observation:
     """When each signature at the present barrier was first seen."""
     passed: tuple[tuple[float, int], ...]
     """Times and iterations of the last seconds, the oldest first."""
+    spare_beats: Mapping[Launcher, float]
+    """When the last beat of each spare was first seen."""
+
+    @property
+    def spares(self) -> dict[Launcher, float]:
+        """The same, without those that have fallen silent."""
+        return {each: at for each, at in self.spare_beats.items() if self.at - at < 4 * BEAT + each.nodes / 50}
 
     @property
     def seconds(self) -> float:
@@ -48,10 +56,11 @@ def observe(before: Observation | None, look: Look, at: float) -> Observation:
     k = look.record.iteration if look.record is not None else -1
     if before is not None and (before.look.run != look.run or k < before.passed[-1][1]):
         before = None
+    spares = {each: before.spare_beats.get(each, at) if before else at for each in look.spares}
     if before is None:
         arrived = {signature.member: at for signature in look.signatures}
         return Observation(
-            look, at, at, {m: (beat, at) for m, beat in look.heartbeats.items()}, at, arrived, ((at, k),)
+            look, at, at, {m: (beat, at) for m, beat in look.heartbeats.items()}, at, arrived, ((at, k),), spares
         )
     beats = {
         member: seen if (seen := before.beats.get(member)) is not None and seen[0] == beat else (beat, at)
@@ -67,4 +76,5 @@ def observe(before: Observation | None, look: Look, at: float) -> Observation:
         at if moved else before.waited_since,
         {signature.member: known.get(signature.member, at) for signature in look.signatures},
         (*(each for each in before.passed if at - each[0] <= WINDOW), (at, k)),
+        spares,
     )

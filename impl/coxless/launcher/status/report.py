@@ -139,6 +139,14 @@ class Savepoints:
     faults: tuple[Fault, ...]
     """The latest of the `failures`, the oldest first."""
     ended: bool
+    machines: tuple[str, ...] | None
+    """Those of the last start. This and what follows is None in a job of one machine. Of several, the first publishes,
+    and `positions` has only its ranks."""
+    world_size: int | None
+    """Of the last start."""
+    full_size: int | None
+    waiting: str | None
+    """Why the job does not start."""
 
 
 State = Literal["empty", "lost", "founding", "running", "waiting", "ended"]
@@ -183,7 +191,9 @@ class Report:
     """What is wrong, also where the crew goes on. Those from which others may follow come first."""
     savepoints: Savepoints | None = None
     """Of a job with savepoints. Then `rate`, `position` and `world_size` are about the ranks and their steps, and the
-    fields about the crew are empty, since its only member is the launcher."""
+    fields about the crew are empty, since its members are only the launchers."""
+    spares: tuple[str, ...] = ()
+    """The hosts of the launchers that wait for a place."""
 
 
 def processes_of(seen: Observation) -> tuple[Process, ...]:

@@ -8,9 +8,9 @@ from typing import Any, get_args, get_origin
 from coxless.launcher.status.causes import causes_of
 from coxless.launcher.status.look import SAVEPOINTS, Look
 from coxless.launcher.status.observation import Observation
-from coxless.launcher.status.report import Process, Report, Savepoints, State, Waiting, processes_of
-from coxless.launcher.status.words import span
-from coxless.protocol.values import LONGEST_PUBLISHED
+from coxless.launcher.status.report import Report, Savepoints, State, Waiting, processes_of
+from coxless.launcher.status.words import listed, span
+from coxless.protocol.values import LONGEST_PUBLISHED, Member
 
 STILL = 2.0
 """The ranks are called waiting after so many seconds without a step, and the time of `STILL_STEPS` steps."""
@@ -22,9 +22,10 @@ FIRST_STEP = 30.0
 def report_on_savepoints(seen: Observation, store: str) -> Report | None:
     """The report; None if no launcher of this crew has published figures that can be read."""
     look = seen.look
-    if (told := _published(look)) is None:
+    if (published := _published(look)) is None:
         return None
-    waiting = None if told.ended else _waiting(seen, told)
+    member, told = published
+    waiting = None if told.ended else _waiting(seen, told, member)
     step = max(told.positions)
     state: State = "running"
     summary = f"the ranks are at step {step}"
@@ -42,7 +43,7 @@ def report_on_savepoints(seen: Observation, store: str) -> Report | None:
         look.run,
         protocol=None if look.record is None else str(look.record).partition(" ")[0],
         rate=told.rate if state == "running" else None,
-        world_size=len(told.positions),
+        world_size=told.world_size or told.full_size or len(told.positions),
         position=step,
         waiting=waiting,
         causes=causes_of(look, ()),
@@ -50,17 +51,21 @@ def report_on_savepoints(seen: Observation, store: str) -> Report | None:
     )
 
 
-def launcher_is_silent(seen: Observation) -> bool:
-    """Whether its heartbeats have ended, so that its figures are old."""
-    return _launcher(seen).heartbeat != "beating"
+def launchers_are_known(seen: Observation) -> bool:
+    """Whether each has sent a heartbeat, or is known to be silent."""
+    return all(each.heartbeat_age_is_exact or each.heartbeat != "beating" for each in processes_of(seen))
 
 
-def _launcher(seen: Observation) -> Process:
-    return processes_of(seen)[0]
-
-
-def _waiting(seen: Observation, told: Savepoints) -> Waiting | None:
-    launcher = _launcher(seen)
+def _waiting(seen: Observation, told: Savepoints, member: Member) -> Waiting | None:
+    launchers = processes_of(seen)
+    launcher = next(each for each in launchers if each.rank == member.rank)
+    gone = [each for each in launchers if each.heartbeat != "beating" and (each.takes_part or each is launcher)]
+    if gone and told.full_size is not None:
+        hosts = listed([each.host or f"the machine of rank {each.rank}" for each in gone])
+        old = ", so these figures are old" * (launcher in gone)
+        advice = "Start the job's line on a new machine for each lost one, unless a spare waits."
+        reason = f"no launcher answers on {hosts}{old}"
+        return Waiting(tuple(each.rank for each in gone), gone[0].heartbeat_age or seen.seconds, reason, (advice,))
     where = "" if launcher.pid is None else f" ({launcher.host}:{launcher.pid})"
     if launcher.heartbeat == "left":
         reason = f"the launcher{where} has left the store after an error, so these figures are old"
@@ -70,6 +75,8 @@ def _waiting(seen: Observation, told: Savepoints) -> Waiting | None:
         reason = f"the launcher{where} is gone, frozen or cut off from the store, so these figures are old"
         advice = "If it is dead, so are its ranks and savepoints: start the job again, from its --checkpoint."
         return Waiting((), seconds, reason, (advice,))
+    if told.waiting is not None:
+        return Waiting((), told.restarting or told.still, told.waiting, ())
     if told.restarting is not None and told.faults:
         fault, step = told.faults[-1], told.latest.position if told.latest else 0
         reason = f"all ranks restart from step {step}, {span(told.restarting)} after rank {fault.rank} {fault.reason}"
@@ -83,7 +90,7 @@ def _waiting(seen: Observation, told: Savepoints) -> Waiting | None:
     return None
 
 
-def _published(look: Look) -> Savepoints | None:
+def _published(look: Look) -> tuple[Member, Savepoints] | None:
     text = look.told.get(SAVEPOINTS)
     if text is None or len(text) > LONGEST_PUBLISHED:
         return None
@@ -93,8 +100,8 @@ def _published(look: Look) -> Savepoints | None:
     except (ValueError, RecursionError):
         return None
     members = [member for member, _ in look.members] or look.heartbeats  # without a register there is no list
-    is_present = list(map(str, members)) == [found.get("member")]
-    return told if is_present and told.positions else None
+    member = next((each for each in members if str(each) == found.get("member")), None)
+    return (member, told) if member and told.positions and (told.full_size or len(members) == 1) else None
 
 
 def _typed(kind: Any, value: object) -> Any:

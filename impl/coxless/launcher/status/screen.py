@@ -37,6 +37,8 @@ def screen_of(report: Report, *, lines: int | None = None) -> RenderableType:
         parts += _progress(report)
     if report.savepoints is not None:
         parts += map(plain, _savepoints(report, report.savepoints))
+    if report.spares:
+        parts.append(plain(f"spares: {listed(list(report.spares))}"))
     parts.append(Text.assemble((report.state, f"bold {_STYLES[report.state]}"), plain(f": {report.summary}")))
     if report.waiting is not None:
         parts += [Padding(plain(line), (0, 0, 0, 2)) for line in report.waiting.advice]
@@ -87,8 +89,13 @@ def _savepoints(report: Report, told: Savepoints) -> Iterator[str]:
     moves = [f"step {report.position}"]
     if report.rate:
         moves.append(f"{report.rate:.3g} per second" if report.rate >= 0.1 else f"{span(1 / report.rate)} for each")
-    yield " · ".join([*moves, f"{report.world_size} rank{'s' * (report.world_size != 1)}"])
-    if len(set(told.positions)) > 1:
+    full = told.full_size or report.world_size
+    yield " · ".join(
+        [*moves, f"{report.world_size} of " * (report.world_size != full) + f"{full} rank{'s' * (full != 1)}"]
+    )
+    if told.machines:
+        yield f"machines of the last start: {listed(list(told.machines))}"
+    elif len(set(told.positions)) > 1:
         yield f"steps by rank: {listed(list(map(str, told.positions)))}"
     kept = ["no savepoint yet"]
     if (latest := told.latest) is not None:
