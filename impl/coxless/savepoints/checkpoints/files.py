@@ -209,6 +209,8 @@ def remove(path: Place) -> None:
     """Delete a file or a tree, which another machine may be deleting too."""
     if isinstance(path, Url):
         path.delete()
+        with suppress(FileNotFoundError):  # real folders, as over SFTP, would stay and be listed at each write
+            path._find(lambda fs, name: name.startswith("/") and fs.exists(name) and fs.rm(name, recursive=True))
         return
     with suppress(*_GONE):
         if path.is_symlink() or not path.is_dir():

@@ -210,22 +210,6 @@ class Folder:
         """The location of this savepoint, if it is whole. It is committed if need be. Raises as `write_parts` does."""
         return self.write_parts(saved, {}, progress=lambda: None, released=lambda: None)
 
-    def open(self, ranks: int) -> tuple[Saved, list[int]] | None:
-        """`take` and `open_part` for one machine."""
-        passed_over: dict[str, str] = {}
-        while found := self.take(passed_over):
-            try:
-                return found.saved, self.open_part(found.name, range(found.saved.ranks), lambda _: os.memfd_create("s"))
-            except ValueError as error:
-                passed_over[found.name] = str(error)
-        return None
-
-    def write(
-        self, saved: Saved, slots: Sequence[Reader], *, progress: Callable[[], None], released: Callable[[], None]
-    ) -> str | None:
-        """`write_parts` for one machine."""
-        return self.write_parts(saved, {range(saved.ranks): slots}, progress=progress, released=released)
-
     def _check_owner(self) -> set[str]:
         """Return the damaged parts. Raises CheckpointError unless the folder is this job's."""
         try:
