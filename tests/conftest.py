@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from coxless.stores.server import StoreServer
     from coxless_traces.testkit.local_etcd import LocalEtcd
 
-pytest_plugins = ["pytester", "coxless_traces.testkit.plugin", "tests.tiers", "tests.s3"]
+pytest_plugins = ["pytester", "coxless_traces.testkit.plugin", "tests.tiers", "tests.tiers.s3"]
 
 RUN = "tests"
 """The run of every crew in the tests, unless a test names another.

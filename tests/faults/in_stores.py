@@ -279,12 +279,12 @@ FAULTS: tuple[Fault, ...] = (
         "[int(number) for number in numbers[:2]] >= [2, 8]", "numbers[:2] >= ['2', '8']",
         "with torch 2.10 and later the store listens on every address of the machine",
         (f"{STORE}test_versions_of_torch_are_compared_by_number",)),
-    # --- stores.log_file
-    Fault("stores.log_file:RotatingFile._open",
+    # --- stores.server: its log file
+    Fault("stores.server:RotatingFile._open",
         "self._size = status.st_size", "self._size = 0",
         "the log of a store that is restarted again and again grows without limit",
         (f"{OUTPUT}test_a_log_is_moved_aside_before_it_grows_beyond_its_limit",)),
-    Fault("stores.log_file:RotatingFile.write",
+    Fault("stores.server:RotatingFile.write",
         "self._size + len(data) > self._limit", "self._size > self._limit",
         "a log grows beyond its limit",
         (f"{OUTPUT}test_a_log_is_moved_aside_before_it_grows_beyond_its_limit",)),

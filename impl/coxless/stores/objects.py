@@ -152,9 +152,12 @@ class Url:
     def delete(self) -> None:
         """Delete this file, or this folder with all in it. It need not exist."""
         with suppress(FileNotFoundError):
-            for each in self._find(lambda fs, path: fs.find(path)):
-                with suppress(FileNotFoundError):
-                    self._find(partial(lambda each, fs, _: fs.rm_file(each), each))
+            if self._find(lambda fs, path: fs.info(path))["type"] != "directory":
+                self._find(lambda fs, path: fs.rm_file(path))
+                return
+            for name in self.names():
+                (self / name).delete()
+            self._find(lambda fs, path: path.startswith("/") and fs.rmdir(path))
 
     def abort_uploads(self, abandoned: Callable[[str], bool]) -> None:
         """Free the parts that killed writers have left below this folder on S3. No listing shows them, but they cost.
@@ -252,7 +255,7 @@ class Url:
         for form in sorted(forms - {""}, key=len, reverse=True):
             text = text.replace(form, "***")
         text = re.sub(r"(?<=://)[^/\s]*@|\?[^\s\"']+|(?:Credential=|Signature=|Bearer )\S+|\bA[KS]IA\w{16}", "", text)
-        return printable(" ".join(text.split())[:300])
+        return printable(" ".join(text.split())[:300].rstrip("."))
 
 
 def _secrets(options: dict[str, Any]) -> Iterator[str]:

@@ -23,8 +23,7 @@ import coxless
 from coxless.protocol import keys
 from coxless.stores.connect import embedded_store
 from coxless.stores.listening import bind
-from coxless.stores.log_file import RotatingFile
-from coxless.stores.server import StoreServer, start_server
+from coxless.stores.server import RotatingFile, StoreServer, start_server
 from tests.impl.crews import crew_of, in_threads, inside
 
 pytestmark = pytest.mark.processes

@@ -10,7 +10,7 @@ import pytest
 
 from coxless.launcher import output
 from coxless.launcher.output import OutputForwarder, _Stream
-from coxless.stores.log_file import RotatingFile
+from coxless.stores.server import RotatingFile
 
 
 def stream() -> _Stream:

@@ -16,11 +16,16 @@ import pytest
 from coxless.training.elastic.sharded.checkpoints import ShardedCheckpoints
 from coxless.training.restart.checkpoints import Checkpoints
 from tests.releases.programs import running
-from tests.s3 import KEY, SECRET
+from tests.tiers.s3 import KEY, SECRET
 
 pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.usefixtures("quick_processes")]
 RELEASE = Path(running.__file__).parents[1] / "5e4cb2d"
 QUOTED = quote(SECRET, safe="")
+
+
+def wait_for(event, process):
+    while not event.wait(0.1):
+        assert process.poll() is None
 
 
 class Job:
@@ -85,8 +90,8 @@ def test_a_job_killed_in_an_upload_resumes_and_loses_nothing_in_an_outage(s3, tm
     job = Job(name, s3, tmp_path)
     data = "/__1_0.distcp" if name == "sharded" else r"\.pt"  # the other shard gets through
     later = "(5[1-9]|[6-9].)" if name == "ported_ddp" else "(0[5-9]|[1-9].)"
-    with s3.hold(f"^PUT .*position-0000000{later}.*{data}") as met, job.started():
-        assert met.wait(200)
+    with s3.hold(f"^PUT .*position-0000000{later}.*{data}") as met, job.started() as process:
+        wait_for(met, process)
     assert any(key.endswith(".json") for key in set(s3.keys()))
     with s3.outage(f"^PUT .*{data}"), job.started() as process:
         assert process.wait(200) == 0
@@ -106,7 +111,7 @@ def test_a_job_stopped_in_an_upload_goes_on_from_its_rescued_state_after_an_outa
     job.edit("\nmodel =", "\nimport os\nopen('where', 'w').write(os.environ['COXLESS_RESCUE'])\nmodel =")
     job.flags = ["--grace=0.1"]
     with s3.hold(r"^PUT .*\.pt") as met, job.started() as process:
-        assert met.wait(200)
+        wait_for(met, process)
         while not any(Path((tmp_path / "where").read_text()).glob("*/.unsaved")):
             assert process.poll() is None
             time.sleep(0.05)
@@ -119,7 +124,7 @@ def test_a_job_stopped_in_an_upload_goes_on_from_its_rescued_state_after_an_outa
         met = outage.enter_context(s3.outage("list-type"))
         outage.enter_context(s3.outage())
         with job.started() as process:
-            assert met.wait(200)
+            wait_for(met, process)
             outage.close()
             assert process.wait(200) == 0
     job.assert_trained_from(6)

@@ -20,7 +20,7 @@ from coxless.training.elastic.sharded.checkpoints import ShardedCheckpoints
 from coxless.training.restart.checkpoints import Checkpoints
 from coxless.training.restart.saver import Saver
 from tests.impl.training.restart.test_checkpoints import TRAINS, state_at
-from tests.s3 import KEY, SECRET
+from tests.tiers.s3 import KEY, SECRET
 
 pytestmark = pytest.mark.slow
 
