@@ -17,6 +17,7 @@ import signal
 import socket
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 from collections.abc import Mapping, Sequence
@@ -227,6 +228,7 @@ def _prepare() -> None:
     """Do what Python and torch do as they start, for the variables of this process."""
     import torch
 
+    tempfile.tempdir = None
     for stream in (sys.stdout, sys.stderr):
         stream.reconfigure(write_through="PYTHONUNBUFFERED" in os.environ)  # type: ignore[union-attr]
     torch.set_num_threads(int(os.environ.get("OMP_NUM_THREADS", "").strip() or os.cpu_count() or 1))

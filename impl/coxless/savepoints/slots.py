@@ -149,11 +149,6 @@ class Sealed(Reader):
         """The slot's next savepoint shows in these bytes."""
         return self._mapped[offset : offset + length]
 
-    @property
-    def memory(self) -> Tensor:
-        """All its bytes."""
-        return torch.frombuffer(self._mapped, dtype=torch.uint8)
-
 
 def tensor_of(slots: Sequence[Reader] | Mapping[int, Reader], stored: Stored) -> Tensor:
     """A tensor of any rank, on the CPU. slots: those of one savepoint, by rank."""

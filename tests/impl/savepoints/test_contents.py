@@ -46,7 +46,7 @@ def test_each_rank_gets_back_what_it_has_saved_wherever_that_lies(reader):
     saved = Saved([first, second], reader)
     restored = saved.copied(saved.tree)
     for each in first, second:
-        each.memory.zero_()
+        each.read(0, each.size)[:] = bytes(each.size)
         os.close(each.descriptor)
     assert restored.pop("values") == tree.pop("values")
     torch.testing.assert_close(restored, tree, rtol=0, atol=0, equal_nan=True)

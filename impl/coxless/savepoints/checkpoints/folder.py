@@ -260,10 +260,11 @@ class Folder:
                     continue
                 if found.parts:
                     held = slots_of(step.records(found.parts))
+                    lack = f"it has only {len(held)} of {found.saved.ranks} ranks"
+                    damage.append(f"{step.path.name}: {lack}")
                     self._warn(
-                        f"the checkpoint {step.path} is passed over: it has only {len(held)} of {found.saved.ranks} "
-                        "ranks. If other machines have saved the rest, stop the job and copy their folders into this "
-                        "one. It is deleted once the job has passed its step"
+                        f"the checkpoint {step.path} is passed over: {lack}. If other machines have saved the rest, "
+                        "stop the job and copy their folders into this one. A job that passes its step deletes it"
                     )
             if step.damage and not step.found:
                 damage.append(self._pass_over(step, step.damage))

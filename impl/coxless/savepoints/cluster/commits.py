@@ -11,6 +11,7 @@ from contextlib import suppress
 
 from coxless.errors import CorruptStateError
 from coxless.savepoints import machine
+from coxless.savepoints.checkpoints import Saved
 from coxless.savepoints.cluster import peers
 from coxless.savepoints.cluster.context import Contact, Context, Halt, Ranks
 from coxless.savepoints.cluster.membership import Decision, VoteNeededError
@@ -38,7 +39,9 @@ class Commits:
         self._pending: Held | None = None
         """The slots of the round, once they are whole here."""
         self._announced: Message = {}
-        self._last_asked = False
+        self._checkpoint = self._holdings.archiver and self._holdings.archiver.complete
+        self._last_asked = self._abort_is_untold = False
+        self._unanswered_since: float | None = None
         self._halting: threading.Thread | None = None
         self._over = threading.Event()
 
@@ -83,11 +86,17 @@ class Commits:
         self._look()
         with suppress(OSError):  # it is tried again
             self._lead() if self._place == 0 else self._follow()
+            self._tell_of_checkpoint()
         with self._lock:
             current, whole = rounds.ledger.round, machine.vote(rounds.ledger)[1]
         if current is None or whole is None:
             return None
         return self._commit(current.savepoint) if whole else self._abort(current.savepoint.tick)
+
+    def _tell_of_checkpoint(self) -> None:
+        """Only the machine that has written its last part knows that it is whole."""
+        if (archiver := self._holdings.archiver) and archiver.complete != self._checkpoint:
+            self._to_all("checkpoint", saved=archiver.complete)
 
     # --- When a savepoint is taken
 
@@ -173,11 +182,9 @@ class Commits:
                     self._holdings.memory.reserve(self._rounds.ledger.ranks + nth, savepoint.slot, size).descriptor
                 )
 
-        wanted = {"kind": "offer", "start": self._name, "tick": savepoint.tick, "aborted": self._rounds.ledger.aborted}
+        wanted = {"kind": "offer", "start": self._name, "tick": savepoint.tick}
         while not (offer := wire.call(peer, wanted, look)):
             look()
-        if "place" not in offer:
-            raise VoteNeededError
         if offer["place"] != self._rounds.facts.written[0]["place"]:
             raise ConnectionError(APART)
         mirror = self._context.transfers.pull(wire, peer, held, self._mirrored, allocate, look)
@@ -187,9 +194,14 @@ class Commits:
 
     def _abort(self, tick: int) -> Decision | None:
         rounds = self._rounds
-        if news := tick > rounds.ledger.aborted:
-            with suppress(OSError):  # a machine that misses it is refused at its next savepoint
+        if news := self._abort_is_untold or tick > rounds.ledger.aborted:
+            try:
+                self._abort_is_untold = True
                 self._to_all("abort", tick=tick, reason=rounds.facts.reason)
+            except OSError:  # a machine that has missed it would vote for this savepoint again and again
+                time.sleep(_POLL)
+                return None
+            self._abort_is_untold = False
         with self._lock:
             self._drop_pending()
             rounds.decided(committed=False)
@@ -236,8 +248,15 @@ class Commits:
     # --- For the other machines
 
     def _to_all(self, kind: str, **fields: object) -> list[int]:
-        values: list[int] = self.answer({"kind": kind, "start": self._name, "root": self._place, **fields})["values"]
-        return values
+        try:
+            values = self.answer({"kind": kind, "start": self._name, "root": self._place, **fields})["values"]
+        except OSError:
+            self._unanswered_since = self._unanswered_since or time.monotonic()
+            if time.monotonic() - self._unanswered_since > 2 * self._silence:
+                self.halt(Halt())  # it would train on without savepoints
+            raise
+        self._unanswered_since = None
+        return list(values)
 
     def answer(self, message: Message) -> Message:
         """Answer a call that belongs to a start. Raises OSError."""
@@ -258,9 +277,6 @@ class Commits:
         rounds, tick = self._rounds, message["tick"]
         with self._lock:
             self._refuse_other_start(message)
-            if message["aborted"] > rounds.ledger.aborted:  # it has missed that, and may wait in a vote
-                rounds.abort(message["aborted"], PASSED)
-                return {"stale": True}
             if not rounds.expect(tick) or (self._context.ranks is Ranks.FINISHED and rounds.ledger.round is None):
                 raise ConnectionError(PASSED)
             whole = self._lock.wait_for(lambda: self._pending is not None and self._pending.saved.tick == tick, _POLL)
@@ -283,6 +299,8 @@ class Commits:
                     rounds.abort(message["tick"], message["reason"])
                 case "announce":
                     self._announced = message
+                case "checkpoint" if archiver is not None:
+                    archiver.complete = self._checkpoint = Saved(*message["saved"])
                 case "last":
                     self._last_asked = True
                     self._lock.notify_all()

@@ -24,6 +24,9 @@ class News:
             first = self._running.pop(machine)
             report("machine_lost", None, f"{machine} is lost", host=machine.host)
             fault = Fault(first, f"was lost with {machine}", None)
+        for machine in self._running.keys() & plan.machines:
+            if departures.get(machine.member):
+                fault = fault or Fault(self._running[machine], f"was left out with {machine}", None)
         if fault is not None and not self._told_cause:
             self._told_cause = True
             with context.holdings.lock:

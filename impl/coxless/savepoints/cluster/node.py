@@ -104,6 +104,8 @@ class Node:
         deadline = time.monotonic() + _WITHOUT_STATE
         while self._thread.is_alive() and not cancelled() and (self.context.copies or time.monotonic() < deadline):
             self._thread.join(0.02)
+        if self.holdings.archiver is not None:  # a spare waits for this place, and the others have these parts
+            self.holdings.archiver.wait(lambda: cancelled() or time.monotonic() > deadline, 0)
 
     def _run(self) -> None:
         context, result = self.context, Ending(Outcome.FAILED, "the launcher has a fault of its own: see above")

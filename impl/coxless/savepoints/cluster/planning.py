@@ -96,7 +96,7 @@ def savepoints_in(reports: Sequence[Report]) -> tuple[Saved | None, Saved | None
 
 def past_of(reports: Sequence[Report]) -> Past:
     """What these machines remember together."""
-    past = max((each.past for each in reports), key=lambda each: each.plans)
+    past = _senior(reports).past
     damaged = dict(past.damaged) | {name: why for each in reports for name, why in each.damaged}
     return past._replace(damaged=tuple(damaged.items()))
 
@@ -110,6 +110,11 @@ def parts_of(machines: Sequence[Machine]) -> list[Part]:
     """The ranks that each machine of a start runs."""
     stops = accumulate(each.ranks for each in machines)
     return [Part(stop - each.ranks, stop) for each, stop in zip(machines, stops, strict=True)]
+
+
+def _senior(reports: Sequence[Report]) -> Report:
+    """In a store that has lost its data, a new machine may have made plans alone before the others came back."""
+    return max(reports, key=lambda each: (each.past.size > 0, each.past.plans))
 
 
 def _age(saved: Saved) -> tuple[int, ...]:
@@ -128,7 +133,7 @@ def _verdict(reports: Sequence[Report], limits: Limits, latest: Saved | None, *,
         verdict = judge(past, [each.failure for each in ran if each.failure], latest.step if latest else 0)
     untried = latest is None or latest.ranks != past.size
     if verdict.hopeless and past.size < limits.full and (refusal or untried):
-        why = refusal or f"the script fails with {past.size} ranks: {verdict.hopeless}"
+        why = refusal or f"the script fails with a world size of {past.size}: {verdict.hopeless}"
         return verdict._replace(past=verdict.past._replace(refused=(*past.refused, (past.size, why))), hopeless="")
     return verdict
 
@@ -144,7 +149,7 @@ def _ending(reports: Sequence[Report], verdict: Verdict) -> Ending | None:
 
 
 def _unlike(reports: Sequence[Report]) -> dict[str, str]:
-    senior = max(reports, key=lambda each: each.past.plans)
+    senior = _senior(reports)
     return {
         each.machine.member: f"{each.machine} has {each.settings}, and {senior.machine} has {senior.settings}: give "
         "all machines the same flags"

@@ -27,7 +27,8 @@ class Machine(NamedTuple):
     """It answers only calls that begin with this."""
 
     def __str__(self) -> str:
-        return f"machine {self.first_rank // self.ranks} ({self.host})"
+        node, uneven = divmod(self.first_rank, self.ranks)
+        return f"the machine of rank {self.first_rank} ({self.host})" if uneven else f"machine {node} ({self.host})"
 
 
 class Part(NamedTuple):

@@ -76,10 +76,23 @@ class Recovery:
         if plan.action is Action.START or report.machine.member in dict(plan.departures):
             return plan
         if plan.action is Action.WAIT:
-            until = time.monotonic() + plan.delay
-            self._until(lambda: context.leaving or crew.has_joiner or time.monotonic() >= until)
+            self._wait(plan)
             raise VoteNeededError
         return None
+
+    def _wait(self, plan: Plan) -> None:
+        """Meanwhile the savepoint goes to the checkpoint folder, since more machines may go."""
+        context, archiver, until = self._context, self._holdings.archiver, time.monotonic() + plan.delay
+
+        def is_over() -> bool:
+            return context.leaving or self._crew.has_joiner or time.monotonic() >= until
+
+        if archiver and plan.saved and planning.is_whole(plan.saved, [each.part for each in plan.parts]):
+            self._until(lambda: not archiver.busy or is_over())
+            own = {ranks: context.copies[plan.saved.number].parts[ranks] for ranks in plan.written_by(self._contact.me)}
+            if not archiver.busy and not archiver.has(plan.saved, own):
+                self._holdings.archive(archiver, plan.saved, own)
+        self._until(is_over)
 
     def _until(self, found: Callable[[], T | None]) -> T:
         pause = 0.002
@@ -209,13 +222,9 @@ class Recovery:
         if plan.rendezvous_port or not report.unplanned:  # else the failure has come after the report
             context.failure, context.refusal = None, ""
         self._news.tell(plan)
-        held = loaded or (plan.saved and context.copies[plan.saved.number])
-        if plan.action is Action.WAIT:  # more machines may go
-            archiver, own = holdings.archiver, plan.written_by(me)
-            whole = held and planning.is_whole(held.saved, [each.part for each in plan.parts])
-            if archiver and held and whole and not archiver.busy and not archiver.has(held.saved, own):
-                holdings.archive(archiver, held.saved, {ranks: held.parts[ranks] for ranks in own})
+        if plan.action is Action.WAIT:
             return
+        held = loaded or (plan.saved and context.copies[plan.saved.number])
         held = held and Held(held.saved, {ranks: held.parts[ranks] for ranks in plan.kept_by(me)})
         context.copies = {held.saved.number: held} if held else {}
         if loaded is not None and held is not None:

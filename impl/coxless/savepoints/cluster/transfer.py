@@ -1,5 +1,6 @@
 """Copies slots from another machine. A tensor whose bytes are on this one already is neither sent nor kept twice."""
 
+import operator
 import os
 import threading
 import weakref
@@ -43,7 +44,7 @@ class Transfers:
             raise ConnectionError("it no longer has that savepoint")
         if message["kind"] == "describe":
             return {"size": image.size, "pieces": self._pieces_of(image, held.saved.ranks)}, ()
-        return {}, [extent for offset, length in message["spans"] for extent in image.cut(offset, length)]
+        return {}, [extent for span in message["spans"] for extent in image.cut(*map(operator.index, span))]
 
     def pull(
         self, wire: Wire, peer: Machine, held: Held, ranks: range, allocate: Callable[[int, int], int], check: Check

@@ -39,7 +39,7 @@ from tests.impl.savepoints.checkpoints.common import (
     resumed,
     slot_file,
 )
-from tests.s3 import KEY, SECRET
+from tests.tiers.s3 import KEY, SECRET
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is .*unavailable or uninitialized")
 
@@ -81,7 +81,9 @@ def test_the_last_machine_commits_and_a_second_write_changes_nothing(place, copy
     one = opened(place)
     other, saved, location = peer(one), Saved(6, 5, 5, 2), f"{place}/savepoint-000000005"
     other.check_shared()
-    assert [save(other, 5, [SECOND]), save(one, 5, [SECOND]), one.committed(saved), one.take()] == [None] * 4
+    assert [save(other, 5, [SECOND]), save(one, 5, [SECOND]), one.committed(saved)] == [None] * 3
+    with pytest.raises(CheckpointError, match="it has only 1 of 2 ranks"):
+        one.take()
     assert str(save(one, 5, [FIRST])) == other.committed(saved) == location
     before = contents(copy())
     assert str(save(other, 5, [FIRST, SECOND])) == location
@@ -191,19 +193,20 @@ def test_half_a_rescue_is_named_and_kept_and_resumes_with_the_other_half(tmp_pat
     save(opened(tmp_path / "a"), 7, [FIRST])
     save(opened(tmp_path / "b"), 7, [SECOND])
     folder = Folder(tmp_path / "a", "next")
-    assert folder.take() is None
-    assert "it has only 1 of 2 ranks" in caplog.text
+    with pytest.raises(CheckpointError, match="it has only 1 of 2 ranks"):
+        folder.take()
+    assert "copy their folders into this one" in caplog.text
     save(folder, 1)
     shutil.copytree(tmp_path / "b", tmp_path / "a", dirs_exist_ok=True)
     assert resumed(tmp_path / "a") == (7, 7)
 
 
-def test_half_a_record_in_the_first_write_lets_the_job_start_again(folder, save, caplog):
+def test_half_a_record_in_the_first_write_is_no_start_from_step_0(folder, save):
     save(folder, 1, [FIRST])
     os.truncate(next(folder.path.rglob("part.json")), 50)
     assert save(folder, 1, [SECOND]) is None
-    assert Folder(folder.path, "next").take() is None
-    assert "it has only 1 of 2 ranks" in caplog.text
+    with pytest.raises(CheckpointError, match=r"it has only 1 of 2 ranks.* delete them"):
+        Folder(folder.path, "next").take()
 
 
 @pytest.mark.parametrize("at", [0, 30, 38, 4096, *range(-64, 0, 6)])

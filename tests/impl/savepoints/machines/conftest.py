@@ -6,6 +6,7 @@ import re
 import subprocess
 import sys
 import time
+from pathlib import Path
 
 import pytest
 
@@ -26,6 +27,11 @@ class Launcher:
     @property
     def output(self):
         return self._log.read_text()
+
+    @property
+    def rescued(self):
+        found = re.search("to go on from it, add --checkpoint (.*)", self.output)
+        return found and Path(found[1])
 
     def told(self, event, field):
         lines = map(json.loads, self._events.read_text().split("\n")[:-1])

@@ -33,7 +33,7 @@ def test_a_bug_of_all_ranks_or_of_one_ends_the_job_and_blames_no_machine(machine
         assert re.search("the job ends: .* the batch is damaged", each.output)
     if fault.endswith("20"):
         assert sum(each.output.count("Traceback") for each in machines.launchers) == 1
-        assert len(list(machines.folder.glob("coxless-run-*/rescue/savepoint-000000020/manifest.json"))) == 1
+        assert (machines.launchers[0].rescued / "savepoint-000000020/manifest.json").exists()
 
 
 def test_a_rank_that_hangs_is_named_by_the_machines_that_wait_for_it(machines):

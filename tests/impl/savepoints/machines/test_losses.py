@@ -12,7 +12,12 @@ long = pytest.mark.long
 
 
 def loss_in(results):
-    return pytest.approx(float(re.search(r"'loss': (.*?)}", results[0])[1]), rel=1e-10)
+    return float(re.search(r"'loss': (.*?)}", results[0])[1])
+
+
+def undisturbed_loss(layout):
+    """Another number of ranks sums in another order."""
+    return pytest.approx(loss_in(unmodified("paced.py", 3, LAYOUT=layout)), rel=1e-10)
 
 
 @pytest.mark.parametrize(
@@ -59,7 +64,7 @@ def test_a_job_shrinks_and_grows_with_the_same_updates(machines, layout):
     others[0].until(r"step \d+ of 2")
     new = start(0)
     new.until(r"step \d+ of 3")
-    assert loss_in(machines.finish(new, *others)).expected == loss_in(unmodified("paced.py", 3, LAYOUT=layout))
+    assert loss_in(machines.finish(new, *others)) == undisturbed_loss(layout)
     assert others[0].told("job_starting", "world_size") == [3, 2, 3]
     grown_at = others[0].told("job_starting", "position")[-1]
     assert grown_at == max(map(int, re.findall(r"step (\d+) of 2", others[0].output))), "growing repeats no step"
@@ -71,7 +76,7 @@ def test_a_script_that_cannot_shrink_waits_and_says_why(machines):
     survivor, leaving = start(0), start(1)
     survivor.commits()
     leaving.process.terminate()
-    survivor.until("so the job waits .* the script fails with 1 rank.* the mesh needs more ranks")
+    survivor.until("so the job waits .* the script fails with a world size of 1.* the mesh needs more ranks")
     assert machines.finish(survivor, start(1)) == unmodified("paced.py", 2)
     assert machines.steps() == list(range(1, 151))
 
@@ -104,7 +109,7 @@ def test_without_a_machine_and_its_mirror_the_checkpoint_is_used(machines):
     assert [each.wait() for each in running] == [143] * 3
     stopped_at = int(re.findall(r"step (\d+) of 3", survivor.output)[-1])
     fewer = [start(node, "--nnodes 2") for node in range(2)]
-    assert loss_in(machines.finish(*fewer)).expected == loss_in(unmodified("paced.py", 3, LAYOUT="fsdp"))
+    assert loss_in(machines.finish(*fewer)) == undisturbed_loss("fsdp")
     assert fewer[0].told("checkpoint_loaded", "position") == [stopped_at]
     assert (machines.folder / "saved/savepoint-000000150/model/.metadata").exists()
 
@@ -132,7 +137,33 @@ def test_a_job_that_waits_in_vain_ends_with_its_whole_state_saved(machines):
     lost.kill()
     assert (first.wait(), second.wait()) == (1, 1)
     assert "only 2 of 3 ranks have a machine: the job needs all, unless it has --nnodes MIN:MAX" in second.output
-    way_out = re.search("to go on from it, add (.*)", first.output)[1]
-    again = [start(None, f"--nnodes 1 --nproc-per-node 3 {way_out}")]
+    again = [start(None, f"--nnodes 1 --nproc-per-node 3 --checkpoint {first.rescued}")]
     assert machines.finish(*again) == unmodified("paced.py", 3, LAYOUT="fsdp")
     assert again[0].told("checkpoint_loaded", "position") == first.told("savepoint_committed", "position")[-1:]
+
+
+@long
+def test_after_all_machines_die_in_an_upload_others_resume_from_the_bucket(machines, s3):
+    start = machines.job("paced.py", f"--nnodes 3 --savepoint-every 2 --checkpoint {s3.url}", LAYOUT="ddp")
+    lost = list(map(start, range(3)))
+    lost[0].until(lambda: any(key.endswith("manifest.json") for key in s3.keys()))  # noqa: SIM118
+    with s3.hold("^PUT .*rank1.slot") as met:
+        lost[0].process.terminate()
+        assert met.wait(120)
+        for each in lost:
+            each.kill()
+    whole = max(map(int, re.findall(r"savepoint-(\d+)/manifest.json", " ".join(s3.keys()))))
+    fewer = [start(node, "--nnodes 2 --heartbeat-timeout 3") for node in range(2)]
+    assert loss_in(machines.finish(*fewer)) == undisturbed_loss("ddp")
+    assert fewer[1].told("checkpoint_loaded", "position") == [whole]
+
+
+@long
+def test_machines_with_uneven_inputs_come_to_common_savepoints(machines):
+    start = machines.job("epochs.py", "--nnodes 2 --savepoint-every 1", UNEVEN="1", FAULTS="kill:0:9")
+    launchers = start(0), start(1)
+    assert machines.finish(*launchers) == unmodified("epochs.py", 2, UNEVEN=1)
+    first, second = (each.told("savepoint_committed", "position") for each in launchers)
+    assert first == second
+    assert 0 < launchers[0].told("job_starting", "position")[1] < first[-1]
+    assert not any("goes on without the savepoint" in each.output for each in launchers)
