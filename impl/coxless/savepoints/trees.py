@@ -75,12 +75,17 @@ def _identity(tensor: Tensor) -> object:
     return (is_dtensor(tensor), *identity(own)) if own.data_ptr() else id(tensor)
 
 
-def rebuilt(text: str, tensor: Callable[[str], Tensor]) -> Any:
-    """Undo `Flattened`. tensor: returns the one with a name."""
+def rebuilt(text: str, tensor: Callable[[str], Any]) -> Any:
+    """Undo `Flattened`. tensor: returns the one with a name, or a stand-in for it."""
     return _rebuilt(unpack(text, []), tensor)
 
 
-def _rebuilt(node: Any, tensor: Callable[[str], Tensor]) -> Any:
+def completed(tree: Any) -> Any:
+    """Put the sparse tensors of a tree together, once tensors have replaced the stand-ins of `rebuilt`."""
+    return _rebuilt(tree, dict[str, Tensor]().__getitem__)
+
+
+def _rebuilt(node: Any, tensor: Callable[[str], Any]) -> Any:
     if isinstance(node, list | tuple):
         return type(node)(_rebuilt(each, tensor) for each in node)
     if not isinstance(node, dict):
@@ -88,7 +93,9 @@ def _rebuilt(node: Any, tensor: Callable[[str], Tensor]) -> Any:
     if _TENSOR in node:
         return tensor(node[_TENSOR])
     if _SPARSE in node:
-        indices, values, shape, coalesced, device = _rebuilt(node[_SPARSE], tensor)
+        indices, values, shape, coalesced, device = parts = _rebuilt(node[_SPARSE], tensor)
+        if not isinstance(values, Tensor):
+            return {_SPARSE: parts}
         sparse = torch.sparse_coo_tensor(indices, values, shape, is_coalesced=coalesced, check_invariants=False)
         return sparse.to(device)
     return type(node)({key: _rebuilt(value, tensor) for key, value in node.items()})

@@ -7,6 +7,7 @@ gradients.py    which gradients are state
 ddp.py          the script's DistributedDataParallel instances
 timeouts.py     `--collective-timeout` on stock process groups
 process.py      tells the launcher how the script ends
+resizing/       resumes with another number of ranks
 
 The loops, loaders and loop variables are those of `training.elastic`.
 """

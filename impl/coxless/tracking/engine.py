@@ -1,6 +1,7 @@
 """What a savepoint in the launcher's slots holds, and when each part of it is restored."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from types import FrameType
 
 import torch
@@ -13,6 +14,10 @@ from coxless.savepoints.trees import Flattened
 from coxless.tracking.ddp import Wrappers
 from coxless.tracking.gradients import Gradients, script_reads_gradients
 from coxless.tracking.in_place import InPlace
+from coxless.tracking.resizing.loaders import Loaders
+from coxless.tracking.resizing.old_ranks import OldRanks
+from coxless.tracking.resizing.resized import Resized, lists_by_rank
+from coxless.tracking.resizing.streams import Streams
 from coxless.tracking.signals import Signals
 from coxless.tracking.tensors import Saved, Tensors
 from coxless.tracking.timeouts import Timeouts
@@ -28,12 +33,14 @@ from coxless.training.state.values import Values
 
 _LAST_SAVEPOINTS = 8
 """So many outermost loops end with a savepoint. A script with more of them has short ones."""
+_FIRST_BOUNDARIES = 6
+"""At so many of each start, the batches of an update are counted."""
 
 
 class SlotEngine:
     """The `Engine` of an ordinary script. Between two savepoints it only counts."""
 
-    every_step = resized = False
+    every_step = False
 
     def __init__(
         self, client: Client, things: Things, values: Values, wrappers: Wrappers, warn: Callable[..., None]
@@ -52,8 +59,8 @@ class SlotEngine:
         self._settings = settings.Settings(things, self._tensors)
         self._objects = Objects(things, values, device)
         self.gradients = Gradients(things.optimizers, warn)
-        place = client.rank, client.size, client.size, warn
-        self.feeds = {id(loader): Feed(name, loader, *place) for name, loader in things.loaders.items()}
+        self._streams = Streams(things.generators, device)
+        self._lists_by_rank: dict[tuple[int, str], list[str]] = {}
         self._timeouts = Timeouts(Settings().duration(COLLECTIVE_TIMEOUT))
         self._apply_timeouts()
         self.count = self._steps = self._last_savepoints = 0
@@ -63,23 +70,53 @@ class SlotEngine:
             Flattened(self._tensors.state_dict() | self._settings.state_dict())
         except TypeError as error:
             raise TypeError(f"coxless.track cannot keep the state of these objects: {error}") from None
-        self._saved = Saved(client.resume, client.rank) if client.resume else None
-        self.resumed: Tree | None = self._load(self._saved) if self._saved else None
+        self._size_before = len(client.resume) or client.size
+        self.resized = self._size_before != client.size
+        self._old = OldRanks(client.resume, client.rank, client.size) if self.resized else None
+        self._resized: Resized | None = None
+        self._saved: Saved | None = None
+        with self._refusing():
+            self.resumed: Tree | None = self._load() if client.resume else None
+            self._loaders = Loaders(client, things, self.resumed["loaders"] if self.resumed else {}, warn)
+            if self.resumed:
+                self._loaders.load(self.resumed, self._old)
+        self.feeds = self._loaders.feeds
         wrappers.follow(self.resumed and self.resumed["ddp"])
 
-    def _load(self, saved: Saved) -> Tree:
-        if (then := saved.tree["own"]["tracked"]) != self._things.names():
+    @contextmanager
+    def _refusing(self) -> Iterator[None]:
+        """State that does not fit another number of ranks is no failure: the job can wait for the old number."""
+        try:
+            yield
+        except StateMismatchError as error:
+            if self.resized:
+                then, now = self._size_before, self._client.size
+                self._client.refuse(
+                    f"The world size was {then} at the savepoint, and cannot become {now}: {error}. Resume with a "
+                    f"world size of {then}."
+                )
+            raise
+
+    def _check_names(self, tree: Tree) -> None:
+        if (then := tree["own"]["tracked"]) != self._things.names():
             raise StateMismatchError(
                 f"the state does not fit the tracked objects: it has {', '.join(then) or 'no optimizer'}, and the "
                 f"script tracks {', '.join(self._things.names()) or 'no optimizer'}. Track the same objects in each "
                 "start, or begin with an empty checkpoint folder"
             )
+
+    def _load(self) -> Tree:
+        client, old = self._client, self._old
+        if old is None:
+            saved = self._saved = Saved.of_rank(client.resume, client.rank)
+            self._check_names(saved.tree)
+        else:
+            self._check_names(old[old.donor])
+            self._resized = Resized(old, client.rank, client.size, self._things, self._tensors, self._warn)
+            saved = self._saved = Saved(self._resized.tree, self._resized.stored, foreign=True)
         saved.use_meshes_of(self._tensors.parameters.values())
         resumed: Tree = saved.copied(saved.tree["own"])
         self._objects.load(resumed["objects"])
-        for feed in self.feeds.values():
-            if feed.name in resumed["loaders"]:
-                feed.cursor.load_state_dict(resumed["loaders"][feed.name]["cursor"])
         return resumed
 
     def _apply_timeouts(self) -> None:
@@ -100,6 +137,11 @@ class SlotEngine:
         carried = Carried(frame, left_alone=left_alone, warn=warn, rarely=True, around=self._signals.undone)
         with self._signals.undone():
             self._in_place.watch(*place, carried.objects)
+        self._lists_by_rank[place] = lists_by_rank(carried.objects, self._client.size)
+        self._streams.begin(carried.objects, self.resumed, self._old, self._client.rank, self._client.size)
+        if self._resized is not None and self.resumed is not None:
+            with self._refusing():
+                self._resized.fit_variables(self.resumed, place, carried.objects, self._in_place.watched(*place))
         if self._saved is not None:
             self._in_place.load(self._saved, self._saved.tree[SHARED]["in place"], strict=False)
         return carried
@@ -108,8 +150,11 @@ class SlotEngine:
 
     def reached(self, iterations: list[int], *, last: bool) -> bool:
         """Count a boundary. A step is an iteration with an update, or any iteration if nothing is optimized."""
-        if not self.count:
-            self._apply_timeouts()  # for the groups that were made after `track`
+        if self.count < _FIRST_BOUNDARIES:
+            if not self.count:
+                self._apply_timeouts()  # for the groups that were made after `track`
+            with self._refusing():
+                self._loaders.check_accumulation(resized=self.resized)
         steps = self.gradients.steps
         stepped = steps != self._steps if self._things.optimizers else iterations[-1] > 1
         self.count, self._steps, self._iterations = self.count + 1, steps, iterations
@@ -137,7 +182,11 @@ class SlotEngine:
             "hooks": self._settings.hooks(),
             "gradients": self.gradients.state_dict(),
             "ddp": self._wrappers.state_dict(),
-            "loaders": {feed.name: feed.state_dict(own_pass(loop, feed)) for feed in self.feeds.values()},
+            "loaders": self._loaders.state_dict(loop),
+            "lengths": self._loaders.lengths.state_dict(),
+            "modules": list(self._things.modules),
+            "lists by rank": self._lists_by_rank,
+            "streams": self._streams.state_dict(),
         }
         shared = self._tensors.state_dict()
         gradients = self.gradients.of(shared["parameters"], may_be_read=script_reads_gradients())
@@ -170,7 +219,8 @@ class SlotEngine:
 
     def load_moment(self, moment: Moment) -> None:
         """Restore the small state, so that the head of an iteration can run again."""
-        self._settings.load_state_dict(moment.settings)
+        with self._refusing():
+            self._settings.load_state_dict(moment.settings)
         self._objects.load(moment.objects)
         self.load_generators(moment.generators)
 
@@ -189,7 +239,8 @@ class SlotEngine:
         """The script is at the resume point: undo what the code before it has changed. Raises StateMismatchError."""
         saved, own = self._saved, self.resumed
         assert saved is not None and own is not None
-        self._load_large(strict=True)
+        with self._refusing():
+            self._load_large(strict=True)
         self._in_place.load(saved, saved.tree[SHARED]["in place"], strict=True)
         if (hooks := self._settings.hooks()) != own["hooks"]:
             self._warn(OTHER_HOOKS, hooks, own["hooks"])
@@ -201,7 +252,10 @@ class SlotEngine:
             if feed.name in own["loaders"]:
                 feed.resume(own["loaders"][feed.name], own_pass(loop, feed))
         self.load_generators(own["generators"])
-        self._saved = self.resumed = None
+        self._loaders.check_accumulation(resized=self.resized)
+        if self._resized is not None:
+            self._resized.report()
+        self._saved = self.resumed = self._old = self._resized = None
         self.count, self._steps = 1, self.gradients.steps
         self._apply_timeouts()
         self._client.running()

@@ -62,6 +62,10 @@ class InPlace:
                 mapped = _is_mapped_file(local(tensor))
                 own[path] = _Seen(weakref.ref(objects[path]), _fingerprint(tensor, mapped=mapped), mapped)
 
+    def watched(self, depth: int, name: str) -> dict[str, Tensor]:
+        """Those of one loop, by path. An empty shard is not among them."""
+        return {path: tensor for path, each in self._seen[depth, name].items() if (tensor := each.tensor()) is not None}
+
     def state_dict(self, loops: int) -> dict[tuple[int, str, str], Tensor]:
         """Those that have changed. Nothing is copied. loops: how many are active."""
         changed = {}

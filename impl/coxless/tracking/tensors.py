@@ -1,14 +1,14 @@
 """The parameters, buffers and optimizer state of one rank: as a tree, and back from a savepoint."""
 
-from collections.abc import Iterable, Iterator, Mapping
-from typing import Any
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Any, Self
 
 import torch
 from torch import Tensor, nn
 
 from coxless.errors import StateMismatchError
 from coxless.savepoints import trees
-from coxless.savepoints.slots import Sealed, Stored, tensor_of
+from coxless.savepoints.slots import Reader, Stored, tensor_of
 from coxless.training.elastic.buffers import local
 from coxless.training.elastic.sharded.shards import is_dtensor
 from coxless.training.elastic.tracked.parts.parameters import Parameters, parameters_of
@@ -23,23 +23,31 @@ _ADVICE = "Build the same model in each start, or begin with an empty checkpoint
 class Saved:
     """A rank's savepoint. The tensors of `tree` are views of the slots: the script must get only copies."""
 
-    def __init__(self, slots: list[Sealed], rank: int) -> None:
-        index = slots[rank].index
-        views = {name: tensor_of(slots, stored) for name, stored in index.tensors.items()}
-        self._stored = {id(views[name]): stored for name, stored in index.tensors.items()}
-        self.tree: dict[str, Any] = trees.rebuilt(index.tree, views.__getitem__)
+    def __init__(self, tree: dict[str, Any], stored: Mapping[int, Stored], *, foreign: bool = False) -> None:
+        """stored: by the id of each view. foreign: other ranks have saved it."""
+        self.tree, self._stored, self._foreign = tree, stored, foreign
+        self._devices: set[str] = set()
         self._meshes = trees.Meshes(())
         self._made: dict[str, Tensor] = {}
         """By name, so that a second load takes no more memory, and what was one tensor is one again."""
         self._filled: set[str] = set()
 
+    @classmethod
+    def of_rank(cls, slots: Sequence[Reader], rank: int) -> Self:
+        """What a rank has saved."""
+        index = slots[rank].index
+        views = {name: tensor_of(slots, stored) for name, stored in index.tensors.items()}
+        entries = {id(views[name]): stored for name, stored in index.tensors.items()}
+        return cls(trees.rebuilt(index.tree, views.__getitem__), entries)
+
     def stored(self, view: Tensor) -> Stored:
         """What the index says of a tensor of the tree."""
         return self._stored[id(view)]
 
-    def use_meshes_of(self, parameters: Iterable[Tensor]) -> None:
-        """Say where saved DTensors can lie."""
+    def use_meshes_of(self, parameters: Collection[Tensor]) -> None:
+        """Say where saved tensors can lie."""
         self._meshes = trees.Meshes(parameters)
+        self._devices = {str(each.device) for each in parameters}
 
     def begin_load(self) -> None:
         """The script may have written the tensors that it has got so far."""
@@ -62,10 +70,17 @@ class Saved:
         if stored.name not in self._filled:
             made = self._made.get(stored.name)
             if made is None or not trees.fits(made, stored):
-                made = self._made[stored.name] = self._meshes.whole(room_like(view, stored.device), stored)
+                made = self._made[stored.name] = self._meshes.whole(room_like(view, self._device(stored)), stored)
             local(made).detach().copy_(view)
             self._filled.add(stored.name)
         return self._made[stored.name]
+
+    def _device(self, stored: Stored) -> str:
+        """The rank that has saved it may have had another GPU of its machine."""
+        kind = stored.device.partition(":")[0]
+        if stored.device in self._devices or not self._foreign:
+            return stored.device
+        return min((each for each in self._devices if each.startswith(kind)), default=kind)
 
 
 class Tensors(Parameters):

@@ -1,12 +1,15 @@
 """Where the shards of a DTensor lie in the whole tensor, computed from the indexes alone: there is no process group."""
 
 import itertools
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from coxless.savepoints.slots import Stored
+
+Held = list[list[range]]
+"""For each dimension of a whole tensor, the runs of indices that one rank holds."""
 
 
 class Block(NamedTuple):
@@ -39,30 +42,14 @@ def blocks_of(dtensor: dict[str, Any], shards: Mapping[int, Stored]) -> list[Blo
     Raises:
         ValueError: The shards are not plain parts of the whole tensor.
     """
-    mesh, placements = np.array(dtensor["mesh"]), dtensor["placements"]
-    for kind, *_ in placements:
-        if kind not in ("Shard", "_StridedShard", "Replicate"):
-            raise ValueError(f"its placement is {kind}")
-    sharding = [axis for axis, (kind, *_) in enumerate(placements) if kind != "Replicate"]
-    mesh = mesh[(*(slice(None) if axis in sharding else 0 for axis in range(mesh.ndim)), ...)]
-    if missing := [int(rank) for rank in mesh.flat if rank not in shards]:
+    replica = _replica(dtensor, int(np.ravel(dtensor["mesh"])[0]))
+    if missing := [rank for rank in replica if rank not in shards]:
         raise ValueError(f"rank {missing[0]} does not track its shard")
     # FSDP2 divides what tensor parallelism left it. With uneven shards, its _StridedShard may describe other sizes.
     for strided_last in (False, True):
         blocks: list[Block] = []
-        for coordinate, rank in np.ndenumerate(mesh):
-            cuts = [
-                _Cut(dim % len(dtensor["shape"]), factor[0] if factor else 1, parts, part)
-                for (_, dim, *factor), parts, part in zip(
-                    (placements[axis] for axis in sharding), mesh.shape, coordinate, strict=True
-                )
-            ]
-            if strided_last:
-                cuts = [cut._replace(split_factor=1) for cut in sorted(cuts, key=lambda cut: cut.split_factor)]
-            held = [[range(size)] for size in dtensor["shape"]]
-            for cut in cuts:
-                held[cut.dim] = _divided(held[cut.dim], cut)
-            stored = shards[int(rank)]
+        for rank, cuts in replica.items():
+            held, stored = _held(dtensor["shape"], cuts, strided_last=strided_last), shards[rank]
             if [sum(map(len, runs)) for runs in held] != list(stored.shape):
                 break
             blocks += _blocks(stored, held)
@@ -77,6 +64,52 @@ def is_first_replica(dtensor: dict[str, Any], rank: int) -> bool:
     """Whether `blocks_of` takes this rank's shard."""
     first = (0 if kind == "Replicate" else slice(None) for kind, *_ in dtensor["placements"])
     return rank in np.array(dtensor["mesh"])[(*first, ...)]
+
+
+def holders(dtensor: dict[str, Any], rank: int) -> dict[int, Held]:
+    """Return what each rank of this rank's replica holds. Raises ValueError if the placements alone do not tell."""
+    found = {}
+    for each, cuts in _replica(dtensor, rank).items():
+        found[each] = _held(dtensor["shape"], cuts, strided_last=False)
+        if found[each] != _held(dtensor["shape"], cuts, strided_last=True):
+            raise ValueError("its strided shards are uneven")
+    return found
+
+
+def boxes(held: Held) -> Iterator[tuple[tuple[int, range], ...]]:
+    """Return each combination of one run of indices per dimension. A run comes with its start in the local tensor."""
+    return itertools.product(*(zip(_starts(runs), runs, strict=True) for runs in held))
+
+
+def _replica(dtensor: dict[str, Any], rank: int) -> dict[int, list[_Cut]]:
+    """Return the ranks that hold the tensor once together with this rank, and the cuts of each."""
+    mesh, placements = np.array(dtensor["mesh"]), dtensor["placements"]
+    for kind, *_ in placements:
+        if kind not in ("Shard", "_StridedShard", "Replicate"):
+            raise ValueError(f"its placement is {kind}")
+    if rank not in mesh or mesh.ndim != len(placements):
+        raise ValueError(f"rank {rank} has no place in its mesh {dtensor['mesh']}")
+    sharding = [axis for axis, (kind, *_) in enumerate(placements) if kind != "Replicate"]
+    place = np.argwhere(mesh == rank)[0]
+    mesh = mesh[(*(slice(None) if axis in sharding else place[axis] for axis in range(mesh.ndim)), ...)]
+    return {
+        int(each): [
+            _Cut(dim % len(dtensor["shape"]), factor[0] if factor else 1, parts, part)
+            for (_, dim, *factor), parts, part in zip(
+                (placements[axis] for axis in sharding), mesh.shape, coordinate, strict=True
+            )
+        ]
+        for coordinate, each in np.ndenumerate(mesh)
+    }
+
+
+def _held(shape: list[int], cuts: list[_Cut], *, strided_last: bool) -> Held:
+    if strided_last:
+        cuts = [cut._replace(split_factor=1) for cut in sorted(cuts, key=lambda cut: cut.split_factor)]
+    held = [[range(size)] for size in shape]
+    for cut in cuts:
+        held[cut.dim] = _divided(held[cut.dim], cut)
+    return held
 
 
 def _divided(runs: list[range], cut: _Cut) -> list[range]:
@@ -100,8 +133,7 @@ def _starts(runs: list[range]) -> list[int]:
     return [0, *itertools.accumulate(map(len, runs))][:-1]
 
 
-def _blocks(stored: Stored, held: list[list[range]]) -> list[Block]:
-    """Return a block for each combination of one run of indices per dimension."""
+def _blocks(stored: Stored, held: Held) -> list[Block]:
     return [
         Block(
             stored,
@@ -109,5 +141,5 @@ def _blocks(stored: Stored, held: list[list[range]]) -> list[Block]:
             tuple(run.start for _, run in box),
             tuple(len(run) for _, run in box),
         )
-        for box in itertools.product(*(zip(_starts(runs), runs, strict=True) for runs in held))
+        for box in boxes(held)
     ]

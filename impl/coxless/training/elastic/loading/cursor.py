@@ -50,6 +50,8 @@ class Cursor:
         self._moved = {path for path in self._first_numbers if path.endswith(("epoch", ".iteration"))}
         self._layout = self._own_layout = layout_of(parts.samplers, size) | {"full": size == full_size}
         self._resplit: Resplit | None = None
+        self.weighted = False
+        """See `Resplit.weighted`."""
         self._lasting = Lasting(parts)
         self._samples = "" if parts.stream or parts.dataset is None else dataset_fingerprint(parts.dataset)
         self._progress: Progress | None = None
@@ -69,6 +71,26 @@ class Cursor:
     def divided_samples(self) -> str:
         """A fingerprint of the dataset if the sampler divides it among the ranks, which then must agree; else ""."""
         return self._samples if self._own_layout["rank"] else ""
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the latest pass has neither ended nor been left."""
+        return (current := self._open()) is not None and current.is_open
+
+    @property
+    def resplit(self) -> Resplit | None:
+        """The batch sampler, while that keeps the global batches of another number of ranks."""
+        return self._resplit
+
+    def batches(self) -> State:
+        """Return the loader's length and a digest of its latest batch. Ranks with the same batches agree in both."""
+        return {"length": self._length(), "last": self._progress and self._progress.last}
+
+    def can_keep(self, layout: State) -> bool:
+        """Return whether the loader can give this rank its share of the global batches of that layout."""
+        parts = self._parts
+        resplit = Resplit(parts.samplers, layout, self._own_layout, self._rank, self._warn)
+        return bool(parts.transparent and not parts.stream and resplit.global_batch())
 
     def begin(self, resume: State | None = None) -> Iterator[Any]:
         """Begin a pass: a new one, or the rest of the one that was open when `state_dict` returned `resume`.
@@ -92,8 +114,7 @@ class Cursor:
 
     def state_dict(self) -> State:
         """Return this rank's place, between two batches or two passes. The global generators are not part of it."""
-        current = self._open()
-        progress = self._progress if current is not None and current.is_open else None
+        progress = self._progress if self.is_open else None
         lasting = self._lasting
         between = progress is None and self._parts.persistent
         return {
@@ -230,7 +251,7 @@ class Cursor:
         resplit = Resplit(parts.samplers, layout, self._own_layout, self._rank, self._warn)
         if parts.transparent and not parts.stream and (samples := resplit.global_batch()):
             parts.put(**{parts.slot: resplit})
-            self._resplit = resplit
+            self._resplit, resplit.weighted = resplit, self.weighted
             self._warn(
                 f"{ranks}, the loader keeps its global batch of {samples} samples: up to {-(-samples // self._size)} "
                 "on each rank. Accumulate as many batches as before."

@@ -59,6 +59,11 @@ class Progress:
         self._anchor = list(self._stamps.latest)
         """The stamps from which a resumed pass loads again."""
 
+    @property
+    def last(self) -> int | None:
+        """A digest of the latest batch."""
+        return self._last
+
     def _skipped(self, consumed: int) -> int:
         """The batches that a resume need not load. It loads the last again, which leaves all as it was after that."""
         if self._place:

@@ -46,6 +46,16 @@ def layout_of(samplers: Sequence[Any], size: int) -> State:
     return {"size": size, "rank": next(ranks, None), "numbers": numbers, "kinds": kinds}
 
 
+def data_parallel_place(samplers: Sequence[Any], rank: int, size: int) -> tuple[int, int]:
+    """Return rank and size as the samplers have them: the ranks of a tensor-parallel group count as one."""
+    for sampler in samplers:
+        for names in _RANK_AND_SIZE:
+            own, count = (getattr(sampler, "__dict__", {}).get(name) for name in names)
+            if type(own) is int and type(count) is int and 0 <= own < count and size % count == 0:
+                return own, count
+    return rank, size
+
+
 def share(batch: Sequence[Any], rank: int, size: int) -> list[Any]:
     """Return one of `size` parts whose lengths differ by at most 1. No part is empty: a sample is repeated instead."""
     return list(batch[len(batch) * rank // size : len(batch) * (rank + 1) // size]) or [batch[rank % len(batch)]]
@@ -64,6 +74,17 @@ class Resplit:
         self._alike = layout["rank"] is not None and layout["kinds"] == own["kinds"]
         self.known: tuple[int, int, int | None] | None = None
         """A batch of the next pass as a rank of the layout had it: its number, that rank, and its digest."""
+        self.growth: float = layout["size"] / self._size
+        """The factor by which a rank's batch has grown."""
+        self.weighted = False
+        """Whether the caller makes up for uneven shares, by `share_of`."""
+        self._samples: dict[int, int] = {}
+
+    def share_of(self, number: int) -> tuple[int, float]:
+        """Return how many samples of a global batch are this rank's alone, and that as a multiple of the mean."""
+        samples = self._samples[number]
+        own = samples * (self._rank + 1) // self._size - samples * self._rank // self._size
+        return own, own * self._size / samples
 
     def global_batch(self) -> int | None:
         """Return the samples of the first update; None if the sampler ignores its attributes or gives no lists."""
@@ -90,9 +111,13 @@ class Resplit:
                     self._size,
                 )
             batch = list(chain.from_iterable(update))
+            if self.weighted:
+                self._samples[number] = len(batch)
+                if len(batch) != len(update[0]) * self._layout["size"]:
+                    self._warn("The ranks had batches of unequal sizes. Now all samples of an update weigh the same.")
             if len(batch) < self._size:
                 self._warn("A batch has fewer samples than the %d ranks, so some of them come twice.", self._size)
-            elif len(batch) % self._size:
+            elif len(batch) % self._size and not self.weighted:
                 self._warn(
                     "A global batch of %d samples does not divide among %d ranks. Each update has the same samples as "
                     "before, but some ranks have one fewer, which weigh more in the mean of the gradients.",

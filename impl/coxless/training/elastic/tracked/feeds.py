@@ -47,6 +47,8 @@ class Feed:
         self.cursor = resumable(loader, rank=rank, size=size, full_size=full_size, warn=warn)
         self.streams = False
         """Whether any stream over it has spanned a savepoint."""
+        self.has_trained = False
+        """Whether a loop over it that is over has made an update."""
         self._opened: list[weakref.ref[Opened]] = []
         self._passes = 0
         self._generator: FrameType | None = None

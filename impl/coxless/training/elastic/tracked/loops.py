@@ -259,6 +259,8 @@ class Loops:
                 self.savepoints.gradients.iteration_ended(loop.steps_before)
             outer.body.complete(loop.address, loop.carried.state_dict(), self.savepoints.generators())
             outer.has_trained_within |= trained
+            for feed in self.savepoints.feeds.values():
+                feed.has_trained |= feed.kind in loop.address
             self.savepoints.loop_ended(trained=trained, outermost=not self.stack)
         loop.carried.close()
         outer.ended += [*loop.ended, loop.carried]

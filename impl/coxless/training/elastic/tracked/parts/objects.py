@@ -75,7 +75,7 @@ class Objects:
     def generators(self) -> dict[str, Any]:
         """The state of the process's generators, and of the tracked ones."""
         return {
-            "generators": {name: _generator_state(each) for name, each in self._generators.items()},
+            "generators": {name: generator_state(each) for name, each in self._generators.items()},
             "process": generators.capture(self._device),
             "seeds": [torch.initial_seed(), *map(_seed_of, self._generators.values())],
         }
@@ -145,7 +145,8 @@ def _seed_of(generator: Any) -> int | None:
     return int(generator.initial_seed()) if isinstance(generator, torch.Generator) else None
 
 
-def _generator_state(generator: Any) -> Any:
+def generator_state(generator: Any) -> Any:
+    """The state of a tracked generator, as a tree."""
     if isinstance(generator, torch.Generator):
         return generator.get_state()
     if isinstance(generator, random.Random):

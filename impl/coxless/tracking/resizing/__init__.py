@@ -1,0 +1,13 @@
+"""Resumes a savepoint that another number of ranks has written.
+
+resized.py      the savepoint that this rank would have written. Start here
+old_ranks.py    reads and compares what the old ranks have saved
+resharding.py   this rank's shard of a tensor, from the old shards that overlap it
+differences.py  state that differs between the old ranks: refused, or named in a warning
+streams.py      random streams for the ranks that are new
+loaders.py      keeps the global batches of the tracked loaders
+lengths.py      keeps what the set-up has computed from `len(loader)`
+weighting.py    weights the loss where a global batch does not divide among the ranks
+
+What cannot be resumed raises StateMismatchError with the cause, which the engine hands to the launcher.
+"""

@@ -1,0 +1,124 @@
+"""The tracked loaders, which keep their global batches with any number of ranks."""
+
+from collections.abc import Callable
+
+from coxless.errors import StateMismatchError
+from coxless.savepoints.client import Client
+from coxless.tracking.resizing.lengths import Lengths
+from coxless.tracking.resizing.old_ranks import OldRanks
+from coxless.tracking.resizing.weighting import Weighting
+from coxless.training.elastic.loading.anatomy import Anatomy
+from coxless.training.elastic.loading.resplit import data_parallel_place
+from coxless.training.elastic.tracked.engine import Tree, own_pass
+from coxless.training.elastic.tracked.feeds import Feed, Opened
+from coxless.training.elastic.tracked.parts.things import Things
+
+_UNSEEN = (
+    "With a world size of %d in place of %d, coxless cannot see the script's batch size, since no tracked loader "
+    "divides the training data. The global batch stays only if the script divides a fixed one among the ranks."
+)
+_BEGUN_WITH_FEWER = (
+    "The job begins with %d of %d ranks, and takes the batches that the script makes for these until a pass begins "
+    "with all. To have the full global batch meanwhile, divide a fixed one by the world size."
+)
+
+
+class Loaders:
+    """`feeds` has one for each, by the id of the loader."""
+
+    def __init__(self, client: Client, things: Things, saved: Tree, warn: Callable[..., None]) -> None:
+        """saved: the `state_dict` that is going to be loaded, or an empty one."""
+        self._client, self._things, self._warn = client, things, warn
+        self.feeds: dict[int, Feed] = {}
+        for name, loader in things.loaders.items():
+            rank, size = data_parallel_place(Anatomy(loader).samplers, client.rank, client.size)
+            is_full = client.size == client.full_size or (name in saved and saved[name]["cursor"]["layout"]["full"])
+            feed = self.feeds[id(loader)] = Feed(name, loader, rank, size, size if is_full else client.full_size, warn)
+            feed.cursor.weighted = True
+        if client.size < client.full_size and not (client.resume or client.rank):
+            warn(_BEGUN_WITH_FEWER, client.size, client.full_size)
+        self.lengths = Lengths(things)
+        self._consumed: dict[str, int] = {}
+        self._accumulated: dict[str, int] = {}
+        """The batches of an update, as seen while the loader was not split anew."""
+
+    def state_dict(self, loop: tuple[Feed, Opened] | None) -> Tree:
+        """loop: the pass at whose `next` the savepoint is."""
+        return {
+            feed.name: feed.state_dict(opened := own_pass(loop, feed))
+            | {"trains": feed.has_trained or feed.streams or opened is not None or not self._things.optimizers}
+            | {"accumulated": self._accumulated.get(feed.name, 0), "batches": feed.cursor.batches()}
+            for feed in self.feeds.values()
+        }
+
+    def load(self, own: Tree, old: OldRanks | None) -> None:
+        """Set what outlives a pass. Raises StateMismatchError if the training would get other batches."""
+        divided, changed = False, []
+        for feed in self.feeds.values():
+            if (state := own["loaders"].get(feed.name)) is None:
+                continue
+            feed.has_trained, self._accumulated[feed.name] = state["trains"], state["accumulated"]
+            built = feed.cursor.batches()["length"]
+            if old is None:
+                feed.cursor.load_state_dict(state["cursor"])
+            else:
+                divided |= self._resize(feed, state, old) and state["trains"]
+            if feed.cursor.resplit is not None and (length := feed.cursor.batches()["length"]) != built:
+                changed.append(f"len({feed.name}) was {built} before track(), and is {length} again")
+        if changed:
+            names = self.lengths.load_state_dict(own["lengths"])
+            self._tell(
+                "With a world size of %d, %s. Of what the script has computed from it, coxless has put back %s. "
+                "Compute anything else after track().",
+                *(self._client.size, "; ".join(changed), names or "nothing"),
+            )
+        if old is not None and not divided:
+            self._tell(_UNSEEN, self._client.size, old.size)
+        if cursors := [feed.cursor for feed in self.feeds.values() if feed.cursor.resplit is not None]:
+            Weighting(cursors, self._tell).install()
+
+    def _tell(self, *message: object) -> None:
+        if not self._client.rank:
+            self._warn(*message)
+
+    def _resize(self, feed: Feed, state: Tree, old: OldRanks) -> bool:
+        """Load the donor's place. Returns whether the loader divides the data among the ranks."""
+        cursor, then, now = feed.cursor, state["cursor"], feed.cursor.state_dict()
+        ranks = {old.donor, *old.inherited, *(rank - 1 for rank in old.inherited if rank)}
+        others = list(filter(None, (old[rank]["own"]["loaders"].get(feed.name) for rank in ranks)))
+        same_samples = all(each["cursor"]["samples"] == now["samples"] for each in others)
+        is_stream = Anatomy(feed.loader).stream
+        is_common = (
+            not (is_stream or then["layout"]["rank"])
+            and all(then["layout"][key] == now["layout"][key] for key in ("numbers", "kinds"))
+            and all(each["batches"] == state["batches"] for each in others if each["trains"])
+            and state["batches"]["length"] == cursor.batches()["length"]
+        )
+        if is_common and same_samples:  # each rank loads the whole batch
+            then |= {key: now[key] for key in ("rank", "size", "layout")}
+        elif state["trains"] and not (same_samples and cursor.can_keep(then["layout"])):
+            cause = "has a sampler that does not divide the data by its attributes rank and num_replicas"
+            if is_stream or not same_samples:
+                cause = "reads a stream" if is_stream else "has a dataset that depends on the rank or has changed"
+            raise StateMismatchError(
+                f"the loader {feed.name!r} {cause}, so its global batches cannot be split anew. That takes a "
+                "DataLoader with a DistributedSampler over one map-style dataset"
+            )
+        cursor.load_state_dict(then)
+        return bool(then["layout"]["rank"])
+
+    def check_accumulation(self, *, resized: bool) -> None:
+        """Call it at successive boundaries. Raises StateMismatchError if the script makes up for the ranks itself."""
+        for feed in self.feeds.values():
+            cursor, then = feed.cursor, self._accumulated.get(feed.name)
+            consumed = cursor.consumed if cursor.is_open else 0
+            now, self._consumed[feed.name] = consumed - self._consumed.get(feed.name, consumed), consumed
+            if now <= 0 or consumed == cursor.batches()["length"]:  # the last update of a pass may have fewer
+                continue
+            if cursor.resplit is None:
+                self._accumulated[feed.name] = now
+            elif resized and then and now != then and abs(now - then * cursor.resplit.growth) < 1:
+                raise StateMismatchError(
+                    f"an update takes {now} batches of {feed.name!r} and took {then}, although each global batch has "
+                    "kept its size. Accumulate a number of batches that does not depend on the world size"
+                )
