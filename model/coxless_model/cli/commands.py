@@ -53,7 +53,9 @@ def _deprecated(context: click.Context, option: click.Parameter, value: object) 
 
 
 @click.command()
-@click.argument("what", metavar="[drawn|hardened|training|savepoints|two-phase-commit|MUTANT]", default="hardened")
+@click.argument(
+    "what", metavar="[drawn|hardened|training|savepoints|mirrors|two-phase-commit|MUTANT]", default="hardened"
+)
 @bounds
 @click.option(
     "--symmetry/--no-symmetry", default=True, help="Treat ranks as interchangeable (safety only).  [default: on]"
@@ -96,6 +98,10 @@ def check(context: click.Context, /, what: str, **options: Any) -> None:
     `savepoints` is the model of savepoints, with P1 to P5; `savepoints:GUARD` is one of its mutants. `--iterations`
     counts loop boundaries (3), `--failed-votes` failed copies and rounds that the launcher gives up, and
     `--store-losses` votes that are lost. If no fault is given, two crashes and one of each other fault may happen.
+
+    `mirrors` and `mirrors:GUARD` are savepoints on several machines, one for each rank, with M1 to M8. `--crashes` (2)
+    counts lost machines, `--restarts` (1) replacements, `--suspicions` machines that are left behind, `--leaves`
+    hand-overs, `--hangs` failed ranks, `--failed-votes` failed copies, and `--lost-replies` lost aborts.
 
     Exit code: 0 all properties hold, 1 violated, 2 wrong usage, 3 undetermined: a limit or Ctrl-C came first.
     """

@@ -10,7 +10,9 @@ from typing import Any
 from coxless_model.checker.system import System
 from coxless_model.runs import names
 from coxless_model.savepoints.ledger import GUARDS as SAVEPOINT_GUARDS
-from coxless_model.savepoints.state import Budgets as SavepointBudgets
+from coxless_model.savepoints.mirrors.state import GUARDS as MIRROR_GUARDS
+from coxless_model.savepoints.mirrors.system import PROTOCOL as MIRRORS
+from coxless_model.savepoints.mirrors.system import Mirrors
 from coxless_model.savepoints.system import PROTOCOL as SAVEPOINTS
 from coxless_model.savepoints.system import Savepoints
 from coxless_model.spec.drawn import Budgets as DrawnBudgets
@@ -36,6 +38,8 @@ BOUNDS: Mapping[str, tuple[str, ...]] = {
 
 MOST_RANKS = 256
 """Of a trace. A search takes far fewer."""
+MOST_MACHINES = 8
+"""A state of `mirrors` may have a step for each subset of them."""
 MOST = 1_000_000
 """Of iterations, of each fault, and of every other bound."""
 SYSTEMS = "coxless.systems"
@@ -45,10 +49,14 @@ Each is a function of the name of a mutant (or "") and the bounds. Its systems h
 """
 
 Configuration = Mapping[str, Any]
+_OF_SAVEPOINTS: Mapping[str, tuple[Any, Mapping[str, str]]] = {
+    SAVEPOINTS: (Savepoints(), SAVEPOINT_GUARDS),
+    MIRRORS: (Mirrors(), MIRROR_GUARDS),
+}
 
 
 def protocols() -> tuple[str, ...]:
-    return (*BUDGETS, SAVEPOINTS, *sorted(entry_points(group=SYSTEMS).names))
+    return (*BUDGETS, *_OF_SAVEPOINTS, *sorted(entry_points(group=SYSTEMS).names))
 
 
 def configuration(system: System) -> dict[str, Any]:
@@ -93,9 +101,10 @@ def configured(configuration: Configuration) -> System:
     for name, value in (*budgets.items(), *given.items()):
         if name in budgets or name in ("ranks", "iterations", "min_ranks", "lag"):
             _check_number(name, value)
+    if protocol in _OF_SAVEPOINTS:
+        return _savepoints(protocol, str(given.pop("mutant", "")), {**given, **budgets})
     if protocol not in BUDGETS:
-        make: Callable[[str, Configuration], System]
-        make = _savepoints if protocol == SAVEPOINTS else entry_points(group=SYSTEMS)[protocol].load()
+        make: Callable[[str, Configuration], System] = entry_points(group=SYSTEMS)[protocol].load()
         return make(str(given.pop("mutant", "")), {**given, **budgets})
     strange = sorted(set(given) - set(BOUNDS[protocol]))
     if strange:
@@ -120,19 +129,23 @@ def configured(configuration: Configuration) -> System:
         raise ValueError(f"the {protocol} protocol cannot be configured so: {error}") from None
 
 
-def _savepoints(mutant: str, options: Configuration) -> Savepoints:
-    known = ("ranks", "iterations", *SavepointBudgets._fields)
+def _savepoints(protocol: str, mutant: str, options: Configuration) -> System:
+    usual, guards = _OF_SAVEPOINTS[protocol]
+    known = ("ranks", "iterations", *usual.budgets._fields)
     if unknown := sorted(options.keys() - set(known)):
-        raise ValueError(f"the {SAVEPOINTS} protocol knows no {', '.join(unknown)}; it knows {', '.join(known)}")
+        raise ValueError(f"the {protocol} protocol knows no {', '.join(unknown)}; it knows {', '.join(known)}")
     for name, value in options.items():
         _check_number(name, value)
-    usual, faults = Savepoints(), {name: options[name] for name in SavepointBudgets._fields if name in options}
-    return Savepoints(
-        options.get("ranks", usual.ranks),
-        options.get("iterations", usual.ticks),
-        SavepointBudgets(**faults) if faults else usual.budgets,
-        mutant and names.named(mutant, SAVEPOINT_GUARDS, "guard", f"known: {', '.join(SAVEPOINT_GUARDS)}"),
+    if protocol == MIRRORS and options.get("ranks", 0) > MOST_MACHINES:
+        raise ValueError(f"ranks is {options['ranks']}: give a number from 1 to {MOST_MACHINES}")
+    faults = {name: options[name] for name in usual.budgets._fields if name in options}
+    system: System = usual._replace(
+        ranks=options.get("ranks", usual.ranks),
+        ticks=options.get("iterations", usual.ticks),
+        budgets=type(usual.budgets)(**faults) if faults else usual.budgets,
+        missing=mutant and names.named(mutant, guards, "guard", f"known: {', '.join(guards)}"),
     )
+    return system
 
 
 def _check_number(name: str, value: Any) -> None:

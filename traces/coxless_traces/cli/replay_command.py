@@ -18,6 +18,7 @@ from coxless_model.pictures.words import explained, shortened
 from coxless_model.runs import claims, itf
 from coxless_model.runs.opening import Opened
 from coxless_model.savepoints.ledger import DUTIES
+from coxless_model.savepoints.mirrors.system import Mirrors
 from coxless_model.savepoints.system import Savepoints
 from coxless_model.spec.drawn import Drawn
 from coxless_model.spec.environment import Hardened
@@ -34,6 +35,7 @@ from coxless_traces.replay.stale_store import damage as damage_of
 from coxless_traces.replay.targets import Target, Torch
 from coxless_traces.replay.words import mismatch_in_words, step_in_words
 from coxless_traces.training.savepoints.lockstep import Voter
+from coxless_traces.training.savepoints.plans import plan_differences
 from coxless_traces.training.savepoints.runs import first_mismatch
 
 MOST_PROCESSES = 16
@@ -80,6 +82,7 @@ def replay(
     For a trace of the naive protocol the command shows the damage on the store. Then it tries the same schedule on the
     hardened protocol. A trace of `coxless check training` needs no store: the library's training machine takes its
     steps. A trace of `coxless check savepoints` runs on the library's ledger, on slots in memory and on a crew of one.
+    Of a trace of `coxless check mirrors`, each plan is compared with the library's.
 
     Exit code: 0 they agree, 1 they differ, 2 wrong usage, or a trace or store that cannot be used, 130 Ctrl-C.
     """
@@ -125,6 +128,8 @@ def _replay_any(trace: Opened, store: Callable[[], Target], *, processes: bool, 
     target = store() if isinstance(system, Drawn | Hardened | Savepoints) else None
     click.secho(file.title, bold=True)
     click.echo(file.prose)
+    if isinstance(system, Mirrors):
+        return _replay_plans(system, trace, quiet)
     if target is None:
         return _replay_without_store(trace, quiet)
     if isinstance(system, Savepoints):
@@ -151,6 +156,22 @@ def _replay_without_store(trace: Opened, quiet: bool) -> int:
         return 0
     click.echo(f"{len(run.actions)} steps: the library's training machine does just this")
     return int(bool(file.broken))
+
+
+def _replay_plans(system: Mirrors, trace: Opened, quiet: bool) -> int:
+    _, file, _, run = trace
+    if not quiet:
+        report.to_console(report.table(run))
+    if file.broken:
+        click.echo(f"The model says ({file.broken}): {file.wrong}")
+    if wrong := next(plan_differences(run, system._replace(missing="")), ""):
+        click.echo(wrong)
+        return 1
+    if mutated := next(plan_differences(run, system), ""):
+        click.echo(f"{mutated}\nThe library differs from the mutant, as it must")
+    else:
+        click.echo("The library makes the same plans. The other steps are the launchers', which a replay does not run")
+    return int(bool(file.broken) and not system.missing)
 
 
 def _replay_savepoints(system: Savepoints, trace: Opened, store: Target, quiet: bool) -> int:

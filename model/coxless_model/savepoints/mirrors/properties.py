@@ -1,0 +1,182 @@
+"""The properties of mirrored savepoints, the ghost that they need, and the situations that a search has to reach."""
+
+from collections.abc import Callable, Collection, Iterator
+
+from coxless_model.checker.system import Action, Goal, Invariant, Situation, State
+from coxless_model.savepoints.mirrors.planning import TRIAL
+from coxless_model.savepoints.mirrors.state import (
+    FAIL,
+    LOAD,
+    PULLING,
+    START,
+    STOP,
+    WAIT,
+    Budgets,
+    Ghost,
+    Job,
+    Plan,
+    Saved,
+)
+
+
+def _is_whole(job: Job, saved: Saved) -> bool:
+    return len({part for who in job.present for part in job.machines[who].parts(saved)}) == saved.ranks
+
+
+def after_loss(ghost: Ghost, who: int) -> Ghost:
+    if who not in ghost.holders:
+        return ghost
+    holders = ghost.holders - {who} if ghost.tolerated else frozenset()
+    return ghost._replace(holders=holders, tolerated=ghost.tolerated - 1)
+
+
+def _restored(job: Job, saved: Saved, machines: Collection[int]) -> Ghost:
+    ghost = job.ghost._replace(last=saved, holders=frozenset(machines), tolerated=int(len(machines) > 1))
+    for who in set(machines) - set(job.present):  # lost after its vote
+        ghost = after_loss(ghost, who)
+    return ghost
+
+
+def after_commit(job: Job) -> Ghost:
+    first, *others = sorted({each for each in job.votes if isinstance(each, int)})
+    ghost = _restored(job, job.saved_at(first), job.ring)
+    wrong = tuple(("M5", f"one commit has votes for the ticks {first} and {other}") for other in others)
+    return ghost._replace(commits=(*ghost.commits, job.saved_at(first)), wrong=wrong)
+
+
+def after_planning(job: Job, plan: Plan) -> Ghost:
+    """A job that waits for one replacement has not shrunk."""
+    lacking = len(job.machines) - len(plan.machines) + len(plan.departures)
+    resized = job.ghost.resized or lacking > (0 if plan.action == START else 1)
+    return job.ghost._replace(resized=resized, wrong=tuple(_flaws(job, plan)))
+
+
+def _flaws(job: Job, plan: Plan) -> Iterator[tuple[str, str]]:
+    saved, ghost, stored = plan.saved, job.ghost, job.checkpoint
+    known = {each.saved for who in job.present for each in job.machines[who].copies if each.committed}
+    best = max((each for each in known if _is_whole(job, each)), default=None)
+    if plan.action == START and (saved != best or (saved and saved not in ghost.commits)):
+        yield "M1", f"{saved} is resumed, and the last whole commit is {best}"
+    if plan.action == START and saved is None and (known or job.progress):
+        yield "M3", f"the job starts from step 0, after {ghost.last}"
+    if ghost.last and ghost.tolerated >= 0 and (plan.action == FAIL or not saved or saved.tick < ghost.last.tick):
+        yield "M4", f"the plan is to {plan.action} with {saved}, and {ghost.last} should have survived"
+    if plan.action == LOAD and not (stored and stored.saved == saved and len(stored.parts) == stored.saved.ranks):
+        yield "M7", f"{saved} is loaded, and the folder has {stored}"
+    if stored and best is None and plan.action in (START, FAIL):
+        yield "M7", f"the checkpoint of {stored.saved} is not used"
+
+
+def after_plan(job: Job, plan: Plan) -> Ghost:
+    """When it counts."""
+    stayers, ghost = set(plan.machines) - set(plan.departures), job.ghost
+    if plan.saved and plan.action in (START, WAIT):
+        if len(plan.parts) == plan.saved.ranks:
+            ghost = _restored(job, plan.saved, stayers)
+        for part, _, keepers in plan.parts:
+            have = stayers.intersection(keepers)
+            have -= {who for who in job.present if part not in job.machines[who].parts(plan.saved)}
+            if len(have) < min(2, len(stayers)):
+                ghost = ghost._replace(wrong=(("M2", f"part {part} stays only on the machines {sorted(have)}"),))
+    elif plan.action == LOAD:
+        ghost = ghost._replace(last=plan.saved, holders=frozenset(), tolerated=-1)
+    return ghost
+
+
+def _noted(name: str, meaning: str) -> Invariant:
+    def check(state: State) -> str | None:
+        return dict(state.shared.ghost.wrong).get(name)
+
+    check.__doc__ = meaning
+    return Invariant(name, check)
+
+
+def _survives(state: State) -> str | None:
+    """The last savepoint stays whole and is chosen, unless two of its machines are lost before it is spread again.
+
+    Hand-overs, failures of ranks, and losses of machines that have joined since do not count.
+    """
+    ghost = state.shared.ghost
+    if ghost.tolerated >= 0 and not _is_whole(state.shared, ghost.last):
+        return f"a part of {ghost.last} is on no member"
+    return dict(ghost.wrong).get("M4")
+
+
+def _nothing_torn(state: State) -> str | None:
+    """No copy of a committed savepoint is torn."""
+    for who, own in enumerate(state.shared.machines):
+        for copy in own.copies:
+            if copy.torn and copy.saved in state.shared.ghost.commits:
+                return f"machine {who} has a torn copy of {copy.saved}"
+    return None
+
+
+def _four_parts(state: State) -> str | None:
+    """A machine holds at most four parts, unless the job has shrunk, or it was left behind since its last start."""
+    for who, own in enumerate(() if state.shared.ghost.resized else state.shared.machines):
+        if (count := sum(len(each.parts) for each in own.copies)) > 4 and not own.was_away:
+            return f"machine {who} holds {count} parts"
+    return None
+
+
+def _ended(state: State) -> bool:
+    """The job finishes, stops or fails with an error, unless no machine is left."""
+    return bool(state.shared.ended)
+
+
+INVARIANTS = (
+    _noted("M1", "The savepoint that is resumed was committed and is whole, and no member knows of a later such one."),
+    _noted("M2", "When a plan to start or to wait counts, each part is on two machines that stay, or on the only one."),
+    _noted("M3", "A job never starts from step 0 if a member or the store knows of a commit."),
+    Invariant("M4", _survives),
+    _noted("M5", "All yes votes of a commit are for one tick."),
+    Invariant("M6", _nothing_torn),
+    _noted("M7", "If no savepoint is whole, the checkpoint is loaded, and it has all its parts."),
+    Invariant("M8", _four_parts),
+)
+GOAL = Goal("L1", _ended, lambda state: not state.shared.present)
+
+
+def situations(machines: int, ticks: int, budgets: Budgets) -> tuple[Situation, ...]:
+    """Those that the bounds allow."""
+
+    def at(name: str, holds: Callable[[Job, Action], object]) -> Callable[[State, Action, State], bool]:
+        return lambda before, action, _: action.name == name and bool(holds(before.shared, action))
+
+    def plans(kind: str, holds: Callable[[Job, Plan], object] = lambda *_: True) -> Callable[..., bool]:
+        return at("vote_ready", lambda job, _: (p := job.plan) and p.saved and p.action == kind and holds(job, p))
+
+    def is_pulled(job: Job, action: Action) -> bool:
+        pullers = (rank for rank, who in enumerate(job.ring) if job.machines[who].phase == PULLING)
+        return any(job.ring[rank - 1] == action.rank for rank in pullers)
+
+    def is_half_learnt(job: Job, _: Action) -> object:
+        return job.decision and job.decision.counts and not job.plan and any(each.informed for each in job.machines)
+
+    def is_new(job: Job, action: Action) -> object:
+        return job.ghost.holders and action.rank not in job.ghost.holders and job.machines[action.rank].copies
+
+    def in_doubt(job: Job, plan: Plan) -> bool:
+        return any((copy := job.machines[who].copy(plan.saved)) and not copy.committed for who in job.present)
+
+    def is_torn(job: Job, action: Action) -> bool:
+        return any(each.torn for each in job.machines[action.rank].copies)
+
+    crashes, leaves, missed = budgets.crashes, budgets.leaves, budgets.failed_votes and budgets.lost_replies
+    both = crashes > 1 and (machines > 2 or budgets.restarts)
+    possible = (
+        ("a commit", True, at("learn", lambda job, _: job.ghost.commits)),
+        ("a loss during a pull", crashes, at("crash", is_pulled)),
+        ("a loss when only some know of a commit", crashes, at("crash", is_half_learnt)),
+        ("a start with fewer machines", crashes, plans(START, lambda _, plan: len(plan.machines) < machines)),
+        ("a loss of the replacement", crashes > 1 and budgets.restarts, at("crash", is_new)),
+        ("a loss of the source of a fetch", both, at("fail_fetch", lambda job, _: job.present != job.members)),
+        ("a checkpoint is loaded", both, plans(LOAD)),
+        ("the error without a checkpoint", both, at("vote_ready", lambda job, _: job.plan and job.plan.action == FAIL)),
+        ("a copy in doubt is resumed", budgets.suspicions, plans(START, in_doubt)),
+        ("a trial", budgets.hangs, at("plan", lambda job, action: job.ghost.last and action.result == TRIAL)),
+        ("a yes for a torn mirror", missed and ticks > 1 and machines > 2, at("vote_yes", is_torn)),
+        ("a hand-over", leaves, plans(WAIT, lambda _, plan: len(plan.departures) == min(leaves, machines - 1))),
+        ("all leave", leaves >= machines, plans(STOP)),
+    )
+    return tuple(Situation(name, holds) for name, allowed, holds in possible[: None if machines > 1 else 1] if allowed)

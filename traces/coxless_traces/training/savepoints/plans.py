@@ -1,0 +1,73 @@
+"""Gives the library's planner the questions that come up in the model of several machines."""
+
+from collections.abc import Iterable, Iterator
+
+from coxless.savepoints.checkpoints import Saved
+from coxless.savepoints.cluster import planning
+from coxless.savepoints.cluster.records import Copy, Failure, Machine, Part, Past, Plan, Report
+from coxless_model.checker.results import Trace
+from coxless_model.savepoints.mirrors import state as model
+from coxless_model.savepoints.mirrors.planning import PATIENT, TRIAL, Question, plan, question
+from coxless_model.savepoints.mirrors.system import Mirrors
+
+_RANKS = 2
+"""Of each machine, so that a count of machines does not pass for one of ranks."""
+_STARTS = 1 << 32
+_TIMEOUT = 60.0
+_ERROR = "an error that has come before"
+
+
+def plan_differences(run: Trace, system: Mirrors) -> Iterator[str]:
+    """The steps of a run in which the library plans otherwise than this system."""
+    for number, (before, action, _) in enumerate(run.steps, start=1):
+        if action.name == "plan" and (wrong := difference(question(before.shared, str(action.result)), system)):
+            yield f"step {number}, {wrong}"
+
+
+def difference(asked: Question, system: Mirrors) -> str:
+    """How the two plans differ; empty if they do not."""
+    real, expected = _in_model_terms(_library_plan(asked, system.ranks)), plan(asked, system.missing)
+    return "" if real == expected else f"the plan is {real} in the library, and {expected} in the model"
+
+
+def _library_plan(asked: Question, machines: int) -> Plan:
+    limits = planning.Limits(_RANKS * machines, _RANKS, _TIMEOUT, _TIMEOUT, _TIMEOUT)
+    reports = [
+        Report(
+            Machine(str(who), _RANKS * who, _RANKS),
+            Past("job", 1, len(asked.reports), limits.full, errors=(_ERROR,)),
+            tuple(Copy(_saved(saved), _parts(parts), committed) for saved, parts, committed in copies),
+            ran=asked.mode == TRIAL,
+            leaving=leaving,
+            waited=0.0 if asked.mode == PATIENT else _TIMEOUT,
+            failure=None if rank else Failure(str(who), rank, _ERROR, _ERROR),
+        )
+        for rank, (who, copies, leaving) in enumerate(asked.reports)
+    ]
+    fallback = planning.Fallback(progress=1 if asked.progress else None)
+    if stored := asked.checkpoint:
+        fallback = fallback._replace(saved=_saved(stored), name="checkpoint", parts=_parts(range(stored.ranks)))
+    made = planning.plan(reports, limits) or planning.plan(reports, limits, fallback)
+    assert made is not None
+    return made
+
+
+def _saved(saved: model.Saved) -> Saved:
+    return Saved(saved.tick * _STARTS + saved.start, saved.tick, saved.tick, _RANKS * saved.ranks)
+
+
+def _parts(parts: Iterable[int]) -> tuple[Part, ...]:
+    return tuple(Part(_RANKS * each, _RANKS * (each + 1)) for each in parts)
+
+
+def _in_model_terms(real: Plan) -> model.Plan:
+    def named(places: Iterable[int]) -> tuple[int, ...]:
+        return tuple(int(real.machines[each].member) for each in places)
+
+    return model.Plan(
+        str(real.ending.outcome if real.ending else real.action),
+        named(range(len(real.machines))),
+        real.saved and model.Saved(real.saved.tick, real.saved.number % _STARTS, real.saved.ranks // _RANKS),
+        tuple(model.Placed(each.part.first // _RANKS, named(each.sources), named(each.keepers)) for each in real.parts),
+        tuple(int(member) for member, _ in real.departures),
+    )
