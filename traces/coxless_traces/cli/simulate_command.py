@@ -25,7 +25,7 @@ from coxless_traces.simulation.coverage import Line, Point
 from coxless_traces.simulation.loops import BATCH, LOOPS
 from coxless_traces.simulation.run import Outcome
 from coxless_traces.simulation.sweep import Guide, Task, shrink, sweep
-from coxless_traces.simulation.world import Setup
+from coxless_traces.simulation.world import SAVEPOINTS, Setup
 
 MOST_RANKS = 64
 EVERY = 10.0
@@ -46,8 +46,7 @@ def _list_faults(context: click.Context, _: click.Parameter, asked: bool) -> Non
     "--minutes",
     type=click.FloatRange(min=0, min_open=True),
     default=60.0,
-    show_default=True,
-    help="How long each run lasts, on the simulated clock.",
+    help="How long each run lasts, on the simulated clock.  [default: 60, or 0.5 with --loop savepoints]",
 )
 @click.option(
     "--ranks",
@@ -58,13 +57,16 @@ def _list_faults(context: click.Context, _: click.Parameter, asked: bool) -> Non
 @click.option("--store", type=Name("store", ("tcp", "etcd")), default="tcp", show_default=True, help="The job's store.")
 @click.option(
     "--loop",
-    type=Name("loop", LOOPS),
+    type=Name("loop", (*LOOPS, SAVEPOINTS)),
     default="numbers",
     show_default=True,
-    help="What the ranks run: the bare crew, DataParallel with a small model, or a whole script with checkpoints.",
+    help="What the ranks run: the bare crew, DataParallel with a small model, a whole script with checkpoints, or "
+    "one with savepoints on several machines.",
 )
 @click.option(
-    "--hosts", type=click.IntRange(2, MOST_RANKS), help="Make it a crew of so many hosts, which share the ranks."
+    "--hosts",
+    type=click.IntRange(2, MOST_RANKS),
+    help="Make it a crew of so many hosts, which share the ranks. With --loop savepoints each rank has one otherwise.",
 )
 @click.option("--guided", is_flag=True, help="Vary the runs that cover something new, in place of two in three seeds.")
 @click.option(
@@ -122,7 +124,12 @@ def simulate(
             ranks = even
         if ranks % hosts:
             raise click.UsageError(f"{ranks} ranks cannot be shared evenly among {hosts} hosts: take --ranks {even}.")
-    if loop != "numbers" and ranks > BATCH:
+    if loop == SAVEPOINTS:
+        if validated:
+            raise click.UsageError("the model cannot judge the recordings of --loop savepoints: leave out --validate.")
+        if context.get_parameter_source("minutes") is click.core.ParameterSource.DEFAULT:
+            minutes = 0.5
+    elif loop != "numbers" and ranks > BATCH:
         raise click.UsageError(f"--loop {loop} has samples for {BATCH} ranks at most, not for {ranks}.")
     if store == "etcd" and find_spec("aetcd") is None:
         raise click.UsageError("--store etcd needs the extra 'etcd': pip install 'coxless[etcd]'")
@@ -147,6 +154,8 @@ def simulate(
         click.echo("interrupted")
         interrupted = True
     click.echo(total.line())
+    if total.reached:
+        click.echo(f"reached: {', '.join(f'{case} {count}' for case, count in sorted(total.reached.items()))}")
     if failed:
         first = min(failed, key=lambda task: task.seed)
         click.echo(f"\nSearching for the smallest schedule with which seed {first.seed} fails (a minute at most).")
@@ -169,12 +178,14 @@ class Total:
         self._runs = self._iterations = 0
         self._hours = 0.0
         self._faults: Counter[str] = Counter()
+        self.reached: Counter[str] = Counter()
 
     def add(self, outcome: Outcome) -> None:
         self._runs += 1
         self._hours += outcome.hours
         self._iterations += outcome.iterations
         self._faults.update(outcome.faults)
+        self.reached.update(outcome.reached)
         if time.monotonic() > self._told + EVERY:
             self._told = time.monotonic()
             click.echo(self.line(), err=True)
@@ -207,6 +218,7 @@ def _reported(failed: Task, out: Path) -> Iterator[str]:
     judged = " --validate" if small.validated else ""
     recorded = argument(str(recording))
     yield f"again:      coxless simulate {again}{judged} --faults {quoted(str(folder / 'faults.json'))}"
-    yield f"the model:  {command_line(['validate', recorded])}  # writes a trace, if the model sees the fault"
-    yield f"a picture:  {command_line(['report', recorded, '-o', str(folder / 'report.html')])}"
+    if small.setup.loop != SAVEPOINTS:
+        yield f"the model:  {command_line(['validate', recorded])}  # writes a trace, if the model sees the fault"
+        yield f"a picture:  {command_line(['report', recorded, '-o', str(folder / 'report.html')])}"
     yield f"the log:    {quoted(str(folder / 'log.txt'))}"

@@ -78,6 +78,9 @@ def all_series() -> list[Series]:
         Series(Setup(3, "etcd", "job"), 2, 1),
         Series(Setup(4, loop="job", hosts=2), 2, 1),
         Series(Setup(4, "etcd", "training", 2), 2, 1),
+        Series(Setup(3, loop="savepoints"), 0.5, 2),
+        Series(Setup(4, "etcd", "savepoints", 2), 0.5, 1),
+        Series(Setup(12, loop="savepoints"), 0.5, 1),
     ]
 
 

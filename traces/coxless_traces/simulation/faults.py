@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from coxless_model.runs import files
 from coxless_traces.simulation.network.links import RARE
-from coxless_traces.simulation.world import Setup
+from coxless_traces.simulation.world import SAVEPOINTS, Setup
 
 KINDS = {
     "kill": "a rank is killed, marked dead by its supervisor, and started again",
@@ -47,8 +47,22 @@ KINDS = {
     "refuse peers": "in a training: they are answered with a reset",
     "cut pair": "in a training: a rank and the next one cannot reach each other, in one of these two ways",
     "cut host": "in a training: the ranks of a host cannot reach those of the other host",
+    "lose host": "with savepoints: a machine vanishes, and no connection is reset",
+    "kill neighbours": "with savepoints: a launcher is killed together with the one that has its mirror",
+    "freeze supervisor": "with savepoints: a launcher stands still, and its ranks go on",
+    "freeze host": "with savepoints: a machine stands still, and a replacement is started meanwhile",
+    "notice": "with savepoints: one launcher gets SIGTERM",
+    "break host": "with savepoints: the ranks of a machine fail from now on",
+    "bug": "with savepoints: the next step always fails, on one rank or, if it lasts 3 s or more, on all",
+    "lose calls": "with savepoints: some calls between a launcher and the others are reset",
+    "finish": "with savepoints: the script ends after this epoch, so that later faults strike the end of the job",
 }
 """The kinds of faults, and what they do."""
+_ONLY_SAVEPOINTS = tuple(kind for kind, what in KINDS.items() if what.startswith("with savepoints"))
+_ALSO_SAVEPOINTS = (
+    *("kill", "hang", "kill supervisor", "kill all", "preempt", "cut pair", "cut host"),
+    *("slow network", "hang store", "lose store", "lose leader"),
+)
 GRAY = ("hang", "drop peers", "refuse peers", "cut pair", "cut host")
 """Those after which every rank is alive, and reaches the store."""
 OF_A_JOB = ("kill all", "preempt", "slow disk", "full disk", "hang disk")
@@ -83,6 +97,9 @@ class Fault(NamedTuple):
 def kinds_in(setup: Setup) -> list[str]:
     """The kinds of faults that such a world has."""
     lacks: tuple[str, ...] = () if setup.store == "etcd" else ("lose leader", "stale member")
+    if setup.loop == SAVEPOINTS:
+        return [kind for kind in (*_ALSO_SAVEPOINTS, *_ONLY_SAVEPOINTS) if kind not in lacks]
+    lacks += _ONLY_SAVEPOINTS
     lacks += () if setup.loop == "job" else OF_A_JOB
     lacks += () if setup.evicts else GRAY
     return [kind for kind in KINDS if kind not in lacks and (setup.hosts or kind != "lose local store")]
@@ -90,8 +107,20 @@ def kinds_in(setup: Setup) -> list[str]:
 
 def plan(seed: int, setup: Setup, seconds: float) -> tuple[Fault, ...]:
     """The faults of a run. Gray ones are drawn apart, so that the others are the same in a world that has none."""
+    if setup.loop == SAVEPOINTS:
+        return tuple(_of_savepoints(random.Random(f"faults {seed}"), setup, seconds))
     gray = _gray(random.Random(f"gray {seed}"), setup, seconds) if setup.evicts else ()
     return tuple(sorted((*_others(random.Random(f"faults {seed}"), setup, seconds), *gray), key=lambda each: each.at))
+
+
+def _of_savepoints(chance: random.Random, setup: Setup, seconds: float) -> Iterator[Fault]:
+    """Most is promised after a single fault, so half of them leave time for the recovery."""
+    kinds, at = chance.sample(kinds_in(setup), chance.randint(1, 5)), chance.uniform(0.0, 8.0)
+    while at < seconds:
+        lasts = round(chance.choice((0.3, 3.0, 15.0, 40.0)) * chance.uniform(0.3, 1.0), 3)
+        message = chance.choice((0, chance.randrange(1, 30), chance.randrange(1, 100)))
+        yield Fault(round(at, 3), chance.choice(kinds), chance.randrange(setup.ranks), lasts, message)
+        at += chance.uniform(*chance.choice(((0.0, 0.1), (0.0, 3.0), (3.0, 15.0), (lasts, lasts + 15.0))))
 
 
 def _gray(chance: random.Random, setup: Setup, seconds: float) -> Iterator[Fault]:

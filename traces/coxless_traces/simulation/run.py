@@ -7,7 +7,6 @@ import sys
 import traceback
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -23,7 +22,9 @@ from coxless_traces.simulation.machine.generators import OwnGenerators
 from coxless_traces.simulation.machine.scheduler import Killed, Scheduler
 from coxless_traces.simulation.machine.standins import simulated
 from coxless_traces.simulation.rank import main
-from coxless_traces.simulation.world import Pace, Setup, World
+from coxless_traces.simulation.savepoints.cluster import Cluster, Flags
+from coxless_traces.simulation.savepoints.strikes import Strikes
+from coxless_traces.simulation.world import SAVEPOINTS, Pace, Setup, World
 
 PACES = (
     Pace(step=0.2, heartbeat_interval=1.0, heartbeat_timeout=5.0, timeout=8.0),
@@ -56,6 +57,8 @@ class Outcome:
     """The state transfers that wrote into the receiver's own tensors."""
     turns: int = 0
     faults: dict[str, int] = field(default_factory=dict)
+    reached: dict[str, int] = field(default_factory=dict)
+    """With savepoints: how often each case has come up."""
     covered: dict[Point | Line, float] = field(default_factory=dict)
     """Each with the time (s) at which it first was."""
     void: bool = False
@@ -80,8 +83,13 @@ def run(
     """
     scheduler, outcome = Scheduler(seed), Outcome(seed)
     pace = scheduler.random.choice(PACES)
-    world = World(scheduler, partial(main, LOOPS[setup.loop]), setup, pace=pace, ends=seconds, folder=folder)
-    director = Director(world, faults, lambda what, fault: outcome.log.append(f"{scheduler.now:9.3f} {what}: {fault}"))
+    world = World(scheduler, lambda *at: main(LOOPS[setup.loop], *at), setup, pace=pace, ends=seconds, folder=folder)
+    cluster = Cluster(world, Flags.of(seed)) if setup.loop == SAVEPOINTS else None
+
+    def tell(what: str, fault: Fault) -> None:
+        outcome.log.append(f"{scheduler.now:9.3f} {what}: {fault}")
+
+    director = Strikes(cluster, faults, tell) if cluster else Director(world, faults, tell)
 
     def cover(step: str, broken: bool) -> None:
         if (point := (step, broken, director.situation())) not in outcome.covered:
@@ -97,14 +105,16 @@ def run(
 
     def record(name: str, environment: object = None, *, below: str = "") -> Recorder | None:
         """Of a crew of hosts only that crew is recorded, and not the one inside each host."""
-        return recorder(folder, name, limit=1 << 40) if bool(below) == bool(setup.hosts) else None
+        return recorder(folder, name, limit=1 << 40) if cluster or bool(below) == bool(setup.hosts) else None
 
     # These two have the real environment as a default.
     instead = [
         (recorder_from_env, record),
         (wanted_run, lambda given, environment=None: wanted_run(given, scheduler.running().environment)),
+        *(cluster.standins if cluster else ()),
     ]
     with (
+        cluster.resources() if cluster else contextlib.nullcontext(),
         _collected(scheduler),
         _finalizers_watched(world),
         _as_a_large_state(outcome) if has_a_large_state(seed) else contextlib.nullcontext(),
@@ -112,7 +122,7 @@ def run(
         _logged(scheduler, outcome.log),
     ):
         try:
-            outcome.wrong = _watch(world)
+            outcome.wrong = cluster.watch() if cluster else _watch(world)
         finally:
             scheduler.close()
             gc.collect()  # finalizers of the library have to find this world
@@ -120,6 +130,9 @@ def run(
     outcome.hours, outcome.turns, outcome.faults = scheduler.now / HOUR, scheduler.turns, dict(director.done)
     outcome.iterations, outcome.committed, outcome.rejoined = observer.last, observer.committed, observer.rejoined
     outcome.void = observer.void
+    if cluster:
+        outcome.reached = dict(cluster.promises.reached)
+        outcome.iterations = outcome.committed = cluster.promises.reached["commit"]
     return outcome
 
 
@@ -215,6 +228,8 @@ def _logged(scheduler: Scheduler, log: list[str]) -> Iterator[None]:
             who = "" if scheduler.current is None else scheduler.current.process.name
             if not scheduler.over:
                 log.append(f"{scheduler.now:9.3f} {who}: {record.getMessage()}")
+                if record.exc_info and record.name.startswith(("coxless.savepoints", "coxless.launcher.supervisor")):
+                    scheduler.running().error += "".join(traceback.format_exception(record.exc_info[1]))
 
     logger, handler = logging.getLogger("coxless"), Keep(logging.INFO)
     before, propagates = logger.level, logger.propagate

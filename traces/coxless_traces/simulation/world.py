@@ -33,6 +33,8 @@ from coxless_traces.simulation.network.tcp_store import Server, SimulatedStore
 from coxless_traces.simulation.observer import Observer
 
 RUN = "simulated"
+SAVEPOINTS = "savepoints"
+"""The loop of the package with that name. Its hosts are machines, and without any each rank has one."""
 REJOINS = 3600
 """How long (s) a job waits for a rank. Each one comes back, so a wait in vain is a fault, and breaks L1."""
 
@@ -140,7 +142,7 @@ class World:
         self.standins: list[tuple[object, object]] = [
             (RankProcess, partial(SimulatedRank, self)),
             (OutputForwarder, Forwarder),
-            (Keeper, lambda *_, **__: None),  # no simulated rank calls `track`, and it would open a real socket
+            (Keeper, lambda *_, **__: None),  # it needs the sockets of `savepoints/`
             (connect, self._connect),
             (state_of, self._state_of),
             (claims._kernel, lambda: ""),  # each process has a host of its own
@@ -345,6 +347,9 @@ class Forwarder:
     """As `OutputForwarder`: simulated ranks print nothing."""
 
     def __init__(self, on_line: object) -> None:
+        pass
+
+    def write(self, rank: int, stream: str, text: str) -> None:
         pass
 
     def close(self) -> None:

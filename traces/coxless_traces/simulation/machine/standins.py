@@ -192,11 +192,10 @@ def simulated(scheduler: Scheduler, instead: Iterable[tuple[object, object]]) ->
 
     Args:
         scheduler: The world.
-        instead: Objects that the library knows, each with what takes its place.
+        instead: Objects that the library knows, each with what takes its place. Of several, the last counts.
     """
     own_time = Time(time, scheduler)
     pairs = (
-        *instead,
         (time, own_time),
         (time.monotonic_ns, own_time.monotonic_ns),
         (threading, Threading(threading, scheduler)),
@@ -207,6 +206,7 @@ def simulated(scheduler: Scheduler, instead: Iterable[tuple[object, object]]) ->
         (socket, Socket(socket, scheduler)),
         (random, Overlay(random, scheduler, random=scheduler.random.random)),
         (watchdog, OfEachProcess(scheduler, Watchdog)),
+        *instead,
     )
     objects = {id(own): other for own, other in pairs}
     replaced: list[tuple[dict[str, object], str, object]] = []

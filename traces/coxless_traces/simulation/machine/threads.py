@@ -67,13 +67,14 @@ class Condition:
 
     def __init__(self, scheduler: Scheduler) -> None:
         self._scheduler = scheduler
-        self._lock = Lock(scheduler)
+        self._lock = RLock(scheduler)
         self._waiting: list[Task] = []
 
     def wait(self, timeout: float | None = None) -> bool:
         task = self._scheduler.current
         assert task is not None
         self._waiting.append(task)
+        depth, self._lock._depth = self._lock._depth, 1
         self._lock.release()
         try:
             return self._scheduler.block(timeout)
@@ -81,6 +82,13 @@ class Condition:
             if task in self._waiting:
                 self._waiting.remove(task)
             self._lock.acquire()
+            self._lock._depth = depth
+
+    def wait_for(self, predicate: Callable[[], object], timeout: float | None = None) -> object:
+        until = None if timeout is None else self._scheduler.now + timeout
+        while not (result := predicate()) and (until is None or self._scheduler.now < until):
+            self.wait(None if until is None else until - self._scheduler.now)
+        return result
 
     def notify(self, n: int = 1) -> None:
         woken, self._waiting = self._waiting[:n], self._waiting[n:]

@@ -1,0 +1,201 @@
+"""The machines of a job with savepoints, each with the library's supervisor, and whoever replaces them."""
+
+import contextlib
+import logging
+import math
+import random
+import resource
+import signal
+import tempfile
+from collections.abc import Iterator, Mapping
+from datetime import timedelta
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple, Self
+from unittest.mock import patch
+
+from coxless.errors import CoxlessError, StoreUnreachableError
+from coxless.launcher import supervisor as supervising
+from coxless.launcher.events import Event, RestartPolicy
+from coxless.launcher.rank_process import RankProcess
+from coxless.runtime import config
+from coxless.savepoints.launcher.keeper import Keeper
+from coxless_traces.simulation.savepoints import system
+from coxless_traces.simulation.savepoints.promises import Host, Promises
+from coxless_traces.simulation.savepoints.script import Script
+from coxless_traces.simulation.savepoints.sockets import Sockets
+from coxless_traces.simulation.world import RUN, SimulatedRank, World
+
+logger = logging.getLogger("coxless.simulation")
+
+STANDS_STILL = 120.0
+"""Seconds after the last fault in which all machines have to commit again, and the job has to end."""
+_TICK = 0.1
+"""Seconds between two polls of a supervisor. At its own rate they would take most of a run."""
+
+
+class Flags(NamedTuple):
+    """What a seed draws about the job."""
+
+    step: float
+    every: int | None
+    checkpoints: bool
+    elastic: bool
+    short: int | None
+    """The machine with fewer inputs."""
+    declared: bool
+    """The first launchers have --savepoints. Later ones always do."""
+
+    @classmethod
+    def of(cls, seed: int) -> Self:
+        choice = random.Random(f"flags {seed}").choice
+        ways = (
+            (0.1, 0.4, 1.0),
+            (None, None, 1, 3),
+            (True, False),
+            (True, False),
+            (None, None, None, 0, 1),
+            (True, False),
+        )
+        drawn: list[Any] = [choice(each) for each in ways]
+        return cls(*drawn)
+
+
+class Cluster:
+    """It uses the store and the network of a world."""
+
+    def __init__(self, world: World, flags: Flags) -> None:
+        self.world, self.flags, self.scheduler = world, flags, world.scheduler
+        self.places = world.setup.hosts or world.setup.ranks
+        self.ranks = world.setup.ranks // self.places
+        """Of each machine."""
+        self.hosts: list[Host] = []
+        self.promises = Promises(self.scheduler, self.hosts, checkpoints=flags.checkpoints)
+        self.script = Script(world.network, self.promises, flags.step, flags.short)
+        self._files = system.Files(self.scheduler)
+        self.sockets = Sockets(world.network, self._files.dup)
+        self.standins = [
+            *system.standins(self._files, self.sockets),
+            (RankProcess, partial(_Rank, self)),
+            (Keeper, Keeper),
+        ]
+
+    @contextlib.contextmanager
+    def resources(self) -> Iterator[None]:
+        """One real process has the files of all."""
+        limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+        with contextlib.ExitStack() as stack:
+            resource.setrlimit(resource.RLIMIT_NOFILE, (limits[1], limits[1]))
+            stack.callback(resource.setrlimit, resource.RLIMIT_NOFILE, limits)
+            folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="coxless-simulate-"))
+            stack.enter_context(patch.object(tempfile, "tempdir", folder))
+            stack.enter_context(patch.object(supervising, "_TICK", _TICK))
+            stack.callback(self._files.close_all)
+            yield
+
+    @property
+    def running(self) -> list[Host]:
+        return [each for each in self.hosts if each.runs]
+
+    def watch(self) -> list[str]:
+        """Run the job to its end, or until something is wrong."""
+        scheduler, promises = self.scheduler, self.promises
+        logger.info("%s", self.flags)
+        for place in range(self.places):
+            self.start(place)
+        # A launcher that has missed the end cannot tell it from the beginning of a job.
+        while not promises.is_over or any(each.runs and each not in promises.harmed for each in promises.group.hosts):
+            scheduler.run(scheduler.now + 1.0)
+            if wrong := self.world.errors() + promises.wrong:
+                return wrong
+            calm, group = max(self.world.ends, promises.calm), promises.group
+            if promises.committed_at > calm and group.commits > 1 and set(group.hosts) == set(self.running):
+                self.script.finish()
+            if scheduler.now > calm + STANDS_STILL:
+                return [
+                    f"the job does not end: {group.size} ranks have last committed at {promises.committed_at:.0f} s"
+                ]
+        if promises.reached["finish"] and promises.calm < promises.group.began:
+            return [f"{each.launcher.name} fails a finished job" for each in promises.group.hosts if each.launcher.code]
+        return []
+
+    def start(self, place: int) -> None:
+        """Start a machine, unless the place has one that answers."""
+        if self.promises.is_over or any(each.place == place and not each.launcher.frozen for each in self.running):
+            return
+        number = len(self.hosts)
+        launcher = self.scheduler.process(f"machine{place}.{number}", lambda: self._supervise(self.hosts[number]), {})
+        self.world.network.ranks[launcher] = number
+        self.hosts.append(host := Host(place, launcher))
+        launcher.at_end.append(partial(self._replace, host))
+
+    def _replace(self, host: Host) -> None:
+        if host.replaced_after < math.inf and not self.promises.is_over:
+            at = self.scheduler.now + host.replaced_after
+            self.promises.calm = max(self.promises.calm, at)
+            self.scheduler.call_at(at, partial(self.start, host.place))
+
+    def _supervise(self, host: Host) -> None:
+        flags = self.flags
+        variables = {
+            config.JOIN_TIMEOUT: 15,
+            config.REJOIN_TIMEOUT: 4,
+            config.SAVEPOINT_EVERY: flags.every,
+            config.MIN_RANKS: flags.elastic and self.ranks,
+            config.CHECKPOINT: flags.checkpoints and Path(tempfile.gettempdir(), "checkpoints"),
+            supervising._USES_SAVEPOINTS: int(flags.declared or len(self.hosts) > self.places),
+        }
+
+        def hear(event: Event) -> None:
+            logger.info("%s", event)
+            holdings: Any = supervisor._savepoints and supervisor._savepoints.holdings
+            if event.name == "savepoint_committed":
+                self.promises.committed(host, holdings.latest.saved.number)
+            elif event.name == "checkpoint_saved" and holdings.archiver and holdings.archiver.complete:
+                self.promises.archived(holdings.archiver.complete.number)
+
+        supervisor = supervising.Supervisor(
+            ["train.py"],
+            ranks=self.ranks,
+            first_rank=host.place * self.ranks,
+            world_size=self.places * self.ranks,
+            store=self.world.address,
+            run_id=RUN,
+            restart=RestartPolicy(1 << 20, lambda _: timedelta(seconds=0.1)),
+            on_event=hear,
+            environment={name: str(value) for name, value in variables.items() if value},
+        )
+        host.launcher.handlers[signal.SIGTERM] = lambda *_: supervisor.request_stop()
+        try:
+            code = supervisor.run()
+        except CoxlessError as error:
+            if not isinstance(error, StoreUnreachableError) and "is running already" not in str(error):
+                raise
+            raise SystemExit(2) from None
+        self.promises.ended(host, code, supervisor._starts.reason if supervisor._starts else "")
+        raise SystemExit(code)
+
+
+class _Rank(SimulatedRank):
+    """It is no member of the crew."""
+
+    def __init__(
+        self, cluster: Cluster, rank: int, command: object, environment: Mapping[str, str], *_: object
+    ) -> None:
+        scheduler, numbers = cluster.scheduler, cluster.world.network.ranks
+        host = cluster.hosts[numbers[scheduler.running()]]
+        self.rank, self.origin, self.started, self.returncode = rank, "", scheduler.now, None
+        self._send_signal = scheduler.send_signal
+        name = f"rank{rank} on {host.launcher.name}"
+        self._process = scheduler.process(name, partial(cluster.script.main, host), dict(environment))
+        host.ranks[rank % cluster.ranks], numbers[self._process] = self._process, numbers[host.launcher]
+        host.launcher.at_end.append(partial(scheduler.kill, self._process))
+
+    def signal_main_thread(self, number: int) -> None:
+        """It has no stack to print."""
+
+    def tokens(self) -> list[str]:
+        return []
+
+    def forget(self) -> None:
+        """It has no file."""
