@@ -48,7 +48,8 @@ EVENTS = {
     "machine_left": "The launcher on a `host` has handed its state over: left out for a `reason`, or stopped.",
     "savepoint_lost": "No machine has a part of the last savepoint, so a checkpoint is used.",
     "job_waiting": "A job with savepoints waits for machines, for a `reason`.",
-    "job_starting": "The machines of a job with savepoints start `world_size` ranks, from a `position`.",
+    "job_starting": "The machines of a job with savepoints start `world_size` ranks, from a `position`. `job` and "
+    "`plan` name that start on all of them.",
     "store_away": "The store does not answer this rank.",
     "store_back": "The store answers again.",
     "store_nearly_full": "etcd's database is near its quota, at which it refuses every write.",

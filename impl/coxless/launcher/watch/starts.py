@@ -13,7 +13,7 @@ from coxless.launcher.output import OutputForwarder
 from coxless.launcher.rank import Rank
 from coxless.launcher.rank_process import state_of
 from coxless.runtime.crew.launchers import STACK_SIGNAL
-from coxless.savepoints.launcher.faults import Evidence, Fault, first_cause, has_failed
+from coxless.savepoints.launcher.faults import OF_A_COLLECTIVE, Evidence, Fault, first_cause, has_failed
 from coxless.savepoints.launcher.keeper import Keeper
 from coxless.savepoints.messages import IN_LOOP, SIGNALLED, STEP, TICK
 from coxless.stores.listening import bind, listen
@@ -161,7 +161,7 @@ class Starts:
             rank.process.signal(signal.SIGCONT)
 
     def _end_ranks(self, now: float) -> None:
-        fault = self._fault
+        fault = self._fault if self._fault and self._fault.lateness < OF_A_COLLECTIVE else None
         for number, rank in enumerate(self._ranks):
             raised = fault and number == fault.rank and number in self._keeper.start.raised
             if rank.process is not None and now >= self._kill_at + _TIME_TO_END * bool(raised):

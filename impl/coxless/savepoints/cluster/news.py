@@ -51,4 +51,8 @@ class News:
             f"{'1 machine starts' if count == 1 else f'{count} machines start'} {size} of {job.world_size} ranks from "
             f"step {step}{'' if plan.saved else ', since there is no savepoint and no checkpoint'}"
         )
-        job.report("job_starting", None, f"{text}: {plan.note}" if plan.note else text, position=step, world_size=size)
+        if plan.past.trial is not None:
+            text += f": {plan.note}"
+        elif plan.note:
+            job.report("savepoint_lost", None, plan.note, reason=plan.note)
+        job.report("job_starting", None, text, position=step, world_size=size, job=plan.past.job, plan=plan.past.plans)

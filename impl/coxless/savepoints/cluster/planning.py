@@ -66,7 +66,8 @@ def plan(reports: Sequence[Report], limits: Limits, fallback: Fallback | None = 
         return draft._replace(note=note, delay=1.0) if left > 0 else _end(draft, reports, Ending(Outcome.FAILED, note))
     if not stayers:
         return _end(draft, reports, Ending(Outcome.FAILED, f"no machine is left: {max(departures.values())}"))
-    draft = draft._replace(parts=_spread(_sources(reports, latest, without=cut), stayers, 2))
+    kept = whole or latest
+    draft = draft._replace(saved=kept, parts=_spread(_sources(reports, kept, without=cut), stayers, 2))
     if departures:
         return draft._replace(departures=tuple(departures.items()))
 
