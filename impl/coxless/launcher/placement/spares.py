@@ -61,7 +61,7 @@ def candidates(sight: Sight, wanted: int | None, *, fixed: bool) -> list[int] | 
             return [wanted]
         return None if wanted in live or wanted not in sight.now else []
     free = [node for node in sight.now if node not in held]
-    if len(live) == len(sight.now) or any(FIXED in each.flags for each in live.values()):
+    if len(live) == len(sight.now):
         return None
     return sorted(free, key=lambda node: (Launcher.parse(sight.now[node]) is not None, node != wanted, node))
 

@@ -43,7 +43,7 @@ def test_only_a_live_launcher_can_turn_another_away() -> None:
         ([beat(1), beat(2)], None, []),
         ([beat(2), beat(2)], None, None),
         ([beat(2, STOPPING), beat(2, STOPPING)], None, []),
-        ([beat(2, FIXED), None], None, None),
+        ([beat(2, FIXED), None], None, [1]),
         ([None, None], 2, None),
         ([beat(2), None], 0, None),
         ([beat(1), None], 0, []),
