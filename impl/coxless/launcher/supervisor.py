@@ -60,6 +60,8 @@ TERMINATED = 143
 KILLED = 137
 
 _TICK = 0.01
+_CALM_TICK = 0.1
+"""While all ranks train on one of several machines. With cold caches a look takes 0.2 ms of their cores."""
 _RESCUE_FOLDER = "rescue"
 _STANDBY_FOLDER = "standby"
 _PER_PROCESS = ("TORCHELASTIC_RESTART_COUNT", MEMBER_FILE, END_FILE, messages.ADDRESS)
@@ -295,7 +297,7 @@ class Supervisor:
                 self.start()
                 while self._stop_code is None and not self.poll():
                     self._forward_signals()
-                    time.sleep(_TICK)
+                    time.sleep(_CALM_TICK if self._node and self._starts and self._starts.is_calm else _TICK)
             finally:
                 self.stop()
         assert self.exit_code is not None

@@ -163,7 +163,9 @@ class Client:
         if self._has_to_prepare():
             self._prepared = True
             ready = [self._slot(number, layout.size, pin=on_cuda) for number in (0, 1)]
-            self._toucher = threading.Thread(target=self._touch, args=(ready,), name="coxless-slots", daemon=True)
+            self._toucher = threading.Thread(
+                target=self._touch, args=(ready, layout.size), name="coxless-slots", daemon=True
+            )
             self._toucher.start()
         return [each for name, each in flat.tensors.items() if self._owners.get(name) == PRIVATE]
 
@@ -205,11 +207,11 @@ class Client:
         self._slots[number] = slot = Mapped(descriptors[0], pin=pin and answer["in_memory"])
         return slot
 
-    def _touch(self, ready: list[Mapped | str]) -> None:
+    def _touch(self, ready: list[Mapped | str], size: int) -> None:
         try:
             for slot in ready:
                 if isinstance(slot, Mapped):
-                    slot.touch()
+                    slot.touch(size)
         finally:
             self.row[READY] = 1
 

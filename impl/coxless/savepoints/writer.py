@@ -70,9 +70,9 @@ class Mapped:
         """Whether it has room for so many bytes, and wastes little."""
         return size <= len(self.memory) <= size * 1.2 + (4 << 20)
 
-    def touch(self) -> None:
-        """Fault its pages in, which takes ten times as long as a copy. Any thread may call this: it frees the GIL."""
-        pages = np.frombuffer(self.memory, dtype=np.uint8)
+    def touch(self, size: int) -> None:
+        """Fault so many bytes in, which takes ten times as long as a copy. It frees the GIL, for any thread."""
+        pages = np.frombuffer(self.memory, dtype=np.uint8)[:size]
         for start in range(0, len(pages), _PIECE):
             np.maximum.reduce(pages[start : start + _PIECE : mmap.PAGESIZE])
 

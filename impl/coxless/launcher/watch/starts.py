@@ -75,6 +75,11 @@ class Starts:
         self._stopped: dict[int, float] = {}
         self._signalled_at: float | None = None
 
+    @property
+    def is_calm(self) -> bool:
+        """Whether all ranks train."""
+        return self._phase is Phase.RUNNING and all(row[IN_LOOP] for row in self._keeper.start.rows)
+
     def check(self, grace: float, *, held: bool) -> None:
         """Do what is due. held: a restart should wait for the standby."""
         now = time.monotonic()
