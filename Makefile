@@ -82,6 +82,7 @@ bench: $(STAMP)
 	$(BIN)/python -m bench.loading
 	$(BIN)/python -m bench.elastic
 	$(BIN)/python -m bench.recovery.savepoints
+	$(BIN)/python -m bench.recovery.mirrors
 	$(BIN)/python -m bench.scale.service
 	$(BIN)/python -m bench.scale.calibration --costs out/bench/costs.md
 

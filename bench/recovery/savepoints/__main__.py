@@ -26,7 +26,7 @@ KILLS = (
 Row = tuple[object, ...]
 
 
-def _name(workload: Workload) -> Row:
+def named(workload: Workload) -> Row:
     return workload.title, f"{workload.size / 2**20:.{0 if workload.size > 10 << 20 else 2}f}"
 
 
@@ -61,7 +61,7 @@ def kill_row(taken: Costs) -> Row:
     )
 
 
-def _table(columns: Sequence[str], rows: Sequence[Row]) -> str:
+def table(columns: Sequence[str], rows: Sequence[Row]) -> str:
     head, *lines = ("| " + " | ".join(map(str, cells)) + " |\n" for cells in (columns, *rows))
     return "".join(["\n", head, "|---" * len(columns) + "|\n", *lines])
 
@@ -83,12 +83,12 @@ def main(only: Sequence[str], seconds: float | None, savepoints: int, kills: int
         workload = workload._replace(width=width or workload.width)
         if (training := TRAININGS.get(name)) is not None:
             times = turns(workload, seconds or training.seconds, tracked=training.tracked)
-            tables[TRAINING].append(_name(workload) + training_row(times))
+            tables[TRAINING].append(named(workload) + training_row(times))
         else:
             taken = costs(workload, savepoints, kills)
-            tables[PAUSES].append(_name(workload) + pause_row(taken, workload.size))
-            tables[KILLS] += [_name(workload) + kill_row(taken)] if kills else []
-        text = head + "".join(_table(columns, rows) for columns, rows in tables.items() if rows)
+            tables[PAUSES].append(named(workload) + pause_row(taken, workload.size))
+            tables[KILLS] += [named(workload) + kill_row(taken)] if kills else []
+        text = head + "".join(table(columns, rows) for columns, rows in tables.items() if rows)
         (out / "savepoints.md").write_text(text, encoding="utf-8")
     click.echo(text)
 

@@ -25,6 +25,8 @@ class Turns(NamedTuple):
     tracked: list[float]
     savepoints: int
     share: float
+    launchers: float
+    """The share of one core that the tracked job's launchers have taken."""
 
 
 class Costs(NamedTuple):
@@ -49,34 +51,39 @@ def ratio_of_totals(times: Sequence[float], bases: Sequence[float]) -> tuple[flo
     return ratio, 1.96 * statistics.stdev(residuals) / math.sqrt(len(bases)) / statistics.mean(bases)
 
 
-def turns(workload: Workload, seconds: float, *, tracked: bool) -> Turns:
+def turns(workload: Workload, seconds: float, *, tracked: bool, machines: int = 1) -> Turns:
     """Let the unmodified and the tracked script train in turns, from after the first savepoint.
 
     The automatic interval runs on the clock, also while the other job has its turn. So savepoints take up to twice the
-    share that they take of a job alone.
+    share that they take of a job alone. Against several machines, the unmodified script's launcher stays stopped.
     """
     with contextlib.ExitStack() as stack:
-        jobs = [Job(stack, workload, "--restarts", "0", tracked=each, trims=False) for each in (False, tracked)]
+        jobs = [
+            Job(stack, workload, "--restarts", "0", tracked=False, trims=False),
+            Job(stack, workload, "--restarts", "0", tracked=tracked, trims=False, machines=machines),
+        ]
         for job in jobs:
             job.await_start()
             job.steps(4)
         while tracked and not jobs[1].events("savepoint_committed"):
-            _await_slots(jobs[1])
+            await_slots(jobs[1])
             jobs[1].steps(1)
         steps = max(1, round(BLOCK / min(jobs[0].steps(1).total for _ in range(3))))
         for job in jobs:
-            job.hold_launcher(held=True)
+            job.hold_launchers(held=True)
         earlier, until = len(jobs[1].events("savepoint_committed")), time.monotonic() + seconds
         times: tuple[list[float], list[float]] = [], []
+        spent = jobs[1].processor_time()
         while time.monotonic() < until:
             for number in (0, 1, 1, 0):
-                jobs[number].hold_launcher(held=False)
+                jobs[number].hold_launchers(held=number == 0 and machines > 1)
                 times[number].append(jobs[number].steps(steps).total / steps)
-                jobs[number].hold_launcher(held=True)
-        jobs[1].hold_launcher(held=False)
+                jobs[number].hold_launchers(held=True)
+        spent, trained = jobs[1].processor_time() - spent, steps * sum(times[1])
+        jobs[1].hold_launchers(held=False)
         time.sleep(0.5)  # for the commit of a savepoint in the last block
         pauses = [each["seconds"] for each in jobs[1].events("savepoint_committed")[earlier:]]
-        return Turns(*times, len(pauses), sum(pauses) / (steps * sum(times[1])))
+        return Turns(*times, len(pauses), sum(pauses) / trained, spent / trained)
 
 
 def costs(workload: Workload, savepoints: int, kills: int) -> Costs:
@@ -87,7 +94,7 @@ def costs(workload: Workload, savepoints: int, kills: int) -> Costs:
         job.wait(lambda: job.events("standby_ready"))  # its imports would take a core
         job.copy()  # makes and touches the buffers
         preparation = job.steps(EVERY - 1).pause
-        _await_slots(job)
+        await_slots(job)
         pauses, copies = [], []
         for _ in range(savepoints):
             pauses.append(job.steps(1).pause)
@@ -102,11 +109,11 @@ def costs(workload: Workload, savepoints: int, kills: int) -> Costs:
             killed, start = job.kill(), job.await_start()
             restarts.append(Start(*(each - killed for each in start)))
             job.steps(1)
-            _await_slots(job)
+            await_slots(job)
         return Costs(preparation, pauses, copies, memory, restarts, bool(job.events("standby_lost")))
 
 
-def _await_slots(job: Job) -> None:
+def await_slots(job: Job) -> None:
     """Wait while the slots' pages are being touched, as the first savepoint at the automatic interval does."""
     before = -1
     while before != (before := job.slot_memory()):

@@ -46,25 +46,42 @@ class Job:
     """Its ranks wait between two orders. It ends with the stack."""
 
     def __init__(
-        self, stack: contextlib.ExitStack, workload: Workload, *options: str, tracked: bool = True, trims: bool = True
+        self,
+        stack: contextlib.ExitStack,
+        workload: Workload,
+        *options: str,
+        tracked: bool = True,
+        trims: bool = True,
+        machines: int = 1,
     ) -> None:
-        """trims: whether glibc may return freed memory to the kernel, as it does by default."""
+        """trims: whether glibc may return freed memory to the kernel, as it does by default.
+
+        Several machines are launchers on the loopback, with one rank each. The first runs the store.
+        """
         self._folder = folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="coxless-bench-")))
         self._listener = stack.enter_context(socket.socket(socket.AF_UNIX))
         self._listener.bind(str(folder / "orders"))
         self._listener.listen()
         self._ranks: list[Connection] = []
-        self._pid = 0
-        command = [sys.executable, "-m", "coxless", "run", "--ranks", str(RANKS), "--events", str(folder / "events")]
-        command += [*options, "-m", "bench.recovery.savepoints.script", json.dumps(workload)]
-        command += ["tracked" if tracked else "plain", str(folder / "orders")]
-        with (folder / "log").open("w") as log:
-            environment = os.environ | {"TMPDIR": str(folder)}  # a launcher that is killed leaves its folder behind
-            environment |= {} if trims else NO_TRIMMING
-            self._launcher = subprocess.Popen(
-                with_parent_death_signal(command), env=environment, stdout=log, stderr=log
-            )
+        self._pid, self._size = 0, RANKS if machines == 1 else machines
+        self._machines, self._port = machines, _free_port()
+        self._arguments = [*options, "-m", "bench.recovery.savepoints.script", json.dumps(workload)]
+        self._arguments += ["tracked" if tracked else "plain", str(folder / "orders")]
+        self._environment = os.environ | {"TMPDIR": str(folder)}  # a launcher that is killed leaves its folder behind
+        self._environment |= {"GLOO_SOCKET_IFNAME": "lo"} | ({} if trims else NO_TRIMMING)
+        self._launchers: dict[int, subprocess.Popen[bytes]] = {}
         stack.callback(self._close)
+        for machine in range(machines):
+            self.launch(machine)
+
+    def launch(self, machine: int) -> None:
+        """Start a machine's launcher."""
+        place = f"--nnodes {self._machines} --node-rank {machine} --master-addr 127.0.0.1 --master-port {self._port}"
+        flags = f"--ranks {RANKS}" if self._machines == 1 else f"{place} --nproc-per-node 1 --savepoints"
+        command = [sys.executable, "-m", "coxless", "run", "--events", str(self._folder / f"events{machine}")]
+        command = with_parent_death_signal([*command, *flags.split(), *self._arguments])
+        with (self._folder / "log").open("a") as log:
+            self._launchers[machine] = subprocess.Popen(command, env=self._environment, stdout=log, stderr=log)
 
     def await_start(self) -> Start:
         """Wait until all ranks of a new start are at their first step."""
@@ -73,7 +90,7 @@ class Job:
         def all_have_connected() -> bool:
             with contextlib.suppress(TimeoutError):
                 self._ranks.append(Connection(self._listener.accept()[0].detach()))
-            return len(self._ranks) == RANKS
+            return len(self._ranks) == self._size
 
         self.wait(all_have_connected)
         self._pid, *times = map(max, zip(*self._answers(), strict=True))
@@ -91,35 +108,45 @@ class Job:
         """Send SIGKILL to a rank, and return when."""
         killed = time.monotonic()
         os.kill(self._pid, signal.SIGKILL)
+        self._await_the_end()
+        return killed
+
+    def lose(self, machine: int) -> None:
+        """Send SIGKILL to a launcher, and wait until the others have ended their ranks."""
+        with self._launchers.pop(machine) as launcher:
+            launcher.kill()
+        self._await_the_end()
+
+    def _await_the_end(self) -> None:
         # Only then may the other rank find its socket closed, and raise an error of its own.
         self.wait(lambda: all(rank.poll(0.1) for rank in self._ranks))
         while self._ranks:
             self._ranks.pop().close()
-        return killed
 
-    def hold_launcher(self, *, held: bool) -> None:
-        """Stop or continue the launcher, whose processor time would else count for the job that has its turn."""
-        self._launcher.send_signal(signal.SIGSTOP if held else signal.SIGCONT)
+    def hold_launchers(self, *, held: bool) -> None:
+        """Stop or continue the launchers, whose processor time would else count for the job that has its turn."""
+        for launcher in self._launchers.values():
+            launcher.send_signal(signal.SIGSTOP if held else signal.SIGCONT)
+
+    def processor_time(self) -> float:
+        """The seconds that all launchers have taken so far, without their ranks."""
+        stats = [Path(f"/proc/{each.pid}/stat").read_text().rpartition(")")[2] for each in self._launchers.values()]
+        return sum(int(ticks) for each in stats for ticks in each.split()[11:13]) / os.sysconf("SC_CLK_TCK")
 
     def events(self, name: str) -> list[Line]:
-        """The launcher's events of this name."""
-        return [each for each in lines_of(self._folder / "events") if each["event"] == name]
+        """The first launcher's events of this name."""
+        return [each for each in lines_of(self._folder / "events0") if each["event"] == name]
 
     def slot_memory(self) -> int:
-        """The bytes of the pages that the launcher's slots have now."""
-        return sum({each.st_ino: each.st_blocks * 512 for each in self._slots()}.values())
-
-    def _slots(self) -> Iterator[os.stat_result]:
-        for descriptor in Path(f"/proc/{self._launcher.pid}/fd").iterdir():
-            with contextlib.suppress(FileNotFoundError):
-                if "coxless-slot" in os.readlink(descriptor):
-                    yield descriptor.stat()
+        """The bytes of the pages that the slots have now, on the machine that has the most."""
+        pids = [each.pid for each in list(self._launchers.values())]
+        return max(sum({each.st_ino: each.st_blocks * 512 for each in _slots(pid)}.values()) for pid in pids)
 
     def wait(self, done: Callable[[], object]) -> None:
         """Poll until that holds. Raises ClickException if the job ends or hangs."""
         until = time.monotonic() + LONGEST
         while not done():
-            if self._launcher.poll() is not None or time.monotonic() > until:
+            if any(each.poll() is not None for each in self._launchers.values()) or time.monotonic() > until:
                 raise self.failure("has ended or hangs")
             time.sleep(0.05)
 
@@ -137,7 +164,25 @@ class Job:
         return click.ClickException(f"a job {what}:\n{(self._folder / 'log').read_text()[-6000:]}")
 
     def _close(self) -> None:
-        self._launcher.kill()  # its ranks end with it
-        self._launcher.wait()
+        for launcher in self._launchers.values():
+            launcher.kill()  # its ranks end with it
+            launcher.wait()
         for rank in self._ranks:
             rank.close()
+
+
+def _free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        return int(taken.getsockname()[1])
+
+
+def _slots(pid: int) -> Iterator[os.stat_result]:
+    """Those of a process and its descendants: a rank may keep one that its launcher has closed."""
+    with contextlib.suppress(OSError):  # it has ended
+        for descriptor in Path(f"/proc/{pid}/fd").iterdir():
+            with contextlib.suppress(FileNotFoundError):
+                if "coxless-slot" in os.readlink(descriptor):
+                    yield descriptor.stat()
+        for children in Path(f"/proc/{pid}/task").glob("*/children"):
+            for child in children.read_text().split():
+                yield from _slots(int(child))

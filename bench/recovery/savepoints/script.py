@@ -21,7 +21,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 from bench.elastic.workloads import opaque
-from bench.recovery.savepoints.workloads import RANKS, Workload
+from bench.recovery.savepoints.workloads import Workload
 
 BATCHES = 100
 """In an epoch."""
@@ -70,19 +70,19 @@ def train(workload: Workload, address: str, *, tracked: bool) -> None:
     torch.set_flush_denormal(True)  # else the time of a step changes as the moments decay
     dist.init_process_group("gloo")
     torch.manual_seed(0)
-    width = workload.width
+    width, ranks = workload.width, dist.get_world_size()
     model = nn.Sequential(*(nn.Sequential(nn.Linear(width, width), nn.Tanh()) for _ in range(workload.depth)))
     if workload.sharded:
-        mesh = init_device_mesh("cpu", (RANKS,))
+        mesh = init_device_mesh("cpu", (ranks,))
         for part in (*model, model):
             fully_shard(part, mesh=mesh)
     else:
         model = nn.parallel.DistributedDataParallel(model)
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4)
-    data = TensorDataset(torch.randn(RANKS * workload.rows * (BATCHES if workload.loader else 1), width))
+    data = TensorDataset(torch.randn(ranks * workload.rows * (BATCHES if workload.loader else 1), width))
     loader = DataLoader(data, workload.rows, sampler=DistributedSampler(data))
     (fixed,) = next(iter(loader))
-    pacer = Pacer(address, workload.size // RANKS)
+    pacer = Pacer(address, workload.size // ranks)
     begin_step, end_step = opaque(pacer.begin_step), opaque(pacer.end_step)
 
     def step(inputs: Tensor) -> None:
