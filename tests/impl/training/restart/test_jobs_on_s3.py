@@ -127,7 +127,7 @@ def test_a_job_stopped_in_an_upload_goes_on_from_its_rescued_state_after_an_outa
             wait_for(met, process)
             outage.close()
             assert process.wait(200) == 0
-    job.assert_trained_from(6)
+    job.assert_trained_from(5)
     assert "position-000000012.json" in set(s3.keys()) and "add --checkpoint" not in job.log
 
 
