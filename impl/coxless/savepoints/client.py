@@ -90,19 +90,20 @@ class Client:
         """Say why the job cannot train with this number of ranks. The launcher ends this process."""
         self.call("refused", reason=reason)
 
-    def reached(self, *, stepped: bool, wanted: bool) -> bool:
+    def reached(self, *, stepped: bool, wanted: bool, unfit: bool = False) -> bool:
         """Count a boundary, and return whether `save` has to be called there.
 
         Args:
             stepped: There was a step since the last boundary.
             wanted: A savepoint is wanted here, even if none is due.
+            unfit: None may be taken here.
         """
         row = self.row
         self.step = row[STEP] = self.step + stepped
         self.tick = row[TICK] = row[BOUNDARY] = self.tick + 1
         row[IN_LOOP] = 1
         wanted = wanted or (stepped and self.step % self._every == 0)
-        if wanted or self.tick >= row[DUE]:
+        if (wanted or self.tick >= row[DUE]) and not unfit:
             return self._ask(wanted=wanted) or self._has_to_prepare()
         if self._is_new:
             self.running()

@@ -159,7 +159,10 @@ class SlotEngine:
         stepped = steps != self._steps if self._things.optimizers else iterations[-1] > 1
         self.count, self._steps, self._iterations = self.count + 1, steps, iterations
         self._last_savepoints += last
-        return self._client.reached(stepped=stepped, wanted=last and self._last_savepoints <= _LAST_SAVEPOINTS)
+        # The first update may be a short one, so only the second shows whether the script accumulates as before.
+        unfit = self.resized and self.count == 2 and bool(self.feeds) and not last
+        wanted = last and self._last_savepoints <= _LAST_SAVEPOINTS
+        return self._client.reached(stepped=stepped, wanted=wanted, unfit=unfit)
 
     def moment(self, *, boundary: bool) -> Moment:
         """Copy the small state."""

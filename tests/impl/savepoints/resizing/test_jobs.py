@@ -127,6 +127,6 @@ def test_what_would_change_the_training_is_refused(variables, cause, tmp_path, c
 @pytest.mark.long
 def test_accumulation_by_the_world_size_is_refused_and_nothing_is_lost(tmp_path, caplog):
     variables = {"WITH": "ddp fixed compensating", "BATCH": 2}
-    _, refused, resumed = run([2, 1, 2], tmp_path, stops=[6], **variables)
+    _, refused, resumed = run([2, 1, 2], tmp_path, stops=[4], **variables)  # half way through a group of four
     assert refused.code != 0 and "an update takes 4 batches of 'loader' and took 2" in caplog.text
     assert resumed.results == unmodified(SCRIPT, 2, **variables), resumed.errors
