@@ -488,6 +488,9 @@ class Supervisor:
     def _lost_the_store(self) -> bool:
         return self._server is not None and self._server.lost
 
+    def _number_of(self, rank: int) -> int:
+        return self._numbers[rank - self._first_rank]
+
     def _known(self, rank: int) -> Rank:
         if rank not in self._ranks:
             raise ValueError(f"rank {rank} does not run here: these are ranks {min(self._ranks)} to {max(self._ranks)}")
@@ -498,7 +501,7 @@ class Supervisor:
     def _place_of(self, rank: int, store: str) -> dict[str, str]:
         """The variables that tell a rank who it is, and where the others are."""
         return rank_environment(
-            rank=self._numbers[rank - self._first_rank],
+            rank=self._number_of(rank),
             local_rank=rank - self._first_rank,
             ranks=len(self._ranks),
             world_size=self.world_size if self._savepoints is None else self._savepoints.start.world_size,
@@ -536,8 +539,7 @@ class Supervisor:
         def start(end_file: Path) -> RankProcess:
             store = (self._starts and self._starts.store) or self.store_address
             environment = {END_FILE: str(end_file), **self._environment_of(rank, store)}
-            number = self._numbers[rank - self._first_rank]
-            return RankProcess(number, self.command, environment, forwarder, folder, self._keeper)
+            return RankProcess(self._number_of(rank), self.command, environment, forwarder, folder, self._keeper)
 
         self._ranks[rank].launch(folder, start)
 
@@ -562,7 +564,7 @@ class Supervisor:
         detail: str = "",
     ) -> None:
         restarts = 0 if rank is None else self._ranks[rank].restarts.count
-        rank = None if rank is None else self._numbers[rank - self._first_rank]
+        rank = None if rank is None else self._number_of(rank)
         event = Event(kind, time.monotonic(), rank, pid, restarts, code, signal, detail)
         fields = {"pid": pid, "restarts": restarts, "code": code, "signal": signal, "detail": detail}
         happened(event.name, logger, logging.DEBUG, "%s", event, rank=rank, **fields)

@@ -4,6 +4,7 @@ A yes means: my slots are whole, and I have those of the machine before me, of t
 machines of the ring vote yes in one iteration, they mean the same savepoint, and each part of it is on two of them.
 """
 
+import logging
 import os
 import threading
 import time
@@ -21,6 +22,8 @@ from coxless.savepoints.launcher.faults import Raised
 from coxless.savepoints.launcher.holdings import Held
 from coxless.savepoints.launcher.rounds import APART, PASSED
 from coxless.savepoints.messages import NEVER, Message
+
+logger = logging.getLogger(__name__)
 
 _ANSWER = 3.0
 """Seconds that all machines have for an answer that takes no work."""
@@ -60,6 +63,8 @@ class Commits:
                         self._halting.join(1.0)  # its message says more than the vote
                     decision = crew.vote(ok=False, runs=self._context.halt is None)
             if not decision.missed:
+                if crew.iteration.joined and self._context.halt is None:
+                    logger.warning("a machine has joined, so all ranks restart")
                 self._drop_pending()
         finally:
             self._over.set()
