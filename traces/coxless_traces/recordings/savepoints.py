@@ -9,6 +9,7 @@ from coxless_traces.recordings.files import Flaw, Line, RecordedLines, ranks_in
 
 _CREW = "hosts"
 """The subfolder with the recording of the launcher's crew."""
+_SOURCES = ("savepoint_committed", "checkpoint_loaded")
 
 
 class Step(NamedTuple):
@@ -37,7 +38,18 @@ class Resume(NamedTuple):
     repeated: int
     line: int
     committed: int
-    """The step of the last savepoint before this line; 0 without one."""
+    """The step of the last savepoint before this line, or the one that the machines have chosen; 0 without one."""
+
+
+class Start(NamedTuple):
+    """Several machines start their ranks. `job` and `plan` are equal in the files of all."""
+
+    position: int
+    job: str
+    plan: int
+    line: int
+    committed: int
+    """The step of the launcher's last savepoint; 0 if it was said to be lost."""
 
 
 class Fault(NamedTuple):
@@ -55,18 +67,28 @@ class Fault(NamedTuple):
 
 @dataclass
 class Job:
-    """The file of one launcher. Times are in ns since its first line."""
+    """The file of one launcher, or what `launchers.py` makes of several. Times are in ns since its first line."""
 
     file: str
     length: int = 0
     ranks: set[int] = field(default_factory=set)
     running: set[int] = field(default_factory=set)
     """The ranks whose last process was not seen to end."""
-    loaded: Step | None = None
-    """The checkpoint from which it began."""
+    loaded: list[Step] = field(default_factory=list)
+    """The checkpoints from which it began, or went on."""
     savepoints: list[Savepoint] = field(default_factory=list)
     checkpoints: list[Savepoint] = field(default_factory=list)
     faults: list[Fault] = field(default_factory=list)
+    starts: list[Start] = field(default_factory=list)
+    news: list[tuple[int, str]] = field(default_factory=list)
+    """What has happened to the machines, and when."""
+    launchers: int = 1
+    world_size: int = 0
+    """The largest of the `starts`."""
+    kept: int = 0
+    """The step that a restart would resume."""
+    lines: list[tuple[int, Line]] = field(default_factory=list)
+    """Those about savepoints that were understood, with their times."""
 
     @property
     def committed(self) -> list[Savepoint]:
@@ -80,7 +102,7 @@ class Job:
 def crew_folder(folder: Path) -> Path:
     """The folder with the files of the crew: `folder` itself, unless the only members were its launchers."""
     launchers = {path.name.split(".")[1] for path in folder.glob("supervisor.*")}
-    members = {path.name.split(".")[1] for path in folder.glob(f"{_CREW}/rank0.*")}
+    members = {path.name.split(".")[1] for path in folder.glob(f"{_CREW}/rank*")}
     return folder / _CREW if launchers & members and not ranks_in(folder) else folder
 
 
@@ -94,7 +116,8 @@ def jobs_in(files: list[RecordedLines], flaws: list[Flaw]) -> list[Job]:
                 at = _number(line, "e" if line["t"] == "savepoints" else "b")
                 began = at if began is None else began
                 job.length = max(job.length, at - began)  # two threads may write in another order than they read clocks
-                _add(job, number, line)
+                add(job, number, line)
+                job.lines += [(job.length, line)] * (line["t"] == "savepoints")
             except (KeyError, TypeError) as error:
                 if line["t"] == "savepoints":  # supervisors.py judges the others
                     flaws.append(Flaw(file.name, number, f"not understood: {error!r}", damaged=True))
@@ -102,7 +125,8 @@ def jobs_in(files: list[RecordedLines], flaws: list[Flaw]) -> list[Job]:
     return [job for _, job in sorted(jobs, key=lambda each: each[0])]
 
 
-def _add(job: Job, number: int, line: Line) -> None:
+def add(job: Job, number: int, line: Line) -> None:
+    """Add a line at the job's end. Raises KeyError or TypeError if it is not understood."""
     at = job.length
     match line["event"] if line["t"] == "savepoints" else line["what"]:
         case "started" | "restarted":
@@ -112,6 +136,7 @@ def _add(job: Job, number: int, line: Line) -> None:
             job.running.discard(line["rank"])
         case "savepoint_committed":
             job.savepoints.append(Savepoint(at, _number(line, "position"), _ns(line, "seconds"), _number(line, "size")))
+            job.kept = line["position"]
         case "savepoint_failed":
             job.savepoints.append(Savepoint(at, _number(line, "position"), reason=str(line["reason"])))
         case "checkpoint_saved":
@@ -119,16 +144,37 @@ def _add(job: Job, number: int, line: Line) -> None:
         case "checkpoint_failed":
             job.checkpoints.append(Savepoint(at, _number(line, "position"), reason=str(line["reason"])))
         case "checkpoint_loaded":
-            job.loaded = Step(at, _number(line, "position"))
+            job.loaded.append(Step(at, _number(line, "position")))
+            job.kept = line["position"]
         case "rank_failed":
             kept = (None, None) if line["savepoint"] is None else (_number(line, "savepoint"), _ns(line, "age"))
             job.faults.append(Fault(at, _number(line, "position"), _number(line, "rank"), str(line["reason"]), *kept))
         case "savepoint_resumed":
             if not job.faults or job.faults[-1].resume is not None:
                 raise TypeError("the ranks resume without a fault")
-            last = next((each for each in reversed(job.savepoints) if each.reason is None), job.loaded)
             figures = _number(line, "position"), _ns(line, "seconds"), _number(line, "repeated")
-            job.faults[-1] = job.faults[-1]._replace(resume=Resume(at, *figures, number, last.position if last else 0))
+            job.faults[-1] = job.faults[-1]._replace(resume=Resume(at, *figures, number, job.kept))
+        case _:
+            _add_news(job, number, line)
+
+
+def _add_news(job: Job, number: int, line: Line) -> None:
+    match line.get("event"):
+        case "job_starting":
+            text = f"start from step {_number(line, 'position')}, with a world size of {_number(line, 'world_size')}"
+            job.starts.append(Start(line["position"], str(line["job"]), _number(line, "plan"), number, job.kept))
+            job.kept, job.world_size = line["position"], max(job.world_size, line["world_size"])
+        case "savepoint_lost":
+            text, job.kept = str(line["reason"]), 0
+        case "job_waiting":
+            text = str(line["reason"])
+        case "machine_lost":
+            text = f"the machine {line['host']} is lost"
+        case "machine_left":
+            text = f"the machine {line['host']} has left: {line['reason'] or 'it was told to stop'}"
+        case _:
+            return
+    job.news.append((job.length, text))
 
 
 def _number(line: Line, name: str, kinds: tuple[type, ...] = (int,)) -> Any:
@@ -142,9 +188,17 @@ def _ns(line: Line, name: str) -> int:
     return round(1e9 * seconds)
 
 
-def wrong_resumes(job: Job) -> Iterator[Flaw]:
-    """The restarts that did not resume the last committed savepoint."""
-    for each in job.resumes:
-        if each.position != each.committed:
+def wrong_resumes(jobs: list[Job], *, complete: bool = True) -> Iterator[Flaw]:
+    """The restarts that did not resume the last committed savepoint. complete: no launcher's file is missing."""
+    saved = {0} | {line["position"] for job in jobs for _, line in job.lines if line["event"] in _SOURCES}
+    chosen: dict[tuple[str, int], int] = {}
+    for job in jobs:
+        wrong: list[Resume | Start] = [each for each in job.resumes if each.position != each.committed]
+        for each in wrong + [start for start in job.starts if start.position < start.committed]:
             what = f"the ranks resume at step {each.position}, and the last savepoint is that of step {each.committed}"
             yield Flaw(job.file, each.line, what)
+        for step, name, plan, line, _ in job.starts:
+            if complete and step not in saved:
+                yield Flaw(job.file, line, f"the ranks start from step {step}, of which no launcher has a savepoint")
+            elif (other := chosen.setdefault((name, plan), step)) != step:
+                yield Flaw(job.file, line, f"the ranks start from step {step}, and on another machine from {other}")

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 from coxless.protocol.text import printable
 from coxless_traces.recordings.files import Progress, no_progress, ranks_in, read_folder
+from coxless_traces.recordings.launchers import joined
 from coxless_traces.recordings.savepoints import Fault, Job, Step, crew_folder, jobs_in
 from coxless_traces.report.page import TEMPLATE, judged
 from coxless_traces.report.words import clock, counted, duration
@@ -48,9 +49,10 @@ def read_history(folder: Path, progress: Progress = no_progress) -> History | No
     has_lines = any(line["t"] == "savepoints" for file in files for _, line in file.lines)
     if not has_lines and crew_folder(folder) == folder:
         return None
-    jobs = jobs_in(files, flaws)
+    jobs = joined(jobs_in(files, flaws))
     gaps = [f"damage in {name}" for name in sorted({flaw.file for flaw in flaws if flaw.damaged})[:1]]
     gaps += [f"{job.file} ends while its ranks run" for job in jobs if job.running][:1]
+    gaps += ["the file of a launcher is missing" for job in jobs if len(job.ranks) < job.world_size][:1]
     begins = list(accumulate((job.length for job in jobs), initial=0))
     return History(list(zip(begins, jobs, strict=False)), max(begins[-1], 1), gaps)
 
@@ -90,6 +92,7 @@ def _facts(history: History) -> str:
     jobs = [job for _, job in history.jobs]
     committed = [each for job in jobs for each in job.committed]
     parts = [f"{len(jobs)} runs"] if jobs[1:] else []
+    parts += [f"{sum(job.launchers for job in jobs)} launchers"] * any(job.launchers > 1 for job in jobs)
     parts += [counted(max((len(job.ranks) for job in jobs), default=0), "rank"), duration(history.length)]
     if committed:
         parts.append(f"a median pause of {duration(median_low(each.pause for each in committed))} at a savepoint")
@@ -101,7 +104,7 @@ def _facts(history: History) -> str:
 def _steps(job: Job) -> list[Step]:
     """The moments at which the step is known, in order."""
     steps = [Step(each.at, each.position) for each in job.savepoints]
-    steps += [job.loaded] if job.loaded else []
+    steps += job.loaded
     reached, since = 0, 0
     for fault in job.faults:
         reached, since = max(reached, fault.position), since or fault.at
@@ -125,6 +128,7 @@ def page(folder: Path, history: History, *, quick: bool = False, progress: Progr
         found = judged(folder, progress)
         facts, verdict = f"{facts}, {found['word']} by the validator", found["told"]
     faults = [_fault_row(begin, job, fault) for begin, job in history.jobs for fault in job.faults]
+    news = [(clock(begin + at), text) for begin, job in history.jobs for at, text in job.news]
     name, lines = _text(folder.resolve().name), "\n".join(map(_text, verdict))
     return f"""<!doctype html>
 <html lang="en">
@@ -145,6 +149,7 @@ def page(folder: Path, history: History, *, quick: bool = False, progress: Progr
 <main>
 {_chart(history)}
 {_table("Faults", ("at", "after step", "savepoint of step", "its age", "pause", "steps repeated", "cause"), faults)}
+{_table("Machines", ("at", "event"), news)}
 {_table("Savepoints", ("at", "step", "pause", "size", "result"), _savepoint_rows(history))}
 <h2>Did the launcher keep to the protocol?</h2>
 <pre id="verdict">{lines}</pre>
@@ -167,20 +172,25 @@ def _fault_row(begin: int, job: Job, fault: Fault) -> Sequence[object]:
 
 
 def _savepoint_rows(history: History) -> list[Sequence[object]]:
-    rows: list[Sequence[object]] = []
+    rows: list[tuple[int, Sequence[object]]] = []
     for begin, job in history.jobs:
-        written = {each.position: each.reason for each in job.checkpoints}
-        if job.loaded is not None:
-            rows.append((clock(begin + job.loaded.at), job.loaded.position, "", "", "loaded from a checkpoint"))
+        written, last = {}, {}  # after a lost savepoint, a step is committed again
+        events = [(each, False) for each in job.committed] + [(each, True) for each in job.checkpoints]
+        for each, is_checkpoint in sorted(events, key=lambda event: event[0].at):
+            if not is_checkpoint:
+                last[each.position] = each
+            elif each.position in last:
+                written[last[each.position]] = each.reason
+        rows += [(begin + at, (step, "", "", "loaded from a checkpoint")) for at, step in job.loaded]
         for each in job.savepoints:
             figures, result = (duration(each.pause), f"{each.size / 2**20:,.1f} MiB"), "committed"
             if each.reason is not None:
                 figures, result = ("", ""), f"failed: {each.reason}"
-            elif each.position in written:
-                why = written[each.position]
+            elif each in written:
+                why = written[each]
                 result += ", and written to disk" if why is None else f", but not written to disk: {why}"
-            rows.append((clock(begin + each.at), each.position, *figures, result))
-    return rows
+            rows.append((begin + each.at, (each.position, *figures, result)))
+    return [(clock(at), *cells) for at, cells in sorted(rows, key=lambda row: row[0])]
 
 
 def _table(title: str, head: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
@@ -271,5 +281,6 @@ def _events(begin: int, job: Job) -> Iterator[dict[str, Any]]:
         if (resume := fault.resume) is not None:
             name = f"pause: {counted(resume.repeated, 'step')} repeated"
             yield event(2, name, resume.at, resume.pause, repeated=resume.repeated, **kept)
+    yield from (event(2, text, at) for at, text in job.news)
     for step in _steps(job):
         yield {"ph": "C", "name": "step", "ts": (begin + step.at) // 1000, "args": {"step": step.position}}

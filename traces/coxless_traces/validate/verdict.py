@@ -134,7 +134,7 @@ def validate(folder: Path, progress: Progress = no_progress) -> Verdict:
 def _of_a_launcher(crew: Verdict, files: list[RecordedLines], flaws: list[Flaw]) -> Verdict:
     """The verdict on a job with savepoints, from that on its launcher's crew and from the supervisors' files."""
     jobs = jobs_in(files, flaws)
-    flaws += [*supervisors_of(files).flaws, *(flaw for job in jobs for flaw in wrong_resumes(job))]
+    flaws += [*supervisors_of(files).flaws, *wrong_resumes(jobs, complete=crew.holds)]
     unchecked = ("the ranks record nothing: only the launcher's crew is checked, and which savepoint was resumed",)
     runs = tuple(run._replace(unchecked=unchecked) for run in crew.runs)
     verdict = crew._replace(flaws=(*crew.flaws, *flaws), unchecked=unchecked, runs=runs)
