@@ -16,7 +16,7 @@ from coxless.savepoints.launcher.memory import Memory
 from coxless.savepoints.launcher.rounds import Rounds
 from coxless.savepoints.launcher.server import Reply, Start
 from coxless.savepoints.machine import Phase
-from coxless.savepoints.messages import NEVER, READY, TICK, Message
+from coxless.savepoints.messages import NEVER, READY, STEP, TICK, Message
 
 _FENCE = 2.0
 """Seconds after which a fence is lifted, even if its machine has not named a tick."""
@@ -33,6 +33,8 @@ class ClusterRounds(Rounds):
         self.mirroring = 0.0
         """Seconds from the last savepoint's copy to its commit."""
         self._fenced = False
+        self._expected = NEVER
+        """A tick at which another machine has written. No later one would be of use."""
         self._shifts: dict[int, int] = {}
         """What each rank has to add to its step. With uneven inputs the machines count differently."""
         self._refusals = 0
@@ -46,6 +48,7 @@ class ClusterRounds(Rounds):
         self.start.ranks, self.start.world_size = ranks, world_size
         self.name, self.last_from, self._fenced, self._shifts = name, NEVER, False, {}
         self._request, self._before_error, self.last_taken = NEVER, before_error or NEVER, False
+        self._expected = NEVER
         self.move(replace(self.ledger, aborted=-1))
 
     def number_of(self, savepoint: machine.Savepoint) -> int:
@@ -53,7 +56,7 @@ class ClusterRounds(Rounds):
         return xxhash.xxh3_64_intdigest(f"{self.name} {savepoint.tick}".encode()) >> 12
 
     def _due(self) -> int:
-        return 0 if self._fenced else min(super()._due(), self.last_from)
+        return 0 if self._fenced else min(super()._due(), self.last_from, self._expected)
 
     def _is_last(self, tick: int) -> bool:
         return tick >= self.last_from
@@ -67,10 +70,13 @@ class ClusterRounds(Rounds):
         if not self.wait(start, lambda: not self._fenced, _FENCE):
             self.request(NEVER)
         waited, step = time.monotonic() - began, message["step"] + self._shifts.pop(rank, 0)
-        current = self.ledger.round
-        awaited = current is not None and rank not in current.whole and message["tick"] >= current.savepoint.tick
+        # A rank that is past a round opens no other: the rest would be past that one in turn, for ever.
+        current, tick = self.ledger.round, message["tick"]
+        self._expected = NEVER if tick > self._expected else self._expected
+        self.move(machine.passed(self.ledger, rank, tick))
+        awaited = current is not None and tick == current.savepoint.tick
         reply: Message = {"waited": 0.0}
-        if message["wanted"] or awaited or message["tick"] >= self._due():
+        if message["wanted"] or awaited or tick >= self._due():
             reply, _ = super().ask(start, rank, message | {"step": step})
         return {"step": step} | reply | {"waited": waited + reply["waited"]}, ()
 
@@ -79,6 +85,12 @@ class ClusterRounds(Rounds):
         current = self.ledger.round
         possible = current is not None and current.phase is not Phase.FAILED and failed <= current.whole
         return 2.0 + 20 * self._history.pause + 2 * self.mirroring if possible else 0.0
+
+    def decided(self, *, committed: bool, reason: str = "") -> None:
+        """Its tick is expected no longer."""
+        if self.ledger.round is not None and self._expected <= self.ledger.round.savepoint.tick:
+            self._expected = NEVER
+        super().decided(committed=committed, reason=reason)
 
     def is_due(self) -> bool:
         """Whether it is time for a savepoint."""
@@ -109,8 +121,8 @@ class ClusterRounds(Rounds):
             return ledger.round.phase is not Phase.FAILED
         if tick <= ledger.aborted or any(row[TICK] > tick for row in self.start.rows):
             return False
-        if tick < self._request:
-            self._request = tick
+        if tick != self._expected:
+            self._expected = tick
             self.move(ledger)
         return True
 
@@ -121,10 +133,14 @@ class ClusterRounds(Rounds):
             self.facts.reason = reason
         elif tick > self.ledger.aborted:
             self._back_off(reason)
+        self._request = NEVER if self._request <= tick else self._request
         self.move(machine.abort(self.ledger, tick))
 
     def recount(self, step: int) -> None:
         """Give the round that is about to be committed the step of the first machine."""
         if step != self.facts.step:
             self._shifts = dict.fromkeys(range(self.ledger.ranks), step - self.facts.step)
+            for row in self.start.rows:
+                if row[STEP] == self.facts.step:  # it may never ask again, and must not seem to have unsaved steps
+                    row[STEP] = step
             self.facts.step = step
