@@ -23,7 +23,7 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-_ATTEMPTS = 5
+_ATTEMPTS = 10
 """So many plans in a row may fail on this machine, before it ends the job."""
 
 
@@ -178,7 +178,8 @@ class Recovery:
             logger.warning("this machine cannot get ready: %s", printable(str(error)))
             if self._failures >= _ATTEMPTS:
                 holdings.fatal = f"{me} has failed {_ATTEMPTS} times to get ready: {error}"
-            time.sleep(0.5 * (self._failures - 1) ** 2)
+            else:
+                time.sleep(0.5 * min(self._failures - 1, 4) ** 2)
         else:
             return None
         raise VoteNeededError
@@ -209,7 +210,7 @@ class Recovery:
             if place in keepers and (ranks := range(*part)) not in held.parts:
                 with self._lock:
                     self._holdings.memory.close()  # the slots for the next savepoint make room
-                peer = plan.machines[sources[0]]
+                peer = plan.machines[sources[self._failures % len(sources)]]
                 images = context.transfers.pull(contact.wire, peer, held, ranks, allocate, contact.look)
                 with self._lock:
                     held.parts[ranks] = images
