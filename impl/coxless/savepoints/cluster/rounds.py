@@ -32,9 +32,9 @@ class ClusterRounds(Rounds):
         """The ranks stop at the first savepoint from this tick on."""
         self.mirroring = 0.0
         """Seconds from the last savepoint's copy to its commit."""
-        self._fenced = False
-        self._expected = NEVER
-        """A tick at which another machine has written. No later one would be of use."""
+        self._fenced = self._retried = False
+        self._expected: set[int] = set()
+        """Ticks at which other machines write. A later boundary would be of no use."""
         self._shifts: dict[int, int] = {}
         """What each rank has to add to its step. With uneven inputs the machines count differently."""
         self._refusals = 0
@@ -48,7 +48,7 @@ class ClusterRounds(Rounds):
         self.start.ranks, self.start.world_size = ranks, world_size
         self.name, self.last_from, self._fenced, self._shifts = name, NEVER, False, {}
         self._request, self._before_error, self.last_taken = NEVER, before_error or NEVER, False
-        self._expected = NEVER
+        self._expected.clear()
         self.move(replace(self.ledger, aborted=-1))
 
     def number_of(self, savepoint: machine.Savepoint) -> int:
@@ -56,7 +56,7 @@ class ClusterRounds(Rounds):
         return xxhash.xxh3_64_intdigest(f"{self.name} {savepoint.tick}".encode()) >> 12
 
     def _due(self) -> int:
-        return 0 if self._fenced else min(super()._due(), self.last_from, self._expected)
+        return 0 if self._fenced else min(super()._due(), self.last_from, *self._expected)
 
     def _is_last(self, tick: int) -> bool:
         return tick >= self.last_from
@@ -70,14 +70,8 @@ class ClusterRounds(Rounds):
         if not self.wait(start, lambda: not self._fenced, _FENCE):
             self.request(NEVER)
         waited, step = time.monotonic() - began, message["step"] + self._shifts.pop(rank, 0)
-        # A rank that is past a round opens no other: the rest would be past that one in turn, for ever.
-        current, tick = self.ledger.round, message["tick"]
-        self._expected = NEVER if tick > self._expected else self._expected
-        self.move(machine.passed(self.ledger, rank, tick))
-        awaited = current is not None and tick == current.savepoint.tick
-        reply: Message = {"waited": 0.0}
-        if message["wanted"] or awaited or tick >= self._due():
-            reply, _ = super().ask(start, rank, message | {"step": step})
+        self._expected = {each for each in self._expected if each >= message["tick"]}
+        reply, _ = super().ask(start, rank, message | {"step": step})
         return {"step": step} | reply | {"waited": waited + reply["waited"]}, ()
 
     def time_to_complete(self, failed: set[int]) -> float:
@@ -88,13 +82,20 @@ class ClusterRounds(Rounds):
 
     def decided(self, *, committed: bool, reason: str = "") -> None:
         """Its tick is expected no longer."""
-        if self.ledger.round is not None and self._expected <= self.ledger.round.savepoint.tick:
-            self._expected = NEVER
+        if self.ledger.round is not None:
+            self._expected.discard(self.ledger.round.savepoint.tick)
         super().decided(committed=committed, reason=reason)
 
+    def _back_off(self, reason: str) -> None:
+        """Machines that count differently fail at each fixed interval. That must not put off the fence that ends it."""
+        retry = self._next_at
+        super()._back_off(reason)
+        self._next_at, self._retried = self._next_at if self._retried else min(retry, self._next_at), False
+
     def is_due(self) -> bool:
-        """Whether it is time for a savepoint."""
-        return self.ledger.round is None and self._due() == NEVER and time.monotonic() >= self._next_at
+        """Whether it is time for a savepoint. With a short fixed interval a retry would never find a gap."""
+        idle = self.ledger.round is None and self._due() == NEVER
+        return (idle or bool(self.every and not self._retried)) and time.monotonic() >= self._next_at
 
     def fence(self, *, last: bool) -> int:
         """Hold the ranks until `request`. Returns a tick that none has reached, or NEVER if they cannot save now."""
@@ -110,6 +111,8 @@ class ClusterRounds(Rounds):
         """Lift the fence, and take a savepoint at the first boundary from this tick on."""
         self._fenced, self._request = False, min(self._request, tick)
         self.last_from = tick if last else self.last_from
+        self._retried = tick != NEVER
+        self._expected.add(tick)  # an earlier round would cancel the request
         self._refusals = self._refusals + 1 if tick == NEVER else 0
         self._next_at = time.monotonic() + min(0.05 * (1 + self._refusals), _FENCE)
         self.move(self.ledger)
@@ -121,8 +124,8 @@ class ClusterRounds(Rounds):
             return ledger.round.phase is not Phase.FAILED
         if tick <= ledger.aborted or any(row[TICK] > tick for row in self.start.rows):
             return False
-        if tick != self._expected:
-            self._expected = tick
+        if tick not in self._expected:
+            self._expected.add(tick)
             self.move(ledger)
         return True
 
