@@ -61,7 +61,7 @@ KINDS = {
 _ONLY_SAVEPOINTS = tuple(kind for kind, what in KINDS.items() if what.startswith("with savepoints"))
 _ALSO_SAVEPOINTS = (
     *("kill", "hang", "kill supervisor", "kill all", "preempt", "cut pair", "cut host"),
-    *("slow network", "hang store", "lose store", "lose leader"),
+    *("slow network", "hang store", "lose store", "lose leader", "partition", "cut", "slow disk"),
 )
 GRAY = ("hang", "drop peers", "refuse peers", "cut pair", "cut host")
 """Those after which every rank is alive, and reaches the store."""
@@ -118,7 +118,7 @@ def _of_savepoints(chance: random.Random, setup: Setup, seconds: float) -> Itera
     kinds, at = chance.sample(kinds_in(setup), chance.randint(1, 5)), chance.uniform(0.0, 8.0)
     while at < seconds:
         lasts = round(chance.choice((0.3, 3.0, 15.0, 40.0)) * chance.uniform(0.3, 1.0), 3)
-        message = chance.choice((0, chance.randrange(1, 30), chance.randrange(1, 100)))
+        message = chance.choice((0, chance.randrange(1, 30), chance.randrange(1, 100), RARE))
         yield Fault(round(at, 3), chance.choice(kinds), chance.randrange(setup.ranks), lasts, message)
         at += chance.uniform(*chance.choice(((0.0, 0.1), (0.0, 3.0), (3.0, 15.0), (lasts, lasts + 15.0))))
 

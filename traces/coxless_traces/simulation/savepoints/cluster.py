@@ -19,6 +19,7 @@ from coxless.launcher import supervisor as supervising
 from coxless.launcher.events import Event, RestartPolicy
 from coxless.launcher.rank_process import RankProcess
 from coxless.runtime import config
+from coxless.savepoints.cluster.records import Outcome
 from coxless.savepoints.launcher.keeper import Keeper
 from coxless_traces.simulation.savepoints import system
 from coxless_traces.simulation.savepoints.promises import Host, Promises
@@ -72,10 +73,10 @@ class Cluster:
         self.hosts: list[Host] = []
         self.promises = Promises(self.scheduler, self.hosts, checkpoints=flags.checkpoints)
         self.script = Script(world.network, self.promises, flags.step, flags.short)
-        self._files = system.Files(self.scheduler)
-        self.sockets = Sockets(world.network, self._files.dup)
+        self.files = system.Files(self.scheduler)
+        self.sockets = Sockets(world.network, self.files.dup)
         self.standins = [
-            *system.standins(self._files, self.sockets),
+            *system.standins(self.files, self.sockets),
             (RankProcess, partial(_Rank, self)),
             (Keeper, Keeper),
         ]
@@ -90,7 +91,7 @@ class Cluster:
             folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="coxless-simulate-"))
             stack.enter_context(patch.object(tempfile, "tempdir", folder))
             stack.enter_context(patch.object(supervising, "_TICK", _TICK))
-            stack.callback(self._files.close_all)
+            stack.callback(self.files.close_all)
             yield
 
     @property
@@ -115,9 +116,8 @@ class Cluster:
                 return [
                     f"the job does not end: {group.size} ranks have last committed at {promises.committed_at:.0f} s"
                 ]
-        if promises.reached["finish"] and promises.calm < promises.group.began:
-            return [f"{each.launcher.name} fails a finished job" for each in promises.group.hosts if each.launcher.code]
-        return []
+        promises.check_the_end()
+        return promises.wrong
 
     def start(self, place: int) -> None:
         """Start a machine, unless the place has one that answers."""
@@ -151,6 +151,8 @@ class Cluster:
             holdings: Any = supervisor._savepoints and supervisor._savepoints.holdings
             if event.name == "savepoint_committed":
                 self.promises.committed(host, holdings.latest.saved.number)
+            elif event.name == "savepoint_failed":
+                self.promises.failed(host)
             elif event.name == "checkpoint_saved" and holdings.archiver and holdings.archiver.complete:
                 self.promises.archived(holdings.archiver.complete.number)
 
@@ -172,7 +174,10 @@ class Cluster:
             if not isinstance(error, StoreUnreachableError) and "is running already" not in str(error):
                 raise
             raise SystemExit(2) from None
+        self.promises.rescued |= supervisor._savepoints is not None and supervisor._savepoints.holdings.rescued
         self.promises.ended(host, code, supervisor._starts.reason if supervisor._starts else "")
+        result = supervisor._node.result if supervisor._node else None
+        self.promises.is_over |= result is not None and result.outcome is Outcome.FINISHED  # despite a SIGTERM
         raise SystemExit(code)
 
 

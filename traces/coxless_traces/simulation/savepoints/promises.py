@@ -6,6 +6,12 @@ from dataclasses import dataclass, field
 
 from coxless_traces.simulation.machine.scheduler import Process, Scheduler
 
+_HARMLESS = {"slow disk", "cut", "finish"}
+"""Faults that excuse no lost step."""
+_OUTAGES = {"slow network", "hang store", "lose leader", "lose calls"}
+"""These may delay a savepoint, and are no cause for a restart."""
+_FAILURES = 6
+"""Uneven inputs explain fewer."""
 _ANNOUNCED = 3.0
 """Seconds without a fault after which the store has to know of a commit."""
 
@@ -24,6 +30,8 @@ class Host:
     broken: bool = False
     stopped: bool = False
     knows_a_commit: bool = False
+    failures: int = 0
+    """Of savepoints, since the last commit and the last fault."""
     replaced_after: float = 1.0
 
     @property
@@ -64,7 +72,7 @@ class Promises:
         self.written: dict[int, tuple[Group, int]] = {}
         """The position of each savepoint, by its number."""
         self.calm = self.committed_at = 0.0
-        self.announced = self.has_bug = self.is_over = False
+        self.announced = self.has_bug = self.is_over = self.rescued = False
         self.hangs: Counter[int] = Counter()
         """By position. Two at the same are a bug or a broken machine, for all that the library can tell."""
         self._committed = self._archived = 0
@@ -84,7 +92,7 @@ class Promises:
 
     def committed(self, host: Host, number: int) -> None:
         (group, position), now = self.written[number], self._scheduler.now
-        host.knows_a_commit = True
+        host.knows_a_commit, host.failures = True, 0
 
         def announce() -> None:
             self.announced |= self.calm < now
@@ -94,6 +102,11 @@ class Promises:
             group.commits += 1
             self.reached["commit"] += 1
             self._scheduler.call_at(now + _ANNOUNCED, announce)
+
+    def failed(self, host: Host) -> None:
+        host.failures = host.failures + 1 if self.calm < self.committed_at else 0
+        if host.failures == _FAILURES:
+            self.say(f"{_FAILURES} savepoints in a row have failed on {host.launcher.name}, without a fault")
 
     def archived(self, number: int) -> None:
         self._archived = max(self._archived, self.written[number][1])
@@ -109,7 +122,10 @@ class Promises:
             self.say(f"the job falls back to position {position}, although that of {floor} was safe")
         if not position and not self.is_over and (self.announced or any(e.knows_a_commit for e in group.hosts)):
             self.say("the job starts from step 0 after a commit")
-        noticed = bool(before.faults) and set(before.faults) <= {"notice", "preempt"}
+        kinds = set(before.faults) - _HARMLESS
+        noticed = bool(kinds) and kinds <= {"notice", "preempt"} and not self.has_bug
+        if before.faults and set(before.faults) <= _HARMLESS | _OUTAGES and not self.has_bug:
+            self.say(f"the ranks are restarted after nothing worse than {before.faults}")
         if noticed and position < before.position and not self.is_over:
             self.say(f"SIGTERM has lost the steps from position {position} to {before.position}")
         cases = {
@@ -122,11 +138,21 @@ class Promises:
         self.reached.update(case for case, holds in cases.items() if holds and position)
         self.group, group.position, self._committed = group, position, position
 
+    def check_the_end(self) -> None:
+        """The job is over, and the launchers of its last start have ended."""
+        group = self.group
+        if self.reached["finish"] and not self.harmed:
+            if failed := [each.launcher.name for each in group.hosts if each.launcher.code and not each.stopped]:
+                self.say(f"the job has finished, and {failed[0]} says that it has failed")
+            if self._checkpoints and self._archived < self._committed:
+                self.say(f"the job has finished, and position {self._committed} has no checkpoint")
+        elif not self.harmed and group.finished < group.size and self._archived < self._committed and not self.rescued:
+            self.say(f"no machine was lost, and position {self._committed} is in no folder")
+
     def ended(self, host: Host, code: int, reason: str) -> None:
         """A launcher has come to its end, and says why."""
         group, repeats = self.group, max(self.hangs.values(), default=0) > 1
         if host.stopped or self.is_over:
-            self.is_over |= group.finished == group.size > 0
             return
         if "is left out" in reason and "cannot reach" in reason:
             cut = [each for each in self._hosts if each.cut > group.began - 1.0]
@@ -140,7 +166,7 @@ class Promises:
             self.is_over = True
             if not code:
                 case, right = "finish", group.finished == group.size
-            elif "there is no checkpoint" in reason:
+            elif "no checkpoint" in reason:
                 case, right = "loss reported", self._may_lose() and not self._archived
             else:
                 alone = 2 * sum(each.broken for each in group.hosts) > len(group.hosts)

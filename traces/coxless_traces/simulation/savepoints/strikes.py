@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
 from coxless_traces.simulation.faults import Fault
-from coxless_traces.simulation.network.links import Cut
+from coxless_traces.simulation.network.links import RARE, Cut
 from coxless_traces.simulation.savepoints.cluster import Cluster
 from coxless_traces.simulation.savepoints.promises import Host
 
@@ -20,6 +20,8 @@ _PHASES = {
     "Commits._lead": "a fence",
     "Commits._commit": "a commit",
 }
+_SELDOM = {"a fetch": 0.1, "the ending": 0.03, "a recovery": 0.005}
+"""The chance that a message counts as rare."""
 _NEVER_REPLACED = 20.0
 """In a job that can shrink, a machine that is lost for more seconds stays away, unless it is the first."""
 _EVERYBODY = frozenset(range(1 << 12))
@@ -49,17 +51,26 @@ class Strikes:
 
     def _aim(self, fault: Fault, messages: int) -> None:
         promises, now = self._promises, self._scheduler.now
-        if (host := self._host(fault)) is None or not self._allows(fault):
+        if (host := self._host(fault)) is None and messages == RARE:
+            self._scheduler.call_at(now + 0.1, partial(self._aim, fault, messages))
+            return
+        if host is None or not self._allows(fault):
             self._tell("left out", fault)
             return
         phase = _phase(host)
-        if (messages := messages - bool(phase)) > 0:
+        if messages == RARE:
+            phase = "a fetch" if phase in _SELDOM and "a fetch" in map(_phase, self._cluster.running) else phase
+            waits = self._scheduler.random.random() >= _SELDOM.get(phase, 0.0)
+        else:
+            waits = (messages := messages - bool(phase)) > 0
+        if waits:
             self._network.at_message(host.launcher, 1, partial(self._aim, fault, messages))
             return
         self.done[fault.kind] += 1
         self._tell("done", fault)
         group, self._latest = promises.group, (*self._latest[-1:], fault.kind)
-        steady = bool(group.commits) and promises.calm < promises.committed_at
+        trains = len(group.resumed) == group.size > 0 and all(each.code is None for each in group.members)
+        steady = trains and promises.calm < group.began and not any(each.broken or each.stopped for each in group.hosts)
         group.faults.append(fault.kind if steady or group.faults else "one of several")
         promises.reached[f"fault in {phase or 'the training'}"] += 1
         promises.calm = max(promises.calm, now)
@@ -70,6 +81,9 @@ class Strikes:
     def _allows(self, fault: Fault) -> bool:
         cluster, promises, group = self._cluster, self._promises, self._promises.group
         if promises.is_over or not (cluster.flags.declared or group.size):
+            return False
+        others = {each for each in group.members if each.code is None} - cluster.script.hung
+        if fault.kind == "hang" and len(others) < 2:  # only a rank that waits notices it
             return False
         if promises.committed_at < self._emptied:  # the store-loss clause, and so is the next
             return fault.kind in ("kill", "hang", "lose calls")
@@ -88,7 +102,7 @@ class Strikes:
         match fault.kind:
             case "kill" if rank:
                 scheduler.kill(rank)
-            case "hang" if rank and len(self._promises.group.members) > 1:
+            case "hang" if rank:
                 cluster.script.hung.add(rank)
             case "bug":
                 cluster.script.plant_bug(fault.rank if fault.lasts < 3.0 else None)
@@ -112,6 +126,16 @@ class Strikes:
             case "cut host" | "cut pair":
                 self._cut(host, pair[1:] if fault.kind == "cut pair" else None, over)
                 yield bool
+            case "partition":
+                network.cut_off[host.launcher] = max(over, network.cut_off.get(host.launcher, 0.0))
+                self._cut(host, None, over)
+                yield bool
+            case "cut":
+                for link in cluster.world.links_of(host.launcher):
+                    link.close()
+            case "slow disk":
+                cluster.files.slow = True
+                yield partial(setattr, cluster.files, "slow", False)
             case "lose calls":
                 cluster.sockets.lossy[network.ranks[host.launcher]] = over
                 yield bool

@@ -26,6 +26,7 @@ class Files(Os):
 
     def __init__(self, scheduler: Scheduler) -> None:
         super().__init__(os, scheduler)
+        self.slow = False
         self._open: set[int] = set()
         self._swept: set[int] = set()
 
@@ -53,7 +54,7 @@ class Files(Os):
 
     def fsync(self, descriptor: int) -> None:
         if not called_by_torch():
-            self._scheduler.sleep(self._scheduler.random.uniform(0.0, 0.2))
+            self._scheduler.sleep(self._scheduler.random.uniform(0.0, 5.0 if self.slow else 0.2))
 
 
 class _Clocks(Time):
