@@ -547,6 +547,8 @@ class Supervisor:
         if stream == "stderr" and rank in (numbers := self._numbers):
             self._ranks[self._first_rank + numbers.index(rank)].last_lines.append(line[:1000])
         self._on_line(rank, stream, line)
+        if rank == self._first_rank and "environment variable MASTER_ADDR expected" in line:
+            logger.warning("this store gives the ranks no MASTER_ADDR. If they call coxless.track(), add --savepoints")
 
     def _marked(self, rank: int, tokens: tuple[str, ...]) -> None:
         self._report(Kind.MARKED_DEAD, rank, detail=", ".join(map(without_run, tokens)))

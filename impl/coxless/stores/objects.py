@@ -17,6 +17,7 @@ from typing import Any, BinaryIO, TypeVar, cast
 from urllib.parse import parse_qsl, quote, unquote
 
 from coxless.protocol.text import printable
+from coxless.protocol.variables import variable
 
 T = TypeVar("T")
 
@@ -237,7 +238,7 @@ class Url:
         if self.scheme in _S3:
             if self.userinfo:
                 options["key"], _, options["secret"] = map(unquote, self.userinfo.partition(":"))
-            if "AWS_MAX_ATTEMPTS" not in os.environ:  # s3fs repeats each request, too
+            if variable("AWS_MAX_ATTEMPTS", os.environ) is None:  # s3fs repeats each request, too
                 options["config_kwargs"] = {"retries": {"total_max_attempts": 2}, **options.get("config_kwargs", {})}
         if kind.async_impl:
             if (loop := _clients.get((os.getpid(),))) is None:

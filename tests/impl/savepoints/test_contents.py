@@ -43,7 +43,7 @@ def test_each_rank_gets_back_what_it_has_saved_wherever_that_lies(reader):
     (first, of_first), (second, of_second) = written(tree, 0, owners), written(tree, 1, owners)
     assert of_first == of_second
     assert first.size + second.size < 1.1 * TENSORS["plain"].nbytes
-    saved = Saved([first, second], reader)
+    saved = Saved.of_rank([first, second], reader)
     restored = saved.copied(saved.tree)
     for each in first, second:
         each.read(0, each.size)[:] = bytes(each.size)

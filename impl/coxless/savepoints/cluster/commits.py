@@ -42,6 +42,8 @@ class Commits:
         self._pending: Held | None = None
         """The slots of the round, once they are whole here."""
         self._announced: Message = {}
+        self._plan = plan
+        self._archive_asked: tuple[Saved | None, float] = None, 0.0
         self._checkpoint = self._holdings.archiver and self._holdings.archiver.complete
         self._last_asked = self._abort_is_untold = False
         self._unanswered_since: float | None = None
@@ -89,19 +91,42 @@ class Commits:
                 _POLL,
             )
         self._look()
-        with suppress(OSError):  # it is tried again
+        try:
             self._lead() if self._place == 0 else self._follow()
-            self._tell_of_checkpoint()
+            self._archive_if_due()
+        except OSError:  # the vote shows whether that machine is gone, and else it is tried again
+            time.sleep(_POLL)
+            raise VoteNeededError from None
         with self._lock:
             current, whole = rounds.ledger.round, machine.vote(rounds.ledger)[1]
         if current is None or whole is None:
             return None
         return self._commit(current.savepoint) if whole else self._abort(current.savepoint.tick)
 
-    def _tell_of_checkpoint(self) -> None:
-        """Only the machine that has written its last part knows that it is whole."""
-        if (archiver := self._holdings.archiver) and archiver.complete != self._checkpoint:
+    # --- Checkpoints. All machines have to write the same savepoint
+
+    def _archive_if_due(self) -> None:
+        archiver, latest = self._holdings.archiver, self._holdings.latest
+        if archiver is None or latest is None:
+            return
+        if archiver.complete != self._checkpoint:  # only the machine that has written the last part knows
             self._to_all("checkpoint", saved=archiver.complete)
+        asked, at = self._archive_asked
+        due = archiver.is_due and (asked != latest.saved or time.monotonic() > at + _ANSWER)
+        if self._place == 0 and due and archiver.complete != latest.saved:
+            self._archive_asked = latest.saved, time.monotonic()
+            if not self._to_all("resting")[0]:
+                self._to_all("archive", number=latest.saved.number)
+
+    def _archive(self, number: int) -> None:
+        holdings, plan = self._holdings, self._plan
+        # No later one is committed without the first machine, but this one may not know of the last commit yet.
+        self._lock.wait_for(lambda: holdings.latest and holdings.latest.saved.number == number, _ANSWER / 3)
+        archiver, latest = holdings.archiver, holdings.latest
+        if archiver and latest and latest.saved.number == number and not (archiver.busy or self._over.is_set()):
+            resumed = latest.saved == plan.saved
+            own = plan.written_by(plan.machines[self._place]) if resumed else [self._rounds.start.ranks]
+            holdings.archive(archiver, latest.saved, {ranks: latest.parts[ranks] for ranks in own})
 
     # --- When a savepoint is taken
 
@@ -136,9 +161,7 @@ class Commits:
         try:
             held = self._mirror(savepoint)
             if self._place == 0:
-                due = holdings.archiver is not None and (holdings.archiver.is_due or rounds.facts.last)
-                archive = due and not self._to_all("archiving")[0]
-                self._to_all("announce", step=held.saved.step, archive=archive)
+                self._to_all("announce", step=held.saved.step)
         except (OSError, CorruptStateError) as error:
             with self._lock:
                 rounds.facts.reason = str(error)
@@ -161,8 +184,6 @@ class Commits:
             rounds.mirroring = time.monotonic() - rounds.facts.at
             holdings.history.mirrored(time.process_time() - spent)
             rounds.decided(committed=True)
-            if self._announced["archive"] and holdings.archiver is not None and not holdings.archiver.busy:
-                holdings.archive(holdings.archiver, saved, {rounds.start.ranks: held.parts[rounds.start.ranks]})
         if first:
             self._contact.publish()
         return decision
@@ -205,7 +226,7 @@ class Commits:
                 self._to_all("abort", tick=tick, reason=rounds.facts.reason)
             except OSError:  # a machine that has missed it would vote for this savepoint again and again
                 time.sleep(_POLL)
-                return None
+                raise VoteNeededError from None
             self._abort_is_untold = False
         with self._lock:
             self._drop_pending()
@@ -296,8 +317,10 @@ class Commits:
                     return [rounds.fence(last=message["last"])]
                 case "unfinished":
                     return [self._context.ranks is not Ranks.FINISHED or rounds.ledger.round is not None]
-                case "archiving":
-                    return [archiver is not None and archiver.busy]
+                case "resting":
+                    return [archiver is not None and not archiver.is_due]
+                case "archive":
+                    self._archive(message["number"])
                 case "request":
                     rounds.request(message["tick"], last=message["last"])
                 case "abort":

@@ -10,19 +10,19 @@ class News:
     """It says each thing once."""
 
     def __init__(self, context: Context) -> None:
-        self._context = context
+        self._context, self._report = context, context.holdings.job.report
         self._running: dict[Machine, int] = {}
         """The machines of the last start that are still there, with their first ranks."""
         self._told_cause = False
 
     def tell(self, plan: Plan) -> None:
         """Report the events of a plan that counts."""
-        context, report = self._context, self._context.holdings.job.report
+        context = self._context
         present, departures = {each.secret for each in plan.machines}, dict(plan.departures)
         fault = plan.cause and Fault(plan.cause.rank, plan.cause.reason, None)
         for machine in [each for each in self._running if each.secret not in present]:
             first = self._running.pop(machine)
-            report("machine_lost", None, f"{machine} is lost", host=machine.host)
+            self._report("machine_lost", None, f"{machine} is lost", host=machine.host)
             fault = Fault(first, f"was lost with {machine}", None)
         for machine in self._running.keys() & plan.machines:
             if departures.get(machine.member):
@@ -36,12 +36,14 @@ class News:
                 self._running.pop(machine, None)
                 kept = f", and has handed over the savepoint of step {plan.saved.step}" if plan.saved else ""
                 text = f"{machine} is left out: {reason}" if reason else f"{machine} was told to stop{kept}"
-                report("machine_left", None, text, host=machine.host, reason=reason)
+                self._report("machine_left", None, text, host=machine.host, reason=reason)
         context.waiting = plan.note if plan.action is Action.WAIT else ""
         if plan.action is Action.START:
             self._tell_start(plan)
+        elif context.waiting:
+            self._report("job_waiting", None, plan.note, reason=plan.note)
         elif plan.note:
-            report("job_waiting" if context.waiting else "savepoint_lost", None, plan.note, reason=plan.note)
+            self._report("savepoint_lost", None, plan.note, reason=plan.note)
 
     def _tell_start(self, plan: Plan) -> None:
         job, count, size = self._context.holdings.job, len(plan.machines), plan.past.size
@@ -54,5 +56,7 @@ class News:
         if plan.past.trial is not None:
             text += f": {plan.note}"
         elif plan.note:
-            job.report("savepoint_lost", None, plan.note, reason=plan.note)
-        job.report("job_starting", None, text, position=step, world_size=size, job=plan.past.job, plan=plan.past.plans)
+            self._report("savepoint_lost", None, plan.note, reason=plan.note)
+        self._report(
+            "job_starting", None, text, position=step, world_size=size, job=plan.past.job, plan=plan.past.plans
+        )

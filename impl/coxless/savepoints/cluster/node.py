@@ -95,6 +95,8 @@ class Node:
         """Hand the savepoint over, or end the job if no machine stays. No rank may write any more."""
         with self.holdings.lock:
             self.context.leaving = True
+            if self.holdings.archiver is not None:
+                self.holdings.archiver.hurried = True
             self.halt(Halt())
             self.context.move(Ranks.DOWN)
 

@@ -2,7 +2,7 @@
 
 - M1: The savepoint that is resumed was committed, and all its parts are there. No later one is both.
 - M2: When a plan is committed, each part is on two machines that stay, or on the only one.
-- M3: A job that has committed a savepoint never starts from step 0.
+- M3: A job never starts from step 0 while a machine or the store knows of a committed savepoint.
 """
 
 from collections import Counter
@@ -180,8 +180,8 @@ def _fall_back(draft: Plan, reports: Sequence[Report], limits: Limits, fallback:
         )
     if whole is None and (lost or fallback.error):
         reason = fallback.error or (
-            f"{lost}, and there is no checkpoint. Give --checkpoint with a folder that has one, or begin again from "
-            "step 0 with another --run-id"
+            f"{lost}, and there is no checkpoint. Give --checkpoint with a folder that has one: a job that was "
+            "stopped or has failed names it in the log of its first machine. Or begin at step 0 with another --run-id"
         )
         return _end(draft, reports, Ending(Outcome.FAILED, reason))
     return _start(draft._replace(saved=whole, note=lost), reports, limits)

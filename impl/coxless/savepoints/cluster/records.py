@@ -107,6 +107,16 @@ class Past(NamedTuple):
     """Checkpoints, and what is wrong with them."""
 
 
+class Pause(NamedTuple):
+    """What a new machine has to know of the time before it, for its log."""
+
+    step: int
+    """The last one that a rank has made."""
+    seconds: float
+    age: float
+    """Of the last savepoint (s)."""
+
+
 class Report(NamedTuple):
     """A machine between two starts."""
 
@@ -130,6 +140,7 @@ class Report(NamedTuple):
     """Members, and how their probes fail."""
     damaged: tuple[tuple[str, str], ...] = ()
     rendezvous_port: int = 0
+    pause: Pause | None = None
 
 
 class Action(StrEnum):
@@ -171,6 +182,7 @@ class Plan(NamedTuple):
     checkpoint: str = ""
     rendezvous_port: int = 0
     """Of the first machine, where the ranks meet. 0: the ranks that run already go on."""
+    pause: Pause | None = None
 
     def kept_by(self, machine: Machine) -> list[range]:
         """The parts that a machine has to have."""

@@ -15,7 +15,7 @@ from coxless.savepoints.cluster.ending import end_together
 from coxless.savepoints.cluster.membership import VoteNeededError
 from coxless.savepoints.cluster.news import News
 from coxless.savepoints.cluster.planning import Fallback, Limits
-from coxless.savepoints.cluster.records import Action, Copy, Ending, Machine, Outcome, Part, Past, Plan, Report
+from coxless.savepoints.cluster.records import Action, Copy, Ending, Machine, Outcome, Part, Past, Pause, Plan, Report
 from coxless.savepoints.launcher.holdings import Held
 from coxless.stores.listening import bind, listen
 
@@ -134,12 +134,13 @@ class Recovery:
                 unreachable=tuple((each.member, how) for each, how in cut.items()),
                 damaged=tuple(self._damaged.items()),
                 rendezvous_port=self._bound.getsockname()[1],
+                pause=context.start and Pause(*holdings.history.standstill(context.step, context.since)),
             )
 
     def _plan(self, reports: list[Report]) -> Plan:
         plan = planning.plan(reports, self._limits) or planning.plan(reports, self._limits, self._fallback(reports))
         assert plan is not None
-        return plan
+        return plan._replace(pause=max((each.pause for each in reports if each.pause), default=None))
 
     def _fallback(self, reports: list[Report]) -> Fallback:
         archiver, past = self._holdings.archiver, planning.past_of(reports)
@@ -233,6 +234,8 @@ class Recovery:
         elif held != holdings.latest:
             holdings.resume(held)
         holdings.latest = held
+        if plan.pause is not None and context.start is None:
+            holdings.history.inherit(*plan.pause)
 
     def close(self) -> None:
         """Free the port of the rendezvous."""

@@ -100,5 +100,7 @@ class Alone:
         archiver, latest = holdings.archiver, holdings.latest
         if latest is None or (finished and archiver is None):
             return
+        if archiver is not None:
+            archiver.hurried = not finished
         if archiver is None or not holdings.write_last(archiver, latest.saved, latest.parts, cancelled):
             holdings.rescue(latest.saved, latest.parts, cancelled)

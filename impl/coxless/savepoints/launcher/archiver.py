@@ -17,6 +17,8 @@ logger = logging.getLogger(__name__)
 
 STALLED = 60.0
 """Seconds without progress, after which a write is given up, so that its slot can be used again."""
+_STALLED_AT_A_STOP = 12.0
+"""A scheduler kills the launcher soon after its SIGTERM, and the rescue has to come before that."""
 _REST = 9
 """After a write the disk rests so many times as long, since the writes take processor time from the training."""
 _RETRY = 10.0
@@ -34,6 +36,8 @@ class Archiver:
         """The parts of the last write that has succeeded."""
         self._thread: threading.Thread | None = None
         self._next_at = self._moved_at = 0.0
+        self.hurried = False
+        """The job is being stopped, or has failed."""
         self._given_up = ""
         self._release: list[Callable[[], None]] = []
 
@@ -73,9 +77,8 @@ class Archiver:
 
     def wait(self, cancelled: Callable[[], bool], size: int) -> None:
         """Wait for the write, unless it hangs. size: its bytes, which a flush sends without a sign of progress."""
-        while (
-            self._thread and self.busy and not cancelled() and time.monotonic() - self._moved_at < STALLED + size / 1e7
-        ):
+        patience = (_STALLED_AT_A_STOP if self.hurried else STALLED) + size / 1e7
+        while self._thread and self.busy and not cancelled() and time.monotonic() - self._moved_at < patience:
             self._thread.join(0.02)
 
     def _progress(self) -> None:
@@ -99,7 +102,7 @@ class Archiver:
             logger.error("%s", text)
         else:
             self._written = {(saved, each) for each in parts}
-            if path is not None:  # else the machine with the last part commits it
+            if path is not None and saved != self.complete:  # else the machine with the last part commits it
                 self.complete, seconds = saved, round(time.monotonic() - began, 3)
                 text = f"checkpoint of step {saved.step}: {printable(path)}"
                 self._report("checkpoint_saved", None, text, position=saved.step, seconds=seconds)

@@ -87,6 +87,7 @@ class History:
         self._count = self._failures = 0
         self._faults: deque[dict[str, Any]] = deque(maxlen=_SHOWN)
         self._outage: _Outage | None = None
+        self._inherited: _Outage | None = None
         self._steps = _Steps()
         self._refusal: str | None = None
         """Why the last round has failed, unless a later one was committed."""
@@ -127,7 +128,7 @@ class History:
     def fault(self, fault: Fault, step: int, since: float) -> None:
         """A start has failed, at this step of its foremost rank. since: from when it has made no progress."""
         self._failures += 1
-        outage = self._outage or _Outage(since, step)
+        outage = self._outage or self._inherited or _Outage(since, step)
         self._outage = outage._replace(step=max(step, outage.step))
         # At the fault: the time that it has taken to notice it and to end the ranks counts as pause.
         age = None if self.latest is None else round(max(since - self.latest.at, 0.0), 3)
@@ -145,9 +146,20 @@ class History:
         text = f"after step {step}, rank {fault.rank} {fault.reason.rstrip('. ')}. The last savepoint {kept}"
         self._report("rank_failed", fault.rank, text, **facts)
 
+    def standstill(self, step: int, since: float) -> tuple[int, float, float]:
+        """The arguments of `inherit`, after a start that has ended at this step and time."""
+        outage, now = self._outage or self._inherited or _Outage(since, step), time.monotonic()
+        return max(step, outage.step), now - outage.since, now - self.latest.at if self.latest else 0.0
+
+    def inherit(self, step: int, seconds: float, age: float) -> None:
+        """This machine joins a job that has stood at a step for some seconds, with a savepoint of this age."""
+        self._inherited = _Outage(time.monotonic() - seconds, step)
+        self.latest = self.latest and self.latest._replace(at=time.monotonic() - age)
+
     def running(self, step: int) -> None:
         """All ranks of a start train, from this step on."""
         self._steps.begin(step)
+        self._inherited = None
         if (outage := self._outage) is not None:
             pause, repeated, self._outage = time.monotonic() - outage.since, max(outage.step - step, 0), None
             facts = {"seconds": round(pause, 3), "repeated": repeated}

@@ -96,6 +96,11 @@ class Rounds:
     def ask(self, start: Start, rank: int, message: Message) -> Reply:
         """Say whether the rank writes at its boundary, and into which slot."""
         tick, began, answer = message["tick"], time.monotonic(), Answer.WAIT
+        awaited = self.ledger.round is not None and tick == self.ledger.round.savepoint.tick
+        if not (message["wanted"] or awaited or tick >= self._due()):
+            # A rank that is past a round opens no other: the rest would be past that one in turn, for ever.
+            self.move(machine.passed(self.ledger, rank, tick))
+            return {"waited": 0.0}, ()
         self._request, self._before_error = (
             NEVER if tick >= due else due for due in (self._request, self._before_error)
         )
