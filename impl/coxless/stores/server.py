@@ -345,3 +345,4 @@ def main() -> None:
     except CoxlessError as error:
         print(f"coxless: {error}", file=sys.stderr)
         sys.exit(ADDRESS_ERROR if isinstance(error, AddressError) else 1)
+    os._exit(0)  # its parent waits, and tearing torch down takes half a second
