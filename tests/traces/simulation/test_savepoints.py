@@ -96,6 +96,14 @@ def test_a_fetch_outlasts_a_link_that_loses_calls() -> None:
     assert sum("cannot get ready" in line for line in outcome.log) >= 5
 
 
+@pytest.mark.long
+def test_a_machine_that_comes_back_after_the_end_does_not_train_again() -> None:
+    faults = Fault(5.0, "partition", 1, 60.0), Fault(22.0, "finish", 0, 0.0)
+    outcome = apart(job(*faults, setup=THREE._replace(ranks=2), elastic=True, checkpoints=True).run)
+    assert outcome.wrong == []
+    assert "the others have finished without it" in outcome.log[-1]
+
+
 def test_a_seed_gives_the_same_run_each_time() -> None:
     task = struck("notice", every=None, setup=PAIRS)
     first, second = apart(task.run), apart(task.run)

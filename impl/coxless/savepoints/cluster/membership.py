@@ -28,6 +28,8 @@ SCRIPT = "savepoints of"
 """Published while the job runs: the script's name. So a new launcher knows of the savepoints before its ranks do."""
 PROGRESS = "savepoint step"
 """Published from the first commit until the job has finished."""
+FINISHED = "savepoints finished"
+"""Published then: the job's name. A machine that comes back later must not train from its old savepoint."""
 _SLICE = timedelta(seconds=1)
 _HURRIED = 3.0
 """Seconds for which a launcher that is about to end waits for the store."""
@@ -35,6 +37,10 @@ _HURRIED = 3.0
 
 class VoteNeededError(Exception):
     """The present iteration cannot commit, and the others wait for this launcher's vote."""
+
+
+class MissedTheEndError(Exception):
+    """This launcher was taken for lost, and the others have finished the job."""
 
 
 class Decision(NamedTuple):
@@ -57,6 +63,8 @@ class Membership:
         self._looked_at = 0.0
         self._between = ExitStack()
         self.has_joiner = False
+        self.job = ""
+        """Its name, from the first start on."""
         COUNTS.of_savepoints = True
         with ExitStack() as opened:
             store = self._retried(lambda: connect(job.store, timeout=timedelta(seconds=_HURRIED)))
@@ -86,6 +94,8 @@ class Membership:
         if not ok:
             self.crew.expect_no_update()
         self.iteration = new = self._retried(lambda: self.crew.advance(ok, holds=ok or runs, timeout=_SLICE))
+        if new.rejoined and self.job and self._retried(lambda: self.crew.published(FINISHED)) == self.job:
+            raise MissedTheEndError
         self._between.enter_context(in_call(self.crew))  # a long time between two savepoints is no hang
         self.has_joiner = False
         complete = not (new.rejoined or new.left)

@@ -17,7 +17,7 @@ from coxless.savepoints.cluster import peers, transfer
 from coxless.savepoints.cluster.commits import Commits
 from coxless.savepoints.cluster.context import Contact, Context, Halt, Ranks
 from coxless.savepoints.cluster.ending import end_alone
-from coxless.savepoints.cluster.membership import PROGRESS, SCRIPT, Membership
+from coxless.savepoints.cluster.membership import FINISHED, PROGRESS, SCRIPT, Membership, MissedTheEndError
 from coxless.savepoints.cluster.planning import Limits, parts_of
 from coxless.savepoints.cluster.records import Action, Ending, Machine, Outcome, Plan, Report
 from coxless.savepoints.cluster.recovery import Recovery
@@ -117,6 +117,9 @@ class Node:
         except SupersededError:
             result = Ending(Outcome.FAILED, "this machine was taken for lost, and another launcher runs its ranks")
             self.vacates = True
+        except MissedTheEndError:
+            reason = "this machine was taken for lost, and the others have finished without it"
+            result = context.ending or Ending(Outcome.FAILED, reason)
         except Exception as error:  # whatever it is, the savepoint must not go with it
             if isinstance(error, CoxlessError | OSError | ValueError):
                 result = context.ending or Ending(Outcome.FAILED, str(error))
@@ -144,6 +147,7 @@ class Node:
         contact = self._contact = Contact(context, crew, wire, me)
         recovery = opened.enter_context(closing(Recovery(context, contact, limits, silence)))
         while (plan := recovery.run()).action is Action.START:
+            crew.job = plan.past.job
             self._start(plan, contact, silence).run()
         if plan.ending is None:
             self.vacates, reason = True, dict(plan.departures)[contact.me.member]
@@ -152,6 +156,7 @@ class Node:
         crew.crew.publish(SCRIPT, "")
         if plan.ending.outcome is Outcome.FINISHED:
             crew.crew.publish(PROGRESS, "")
+            crew.crew.publish(FINISHED, plan.past.job)
         if crew.iteration.index == 0:  # it may run the store
             crew.await_the_others()
         return plan.ending

@@ -31,6 +31,8 @@ logger = logging.getLogger("coxless.simulation")
 
 STANDS_STILL = 120.0
 """Seconds after the last fault in which all machines have to commit again, and the job has to end."""
+_TO_LEAVE = 20.0
+"""Seconds for a machine that comes back after the end."""
 _TICK = 0.1
 """Seconds between two polls of a supervisor. At its own rate they would take most of a run."""
 
@@ -104,7 +106,7 @@ class Cluster:
         logger.info("%s", self.flags)
         for place in range(self.places):
             self.start(place)
-        # A launcher that has missed the end cannot tell it from the beginning of a job.
+        # A replacement that comes too late cannot tell the end of a job from its beginning.
         while not promises.is_over or any(each.runs and each not in promises.harmed for each in promises.group.hosts):
             scheduler.run(scheduler.now + 1.0)
             if wrong := self.world.errors() + promises.wrong:
@@ -117,7 +119,12 @@ class Cluster:
                     f"the job does not end: {group.size} ranks have last committed at {promises.committed_at:.0f} s"
                 ]
         promises.check_the_end()
-        return promises.wrong
+        if promises.reached["finish"] and (late := [each for each in self.running if each.knows_a_commit]):
+            scheduler.run(max(scheduler.now, promises.calm) + _TO_LEAVE)
+            for each in late:
+                if each.runs or each in set(promises.group.hosts) - set(group.hosts):
+                    promises.say(f"{each.launcher.name} has missed the end of the job, and goes on")
+        return self.world.errors() + promises.wrong
 
     def start(self, place: int) -> None:
         """Start a machine, unless the place has one that answers."""
