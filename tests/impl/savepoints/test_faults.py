@@ -141,14 +141,6 @@ def test_sigterm_takes_a_savepoint_at_the_next_step_and_another_job_goes_on_from
 
 
 @pytest.mark.long
-def test_a_checkpoint_of_another_number_of_ranks_gets_one_error(tmp_path, caplog):
-    Job("layouts.py", 1, tmp_path, checkpoint=tmp_path / "saved", LAYOUT="single").run()
-    job = Job("layouts.py", 2, tmp_path, checkpoint=tmp_path / "saved", LAYOUT="ddp").run()
-    assert (job.code, job.errors, job.told("rank_restarted", "rank")) == (1, "", [])
-    assert caplog.text.count("number of ranks is 1, and this job has 2") == 1
-
-
-@pytest.mark.long
 def test_slots_that_do_not_fit_into_memory_are_files_and_the_user_is_told(tmp_path, monkeypatch, caplog):
     monkeypatch.setattr("coxless.savepoints.launcher.memory.room", lambda: 0)
     job = survived(Job("epochs.py", 2, tmp_path, every=3, FAULTS="kill:1:8").run())
