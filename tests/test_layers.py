@@ -406,9 +406,9 @@ LAYERS: dict[str, set[str]] = {
         "coxless_traces.simulation.machine",
         "coxless_traces.simulation.network",
         "coxless_traces.simulation.loops",
-        "coxless_traces.simulation.savepoints",
+        "coxless_traces.simulation.loops.savepoints",
     },
-    "coxless_traces.simulation.savepoints": {
+    "coxless_traces.simulation.loops.savepoints": {
         "coxless_traces.simulation",
         "coxless_traces.simulation.machine",
         "coxless_traces.simulation.network",

@@ -11,8 +11,8 @@ from coxless.savepoints.cluster.commits import Commits
 from coxless.savepoints.cluster.transfer import Transfers
 from coxless_traces.cli.simulate_command import simulate
 from coxless_traces.simulation.faults import Fault
+from coxless_traces.simulation.loops.savepoints.cluster import Flags
 from coxless_traces.simulation.run import Outcome
-from coxless_traces.simulation.savepoints.cluster import Flags
 from coxless_traces.simulation.sweep import Task
 from coxless_traces.simulation.world import Setup
 from tests.traces.simulation.apart import apart

@@ -18,12 +18,12 @@ from coxless_traces.simulation.coverage import Line, Point, lines_of_this_thread
 from coxless_traces.simulation.director import Director
 from coxless_traces.simulation.faults import Fault
 from coxless_traces.simulation.loops import LOOPS
+from coxless_traces.simulation.loops.savepoints.cluster import Cluster, Flags
+from coxless_traces.simulation.loops.savepoints.strikes import Strikes
 from coxless_traces.simulation.machine.generators import OwnGenerators
 from coxless_traces.simulation.machine.scheduler import Killed, Scheduler
 from coxless_traces.simulation.machine.standins import simulated
 from coxless_traces.simulation.rank import main
-from coxless_traces.simulation.savepoints.cluster import Cluster, Flags
-from coxless_traces.simulation.savepoints.strikes import Strikes
 from coxless_traces.simulation.world import SAVEPOINTS, Pace, Setup, World
 
 PACES = (

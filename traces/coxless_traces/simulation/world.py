@@ -142,7 +142,7 @@ class World:
         self.standins: list[tuple[object, object]] = [
             (RankProcess, partial(SimulatedRank, self)),
             (OutputForwarder, Forwarder),
-            (Keeper, lambda *_, **__: None),  # it needs the sockets of `savepoints/`
+            (Keeper, lambda *_, **__: None),  # it needs the sockets of `loops/savepoints/`
             (connect, self._connect),
             (state_of, self._state_of),
             (claims._kernel, lambda: ""),  # each process has a host of its own

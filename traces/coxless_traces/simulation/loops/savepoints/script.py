@@ -12,9 +12,9 @@ from coxless.errors import CoxlessError
 from coxless.savepoints import slots, trees
 from coxless.savepoints.client import SHARED, Client
 from coxless.savepoints.messages import RELEASED
+from coxless_traces.simulation.loops.savepoints.promises import Group, Host, Promises
 from coxless_traces.simulation.machine.scheduler import Process
 from coxless_traces.simulation.network.links import Network
-from coxless_traces.simulation.savepoints.promises import Group, Host, Promises
 
 EPOCH = 8
 """Steps. With uneven inputs one machine leaves the loop after `_SHORT`, and shadows the collectives as in `join()`."""

@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
 from coxless_traces.simulation.faults import Fault
+from coxless_traces.simulation.loops.savepoints.cluster import Cluster
+from coxless_traces.simulation.loops.savepoints.promises import Host
 from coxless_traces.simulation.network.links import RARE, Cut
-from coxless_traces.simulation.savepoints.cluster import Cluster
-from coxless_traces.simulation.savepoints.promises import Host
 
 _PHASES = {
     "end_together": "the ending",

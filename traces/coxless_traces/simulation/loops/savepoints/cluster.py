@@ -21,10 +21,10 @@ from coxless.launcher.rank_process import RankProcess
 from coxless.runtime import config
 from coxless.savepoints.cluster.records import Outcome
 from coxless.savepoints.launcher.keeper import Keeper
-from coxless_traces.simulation.savepoints import system
-from coxless_traces.simulation.savepoints.promises import Host, Promises
-from coxless_traces.simulation.savepoints.script import Script
-from coxless_traces.simulation.savepoints.sockets import Sockets
+from coxless_traces.simulation.loops.savepoints import system
+from coxless_traces.simulation.loops.savepoints.promises import Host, Promises
+from coxless_traces.simulation.loops.savepoints.script import Script
+from coxless_traces.simulation.loops.savepoints.sockets import Sockets
 from coxless_traces.simulation.world import RUN, SimulatedRank, World
 
 logger = logging.getLogger("coxless.simulation")

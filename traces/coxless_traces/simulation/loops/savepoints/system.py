@@ -12,10 +12,10 @@ from coxless.savepoints.cluster.context import Context
 from coxless.savepoints.launcher import memory
 from coxless.savepoints.launcher.rounds import Facts
 from coxless.stores.listening import bind, listen
+from coxless_traces.simulation.loops.savepoints.sockets import End, Sockets
 from coxless_traces.simulation.machine.scheduler import Scheduler, called_by_torch
 from coxless_traces.simulation.machine.standins import Os, Threading, Time
 from coxless_traces.simulation.machine.threads import Condition, Thread
-from coxless_traces.simulation.savepoints.sockets import End, Sockets
 
 _PACKET = 8 << 10
 """Bytes. So a fault can strike in the middle of a slot."""
