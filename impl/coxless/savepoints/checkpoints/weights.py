@@ -4,9 +4,10 @@ Each part hashes its tensors and exports its shards. The machine that commits co
 """
 
 import math
-import pickle
+import tempfile
 from collections.abc import Collection, Iterable, Mapping
 from functools import cache
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -170,10 +171,15 @@ class Weights:
         private, but each `.metadata` names it, so it is part of the format.
         """
         from torch.distributed.checkpoint import metadata as dcp  # the import takes a second
-        from torch.distributed.checkpoint.filesystem import _StorageInfo
+        from torch.distributed.checkpoint.filesystem import FileSystemWriter, _StorageInfo
+        from torch.distributed.checkpoint.storage import WriteResult
+
+        class MetadataWriter(FileSystemWriter):  # type: ignore[misc]
+            def storage_meta(self) -> None:
+                """Without a path and a random id, two machines that both commit write the same bytes."""
 
         tensors: dict[str, Any] = {}
-        places = {}
+        results = []
         for key, whole in state.items():
             chunks = []
             for stored, start, offsets, sizes in whole.blocks:
@@ -183,9 +189,12 @@ class Weights:
                     place = _export(self._tensor(stored.owner, stored.name)[box].clone(), self._files, name, stem)
                 elif place is None or name != "model":
                     place = _export(self._tensor(stored.owner, stored.name), self._files, name, stem)
-                places[dcp.MetadataIndex(key, offsets)] = _StorageInfo(*place)
+                info = _StorageInfo(*place)
+                results.append(WriteResult(dcp.MetadataIndex(key, offsets), info.length, info))
                 chunks.append(dcp.ChunkStorageMetadata(torch.Size(offsets), torch.Size(sizes)))
             properties = dcp.TensorProperties(dtype=getattr(torch, whole.dtype))
             tensors[key] = dcp.TensorStorageMetadata(properties, torch.Size(whole.shape), chunks)
-        metadata = dcp.Metadata(tensors, planner_data={key: (key,) for key in state}, storage_data=places)
-        self._files.create(f"{name}/.metadata").write(pickle.dumps(metadata, protocol=4))
+        metadata = dcp.Metadata(tensors, planner_data={key: (key,) for key in state})
+        with tempfile.TemporaryDirectory(prefix="coxless-metadata-") as folder:
+            MetadataWriter(folder).finish(metadata, [results])
+            self._files.create(f"{name}/.metadata").write(Path(folder, ".metadata").read_bytes())

@@ -49,11 +49,16 @@ def place(request, tmp_path, monkeypatch):
     if request.param == "s3":
         return locate(request.getfixturevalue("s3").url)
 
-    def refuse(*_, **__):
-        raise OSError(errno.ENOSYS, "Function not implemented")
+    def refusing(operation):
+        def refuse(source, target, **options):
+            if any(os.fspath(each).startswith(str(tmp_path)) for each in (source, target)):
+                raise OSError(errno.ENOSYS, "Function not implemented")
+            return operation(source, target, **options)
+
+        return refuse
 
     for name in ("rename", "replace", "link") if request.param == "mounted bucket" else ():
-        monkeypatch.setattr(os, name, refuse)
+        monkeypatch.setattr(os, name, refusing(getattr(os, name)))
     return tmp_path / "checkpoints"
 
 
