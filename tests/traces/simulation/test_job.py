@@ -2,6 +2,7 @@
 
 import re
 import traceback
+from itertools import count, takewhile
 from pathlib import Path
 
 import pytest
@@ -116,7 +117,9 @@ def complaints() -> dict[str, str]:
         runs = (preempted(seed).run() for seed in range(QUICK, QUICK + 32))  # in most, a checkpoint is written anyway
         said["has left no checkpoint"] = next((" ".join(run.wrong) for run in runs if run.wrong), "")
     with Mutant(counts, "state.witnesses <= decided.stayed", "True", first_dies).applied():
-        said["S8"] = next((wrong[0] for message in range(1, 30) if (wrong := first_dies(message).run().wrong)), "")
+        # Only a kill between the all-reduce and the vote shows it. The schedule decides which message that is.
+        kills = takewhile(lambda run: run.faults, (first_dies(message).run() for message in count(1)))
+        said["S8"] = next((run.wrong[0] for run in kills if run.wrong), "")
     return said
 
 
