@@ -54,6 +54,7 @@ def install(folder, extra, *others):
 
 @pytest.mark.long
 @pytest.mark.processes
+@pytest.mark.timeout(900)  # `run` has a timeout for each of its commands
 def test_the_command_lines_of_the_four_uses_run_from_a_wheel(tmp_path):
     (extra,) = re.findall(r"^    pip install '.*\[(\w+)\]'$", USES, re.MULTILINE)
     programs = install(tmp_path, extra)
