@@ -37,6 +37,8 @@ class ClusterRounds(Rounds):
         """Ticks at which other machines write. A later boundary would be of no use."""
         self._shifts: dict[int, int] = {}
         """What each rank has to add to its step. With uneven inputs the machines count differently."""
+        self._fence_waits: dict[int, float] = {}
+        """Seconds that each rank has waited at the last fence."""
         self._refusals = 0
         super().__init__(start, every, memory, history)
 
@@ -66,13 +68,20 @@ class ClusterRounds(Rounds):
 
     def ask(self, start: Start, rank: int, message: Message) -> Reply:
         """Hold the rank at a fence, and then answer as on one machine."""
-        began = time.monotonic()
+        began, fenced = time.monotonic(), self._fenced
         if not self.wait(start, lambda: not self._fenced, _FENCE):
             self.request(NEVER)
         waited, step = time.monotonic() - began, message["step"] + self._shifts.pop(rank, 0)
+        if fenced:
+            self._fence_waits[rank] = waited
         self._expected = {each for each in self._expected if each >= message["tick"]}
         reply, _ = super().ask(start, rank, message | {"step": step})
         return {"step": step} | reply | {"waited": waited + reply["waited"]}, ()
+
+    def written(self, start: Start, rank: int, message: Message) -> Reply:
+        """The wait at the fence is part of the pause, so that the interval allows for it."""
+        pause = message.get("pause", 0.0) + self._fence_waits.pop(rank, 0.0)
+        return super().written(start, rank, message | {"pause": pause})
 
     def time_to_complete(self, failed: set[int]) -> float:
         """The other machines need this one until the commit."""
@@ -103,7 +112,7 @@ class ClusterRounds(Rounds):
         ready = machine.free_slot(ledger) != ledger.pinned and all(row[READY] for row in rows)
         if len(self.start.running) < len(rows) or not (ready or last):
             return NEVER
-        self._fenced = True
+        self._fenced, self._fence_waits = True, {}
         self.move(ledger)
         return int(max(row[TICK] for row in rows) + 1)
 
