@@ -35,7 +35,7 @@ _clients: dict[tuple[object, ...], Any] = {}
 
 
 class NoBucketError(OSError):
-    """The storage answers, and has no such bucket."""
+    """The URL names no bucket: the storage answers and has none such, or its client refuses the URL's options."""
 
 
 def locate(place: str | os.PathLike[str] | Url) -> Path | Url:
@@ -212,6 +212,8 @@ class Url:
         error = future.exception() if wait([future], DEADLINE).done else TimeoutError(f"no answer in {DEADLINE:.0f} s")
         if error is None:
             return cast("T", future.result())
+        if isinstance(error, TypeError) and (names := [name for name in self._options() if repr(name) in str(error)]):
+            raise NoBucketError(f"{self}: its client has no option {names[0]!r}. Remove that, or check its spelling")
         kind = next((each for each in (NoBucketError, PermissionError) if isinstance(error, each)), OSError)
         if isinstance(error, FileNotFoundError) and key in _clients:
             kind = missing

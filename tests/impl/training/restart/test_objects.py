@@ -91,6 +91,7 @@ def test_a_missing_bucket_is_no_empty_folder(s3):
     ("url", "said"),
     [
         ("s3://someone:hidden@absent/job", "there is no bucket 'absent'"),
+        ("s3://bucket/job?regoin=hidden", "its client has no option 'regoin'"),
         ("s4://someone:hidden@bucket/job?token=hidden", "does not know the scheme of s4://bucket/job:"),
         ("s3://someone:hidden/hidden@bucket/job", "write / as %2F"),
         ("s3:/someone:hidden@bucket/job", "a Path drops a slash"),
