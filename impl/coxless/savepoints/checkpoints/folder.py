@@ -86,6 +86,8 @@ class Folder:
             steps = self._list(damaged, claimed=False)
             if not steps:
                 self._refuse_other_front_ends()
+                if known is None and _OWNER in files.names_in(self.path):
+                    self._warn(f"there is no checkpoint to resume: an earlier job has left none in {self.path}")
             for step in steps:
                 for found in step.found.values():
                     if found.name in passed_over:

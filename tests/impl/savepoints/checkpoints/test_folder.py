@@ -169,7 +169,8 @@ def test_a_kill_at_any_moment_leaves_the_old_or_the_new_checkpoint(tmp_path, sav
         save(opened(copy, keep=1), step, tick=30)
         assert names(copy) == named(step)
     assert [outcome for outcome, _ in itertools.groupby(outcomes)] == [before and (before, 10), (step, 20)]
-    assert all("was never completed" in each and not before for each in caplog.messages)
+    assert all(each.startswith("there is no checkpoint to resume") for each in caplog.messages)
+    assert len(caplog.messages) == 2 * outcomes.count(None), "two jobs open each copy, and each is told once"
 
 
 def test_a_write_that_is_cancelled_at_any_call_leaves_no_debris_and_releases_the_slots_once(folder, save):
