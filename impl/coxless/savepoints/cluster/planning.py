@@ -13,6 +13,7 @@ from typing import NamedTuple
 from coxless.savepoints.checkpoints import Saved
 from coxless.savepoints.cluster.blame import Verdict, cut_off, judge
 from coxless.savepoints.cluster.records import Action, Ending, Machine, Outcome, Part, Past, Placed, Plan, Report
+from coxless.savepoints.launcher.faults import OF_A_COLLECTIVE
 
 _AGAIN = 60.0
 """Seconds after which a job that waits says so again."""
@@ -131,7 +132,10 @@ def _verdict(reports: Sequence[Report], limits: Limits, latest: Saved | None, *,
     if refusal := next((each.refusal for each in ran if each.refusal), ""):
         verdict = Verdict(past, hopeless=refusal)
     else:
-        verdict = judge(past, [each.failure for each in ran if each.failure], latest.step if latest else 0)
+        failures = [each.failure for each in ran if each.failure]
+        if len(reports) > len(ran):  # the ranks were ended for a new machine, and some have lost their peers first
+            failures = [each for each in failures if each.lateness != OF_A_COLLECTIVE]
+        verdict = judge(past, failures, latest.step if latest else 0)
     untried = latest is None or latest.ranks != past.size
     if verdict.hopeless and past.size < limits.full and (refusal or untried):
         why = refusal or f"the script fails with a world size of {past.size}: {verdict.hopeless}"

@@ -10,6 +10,7 @@ from coxless.savepoints.checkpoints import Saved
 from coxless.savepoints.cluster.blame import cut_off
 from coxless.savepoints.cluster.planning import Fallback, Limits, plan
 from coxless.savepoints.cluster.records import Action, Copy, Failure, Machine, Outcome, Part, Past, Report
+from coxless.savepoints.launcher.faults import OF_A_COLLECTIVE
 
 many = settings(max_examples=4 * settings().max_examples)
 SIZES, RESTARTS = st.integers(2, 8), st.integers(0, 3)
@@ -146,3 +147,17 @@ def test_the_machines_that_stay_reach_each_other_and_each_that_goes_has_a_cut_li
 @given(st.permutations(range(6)), st.integers(2, 5))
 def test_a_machine_that_two_others_do_not_reach_goes_alone(machines, count):
     assert cut_by(6, [(other, machines[-1]) for other in machines[:count]]) == {machines[-1]}
+
+
+def test_a_rank_that_loses_its_peers_when_the_job_restarts_for_a_new_machine_is_no_culprit():
+    job = Job(3, restarts=0, absent=[2])
+    job.save()
+
+    def planned(lateness, machines):
+        failure = Failure("1", 1, "has raised RuntimeError", "error", lateness, delay=None)
+        reports = [job._report(each, {})._replace(failure=failure if each == 1 else None) for each in range(machines)]
+        return plan(reports, job.limits, Fallback())
+
+    grown = planned(OF_A_COLLECTIVE, machines=3)
+    assert (grown.action, grown.cause, grown.past.size) == (Action.START, None, 3)
+    assert planned(OF_A_COLLECTIVE, machines=2).cause.rank == planned(1, machines=3).cause.rank == 1
