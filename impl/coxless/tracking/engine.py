@@ -14,6 +14,7 @@ from coxless.savepoints.trees import Flattened
 from coxless.tracking.ddp import Wrappers
 from coxless.tracking.gradients import Gradients, script_reads_gradients
 from coxless.tracking.in_place import InPlace
+from coxless.tracking.resizing.constants import constants
 from coxless.tracking.resizing.loaders import Loaders
 from coxless.tracking.resizing.old_ranks import OldRanks
 from coxless.tracking.resizing.resized import Resized, lists_by_rank
@@ -61,6 +62,8 @@ class SlotEngine:
         self.gradients = Gradients(things.optimizers, warn)
         self._streams = Streams(things.generators, device)
         self._lists_by_rank: dict[tuple[int, str], list[str]] = {}
+        self._constants: dict[str, str] | None = None
+        """As the first tracked loop has found them."""
         self._timeouts = Timeouts(Settings().duration(COLLECTIVE_TIMEOUT))
         self._apply_timeouts()
         self.count = self._steps = self._last_savepoints = 0
@@ -77,7 +80,7 @@ class SlotEngine:
         self._saved: Saved | None = None
         with self._refusing():
             self.resumed: Tree | None = self._load() if client.resume else None
-            self._loaders = Loaders(client, things, self.resumed["loaders"] if self.resumed else {}, warn)
+            self._loaders = Loaders(client, things, warn)
             if self.resumed:
                 self._loaders.load(self.resumed, self._old)
         self.feeds = self._loaders.feeds
@@ -133,10 +136,13 @@ class SlotEngine:
     ) -> Carried:
         """A loop begins: watch its variables."""
         self._signals.wrap()
+        left_alone = list(left_alone)
         self.gradients.in_epochs = place[0] > 0 and not place[1].startswith(RANGE)
         carried = Carried(frame, left_alone=left_alone, warn=warn, rarely=True, around=self._signals.undone)
         with self._signals.undone():
             self._in_place.watch(*place, carried.objects)
+        if self._constants is None:
+            self._constants = constants(frame, carried.objects, left_alone)
         self._lists_by_rank[place] = lists_by_rank(carried.objects, self._client.size)
         self._streams.begin(carried.objects, self.resumed, self._old, self._client.rank, self._client.size)
         if self._resized is not None and self.resumed is not None:
@@ -150,17 +156,16 @@ class SlotEngine:
 
     def reached(self, iterations: list[int], *, last: bool) -> bool:
         """Count a boundary. A step is an iteration with an update, or any iteration if nothing is optimized."""
+        unfit = False
         if self.count < _FIRST_BOUNDARIES:
             if not self.count:
                 self._apply_timeouts()  # for the groups that were made after `track`
             with self._refusing():
-                self._loaders.check_accumulation(resized=self.resized)
+                unfit = not self._loaders.check_accumulation() and not last
         steps = self.gradients.steps
         stepped = steps != self._steps if self._things.optimizers else iterations[-1] > 1
         self.count, self._steps, self._iterations = self.count + 1, steps, iterations
         self._last_savepoints += last
-        # The first update may be a short one, so only the second shows whether the script accumulates as before.
-        unfit = self.resized and self.count == 2 and bool(self.feeds) and not last
         wanted = last and self._last_savepoints <= _LAST_SAVEPOINTS
         return self._client.reached(stepped=stepped, wanted=wanted, unfit=unfit)
 
@@ -187,6 +192,7 @@ class SlotEngine:
             "ddp": self._wrappers.state_dict(),
             "loaders": self._loaders.state_dict(loop),
             "lengths": self._loaders.lengths.state_dict(),
+            "constants": self._constants,
             "modules": list(self._things.modules),
             "lists by rank": self._lists_by_rank,
             "streams": self._streams.state_dict(),
@@ -255,9 +261,9 @@ class SlotEngine:
             if feed.name in own["loaders"]:
                 feed.resume(own["loaders"][feed.name], own_pass(loop, feed))
         self.load_generators(own["generators"])
-        self._loaders.check_accumulation(resized=self.resized)
+        self._loaders.resumed()
         if self._resized is not None:
-            self._resized.report()
+            self._resized.report(self._constants or {})
         self._saved = self.resumed = self._old = self._resized = None
         self.count, self._steps = 1, self.gradients.steps
         self._apply_timeouts()

@@ -18,27 +18,31 @@ _UNSEEN = (
     "divides the training data. The global batch stays only if the script divides a fixed one among the ranks."
 )
 _BEGUN_WITH_FEWER = (
-    "The job begins with %d of %d ranks, and takes the batches that the script makes for these until a pass begins "
-    "with all. To have the full global batch meanwhile, divide a fixed one by the world size."
+    "The job begins with %d of %d ranks. Also when more come, it keeps the global batch size, the number of updates "
+    "and the schedule that the script has for these. They are the full job's only if the script divides a fixed global "
+    "batch size by the world size. Otherwise do that, or begin with all machines."
 )
 
 
 class Loaders:
     """`feeds` has one for each, by the id of the loader."""
 
-    def __init__(self, client: Client, things: Things, saved: Tree, warn: Callable[..., None]) -> None:
-        """saved: the `state_dict` that is going to be loaded, or an empty one."""
+    def __init__(self, client: Client, things: Things, warn: Callable[..., None]) -> None:
         self._client, self._things, self._warn = client, things, warn
         self.feeds: dict[int, Feed] = {}
         for name, loader in things.loaders.items():
             rank, size = data_parallel_place(Anatomy(loader).samplers, client.rank, client.size)
-            is_full = client.size == client.full_size or (name in saved and saved[name]["cursor"]["layout"]["full"])
-            feed = self.feeds[id(loader)] = Feed(name, loader, rank, size, size if is_full else client.full_size, warn)
+            # Its first size counts as the full one: the schedule is made for that, and stays when the job grows.
+            feed = self.feeds[id(loader)] = Feed(name, loader, rank, size, size, warn)
             feed.cursor.weighted = True
         if client.size < client.full_size and not (client.resume or client.rank):
             warn(_BEGUN_WITH_FEWER, client.size, client.full_size)
         self.lengths = Lengths(things)
         self._consumed: dict[str, int] = {}
+        self._resumed_at: dict[str, int] = {}
+        """The batches that each loader had given at the resume point, until its next update."""
+        self._unchecked: set[str] = set()
+        """The loaders that are split anew, until a whole update shows how many batches it takes."""
         self._accumulated: dict[str, int] = {}
         """The batches of an update, as seen while the loader was not split anew."""
 
@@ -54,6 +58,7 @@ class Loaders:
     def load(self, own: Tree, old: OldRanks | None) -> None:
         """Set what outlives a pass. Raises StateMismatchError if the training would get other batches."""
         divided, changed = False, []
+        has_trained = any(each["trains"] for each in own["loaders"].values())
         for feed in self.feeds.values():
             if (state := own["loaders"].get(feed.name)) is None:
                 continue
@@ -62,14 +67,16 @@ class Loaders:
             if old is None:
                 feed.cursor.load_state_dict(state["cursor"])
             else:
-                divided |= self._resize(feed, state, old) and state["trains"]
+                divided |= self._resize(feed, state, old) and (state["trains"] or not has_trained)
+                if feed.cursor.resplit is not None and state["accumulated"]:
+                    self._unchecked.add(feed.name)
             if feed.cursor.resplit is not None and (length := feed.cursor.batches()["length"]) != built:
                 changed.append(f"len({feed.name}) was {built} before track(), and is {length} again")
         if changed:
             names = self.lengths.load_state_dict(own["lengths"])
             self._tell(
                 "With a world size of %d, %s. Of what the script has computed from it, coxless has put back %s. "
-                "Compute anything else after track().",
+                "Compute anything else from len() after track().",
                 *(self._client.size, "; ".join(changed), names or "nothing"),
             )
         if old is not None and not divided:
@@ -107,18 +114,42 @@ class Loaders:
         cursor.load_state_dict(then)
         return bool(then["layout"]["rank"])
 
-    def check_accumulation(self, *, resized: bool) -> None:
-        """Call it at successive boundaries. Raises StateMismatchError if the script makes up for the ranks itself."""
+    def resumed(self) -> None:
+        """The loaders are at the resume point."""
+        self._consumed = {feed.name: _consumed(feed) for feed in self.feeds.values()}
+        self._resumed_at = dict(self._consumed)
+
+    def check_accumulation(self) -> bool:
+        """Count the batches since the last boundary.
+
+        Returns:
+            Whether the updates so far are known to be those of the old number of ranks, so that they may be saved.
+
+        Raises:
+            StateMismatchError: The script makes up for the number of ranks itself.
+        """
         for feed in self.feeds.values():
-            cursor, then = feed.cursor, self._accumulated.get(feed.name)
-            consumed = cursor.consumed if cursor.is_open else 0
-            now, self._consumed[feed.name] = consumed - self._consumed.get(feed.name, consumed), consumed
-            if now <= 0 or consumed == cursor.batches()["length"]:  # the last update of a pass may have fewer
+            cursor, before = feed.cursor, self._consumed.get(feed.name, 0)
+            self._consumed[feed.name] = consumed = _consumed(feed)
+            if (now := consumed - before) <= 0:
                 continue
-            if cursor.resplit is None:
+            # The first update after a resume and the last of a pass may have fewer batches than the others.
+            is_first = self._resumed_at.pop(feed.name, 0) > 0
+            is_last = consumed == cursor.batches()["length"]
+            if cursor.resplit is None and not is_last:
                 self._accumulated[feed.name] = now
-            elif resized and then and now != then and abs(now - then * cursor.resplit.growth) < 1:
-                raise StateMismatchError(
-                    f"an update takes {now} batches of {feed.name!r} and took {then}, although each global batch has "
-                    "kept its size. Accumulate a number of batches that does not depend on the world size"
-                )
+            elif cursor.resplit is not None and feed.name in self._unchecked:
+                then = self._accumulated[feed.name]
+                adapted = then * cursor.resplit.growth
+                if then < now < adapted + 1 or (now != then and abs(now - adapted) < 1 and not is_last):
+                    raise StateMismatchError(
+                        f"an update takes {now} batches of {feed.name!r} and took {then}, although each global batch "
+                        "has kept its size. Accumulate a number of batches that does not depend on the world size"
+                    )
+                if not (is_first or is_last):
+                    self._unchecked.remove(feed.name)
+        return not self._unchecked
+
+
+def _consumed(feed: Feed) -> int:
+    return feed.cursor.consumed if feed.cursor.is_open else 0

@@ -12,6 +12,7 @@ from coxless.savepoints import trees
 from coxless.savepoints.client import SHARED
 from coxless.savepoints.slots import Stored
 from coxless.tracking.resizing import differences
+from coxless.tracking.resizing.constants import changes
 from coxless.tracking.resizing.old_ranks import OldRanks, Unread, moments, replaced, variables
 from coxless.tracking.resizing.resharding import Resharding, whole_shape
 from coxless.training.elastic.buffers import local
@@ -190,13 +191,19 @@ class Resized:
             elif live is not None or not is_dtensor(objects.get(path)):
                 lost.add(path)
         unfit = lost | set(own["lists by rank"].get(place, ())).intersection(lists_by_rank(objects, self._size))
-        for changes in (each["changes"] for each in variables(own)):
-            lost |= {path for path in unfit if changes.pop(path, None)}
+        for changed in (each["changes"] for each in variables(own)):
+            lost |= {path for path in unfit if changed.pop(path, None)}
         if named := lost & objects.keys() if self._rank >= self._old.size else lost:
             self._warn(f"the script gives another size to {differences.listed(named)}, so the contents begin anew.")
 
-    def report(self) -> None:
-        """Name the state whose meaning only the script knows."""
+    def report(self, constants: Mapping[str, str]) -> None:
+        """Name the state whose meaning only the script knows. constants: those of this start."""
+        if not self._rank and (changed := changes(self.tree["own"]["constants"], constants)):
+            self._warn(
+                f"the set-up has computed other values for {changed}. A learning rate, a schedule or a number of steps "
+                "that follows from one of these has changed too. Compute such things from len(loader) or the global "
+                "batch size, and not from the world size."
+            )
         if self._in_place:
             self._warn(f"no loop reaches {differences.listed(key[2] for key in self._in_place)}, which is lost.")
         fate = "That of the ranks which are gone is dropped" if self._size < self._old.size else "New ranks get a copy"

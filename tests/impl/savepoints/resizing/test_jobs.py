@@ -52,6 +52,7 @@ def test_ddp_keeps_its_updates_and_schedule_with_a_fixed_batch_that_does_not_div
     assert len(set(draws(jobs))) == len(draws(jobs))
     assert "own state where that differed: `total`." in jobs[1].errors
     assert "put back `main:last`, `main:updates`, `scheduler.lr_lambdas[0].updates`." in jobs[1].errors
+    assert "has computed other values for `parts` (was 2, is 3), `size` (was 2, is 3). A learning" in jobs[1].errors
 
 
 def case(sizes, features, **more):
@@ -77,7 +78,7 @@ def test_a_layout_shrinks_and_grows(sizes, variables, tmp_path):
 def test_gradients_that_wait_for_their_all_reduce_count_once(tmp_path):
     job = check([2, 1], tmp_path, script=SCRIPT.with_name("by_steps.py"))[1]
     assert "mean of `1.bias.grad`, `1.weight.grad`" in job.errors and "another size to `by_rank`" in job.errors
-    assert "cannot keep its global batch" not in job.errors
+    assert "cannot keep its global batch" not in job.errors and "cannot see" not in job.errors
 
 
 @pytest.mark.long
@@ -125,8 +126,9 @@ def test_what_would_change_the_training_is_refused(variables, cause, tmp_path, c
 
 
 @pytest.mark.long
-def test_accumulation_by_the_world_size_is_refused_and_nothing_is_lost(tmp_path, caplog):
+@pytest.mark.parametrize("stop", [4, 8], ids=["a short first update", "and then the last of the epoch"])
+def test_accumulation_by_the_world_size_is_refused_and_nothing_is_lost(stop, tmp_path, caplog):
     variables = {"WITH": "ddp fixed compensating", "BATCH": 2}
-    _, refused, resumed = run([2, 1, 2], tmp_path, stops=[4], **variables)  # half way through a group of four
+    _, refused, resumed = run([2, 1, 2], tmp_path, stops=[stop], **variables)  # half way through a group of four
     assert refused.code != 0 and "an update takes 4 batches of 'loader' and took 2" in caplog.text
     assert resumed.results == unmodified(SCRIPT, 2, **variables), resumed.errors
