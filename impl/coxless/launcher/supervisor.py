@@ -210,7 +210,8 @@ class Supervisor:
             self._folder = Path(tempfile.mkdtemp(prefix="coxless-run-"))
             if on_linux:
                 place = self._numbers, self.world_size, self.store_address, self.run_id
-                job = Job(*place, script, self._settings, self._folder / _RESCUE_FOLDER, self._report_savepoints)
+                rescue, arguments = self._folder / _RESCUE_FOLDER, self.command[_script_at(self.command) + 1 :]
+                job = Job(*place, script, self._settings, rescue, self._report_savepoints, arguments)
                 self._savepoints = SavepointKeeper(job, Alone if alone else Node)
             if self._standby is not None:
                 folder = self._folder / _STANDBY_FOLDER
@@ -590,7 +591,11 @@ class Supervisor:
                 logger.exception("the on_event callback failed at %r", event)
 
 
+def _script_at(command: Sequence[str]) -> int:
+    first = int(Path(command[0]).name.startswith("python"))
+    return next((place for place in range(first, len(command)) if not command[place].startswith("-")), 0)
+
+
 def _script_of(command: Sequence[str]) -> str:
     """A name that is equal on the machines of a job, whatever their paths and arguments."""
-    words = [word for word in command[Path(command[0]).name.startswith("python") :] if not word.startswith("-")]
-    return ascii(Path(words[0] if words else command[0]).name[:200])
+    return ascii(Path(command[_script_at(command)]).name[:200])

@@ -70,6 +70,8 @@ class Client:
         self.resume: Sequence[Reader] = Resumed(self.call, *welcome["resume"]) if "resume" in welcome else ()
         """The slots of all ranks, while this start has a savepoint to resume."""
         self._every: int = welcome["every"] or messages.NEVER
+        self._saves_first_step: bool = welcome["may_shrink"]
+        """Only a savepoint tells fewer ranks the global batch size and the schedule."""
         self._owners: dict[str, int] = {}
         self._plan = -1
         """The version of `_owners`."""
@@ -102,7 +104,7 @@ class Client:
         self.step = row[STEP] = self.step + stepped
         self.tick = row[TICK] = row[BOUNDARY] = self.tick + 1
         row[IN_LOOP] = 1
-        wanted = wanted or (stepped and self.step % self._every == 0)
+        wanted = wanted or (stepped and (self.step % self._every == 0 or (self.step == 1 and self._saves_first_step)))
         if (wanted or self.tick >= row[DUE]) and not unfit:
             return self._ask(wanted=wanted) or self._has_to_prepare()
         if self._is_new:

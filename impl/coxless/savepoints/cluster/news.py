@@ -1,9 +1,13 @@
 """Tells the user what the plans say. Each launcher does, since its log may be the only one that is left."""
 
+import logging
+
 from coxless.savepoints.cluster.context import Context
 from coxless.savepoints.cluster.planning import parts_of
 from coxless.savepoints.cluster.records import Action, Machine, Plan
 from coxless.savepoints.launcher.faults import Fault
+
+logger = logging.getLogger(__name__)
 
 
 class News:
@@ -14,6 +18,8 @@ class News:
         self._running: dict[Machine, int] = {}
         """The machines of the last start that are still there, with their first ranks."""
         self._told_cause = False
+        self._arguments: dict[str, Machine] = {}
+        """The first machine that has had each digest of the script's arguments."""
 
     def tell(self, plan: Plan) -> None:
         """Report the events of a plan that counts."""
@@ -29,8 +35,9 @@ class News:
                 fault = fault or Fault(self._running[machine], f"was left out with {machine}", None)
         if fault is not None and not self._told_cause:
             self._told_cause = True
+            step = plan.cause.step if plan.cause and context.start is None else context.step
             with context.holdings.lock:
-                context.holdings.history.fault(fault, context.step, context.since)
+                context.holdings.history.fault(fault, step, context.since)
         for machine in plan.machines:
             if (reason := departures.get(machine.member)) is not None:
                 self._running.pop(machine, None)
@@ -53,6 +60,7 @@ class News:
             f"{'1 machine starts' if count == 1 else f'{count} machines start'} {size} of {job.world_size} ranks from "
             f"step {step}{'' if plan.saved else ', since there is no savepoint and no checkpoint'}"
         )
+        self._warn_of_arguments(plan)
         if plan.past.trial is not None:
             text += f": {plan.note}"
         elif plan.note:
@@ -60,3 +68,15 @@ class News:
         self._report(
             "job_starting", None, text, position=step, world_size=size, job=plan.past.job, plan=plan.past.plans
         )
+
+    def _warn_of_arguments(self, plan: Plan) -> None:
+        known, count = self._arguments, len(self._arguments)
+        for machine in plan.machines:
+            known.setdefault(machine.arguments, machine)
+        if len(known) > max(count, 1):
+            first, *_, last = known.values()
+            logger.warning(
+                "the script has other arguments on %s than on %s. If they matter to the training, its result changes: "
+                "give all machines the same line",
+                *(last, first),
+            )

@@ -9,6 +9,8 @@ from contextlib import ExitStack, closing
 from dataclasses import replace
 from datetime import timedelta
 
+import xxhash
+
 from coxless.errors import CoxlessError, SupersededError
 from coxless.protocol.text import printable
 from coxless.runtime.config import REJOIN_TIMEOUT
@@ -135,12 +137,14 @@ class Node:
         timing, rejoin = job.settings.timing(**_TIMING), job.settings.duration(REJOIN_TIMEOUT, zero=True)
         times = timing.join_timeout, _REJOIN if rejoin is None else rejoin, timing.timeout
         least = job.settings.min_ranks(job.world_size, job.world_size)
+        self.holdings.may_shrink = least < job.world_size
         limits = Limits(job.world_size, least, *(each.total_seconds() for each in times))
         address, silence = peers.own_address(job.store), timing.heartbeat_timeout.total_seconds()
         wire = opened.enter_context(closing(Wire(address, self._answer, max(silence, _WITHOUT_STATE))))
         probes = opened.enter_context(closing(Listener(address)))
-        host = printable(socket.gethostname())
-        me = Machine("", job.ranks.start, len(job.ranks), host, address, wire.port, probes.address.port, wire.secret)
+        host, arguments = printable(socket.gethostname()), xxhash.xxh3_64_hexdigest(ascii(job.arguments).encode())
+        ports = wire.port, probes.address.port
+        me = Machine("", job.ranks.start, len(job.ranks), host, address, *ports, wire.secret, arguments)
         timing = replace(timing, join_timeout=_FOUNDING, stall_timeout=None)
         crew = Membership(job, timing, lambda: context.leaving or context.ending is not None)
         opened.callback(crew.leave, Report, Plan)

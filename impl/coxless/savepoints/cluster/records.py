@@ -25,6 +25,8 @@ class Machine(NamedTuple):
     probe_port: int = 0
     secret: str = ""
     """It answers only calls that begin with this."""
+    arguments: str = ""
+    """A digest of the script's, which may hold credentials."""
 
     def __str__(self) -> str:
         node, uneven = divmod(self.first_rank, self.ranks)

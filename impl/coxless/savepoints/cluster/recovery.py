@@ -119,11 +119,12 @@ class Recovery:
             if holdings.rounds.ledger.round is not None:
                 holdings.rounds.decided(committed=False, reason="the ranks have ended")
             every = f"--savepoint-every {holdings.rounds.every}" if holdings.rounds.every else "no --savepoint-every"
+            size = f"a world size of {self._limits.full} (--nnodes times --nproc-per-node)"
             return Report(
                 me,
                 self._past,
                 tuple(Copy(saved, _parts(parts), committed) for saved, parts, committed in context.copies.values()),
-                f"a world size of {self._limits.full}, {every} and {'a' if holdings.archiver else 'no'} --checkpoint",
+                f"{size}, {every} and {'a' if holdings.archiver else 'no'} --checkpoint",
                 ran=self._ran,
                 unplanned=context.ranks is Ranks.UNPLANNED,
                 leaving=context.leaving,

@@ -43,6 +43,8 @@ class Job(NamedTuple):
     """Where the last savepoint goes if no checkpoint folder takes it."""
     report: Report
     """Called for each event, from any thread."""
+    arguments: Sequence[str] = ()
+    """The script's."""
 
 
 class Held(NamedTuple):
@@ -74,7 +76,7 @@ class Holdings(Generic[R]):
         """The savepoint that a start resumes."""
         self.fatal = ""
         """Why the job cannot train."""
-        self.rescued = False
+        self.rescued = self.may_shrink = False
 
     def written(self) -> Held:
         """The slots of the round that all ranks here have written."""

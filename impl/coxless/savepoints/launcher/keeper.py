@@ -127,7 +127,7 @@ class Keeper:
         start.begun = True
         peer.start, peer.rank, row = start, rank, start.rows[rank]
         reply: Message = {"rank": start.ranks[rank], "row": rank, "every": rounds.every}
-        reply |= {"size": start.world_size, "full_size": holdings.job.world_size}
+        reply |= {"size": start.world_size, "full_size": holdings.job.world_size, "may_shrink": holdings.may_shrink}
         if holdings.latest is not None:
             saved = holdings.latest.saved
             row[TICK], row[BOUNDARY], row[STEP] = saved.tick, saved.tick, saved.step

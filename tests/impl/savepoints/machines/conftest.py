@@ -72,9 +72,9 @@ class Machines:
         self._variables |= {"GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1"}
         return self.start
 
-    def start(self, node, flags="", **variables):
+    def start(self, node, flags="", arguments=(), **variables):
         flags = f"--store {self.store} {self._flags} {flags}" + ("" if node is None else f" --node-rank {node}")
-        command = [sys.executable, "-m", "coxless", "run", *flags.split(), str(self._script)]
+        command = [sys.executable, "-m", "coxless", "run", *flags.split(), str(self._script), *arguments]
         log = self.folder / f"launcher{len(self.launchers)}.log"
         self.launchers.append(Launcher(command, self._variables | variables, log))
         return self.launchers[-1]

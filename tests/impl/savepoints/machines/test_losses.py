@@ -36,7 +36,7 @@ def test_a_replacement_resumes_from_the_mirror_bit_for_bit(machines, layout, eac
     first, after_loss, after_kill = survivor.told("job_starting", "position")
     assert (first, after_loss in (4, 6), after_kill in (8, 10)) == (0, True, True)
     assert survivor.told("rank_failed", "rank") == [lost * each, 1]
-    assert "Traceback" not in survivor.output
+    assert "Traceback" not in survivor.output and "other arguments" not in survivor.output
 
 
 @long
@@ -55,9 +55,9 @@ def test_sigterm_to_a_machine_and_its_mirror_loses_no_step(machines):
 @long
 @pytest.mark.parametrize("layout", ["ddp", "fsdp"])
 def test_a_job_shrinks_and_grows_with_the_same_updates(machines, layout):
-    start = machines.job(
-        "paced.py", "--nnodes 1:3 --rejoin-timeout 0 --heartbeat-timeout 4 --savepoints", LAYOUT=layout
-    )
+    # The vote on a regular savepoint can admit the new machine too, and the ranks do not wait for that one.
+    flags = "--nnodes 1:3 --rejoin-timeout 0 --heartbeat-timeout 4 --savepoints --savepoint-every 1000"
+    start = machines.job("paced.py", flags, LAYOUT=layout)
     first, *others = map(start, range(3))
     others[0].commits()
     first.kill()
@@ -68,6 +68,32 @@ def test_a_job_shrinks_and_grows_with_the_same_updates(machines, layout):
     assert others[0].told("job_starting", "world_size") == [3, 2, 3]
     grown_at = others[0].told("job_starting", "position")[-1]
     assert grown_at == max(map(int, re.findall(r"step (\d+) of 2", others[0].output))), "growing repeats no step"
+
+
+@long
+def test_a_machine_that_is_lost_before_the_first_interval_changes_no_batch(machines):
+    flags = "--nnodes 1:2 --rejoin-timeout 0 --heartbeat-timeout 3 --savepoint-every 100"
+    start = machines.job("paced.py", flags, BATCH="6", FAULTS="lose:1:5")
+    survivor, lost = start(0), start(1)
+    assert lost.wait() == -signal.SIGKILL
+    expected = loss_in(unmodified("paced.py", 2, BATCH=6))
+    assert loss_in(machines.finish(survivor)) == pytest.approx(expected, rel=1e-10)
+    assert (survivor.told("job_starting", "position"), max(machines.steps())) == ([0, 1], 150)
+
+
+@long
+def test_a_job_that_begins_with_fewer_keeps_its_updates_and_schedule_when_it_grows(machines):
+    start = machines.job("paced.py", "--nnodes 1:2 --join-timeout 1", BATCH="12")
+    first = start(0)
+    first.until("step 2 of 1")
+    late = start(1, arguments=["--rate", "0.5"])
+    first.until("step .* of 2")
+    expected = loss_in(unmodified("paced.py", 1, BATCH=12))
+    assert loss_in(machines.finish(first, late)) == pytest.approx(expected, rel=1e-10)
+    assert machines.steps() == list(range(1, 151))
+    assert "The job begins with 1 of 2 ranks" in first.output
+    for each in first, late:
+        assert len(re.findall(r"other arguments on machine 1 \(.*\) than on machine 0", each.output)) == 1
 
 
 @long

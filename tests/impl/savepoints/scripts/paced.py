@@ -1,5 +1,6 @@
 """A training whose result does not depend on the number of ranks. It is slow until the file `hurry` exists.
 
+BATCH fixes each rank's batch size, and with it the result for each number of ranks.
 BROKEN names the place at which the ranks of a machine raise an error, as with a faulty device.
 """
 
@@ -29,7 +30,7 @@ torch.set_default_dtype(torch.float64)
 torch.manual_seed(0)
 x = torch.randn(600, 64)
 data = TensorDataset(x, x[:, :3].sin())
-loader = DataLoader(data, 12 // dist.get_world_size(), sampler=DistributedSampler(data))
+loader = DataLoader(data, int(os.environ.get("BATCH", 12 // dist.get_world_size())), sampler=DistributedSampler(data))
 model = nn.Sequential(nn.Linear(64, 67), nn.Tanh(), nn.Linear(67, 3))
 if os.environ.get("LAYOUT") == "fsdp":
     from torch.distributed.fsdp import fully_shard
