@@ -171,13 +171,16 @@ def _import_for_examples() -> None:
     import sklearn.datasets  # noqa: F401
     import torch._dynamo  # noqa: F401  (the first optimizer would import it, on each rank)
 
+    import coxless.launcher.supervisor
+    import coxless.tracking.engine  # noqa: F401
+
 
 def _run(wanted: _Wanted, streams: Sequence[int], between: int) -> None:
     if wanted.new_session:
         os.setsid()
+    while os.getppid() == between:  # a store server obeys only the signals of the parent that it finds at its start
+        time.sleep(0.0001)
     if wanted.parent is not None:
-        while os.getppid() == between:
-            time.sleep(0.0001)
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
         if os.getppid() != wanted.parent:  # it has died before that
             os.kill(os.getpid(), signal.SIGKILL)
