@@ -12,7 +12,8 @@ SUSPICIOUS = 3
 """From this failed attempt on, a rank without the state steps aside even if nothing tells who is at fault."""
 _FIRST_BACKOFF = 0.1
 _SECONDARY = re.compile(
-    r"is gone|another rank|by peer|closed|broken pipe|timed? ?out|not all have met|within \S+ s|remote|abort",
+    r"is gone|has left this|another rank|by peer|closed|broken pipe|timed? ?out|"
+    r"not all have met|within \S+ s|remote|abort",
     re.IGNORECASE,
 )
 

@@ -181,6 +181,7 @@ def test_a_loop_is_hung_only_if_it_is_quiet_and_has_kept_this_rank_waiting():
         ("Read error [10.0.0.2]:4711: Connection reset by peer", False),
         ("Timed out waiting 300000ms for recv operation to complete", False),
         ("NCCL error: remote process exited or there was a network error", False),
+        ("while the group was made: the address '0/0' was deleted: its participant has left this meeting", False),
         ("while the group was made: Unable to find address for: ib7", True),
         ("CUDA error: uncorrectable ECC error encountered", True),
     ],
