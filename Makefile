@@ -1,7 +1,7 @@
 # make demo   trains through crashes and shows it (make demo-etcd: on an etcd whose members are killed, too)
 # make demo-text   a larger model learns to write: ranks die, and then the whole job, which is started again
 # make demo-finetune   distilgpt2 is fine-tuned with LoRA through the Trainer of transformers, while ranks are killed
-# make test   lints, type-checks, and tests every module and each mechanism: ten minutes at most
+# make test   lints, type-checks, and tests every module and each mechanism: about twelve minutes
 # make test-long   the campaigns: the proof, Spin, large covers, mutant searches, the soak, matrices of faults, clusters
 # make check  `make test` without the tests that are slow or start processes
 # Each makes .venv itself; a second run starts at once. Besides:
