@@ -177,7 +177,7 @@ def checkpoint_cost(reports: Sequence[Report], position: int, step: float) -> tu
 
 
 def reference_rate(blocks: Sequence[Sequence[float]], samples: int) -> Estimate:
-    """The plain script's samples per second, from the steps before and after a phase.
+    """The plain script's samples per second, from the steps before and after the kills.
 
     If the machine's speed differs between the two, that in between is known no better.
     """
@@ -185,6 +185,19 @@ def reference_rate(blocks: Sequence[Sequence[float]], samples: int) -> Estimate:
     pooled = rate([samples] * len(steps), steps)
     rates = [samples / statistics.fmean(block) for block in blocks]
     return Estimate(statistics.fmean(rates), max(pooled.error, (max(rates) - min(rates)) / 2), pooled.freedom)
+
+
+def in_turns(record: Record, commits: Sequence[Commit], samples: int) -> Estimate:
+    """The goodput without kills: each turn against the plain script's steps before and after it, of so many samples."""
+    plain = [
+        statistics.fmean(steps) for steps in (*(turn["plain"] for turn in record["turns"]), record["reference"][0])
+    ]
+    worth, took = [], []
+    for turn, around in zip(record["turns"], itertools.pairwise(plain), strict=True):
+        made, seconds = gains(between(commits, *turn["span"]))
+        worth.append(sum(made) / samples * statistics.fmean(around))
+        took.append(sum(seconds))
+    return rate(worth, took)
 
 
 def disturbances(record: Record) -> list[str]:
@@ -206,9 +219,8 @@ def summarize(record: Record) -> dict[str, Any]:
     if failures := complaints(record, ranks=ranks):
         return cell | {"failures": failures}
     commits = timeline(record["reports"], batch)
-    if record["calm"]:
-        calm = rate(*gains(between(commits, *record["calm"])))
-        cell["without_kills"] = ratio(calm, reference_rate(blocks[:2], ranks * batch))
+    if turns := record["turns"]:
+        cell["without_kills"] = in_turns(record, commits, ranks * batch).interval()
     if record["schedule"]["steady"]:
         samples, seconds = cycles(commits, returns(record, ranks=ranks))
         killed = rate(samples, seconds)
@@ -219,7 +231,8 @@ def summarize(record: Record) -> dict[str, Any]:
             return cell | {"failures": [str(error)]}
         killed = measured.samples_per_second
         cell |= {"lost": dataclasses.astuple(measured.lost), "step_seconds": measured.step.value}
-    phases = [record["calm"] or (0, 0), (marks(record)[0], record["ended"])] if record["saves"] else []
+    calm = (turns[0]["span"][0], turns[-1]["span"][1]) if turns else (0, 0)
+    phases = [calm, (marks(record)[0], record["ended"])] if record["saves"] else []
     return cell | {
         "failures": [],
         "disturbed": disturbances(record),
@@ -227,7 +240,7 @@ def summarize(record: Record) -> dict[str, Any]:
         "work": record["work"],
         "kills": len(record["kills"]) - record["schedule"]["steady"],
         "gap": statistics.fmean(gap for _, gap in record["schedule"]["kills"] if gap),
-        "with_kills": ratio(killed, reference_rate(blocks[-2:], ranks * batch)),
+        "with_kills": ratio(killed, reference_rate(blocks, ranks * batch)),
         "plain_step_seconds": statistics.fmean(step for block in blocks for step in block),
         "checkpoints": record["checkpoints"],
         "saves": [sum(first < each < last for each in record["saves"]) for first, last in phases],

@@ -1,6 +1,7 @@
 """Measures one system in one setting. One job gives the row without kills, and then the row with them.
 
-The plain script trains before, between and after these phases, while the system is held or has ended.
+The plain script trains while the system is held or has ended: in turns with it for the first row, and before and after
+the kills for the second.
 """
 
 import dataclasses
@@ -23,27 +24,26 @@ TRIALS = 3
 """Checkpoints from which their cost is taken. The first only allocates."""
 FEWEST = 4
 """Steps of a phase, however slow they are."""
+TURNS = 5
+"""Of the system, in the row without kills. A shared machine's speed drifts by more than any system costs."""
 
 
 def measure(
     system: System, setting: Setting, plain: Launcher, pythons: Mapping[str, Path], log: Path
 ) -> dict[str, Any]:
     """The raw record. Raises RunError if the system does not get through."""
-    load, blocks, calm = ForeignLoad(), [], None
+    load = ForeignLoad()
     with launched(system, setting.work, pythons, log) as running:
         tuned = _tune(running, setting.schedule) if system.saves == "checkpoints" else {}
-        blocks.append(_steps(plain, setting.block))
-        if setting.calm:
-            running.job.save_at(running.position() + 1)  # the best interval would be never: the plain script
-            calm = running.train(setting.calm, FEWEST)
-            blocks.append(_steps(plain, setting.block))
+        turns = _take_turns(running, plain, setting.calm / TURNS) if setting.calm else []
+        blocks = [_steps(plain, setting.block)]
         running.job.save_at(running.position() + 1, tuned.get("every"))
         record = _follow(running, setting.schedule)
         running.finish()
         reports, saves = running.reports(), [] if system.saves == "nothing" else running.saves()
     blocks.append(_steps(plain, setting.block))
     return record | {
-        "calm": calm,
+        "turns": turns,
         "checkpoints": tuned,
         "saves": saves,
         "reference": blocks,
@@ -55,9 +55,23 @@ def measure(
     }
 
 
-def _steps(running: Launcher, seconds: float) -> list[float]:
+def _take_turns(running: Launcher, plain: Launcher, seconds: float) -> list[dict[str, Any]]:
+    """For each turn of the system, its "span" and the steps of the "plain" script before it."""
+    saves = len(running.saves()) + (running.system.saves == "checkpoints")
+    running.job.save_at(running.position() + 1)  # the best interval would be never: the plain script
+    return [
+        {
+            "plain": _steps(plain, seconds / 2, FEWEST - 1),
+            # A checkpoint that is still written would slow the plain script instead.
+            "span": running.train(seconds, FEWEST - 1, until=lambda: len(running.saves()) >= saves),
+        }
+        for _ in range(TURNS)
+    ]
+
+
+def _steps(running: Launcher, seconds: float, fewest: int = FEWEST) -> list[float]:
     """The seconds of each step that a held job makes in this time."""
-    began, ended = running.train(seconds, FEWEST)
+    began, ended = running.train(seconds, fewest)
     commits = between(timeline(running.reports(), 1), began, ended)
     return [after.time - before.time for before, after in itertools.pairwise(commits)]
 

@@ -87,14 +87,14 @@ class Launcher:
         if self.system.saves == "savepoints":
             self.wait_for("the first savepoint", self.saves)
 
-    def train(self, seconds: float, steps: int) -> tuple[float, float]:
-        """Let a held job train so long and for so many steps, and hold it. Returns the span after its first step."""
+    def train(self, seconds: float, steps: int, until: Callable[[], bool] = lambda: True) -> tuple[float, float]:
+        """Let a held job train until all three are reached, and hold it. Returns the span after its first step."""
         first = self.position()
         self.job.hold_at(None)
         self.wait_for("a step", lambda: self.position() > first)
         began = min(report["time"] for report in self.reports("committed") if report["position"] > first)
         time.sleep(seconds)
-        self.wait_for("some steps", lambda: self.position() >= first + steps)
+        self.wait_for("some steps", lambda: self.position() >= first + steps and until())
         self.hold()
         return began, time.monotonic()
 

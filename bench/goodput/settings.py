@@ -15,9 +15,9 @@ class Setting:
     work: Work
     schedule: Schedule
     calm: float
-    """Seconds of the row without kills; 0: it has none."""
+    """Seconds of the system's turns in the row without kills; 0: it has none."""
     block: float
-    """Seconds for which the plain script trains before and after each phase."""
+    """Seconds for which the plain script trains before and after the kills."""
 
 
 def settings(*, kills: int = 1, seed: int = 0) -> dict[str, Setting]:
@@ -25,10 +25,10 @@ def settings(*, kills: int = 1, seed: int = 0) -> dict[str, Setting]:
     small, large = Work(), Work(width=2048, depth=21)
     minutes = regular(seed, kills=kills, ranks=small.ranks, gap=MINUTE)
     return {
-        "ddp-108m": Setting("DDP, 108 MiB", small, minutes, calm=24, block=7),
-        "fsdp-108m": Setting("FSDP2, 108 MiB", replace(small, sharded=True), minutes, calm=24, block=7),
-        "ddp-1g": Setting("DDP, 1 GiB", large, minutes, calm=30, block=8),
-        "fsdp-1g": Setting("FSDP2, 1 GiB", replace(large, sharded=True), minutes, calm=30, block=8),
+        "ddp-108m": Setting("DDP, 108 MiB", small, minutes, calm=20, block=7),
+        "fsdp-108m": Setting("FSDP2, 108 MiB", replace(small, sharded=True), minutes, calm=20, block=7),
+        "ddp-1g": Setting("DDP, 1 GiB", large, minutes, calm=20, block=8),
+        "fsdp-1g": Setting("FSDP2, 1 GiB", replace(large, sharded=True), minutes, calm=20, block=8),
         STRESS: Setting("DDP, 108 MiB", small, draw(seed, kills=6, ranks=small.ranks, gap=12, calm=8), calm=0, block=7),
     }
 

@@ -25,7 +25,7 @@ def record(commits, kills=()):
     return {
         **{"setting": "stress", "system": "data_parallel", "title": "DDP, 108 MiB", "date": "2026-01-01"},
         **{"machine": "2 cores", "work": {"ranks": 2, "batch": 10, "sample_seconds": 0.1, "sharded": False}},
-        **{"schedule": {"kills": [[1, 30]], "steady": False}, "reference": [[1, 1], [1, 1]], "calm": None},
+        **{"schedule": {"kills": [[1, 30]], "steady": False}, "reference": [[1, 1], [1, 1]], "turns": []},
         **{"began": 0, "ended": commits[-1][0] + 0.5, "kills": killed, "reports": reports},
         **{"checkpoints": {}, "saves": []},
     }
@@ -115,11 +115,12 @@ def results(**records):
     return json.loads(json.dumps({"cells": [summarize(made | {"system": key}) for key, made in records.items()]}))
 
 
-def minute(lost, reference=((1, 1), (1, 1), (1, 1))):
-    """Ten calm steps, a kill that undoes them, and a minute later one that costs so many seconds."""
+def minute(lost, reference=((1, 1), (1, 1)), plain=(1, 1)):
+    """Two turns of five steps, a kill that undoes them, and a minute later one that costs so many seconds."""
     commits = steps(1, 1, 11) + steps(20, 2, 60 - lost) + steps(80, 62 - lost, 2)
     schedule = {"kills": [[1, 60], [1, 0]], "steady": True}
-    changes = {"setting": "ddp-108m", "schedule": schedule, "calm": [1, 11], "reference": reference}
+    turns = [{"plain": [step], "span": span} for step, span in zip(plain, ([1, 6], [6, 11]), strict=True)]
+    changes = {"setting": "ddp-108m", "schedule": schedule, "turns": turns, "reference": reference}
     return record(commits, kills=[11.5, 79.5 - lost]) | changes
 
 
@@ -128,22 +129,25 @@ def test_the_first_kill_of_a_steady_schedule_only_opens_the_measurement():
     assert (cell["without_kills"][0], cell["with_kills"], cell["kills"]) == (1, (pytest.approx(0.9), None, None), 1)
 
 
-def test_each_phase_is_compared_with_the_blocks_around_it_and_their_drift_is_in_the_interval():
-    cell = summarize(minute(lost=6, reference=[[1] * 20, [1 / 1.1] * 20, [1 / 1.3] * 20]))
-    value, low, high = cell["without_kills"]
-    assert (value, cell["with_kills"][0]) == pytest.approx((1 / 1.05, 0.9 / 1.2))
-    assert low < 1 / 1.1 and high > 1
-    assert cell["disturbed"] == ["the plain script's step changed by -9%", "the plain script's step changed by -15%"]
+def test_each_turn_is_compared_with_the_plain_steps_before_and_after_it():
+    value, low, high = summarize(minute(lost=6, plain=[0.8, 1], reference=[[0.9, 0.9]] * 2))["without_kills"]
+    assert (value, high - low) == pytest.approx(((0.9 + 0.95) / 2, 12.706 * 0.05))
+
+
+def test_the_kills_are_compared_with_the_blocks_around_them_and_a_drift_is_named():
+    cell = summarize(minute(lost=6, reference=[[1 / 1.1] * 20, [1 / 1.3] * 20]))
+    assert cell["with_kills"][0] == pytest.approx(0.9 / 1.2)
+    assert cell["disturbed"] == ["the plain script's step changed by -15%"]
 
 
 def test_a_cell_is_disturbed_by_other_processes_and_not_by_the_scatter_of_its_steps():
-    scattered = minute(lost=6, reference=[[0.8, 1.2], [0.9, 1.3], [0.8, 1.2]])
+    scattered = minute(lost=6, reference=[[0.8, 1.2], [0.9, 1.3]])
     assert summarize(scattered)["disturbed"] == []
     assert summarize(scattered | {"foreign_load": 0.2})["disturbed"] == ["other processes took 20% of the machine"]
 
 
 def test_the_table_and_the_headline_show_a_missed_target():
-    run = results(track=minute(6, [[0.95, 0.95]] * 3), async_save=minute(3))
+    run = results(track=minute(6, [[0.95, 0.95]] * 2, [0.95] * 2), async_save=minute(3))
     text = markdown(run)
     assert "| DDP, 108 MiB, no kill | **95.0 (95.0 to 95.0)** | 100.0 (100.0 to 100.0) | **no** |" in text
     assert "| DDP, 108 MiB, a kill each minute | 85.5 | 95.0 | **no**, without an interval |" in text
