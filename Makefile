@@ -102,6 +102,7 @@ $(STAMP): pyproject.toml constraints.txt
 	PIP_CONSTRAINT=constraints.txt $(INSTALL) --editable '.[etcd,s3,metrics,model,prove,demo-finetune,lightning,bench]' --group dev
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-deps --upgrade --target $(VENV)/transformers-4.57 \
 		transformers==4.57.6 huggingface_hub==0.36.2 tokenizers==0.22.2 peft==0.17.1 datasets==4.3.0 httpx==0.28.1 httpcore==1.0.9
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-deps --upgrade --target $(VENV)/timm timm==1.0.32
 	touch $(STAMP)
 
 clean:

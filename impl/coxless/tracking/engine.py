@@ -28,6 +28,7 @@ from coxless.training.elastic.tracked.feeds import Feed, Opened
 from coxless.training.elastic.tracked.loops import RANGE
 from coxless.training.elastic.tracked.parts import settings
 from coxless.training.elastic.tracked.parts.objects import Objects
+from coxless.training.elastic.tracked.parts.restored import Restored
 from coxless.training.elastic.tracked.parts.things import Things, is_a
 from coxless.training.elastic.tracked.parts.trees import mapped
 from coxless.training.elastic.variables import Carried
@@ -62,6 +63,8 @@ class SlotEngine:
         device = next((each.device for each in self._tensors.parameters.values()), torch.device("cpu"))
         self._settings = settings.Settings(things, self._tensors)
         self._objects = Objects(things, values, device)
+        self._stateful = things.others | things.schedulers
+        self._restored = Restored(self._stateful, [*things.given, *self._tensors.parameters.values()])
         self.gradients = Gradients(things.optimizers, warn)
         self._streams = Streams(things.generators, device)
         self._lists_by_rank: dict[tuple[int, str], list[str]] = {}
@@ -91,6 +94,7 @@ class SlotEngine:
             if self.resumed:
                 self._loaders.load(self.resumed, self._old)
         self.feeds = self._loaders.feeds
+        self._restored.find()
         wrappers.follow(self.resumed and self.resumed["ddp"])
 
     @contextmanager
@@ -145,7 +149,7 @@ class SlotEngine:
         self._signals.wrap()
         left_alone = list(left_alone)
         self.gradients.in_epochs = place[0] > 0 and not place[1].startswith(RANGE)
-        others, roots, undone = self._with_cursors(left_alone), self._roots(), self._signals.undone
+        others, roots, undone = self._saved_otherwise(left_alone), self._roots(), self._signals.undone
         carried = Carried(frame, left_alone=others, warn=warn, roots=roots, alone=False, around=undone)
         if self._constants is None:
             self._constants = constants(frame, carried.objects, left_alone)
@@ -154,7 +158,7 @@ class SlotEngine:
 
     def attributes(self, roots: Mapping[str, object], left_alone: Iterable[object]) -> Attributes:
         """The loop of a framework begins: watch these objects and the tracked ones."""
-        others, undone = self._with_cursors([*self._things.given, *left_alone]), self._signals.undone
+        others, undone = self._saved_otherwise([*self._things.given, *left_alone]), self._signals.undone
         attributes = Attributes(
             self._roots() | {**roots}, left_alone=others, warn=self._warn, alone=False, around=undone
         )
@@ -168,12 +172,14 @@ class SlotEngine:
         others = (
             things.optimizers
             | things.loaders
+            | self._stateful
             | {f"accelerator{number or ''}": each for number, each in enumerate(accelerators)}
         )
         return {name or "model": each for name, each in things.modules.items()} | others | switches()
 
-    def _with_cursors(self, left_alone: list[object]) -> list[object]:
-        return [*left_alone, *(each for feed in self.feeds.values() for each in feed.cursor.left_alone())]
+    def _saved_otherwise(self, left_alone: list[object]) -> list[object]:
+        of_cursors = [each for feed in self.feeds.values() for each in feed.cursor.left_alone()]
+        return [*left_alone, *of_cursors, *self._restored.left_alone]
 
     def _watch(self, place: tuple[int, str], carrier: Carrier) -> None:
         objects, client = carrier.baseline.objects, self._client
@@ -230,6 +236,7 @@ class SlotEngine:
             "tracked": self._things.names(),
             "settings": moment.settings,
             "objects": moment.objects,
+            "checksums": self._restored.state_dict(),
             "generators": moment.generators,
             "hooks": self._settings.hooks(),
             "ddp": self._wrappers.state_dict(),
@@ -313,6 +320,8 @@ class SlotEngine:
         self._loaders.resumed()
         if self._resized is not None:
             self._resized.report(self._constants or {})
+        else:
+            self._restored.check(own.get("checksums", {}), self._warn)
         self._saved = self.resumed = self._old = self._resized = None
         self.count, self._steps = 1, self.gradients.steps
         self._apply_timeouts()
@@ -330,8 +339,6 @@ class SlotEngine:
                 self._settings.load_numbers(self._built.settings)
                 self._objects.rewind(self._built.objects, self._built.generators)
             except Exception:  # noqa: BLE001  A `load_state_dict` of the script's may need the groups, which are gone.
-                self._stale += [
-                    Reference(each).get for each in (self._things.others | self._things.schedulers).values()
-                ]
+                self._stale += [Reference(each).get for each in self._stateful.values()]
             self.stale = self._stale + self._in_place.stale()
         self._saved = self.resumed = self._old = self._resized = None

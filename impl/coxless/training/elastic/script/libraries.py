@@ -67,6 +67,8 @@ class Without(NamedTuple):
 
     owner: object
     names: Collection[str]
+    is_tracked: bool = False
+    """The owner itself stands earlier among them, and its other attributes are watched nevertheless."""
 
 
 def _within(module: object, packages: Collection[str]) -> bool:
@@ -85,8 +87,8 @@ def is_machinery(cls: type) -> bool:
     """Whether its instances are immutable, hold only caches, or have state that `track` restores or asks for."""
     if issubclass(cls, Optimizer):
         return any(_within(each.__module__, _WRAPPERS | {"accelerate", *_LIGHTNING}) for each in cls.__mro__)
-    if issubclass(cls, torch.optim.lr_scheduler.LRScheduler):
-        return True
+    if issubclass(cls, torch.optim.lr_scheduler.LRScheduler):  # torch's own methods cover all attributes
+        return all(_within(getattr(cls, name).__module__, {"torch"}) for name in ("state_dict", "load_state_dict"))
     if issubclass(cls, DataLoader | bytearray | torch.Tensor) or _is_a(cls, "numpy", "ndarray"):
         return False
     return _within(cls.__module__, _MACHINERY) and not _within(cls.__module__, _DATA)

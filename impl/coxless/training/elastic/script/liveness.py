@@ -5,6 +5,7 @@ from __future__ import annotations
 import dis
 import functools
 import inspect
+from collections.abc import Iterator
 from dataclasses import dataclass
 from types import CodeType, FunctionType
 
@@ -90,6 +91,25 @@ def stored_in(code: CodeType, *, attributes: bool) -> frozenset[str]:
     }
     inner = [stored_in(each, attributes=attributes) for each in code.co_consts if isinstance(each, CodeType)]
     return frozenset(names).union(*inner)
+
+
+def attribute_chains(code: CodeType, owner: str | None = None) -> Iterator[tuple[str, ...]]:
+    """What a method names from `self` on: ("a", "b") for `self.a.b`, with a last "" if it assigns that."""
+    owner, nodes = owner or next(iter(code.co_varnames), ""), flow_of(code).nodes
+    for index, node in enumerate(nodes):
+        if isinstance(node.argument, CodeType) and owner in node.argument.co_freevars:
+            yield from attribute_chains(node.argument, owner)
+        if node.accesses[-1:] != (("load", owner),):
+            continue
+        chain: tuple[str, ...] = ()
+        for each in nodes[index + 1 :]:
+            if each.opname in ("LOAD_ATTR", "LOAD_METHOD"):
+                chain += (str(each.argument),)
+            elif each.opname != "EXTENDED_ARG":
+                chain += (str(each.argument), "") if each.opname == "STORE_ATTR" else ()
+                break
+        if chain:
+            yield chain
 
 
 def assignments(cls: type, *, skipped: str = "") -> list[frozenset[str]]:

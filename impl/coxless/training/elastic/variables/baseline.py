@@ -92,6 +92,8 @@ class Baseline:
         for number, each in enumerate(left_alone):
             if type(each) is Without:
                 self._without[id(each.owner)] |= frozenset(each.names)
+                if each.is_tracked:
+                    self.left_alone.discard(id(each.owner))
                 continue
             self.name(f"<tracked {number}>", each)
             if isinstance(each, nn.Module):

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from contextvars import ContextVar
+from functools import partial
 from itertools import chain, islice
 from typing import Any
 
@@ -14,7 +16,7 @@ from coxless.training.elastic.variables.changes import apply, change_of, undo
 from coxless.training.elastic.variables.decoding import Decoder
 from coxless.training.elastic.variables.encoding import Encoder
 from coxless.training.elastic.variables.in_place import InPlace, Reference, shows_position
-from coxless.training.elastic.variables.kinds import NotCarriedError
+from coxless.training.elastic.variables.kinds import NotCarriedError, fields
 from coxless.training.elastic.variables.uncarried import Uncarried, has_position
 from coxless.training.elastic.variables.watched import Watched
 
@@ -39,7 +41,7 @@ class Carrier:
         self.objects: Mapping[str, Any] = {}
         """What the roots reach outside of modules, loaders and the objects of libraries, by path."""
         self.stale: list[Callable[[], object]] = []
-        """Weak references to the iterators that may outlive the function: `rewind` cannot put them back."""
+        """Each gives an object that may outlive the function and that `rewind` cannot put back, or else None."""
         self._encoder = Encoder(self.baseline, self.uncarried.resumes)
         self._in_place: InPlace | None = None
         self._undo: list[Watched] = []
@@ -56,6 +58,8 @@ class Carrier:
         for path, value in islice(baseline.objects.items(), len(self.objects), None):
             if not shows_position(value):
                 self.note_position(path, value)
+        unset = [each for each in baseline.objects.values() if type(each) is ContextVar and not fields(each)]
+        self.stale += [partial(_if_set, each) for each in unset if id(each) in baseline.outliving]
         if alone:
             tracked = [each for each in self._left_alone if isinstance(each, nn.Module)]
             weights: list[Tensor] = [one for each in tracked for one in chain(each.parameters(), each.buffers())]
@@ -129,6 +133,11 @@ class Carrier:
         self.close()
         while self._undo:
             self._undo.pop().rewind()
+
+
+def _if_set(variable: ContextVar[Any]) -> object:
+    """Only the token of its first `set` could take that back."""
+    return variable if fields(variable) else None
 
 
 def is_complete(tree: Mapping[str, Any]) -> bool:
