@@ -73,6 +73,8 @@ def headline(goodput: Mapping[str, Any]) -> str:
         f"{shares(shown, [key for key, system in SYSTEMS.items() if system.side != 'what-if'])}. "
         + (f"Without kills: {calm}. " if calm else "")
         + f"That is for {'; '.join(row.setting for row in shown)}, on {cells[0]['machine'].partition(' (')[0]}."
+        + " Figures above 100 % show the machine's noise."
+        * any(value > 1 for row in usual for value, _, _ in row.goodput.values())
     )
 
 

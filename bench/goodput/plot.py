@@ -42,8 +42,9 @@ def plot(results: Mapping[str, Any], path: Path) -> None:
         figure = Figure(figsize=(3 + 3.5 * columns, 0.6 + 1.8 * lines), layout="constrained")
         for number, row in enumerate(rows):
             # Rows with the same kills have the same scale.
-            values = [value for each in rows if each.kills == row.kills for value, _, _ in each.goodput.values()]
-            limits = min(100 * min(values) - 12, 90), max(100 * max(values) + 2, 105)
+            alike = [interval for each in rows if each.kills == row.kills for interval in each.goodput.values()]
+            ends = [100 * end for interval in alike for end in interval if end is not None]
+            limits = min(min(ends) - 2, 90), max(max(ends) + 2, 105)
             draw(figure.add_subplot(lines, columns, number + 1), row, limits)
         figure.supxlabel("goodput, % of the undisturbed plain script, with its 95 % interval", fontsize=9)
         figure.savefig(path, dpi=130, metadata={"Date": None})
