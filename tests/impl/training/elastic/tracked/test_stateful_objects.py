@@ -101,6 +101,27 @@ class Converting:
         self.by_name = collections.defaultdict(list, state["by_name"])
 
 
+class ByAddress:
+    """Its keys are others in each start."""
+
+    def __init__(self, optimizer):
+        self.parameters = optimizer.param_groups[0]["params"]
+        self.sums = {id(each): 0.0 for each in self.parameters}
+
+    def step(self):
+        for each in self.parameters:
+            self.sums[id(each)] += each.sum().item()
+
+    def report(self):
+        return list(self.sums.values())
+
+    def state_dict(self):
+        return {"sums": self.report()}
+
+    def load_state_dict(self, state):
+        self.sums = dict(zip(self.sums, state["sums"], strict=True))
+
+
 class Resetting(Forgetful):
     def load_state_dict(self, state):
         self.seen.clear()
@@ -120,7 +141,7 @@ def script(track, fault, kind):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", [Forgetful, AllButSome, Schedule, Converting])
+@pytest.mark.parametrize("kind", [Forgetful, AllButSome, Schedule, Converting, ByAddress])
 def test_what_load_state_dict_does_not_use_is_carried(kind, warned, caplog):
     assert disturbed(script, kind) == script(untracked, calm, kind)
     assert "a fault at (2, 1)" in caplog.text and warned() == []

@@ -14,7 +14,16 @@ from torch.utils.data import DataLoader
 
 from coxless.training.elastic.script.libraries import Without, bookkeeping, is_among
 from coxless.training.elastic.script.liveness import attribute_chains, names_in
-from coxless.training.elastic.variables.kinds import ATOMS, NUMERIC, SETS, Kind, contents, fields, kind_of
+from coxless.training.elastic.variables.kinds import (
+    ATOMS,
+    NUMERIC,
+    SETS,
+    Kind,
+    contents,
+    fields,
+    kind_of,
+    may_be_address,
+)
 from coxless.training.elastic.variables.snapshot import fingerprint, storage_of
 
 _COMPUTED = frozenset({"__dict__", "vars", "setattr", "__setattr__"})
@@ -67,7 +76,7 @@ class Restored:
         """Its numbers and strings, alike in each process and in any type or order that a container may come back in."""
         kind = kind_of(type(value))
         if kind is Kind.ATOM:
-            return value
+            return None if may_be_address(value) else value
         if id(value) in self._tracked or depth > _DEEPEST:
             return None
         if kind in NUMERIC or isinstance(value, Tensor):
