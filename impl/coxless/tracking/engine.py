@@ -19,6 +19,7 @@ from coxless.tracking.resizing.loaders import Loaders
 from coxless.tracking.resizing.old_ranks import OldRanks
 from coxless.tracking.resizing.resized import Resized, lists_by_rank
 from coxless.tracking.resizing.streams import Streams
+from coxless.tracking.restored import Restored
 from coxless.tracking.signals import Signals
 from coxless.tracking.tensors import Saved, Tensors
 from coxless.tracking.timeouts import Timeouts
@@ -28,7 +29,6 @@ from coxless.training.elastic.tracked.feeds import Feed, Opened
 from coxless.training.elastic.tracked.loops import RANGE
 from coxless.training.elastic.tracked.parts import settings
 from coxless.training.elastic.tracked.parts.objects import Objects
-from coxless.training.elastic.tracked.parts.restored import Restored
 from coxless.training.elastic.tracked.parts.things import Things, is_a
 from coxless.training.elastic.tracked.parts.trees import mapped
 from coxless.training.elastic.variables import Carried
