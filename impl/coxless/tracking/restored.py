@@ -24,7 +24,7 @@ from coxless.training.elastic.variables.kinds import (
     kind_of,
     may_be_address,
 )
-from coxless.training.elastic.variables.snapshot import fingerprint, storage_of
+from coxless.training.elastic.variables.snapshot import fingerprint
 
 _COMPUTED = frozenset({"__dict__", "vars", "setattr", "__setattr__"})
 _DEEPEST = 6
@@ -80,7 +80,7 @@ class Restored:
         if id(value) in self._tracked or depth > _DEEPEST:
             return None
         if kind in NUMERIC or isinstance(value, Tensor):
-            return fingerprint(value) if not isinstance(value, Tensor) or storage_of(value) else None
+            return fingerprint(value)
         if kind is Kind.MAPPING or _has_attributes(value):
             items = list((fields(value) if kind is Kind.MAPPING else _own_fields(value)).items())
             return sorted(repr(self._plain(each, depth)) for each in items)
