@@ -30,6 +30,8 @@ PROGRESS = "savepoint step"
 """Published from the first commit until the job has finished."""
 FINISHED = "savepoints finished"
 """Published then: the job's name. A machine that comes back later must not train from its old savepoint."""
+_UNNAMED = "agreed-savepoints"
+"""Not random: the machine that replaces the store's may reach the new store before those with the savepoint do."""
 _SLICE = timedelta(seconds=1)
 _HURRIED = 3.0
 """Seconds for which a launcher that is about to end waits for the store."""
@@ -69,7 +71,8 @@ class Membership:
         with ExitStack() as opened:
             store = self._retried(lambda: connect(job.store, timeout=timedelta(seconds=_HURRIED)))
             opened.callback(close_store, store)
-            world, run = World(job.ranks.start, job.world_size, 1), wanted_run(job.run_id or None)
+            world = World(job.ranks.start, job.world_size, 1)
+            run = wanted_run(job.run_id or None)._replace(in_empty_store=_UNNAMED)
             self.crew = self._retried(lambda: Crew(store, world, timing, run=run, of_hosts=True))
             opened.callback(self.crew.leave)
             self._driver = driver_of(self.crew)

@@ -2,6 +2,7 @@
 
 import json
 import re
+import signal
 from pathlib import Path
 
 import pytest
@@ -122,14 +123,17 @@ def test_the_host_with_the_tcp_store_is_lost_and_replaced(cluster: Cluster) -> N
     h0, h1, h2 = cluster.hosts
     job = Job(cluster, "ddp", 2)
     line = f"{RUN} --nnodes 2 --master-addr h0 --node-rank {{}} train.py ddp".format
-    _, _, spare = (host.start(line(node)) for node, host in enumerate(cluster.hosts))
+    _, survivor, spare = (host.start(line(node)) for node, host in enumerate(cluster.hosts))
     job.stands_at(12, h0, h1)
     cluster.until(lambda: "is a spare" in spare.output, "the spare waits")
     status = json.loads(cluster.store.run("coxless status h0:29500 --json"))
     assert (status["world_size"], len(status["savepoints"]["machines"]), status["spares"]) == (2, 2, ["h2"])
     cluster.lose(h0)
     job.release(12)
+    survivor.signal(signal.SIGSTOP)  # so the successor is the first in its empty store
     successor = cluster.replace(h0).start(line(0))
+    cluster.until(lambda: "1 of 2 ranks have a machine" in successor.output, "the successor waits")
+    survivor.signal(signal.SIGCONT)
     job.stands_at(22, h0, h1)
 
     # The spare has found the new store, and the new host has become a mirror.
