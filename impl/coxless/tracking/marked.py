@@ -57,7 +57,10 @@ class MarkedLoop:
 
     def _stepped(self, optimizer: Optimizer, *_: object) -> None:
         if any(optimizer is each for each in self._things.optimizers.values()):
-            self.engine.gradients.stepped()
+            self.engine.gradients.stepped(optimizer)
+
+    def got_batch(self, loader: str, number: int, batch: object) -> None:
+        """Show the check of a resume a batch that has not come through `feeds`. number: within its epoch."""
 
     def load_roots(self) -> None:
         """Load only the attributes, if this start resumes. It can be repeated until the next boundary."""

@@ -6,6 +6,8 @@ from collections.abc import Callable, Iterable, Mapping
 from types import FrameType
 from typing import Any, NamedTuple, Protocol
 
+from torch.optim import Optimizer
+
 from coxless.training.elastic.tracked.feeds import Feed, Opened
 from coxless.training.elastic.variables import Carried
 
@@ -37,7 +39,7 @@ class Updates(Protocol):
     def pending(self) -> bool:
         """Whether gradients are being accumulated, so that no savepoint can be taken."""
 
-    def stepped(self) -> None:
+    def stepped(self, optimizer: Optimizer) -> None:
         """A tracked optimizer has made a step."""
 
     def iteration_ended(self, steps_before: int) -> None:

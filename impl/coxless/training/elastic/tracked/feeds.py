@@ -49,6 +49,8 @@ class Feed:
         """Whether any stream over it has spanned a savepoint."""
         self.has_trained = False
         """Whether a loop over it that is over has made an update."""
+        self.on_batch: Callable[[int, Any], None] = lambda number, batch: None
+        """Called with each batch that the script gets, and its number in the pass."""
         self._opened: list[weakref.ref[Opened]] = []
         self._passes = 0
         self._generator: FrameType | None = None
@@ -80,6 +82,7 @@ class Feed:
         if opened.iterator is None:
             opened.iterator = self.cursor.begin()
         batch = next(opened.iterator)
+        self.on_batch(opened.consumed, batch)
         opened.consumed += 1
         self._batches = opened.before + opened.consumed
         return batch

@@ -73,13 +73,14 @@ class Hooks:
                 type(optimizer).__name__,
             )
             return
-        gradients.stepped()
-        if not loops.stack:
+        gradients.stepped(optimizer)
+        if not (loops.stack or loops.is_marked):
             self._warn(
                 "An optimizer steps outside of any tracked loop. Such updates have no savepoints, and all are made "
-                "again after a fault. Loop over state.range(), state.count() or a tracked loader."
+                "again after a fault. Loop over state.range(), state.count() or a tracked loader, or have the loop of "
+                "a library call coxless.savepoint() before each batch."
             )
-        elif gradients.steps - loops.steps_at_savepoint == LONG:
+        elif loops.stack and gradients.steps - loops.steps_at_savepoint == LONG:
             self._warn(
                 "The loop at %s has made %d updates without a savepoint, and a fault would repeat them all. Name its "
                 "loader in coxless.track(), or count its steps with state.range().",

@@ -68,6 +68,8 @@ class Loops:
         self.steps_at_savepoint = 0
         self.resumed_training = False
         """Whether the entry has resumed in a loop that had made updates."""
+        self.is_marked = False
+        """Whether the script marks the boundaries of a library's loop, in place of loops of its own."""
         self.before_savepoint: Callable[[], None] = lambda: None
         self.at_resume_point: Callable[[], None] = lambda: None
 
