@@ -1,0 +1,90 @@
+"""What becomes of the hyperparameters that a user has changed before a resume. It does no I/O.
+
+It is a three-way merge of what the set-up built then, what the training made of that, and what the set-up builds now.
+Each is a tree with "groups", the parameter groups of each optimizer, and "schedulers", the `state_dict` of each.
+"""
+
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from torch import Tensor
+
+Tree = Mapping[str, Any]
+Path = tuple[Any, ...]
+
+_SHOWN = 6
+_DERIVED = ("params", "param_names", "_last_lr", "base_lrs", "initial_lr")
+"""These follow from others, so no message names them."""
+_POSITIONS = ("last_epoch", "_step_count")
+
+
+class Change(NamedTuple):
+    """A hyperparameter to which the set-up gives another value than before."""
+
+    name: str
+    was: object
+    now: object
+    applies: bool
+
+
+def merged(then: Tree, saved: Tree, now: Tree, *, applies: bool = True) -> tuple[Tree, list[Change]]:
+    """Return the state to load, and the changes.
+
+    A value that the training has left alone takes the new one. A learning rate that it has changed is scaled as its
+    base rate is. Nothing applies if a scheduler has advanced in the set-up, as by the script's own checkpoint.
+    """
+    old, new, trained = dict(_leaves(then, ())), dict(_leaves(now, ())), dict(_leaves(saved, ()))
+    changed = [path for path in new if path in old and path in trained and repr(old[path]) != repr(new[path])]
+    applies = applies and not any(path[-1] in _POSITIONS for path in changed)
+    values = {path: new[path] for path in changed if applies and trained[path] == old[path]}
+    rates = {}
+    for path in (path for path in trained if path[0] == "groups" and path[3:] == ("lr",)):
+        base = (*path[:3], "initial_lr") if (*path[:3], "initial_lr") in new else path
+        if base in changed:
+            if applies and old[base] and None not in (trained[path], new[base]):
+                values[path] = new[base] if trained[path] == old[base] else trained[path] / old[base] * new[base]
+                rates[trained[path]] = values[path]
+            old[path], new[path] = old[base], new[base]  # a warm-up begins at 0 with any rate
+            changed = [path, *(each for each in changed if each != path)]
+    values |= {path: rates[each] for path, each in trained.items() if "_last_lr" in path and each in rates}
+    named = [path for path in changed if not set(path[2:]).intersection(_DERIVED + _POSITIONS)]
+    changes = [Change(_name(path), old[path], new[path], path in values) for path in sorted(named, key=repr)]
+    return _assigned(saved, values, ()), changes
+
+
+def listed(changes: Sequence[Change]) -> str:
+    """The changes, for a message."""
+    told = ", ".join(f"{each.name} (was {each.was!r}, is {each.now!r})" for each in changes[:_SHOWN])
+    return told + f" and {len(changes) - _SHOWN} more" * (len(changes) > _SHOWN)
+
+
+def _leaves(node: Any, path: Path) -> Iterator[tuple[Path, Any]]:
+    if isinstance(node, Tensor):
+        if node.numel() == 1:
+            yield path, node.item()
+    elif isinstance(node, Counter):  # milestones
+        yield path, tuple(sorted(node.elements()))
+    elif node is None or isinstance(node, int | float | str):
+        yield path, node
+    elif isinstance(node, Mapping | list | tuple) and path[-1:] != ("params",):
+        for key, each in node.items() if isinstance(node, Mapping) else enumerate(node):
+            yield from _leaves(each, (*path, key))
+
+
+def _assigned(node: Any, values: Mapping[Path, Any], path: Path) -> Any:
+    if path in values and isinstance(node, Counter):
+        return Counter(values[path])
+    if path in values:
+        return node.new_full(node.shape, values[path]) if isinstance(node, Tensor) else values[path]
+    if not any(each[: len(path)] == path for each in values):
+        return node
+    if isinstance(node, Mapping):
+        return {key: _assigned(each, values, (*path, key)) for key, each in node.items()}
+    return type(node)(_assigned(each, values, (*path, number)) for number, each in enumerate(node))
+
+
+def _name(path: Path) -> str:
+    kind, owner, *steps = path
+    inner = "".join(f"[{each}]" if isinstance(each, int) else f".{each}" for each in steps)
+    return f"`{owner}{'.param_groups' * (kind == 'groups')}{inner}`"
