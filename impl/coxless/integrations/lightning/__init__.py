@@ -4,14 +4,15 @@ trainer.py      the subclass
 protection.py   what stands before the Trainer's methods, in the subclass and after `protect`. Start here
 fit.py          where savepoints are taken, and the way back to one
 data.py         runs the loaders through the engine's cursors
+layouts.py      how the old ranks would have divided a new loader
+arguments.py    keeps a changed argument against a saved `state_dict`
 owners.py       which objects have state
 saved.py        reads the savepoint before the set-up
 progress.py     the loops' counters
 logged.py       what `self.log` has accumulated
 outputs.py      log folders and checkpoint files
 csv_rows.py     the file of a CSVLogger
-cluster.py      devices and strategy under the launcher
-support.py      what is refused
+cluster.py      devices and strategy under the launcher, and what is refused
 packages.py     finds the classes of a Trainer's own package
 """
 

@@ -5,6 +5,7 @@ from collections.abc import Iterable
 from importlib import import_module
 from typing import Any
 
+from coxless.integrations.lightning.packages import stock
 from coxless.protocol.variables import variable
 from coxless.savepoints.messages import ADDRESS
 from coxless.tracking.session import Session, is_attached, warn_once
@@ -60,6 +61,8 @@ def _any_settings(num_devices: int, num_nodes: int) -> None:
 
 def sampler_arguments(trainer: Any, arguments: dict[str, Any] | None) -> dict[str, Any] | None:
     """Lightning divides the data among `devices` times `num_nodes` ranks, which may be more than are here."""
+    if arguments is None and getattr(trainer.strategy, "is_distributed", False):  # one rank resumes several
+        return {"num_replicas": 1, "rank": 0}
     if arguments and is_launched() and arguments.get("num_replicas") == trainer.num_devices * trainer.num_nodes:
         return arguments | {"num_replicas": trainer.world_size}
     return arguments
@@ -86,4 +89,29 @@ def warn_if_alone(trainer: Any, asked: int | None) -> None:
             "The Trainer asks for %d devices, and this job has one process. It trains on one device, with the batch of "
             "one rank. For more, start it with `coxless run --ranks %d`.",
             *(asked, asked),
+        )
+
+
+def check_start_method(trainer: Any) -> None:
+    """Raise ValueError for a strategy that would start processes beside the launcher's."""
+    if (method := getattr(trainer.strategy, "_start_method", "popen")) != "popen":
+        raise ValueError(
+            f"a strategy with start_method={method!r}, such as 'ddp_{method}', is not supported: `coxless run` starts "
+            "the processes. Use strategy='ddp'"
+        )
+
+
+def check_fit(trainer: Any) -> None:
+    """Raise ValueError if the training has a part whose state no savepoint would hold."""
+    kinds, strategy = stock(trainer, "strategies"), trainer.strategy
+    supported = kinds.SingleDeviceStrategy, kinds.DDPStrategy, kinds.ModelParallelStrategy
+    refused = kinds.DeepSpeedStrategy, kinds.XLAStrategy, kinds.SingleDeviceXLAStrategy
+    if not isinstance(strategy, supported) or isinstance(strategy, refused):
+        raise ValueError(
+            f"the strategy {type(strategy).__name__} is not supported: it keeps state outside of the module and its "
+            "optimizers. Use strategy='ddp', or ModelParallelStrategy with fully_shard"
+        )
+    if isinstance(strategy.checkpoint_io, stock(trainer, "plugins.io").AsyncCheckpointIO):
+        raise ValueError(
+            "AsyncCheckpointIO is not supported: a kill could lose a checkpoint that counts as written. Leave it out"
         )

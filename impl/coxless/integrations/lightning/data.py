@@ -6,11 +6,13 @@ each epoch.
 
 import weakref
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import Any
 
 from coxless.errors import StateMismatchError
+from coxless.integrations.lightning.layouts import carried_over
 from coxless.integrations.lightning.packages import stock
+from coxless.integrations.samplers import agree_on_order, label, refuse
 from coxless.tracking.resizing.weighting import Weighting
 from coxless.tracking.session import Session
 from coxless.training.elastic import generators
@@ -21,6 +23,8 @@ from coxless.training.elastic.patching import replaced, wrapped
 from coxless.training.elastic.variables.attributes import Attributes
 
 Tree = dict[str, Any]
+_UNDIVIDED = "the training loader is no DataLoader with a DistributedSampler over one map-style dataset"
+_UNKNOWN = "it is not known which batches the script's new loader would have had for the old ranks"
 
 
 class _Feed:
@@ -39,6 +43,8 @@ class _Feed:
         if resume is not None and resume["pass"] is None:  # it has run out before a longer one
             self.cursor.load_state_dict(resume)
             return iter(())
+        if resume is None:
+            agree_on_order(self.loader, self.cursor)
         opened = self.cursor.begin(resume)
         self._pass = weakref.ref(opened)
         return opened
@@ -86,6 +92,13 @@ class Loaders:
         self.feeds: list[_Feed] = []
         self._origin: Tree | None = None
         """The epoch in which the script's hook has made the loaders, and the RNG states before."""
+        self._first: Tree = saved.get("first", {}) if saved else {}
+        """Of the first start: whether Lightning has divided the data, and the layouts of the first loaders."""
+        self._own_first: list[Tree] = []
+        """The layouts that the script gives to those loaders in this start."""
+        self._is_whole = False
+        """Whether the loaders have no DistributedSampler only because the training began with one process."""
+        self._unweight: Callable[[], None] = lambda: None
         self._fetcher: Any = None
         self._behind: Tree | None = None
         """The place before the batch that Lightning fetches ahead from a loader without a length."""
@@ -105,6 +118,7 @@ class Loaders:
             yield
 
     def _close(self) -> None:
+        self._unweight()
         for feed in self.feeds:
             feed.cursor.close()
 
@@ -119,10 +133,27 @@ class Loaders:
             self.feeds.append(earlier.pop(id(loader)) if id(loader) in earlier else self._feed(loader, len(self.feeds)))
             return loader
 
-        with wrapped(self._trainer.strategy, "process_dataloader", process):
+        with wrapped(self._trainer.strategy, "process_dataloader", process), self._as_at_first():
             set_up()
-        if self._origin is origin and self._left_alone is not None:
+        if self._origin is not origin:
+            return
+        if self._left_alone is not None:
             self._attributes = Attributes(self._datasets(), left_alone=self._left_alone, warn=self._session.warn)
+        self._unweight()
+        cursors = [feed.cursor for feed in self.feeds if self._trains and feed.cursor.resplit is not None]
+        self._unweight = Weighting(cursors, self._session.warn).install() if cursors else lambda: None
+
+    def _as_at_first(self) -> AbstractContextManager[None]:
+        """Lightning adds a DistributedSampler, which has another order, only to the loaders of several processes."""
+        connector, saved = self._trainer._accelerator_connector, self._saved
+        had_ranks = saved and any(each["layout"]["size"] > 1 for each in saved["cursors"])  # for an older savepoint
+        divides = self._first.setdefault("divides", had_ranks or connector.is_distributed)
+        self._is_whole = connector.use_distributed_sampler and not divides
+        if divides == connector.is_distributed:
+            return nullcontext()
+        if divides:
+            return replaced(self._trainer.strategy, "is_distributed", value=True)
+        return replaced(connector, "use_distributed_sampler", value=False)
 
     def roots(self, left_alone: list[Any]) -> Tree:
         """The datasets, samplers and collators so far. The caller carries their attributes, this class later ones."""
@@ -140,23 +171,31 @@ class Loaders:
 
     def _feed(self, loader: Any, index: int) -> _Feed:
         """Its length has to be the saved one at once: `configure_optimizers` may compute a schedule from it."""
+        client = self._session.client
+        if self._is_whole:
+            label(loader, client.rank, client.size)
         feed = _Feed(loader, self._session)
-        now, saved = feed.cursor.state_dict(), self._saved["cursors"][index : index + 1] if self._saved else ()
-        for then in (each for each in saved if each["layout"]["size"] != now["size"]):
-            if self._trains:
-                self._check_resplit(feed, then, now)
+        now = feed.cursor.state_dict()
+        if index == len(self._own_first):
+            self._own_first.append(now["layout"])
+        saved = self._saved["cursors"] if self._saved else []
+        firsts = self._first.setdefault("layouts", [each["layout"] for each in saved])
+        if not firsts or (index == len(firsts) and firsts[0]["size"] == now["size"]):
+            firsts.append(now["layout"])
+        if (then := firsts[0]["size"]) == now["size"]:
+            return feed
+        layout, cause = None, _UNDIVIDED
+        if index < len(saved) and not self.are_stale():
+            layout = saved[index]["layout"] if saved[index]["samples"] == now["samples"] or not self._trains else None
+        elif index < len(firsts):
+            layout = carried_over(firsts[index], self._own_first[index], now["layout"], loader)
+            cause = cause if layout else _UNKNOWN
+        if self._trains and not (layout and feed.cursor.can_keep(layout)):
+            refuse(self._session, then, f"{cause}, so the global batches cannot be kept")
+        if layout:
             feed.cursor.weighted = True
-            feed.cursor.load_state_dict(now | {"layout": then["layout"]})
+            feed.cursor.load_state_dict(now | {"layout": layout})
         return feed
-
-    def _check_resplit(self, feed: _Feed, then: Tree, now: Tree) -> None:
-        if self._trainer.reload_dataloaders_every_n_epochs:
-            cause = "reload_dataloaders_every_n_epochs makes new loaders for the ranks that are here"
-        elif then["samples"] != now["samples"] or not feed.cursor.can_keep(then["layout"]):
-            cause = "the training loader is no DataLoader with a DistributedSampler over one map-style dataset"
-        else:
-            return
-        refuse(self._session, then["layout"]["size"], f"{cause}, so the global batches cannot be kept")
 
     def _select_fetcher(self, select: Callable[..., Any], trainer: Any, stage: object) -> Any:
         fetcher = select(trainer, stage)
@@ -190,6 +229,7 @@ class Loaders:
         fetched, attributes = getattr(self._fetcher, "fetched", 0) - ahead, self._attributes
         return place | {
             "origin": self._origin,
+            "first": self._first,
             "fetched": fetched,
             "attributes": attributes and attributes.state_dict(),
         }
@@ -219,8 +259,6 @@ class Loaders:
                 f"{len(self.feeds)}. Give the same loaders, or begin with an empty checkpoint folder"
             )
         self._origin, self._behind = saved["origin"], None
-        if self._trains and (cursors := [feed.cursor for feed in self.feeds if feed.cursor.resplit is not None]):
-            self._installed.callback(Weighting(cursors, self._session.warn).install())
         if any(state["pass"] for state in saved["cursors"]):
             self._resume_pass(saved)
         else:
@@ -242,13 +280,3 @@ class Loaders:
             generators.restore(saved["generators"])
             fetcher.batches.append(next(fetcher.iterator))
             fetcher.fetched += 1
-
-
-def refuse(session: Session, then: int, cause: str) -> None:
-    """Tell the launcher that the training would change with this number of ranks, and raise StateMismatchError."""
-    text = (
-        f"The world size was {then} at the savepoint, and cannot become {session.client.size}: {cause}. Resume with a "
-        f"world size of {then}."
-    )
-    session.client.refuse(text)
-    raise StateMismatchError(text)

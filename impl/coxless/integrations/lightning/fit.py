@@ -15,12 +15,14 @@ from fsspec.core import url_to_fs
 
 from coxless.errors import StateMismatchError
 from coxless.integrations.lightning import owners
-from coxless.integrations.lightning.data import Loaders, refuse
+from coxless.integrations.lightning.arguments import Arguments
+from coxless.integrations.lightning.data import Loaders
 from coxless.integrations.lightning.logged import Logged
 from coxless.integrations.lightning.outputs import Outputs
 from coxless.integrations.lightning.packages import stock
 from coxless.integrations.lightning.progress import CLOCKS, Progress
 from coxless.integrations.lightning.saved import KEY, Saved, Tree, decoder
+from coxless.integrations.samplers import refuse
 from coxless.tracking.marked import MarkedLoop
 from coxless.tracking.session import Session
 from coxless.training.elastic.patching import replaced, skipped, wrapped
@@ -96,6 +98,7 @@ class Fit:
             stack.enter_context(wrapped(loop, "on_advance_end", self._after_epoch))
             stack.enter_context(wrapped(loop, "on_run_end", self._before_end))
             stack.enter_context(wrapped(loop.epoch_loop, "advance", self._before_batch))
+            stack.enter_context(wrapped(self._trainer.strategy, "on_train_batch_start", self._got_batch))
             run_stage()
             if self.has_begun:
                 self._marked.end()
@@ -117,6 +120,9 @@ class Fit:
         now, size = trainer.accumulate_grad_batches, self._saved.size
         if (then := self._setup.setdefault("accumulates", now)) != now and size != self._session.client.size:
             refuse(self._session, size, f"accumulate_grad_batches is {now} and was {then}, for the same global batches")
+        self._setup["accumulates"] = now
+        self._arguments = Arguments(trainer, self._setup.get("arguments"), warn)
+        self._setup["arguments"] = self._arguments.given
         if self._prelude is not None and "prelude" in self._setup:
             self._prelude.load_state_dict(self._setup["prelude"])
         elif self._prelude is not None:
@@ -150,6 +156,11 @@ class Fit:
         if self._count_updates() != self._updates:
             self._reached(in_epoch=True)
         advance(fetcher)
+
+    def _got_batch(self, start: Callable[[Any, int], None], batch: Any, number: int) -> None:
+        if self.has_begun:
+            self._marked.got_batch("train_dataloader", number, batch)
+        start(batch, number)
 
     def _after_epoch(self, end_epoch: Callable[[], None]) -> None:
         self._training.end_pass()
@@ -221,8 +232,8 @@ class Fit:
             inherited = [saved.part(rank, "logged") for rank in range(client.rank, saved.size, client.size)]
             self._carrier.load_state_dict(own["states"])
             for name, owner in owners.stateful(self._trainer).items():
-                if self._states.get(name):
-                    owner.load_state_dict(self._states[name])
+                if self._states.get(name) and self._arguments.is_same_kind(name):
+                    owner.load_state_dict(self._arguments.kept(name, self._states[name]))
             self._states.clear()
             self._progress.load_state_dict(own["progress"])
             if self._training.are_stale() or self._validation.are_stale():

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from importlib import import_module
 from typing import Any
 
-from coxless.integrations.lightning import cluster, support
+from coxless.integrations.lightning import cluster
 from coxless.integrations.lightning.fit import Fit
 from coxless.integrations.lightning.outputs import Outputs
 from coxless.integrations.lightning.packages import PACKAGES, check_version, package_of, stock
@@ -81,7 +81,7 @@ def set_up(trainer: Any, construct: Callable[..., None], given: dict[str, Any]) 
         return
     made = _made[trainer] = _Made(cluster.asked_ranks(given))
     construct(**cluster.arguments_for_launcher(str(package_of(trainer)), given))
-    support.check_start_method(trainer)
+    cluster.check_start_method(trainer)
     made.stock_attributes = frozenset(vars(trainer))
     if (session := _unclaimed_session()) is not None:
         if session.reenters:  # this process may have had another rank
@@ -119,7 +119,7 @@ def protected_run(trainer: Any, run: Callable[..., Any], model: Any, ckpt_path: 
         stack.enter_context(replaced(made, "is_running", value=True))
         if (session := _claim(made) if fits else None) is not None:
             assert made.outputs is not None
-            support.check_fit(trainer)
+            cluster.check_fit(trainer)
             fit = Fit(trainer, session, made.outputs, made.stock_attributes)
             cluster.check_ranks(trainer, made.asked_ranks, session, resumes=fit.resumes)
             ckpt_path = fit.first_ckpt_path(ckpt_path)

@@ -1,12 +1,14 @@
 """Leads the Trainer's passes over its training loader through the engine's feeds."""
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager
 from typing import Any
 
 from torch.utils.data import IterableDataset
 
+from coxless.integrations.samplers import agree_on_order
+from coxless.integrations.transformers.streams import Redealt
 from coxless.tracking.marked import MarkedLoop
 from coxless.training.elastic.patching import replaced
 from coxless.training.elastic.tracked.feeds import Feed, Opened
@@ -15,15 +17,25 @@ from coxless.training.elastic.tracked.feeds import Feed, Opened
 class Batches:
     """One pass. It loads nothing before its first batch, if it is the one that is going to be resumed."""
 
-    def __init__(self, feed: Feed, opened: Opened) -> None:
-        self.loop = feed, opened
+    def __init__(self, marked: MarkedLoop, feed: Feed, opened: Opened) -> None:
+        self._marked, self.loop = marked, (feed, opened)
 
     def __iter__(self) -> Iterator[Any]:
         return self
 
     def __next__(self) -> Any:
         feed, opened = self.loop
-        return feed.next(opened)
+        batch = feed.next(opened)
+        if isinstance(feed.loader, Redealt):
+            self._marked.got_batch(feed.name, opened.consumed - 1, batch := feed.loader.share)
+        return batch
+
+    def weight(self) -> float:
+        """The samples of the latest batch that are this rank's alone, as a multiple of the mean over the ranks."""
+        feed, opened = self.loop
+        if isinstance(feed.loader, Redealt):
+            return feed.loader.weight
+        return 1.0 if feed.cursor.resplit is None else feed.cursor.resplit.share_of(opened.consumed - 1)[1]
 
     @property
     def has_ended(self) -> bool:
@@ -39,13 +51,15 @@ class Batches:
         return sys.maxsize if length is None or is_stream else int(length) - opened.consumed
 
 
-def through(loop: MarkedLoop, kind: Any) -> AbstractContextManager[None]:
-    """Within it, `iter` of a tracked loader of this class returns `Batches`."""
+def through(loop: MarkedLoop, feeds: Mapping[int, Feed], kind: Any) -> AbstractContextManager[None]:
+    """Within it, `iter` of a loader of this class returns `Batches`, if there is a feed for its id."""
     original = kind.__iter__
 
     def iterate(loader: Any) -> Any:
-        if (feed := loop.feeds.get(id(loader))) is None:
+        if (feed := feeds.get(id(loader))) is None:
             return original(loader)
-        return Batches(feed, feed.open(sys._getframe(1), lazily=loop.resumed is not None))
+        if loop.resumed is None:
+            agree_on_order(loader, feed.cursor)
+        return Batches(loop, feed, feed.open(sys._getframe(1), lazily=loop.resumed is not None))
 
     return replaced(kind, "__iter__", iterate)

@@ -4,16 +4,18 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from transformers.trainer_callback import ExportableState
+from transformers.trainer_callback import ExportableState, TrainerState
 
 from coxless.errors import StateMismatchError
 from coxless.savepoints import trees
 from coxless.savepoints.slots import Reader
 from coxless.tracking.marked import POSITION
+from coxless.tracking.resizing.old_ranks import OldRanks, replaced
 from coxless.training.elastic.variables.kinds import ATOMS
 
 KIND = "transformers"
 _OF_THIS_START = ("is_local_process_zero", "is_world_process_zero", "train_batch_size", "max_steps", "num_train_epochs")
+INTERVALS = ("logging_steps", "eval_steps", "save_steps")
 COUNTERS = (
     "_total_loss_scalar",
     "_globalstep_last_logged",
@@ -33,6 +35,12 @@ class Progress:
     accumulation: int
     length: int | None = None
     """The batches of an epoch."""
+    batch_size: int | None = None
+    """That of the loader which Accelerate was given."""
+    intervals: dict[str, Any] = field(default_factory=dict)
+    """Between logs, evaluations and saves, as the arguments have them."""
+    stream: dict[str, Any] | None = None
+    """The state of the feed, from the time on at which a stream was dealt to another number of ranks."""
     epoch: int = 0
     updates: int = 0
     """Of this epoch."""
@@ -76,6 +84,14 @@ class Progress:
         }
         return {KIND: dict(vars(self))}
 
+    def follow(self, args: Any, max_steps: int) -> None:
+        """Take the intervals that the script has changed. The others may come from a callback or a checkpoint."""
+        state = TrainerState()
+        state.compute_steps(args, max_steps)
+        now = {name: getattr(state, name) for name in INTERVALS}
+        self.state |= {name: each for name, each in now.items() if each != (self.intervals or self.state).get(name)}
+        self.intervals = now
+
     def load_into(self, trainer: Any, others: dict[str, Any]) -> None:
         """Undo `state_dict`, within the objects that the training loop holds."""
         state = self.state | others
@@ -109,6 +125,14 @@ def saved_progress(slots: Sequence[Reader], rank: int, size: int) -> Progress:
         progress.loss = sum(each.loss for each in pooled) / len(slots)
         progress.counters["current_flos"] = sum(each.counters["current_flos"] for each in pooled) / size
     return progress
+
+
+def saved_stream(slots: Sequence[Reader]) -> dict[str, Any]:
+    """The state of the first rank's feed. Only that rank is sure to have read the stream."""
+    old = OldRanks(slots, 0, 1)
+    own = old[0]["own"]
+    state = own[POSITION][KIND].get("stream") or next(iter(own["loaders"].values()))
+    return dict(replaced(state, lambda each: old.read(each).clone()))
 
 
 def _read(slot: Reader) -> Progress:

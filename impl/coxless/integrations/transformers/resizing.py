@@ -2,14 +2,18 @@
 
 import functools
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import torch
-from accelerate.data_loader import BatchSamplerShard, DataLoaderShard
+from accelerate.data_loader import DataLoaderDispatcher
+from torch.utils.data import IterableDataset
 
 from coxless.integrations.transformers.batches import Batches
 from coxless.training.elastic.patching import replaced
+
+_LABELS = ("labels", "shift_labels")
+_IGNORED = -100
 
 
 class WithLength:
@@ -25,11 +29,9 @@ class WithLength:
         return getattr(self._loader, name)
 
 
-def shard_for_one(loader: Any, *, even_batches: bool) -> None:
-    """Accelerate gives one rank no shard, and only a shard can be told to make the batches of several."""
-    if issubclass(type(loader), DataLoaderShard) and not isinstance(loader.batch_sampler, BatchSamplerShard | None):
-        shard = BatchSamplerShard(loader.batch_sampler, 1, 0, even_batches=even_batches)
-        vars(loader.base_dataloader)["batch_sampler"] = shard  # a DataLoader refuses the assignment
+def is_dealt(loader: Any) -> bool:
+    """Whether Accelerate divides its samples or batches, and not their indices."""
+    return type(loader) is DataLoaderDispatcher or isinstance(loader.dataset, IterableDataset)
 
 
 class Weights:
@@ -43,12 +45,24 @@ class Weights:
         self._trainer = trainer
         self._waiting: deque[float] = deque()
 
-    def loaded(self, batches: Batches, count: int) -> None:
-        """The loop has taken so many batches for its next update."""
-        cursor, self._waiting = batches.loop[0].cursor, deque()
-        if cursor.resplit is not None:
-            numbers = range(cursor.consumed - count, cursor.consumed)
-            self._waiting.extend(cursor.resplit.share_of(number)[1] for number in numbers)
+    def get_batch_samples(self, original: Callable[..., Any], batches: Batches, *arguments: Any, **named: Any) -> Any:
+        """Wraps that method of the Trainer. A sample that only keeps an idle rank in step has no tokens that count."""
+        self._waiting.clear()
+        hidden: list[tuple[Any, dict[str, Any]]] = []
+
+        def noted() -> Iterator[Any]:
+            for batch in batches:
+                self._waiting.append(weight := batches.weight())
+                if not weight and isinstance(batch, Mapping) and self._trainer.args.average_tokens_across_devices:
+                    labels = {name: batch[name] for name in _LABELS if isinstance(batch.get(name), torch.Tensor)}
+                    hidden.append((batch, labels))
+                    hidden[-1][0].update({name: torch.full_like(each, _IGNORED) for name, each in labels.items()})
+                yield batch
+
+        samples = original(noted(), *arguments, **named)
+        for batch, labels in hidden:  # a mean over no token would be NaN
+            batch.update(labels)
+        return samples
 
     def training_step(
         self, original: Callable[..., Any], model: Any, inputs: Any, num_items_in_batch: Any = None

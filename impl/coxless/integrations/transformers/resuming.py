@@ -9,25 +9,34 @@ import tempfile
 from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
+from accelerate.data_loader import BatchSamplerShard, DataLoaderDispatcher, IterableDatasetShard
 from torch import Tensor
 from transformers import TrainerState
 from transformers import trainer as stock_module
 from transformers.trainer_utils import TrainOutput, has_length
 
 from coxless.errors import StateMismatchError
+from coxless.integrations.samplers import refuse
 from coxless.integrations.transformers import checkpoints
 from coxless.integrations.transformers.batches import Batches
-from coxless.integrations.transformers.progress import Progress
+from coxless.integrations.transformers.progress import INTERVALS, Progress, saved_stream
 from coxless.integrations.transformers.requirements import LOADS
-from coxless.integrations.transformers.resizing import Weights, WithLength, shard_for_one
+from coxless.integrations.transformers.resizing import Weights, WithLength, is_dealt
+from coxless.integrations.transformers.streams import Redealt
 from coxless.integrations.transformers.training import Call, Training
 from coxless.tracking.session import Session
 from coxless.training.elastic.patching import replaced
+from coxless.training.elastic.tracked.feeds import Feed
 
 _OTHERWISE = "Give the arguments of the first start, or use resume_from_checkpoint and an empty checkpoint folder"
+_REDEALT = (
+    "With %d ranks in place of %d, the stream keeps its global batches. They are dealt to the ranks that are here."
+)
+_LOADER = "loader"
+"""The name that the engine gives to the first."""
 
 
 class ResumedTraining(Training):
@@ -38,6 +47,11 @@ class ResumedTraining(Training):
         self._steering = self._installed.enter_context(ExitStack())
         self._files = self._installed.enter_context(ExitStack())
         self._weights = Weights(trainer)
+        self._is_resized = session.client.size != progress.size or progress.stream is not None
+        self._prepared: Any = None
+        """The loader that Accelerate has prepared as for the ranks with which the training began."""
+        self._stream: Feed | None = None
+        """It stands for that loader if its batches are dealt anew, which the engine does only with indices."""
         self._is_restored = False
         self._stand_in = ""
         """The folder of the checkpoint that holds only a step number."""
@@ -58,7 +72,7 @@ class ResumedTraining(Training):
         log = logging.getLogger(stock_module.__name__)
         log.addFilter(self._is_no_idle_talk)
         self._installed.callback(log.removeFilter, self._is_no_idle_talk)
-        if self._session.client.size != progress.size:
+        if self._is_resized:
             # Each batch keeps its global size, so the script must not make up for the ranks by accumulating.
             install(replaced(trainer.args, "gradient_accumulation_steps", progress.accumulation))
             self._wrap(trainer, training_step=self._weights.training_step)
@@ -70,7 +84,7 @@ class ResumedTraining(Training):
         return TrainOutput(*progress.output)
 
     def _write_stand_in(self, step: int) -> None:
-        intervals = {name: self._progress.state[name] for name in ("logging_steps", "eval_steps", "save_steps")}
+        intervals = {name: self._progress.state[name] for name in INTERVALS}
         state = TrainerState(global_step=step, train_batch_size=self._trainer.args.train_batch_size, **intervals)
         state.save_to_json(str(Path(self._stand_in, "trainer_state.json")))
 
@@ -81,15 +95,73 @@ class ResumedTraining(Training):
     def _speed_metrics(self, original: Call, split: str, start: float, *arguments: Any, **named: Any) -> Any:
         return original(split, self._began if split == "train" else start, *arguments, **named)
 
+    def _prepare_loader(self, original: Call, loader: Any, *arguments: Any, **named: Any) -> Any:
+        progress, rank = self._progress, self._session.client.rank
+        then, is_stream = progress.batch_size or loader.batch_size, is_dealt(loader)
+        if not self._is_resized:
+            if is_stream and then != loader.batch_size:  # no length tells that
+                raise StateMismatchError(
+                    f"the state to resume has batches of {then} samples, and the script now has {loader.batch_size}. "
+                    f"{_OTHERWISE}"
+                )
+            return super()._prepare_loader(original, loader, *arguments, **named)
+        if is_stream or named.get("dispatch_batches"):
+            rank = 0
+            if then != loader.batch_size:
+                vars(loader)["batch_size"] = loader.batch_sampler.batch_size = then
+        elif named.get("split_batches") and then is not None:  # Accelerate checks that it divides
+            vars(loader)["batch_size"] = loader.batch_sampler.batch_size = then
+        named |= {"num_processes": progress.size, "process_index": rank % progress.size}
+        self._prepared = prepared = super()._prepare_loader(original, loader, *arguments, **named)
+        progress.batch_size = then
+        if is_stream and type(prepared) is not DataLoaderDispatcher:
+            if prepared.dataset is not loader.dataset and type(prepared.dataset) is not IterableDatasetShard:
+                self._refuse("each rank has read its own shards of the stream, since dispatch_batches is False")
+            if then is None:
+                self._refuse("the stream makes its own batches, and dispatch_batches is False")
+        return prepared
+
+    def _refuse(self, cause: str) -> NoReturn:
+        refuse(self._session, self._progress.size, cause)
+
+    def _divide(self, loader: Any) -> None:
+        """Let the loader that was prepared for the old ranks serve those that are here."""
+        client, then = self._session.client, self._progress.size
+        if is_dealt(loader):
+            if self._progress.skipped:
+                self._refuse("the stream is in the epoch that began at resume_from_checkpoint")
+            dealt = Redealt(loader, then, client.rank, client.size)
+            self._stream = Feed(_LOADER, dealt, 0, then, then, self._session.warn)
+            self._installed.callback(self._stream.close)
+            if not client.rank and client.size != then:
+                self._session.warn(_REDEALT, client.size, then)
+        elif isinstance(shard := loader.batch_sampler or loader.sampler, BatchSamplerShard):
+            if shard.num_processes != then:
+                self._refuse(f"{type(shard.batch_sampler).__name__} makes its batches for the ranks that are here")
+            shard.process_index, shard.num_processes = client.rank, client.size
+
+    def _feed(self, loaders: list[Any], roots: dict[str, object], left_alone: list[object]) -> dict[int, Feed]:
+        if (stream := self._stream) is None:
+            return super()._feed(loaders, roots, left_alone)
+        super()._feed([], {_LOADER: loaders[0]} | roots, [*left_alone, *loaders, *stream.cursor.left_alone()])
+        self._progress.stream = saved_stream(self._session.client.resume)
+        return {id(loaders[0]): stream}
+
+    def _position(self) -> Any:
+        if self._stream is not None:
+            self._progress.stream = self._stream.state_dict(self._batches.loop[1] if self._batches else None)
+        return super()._position()
+
     def _plan(self, original: Call, args: Any, loader: Any, *arguments: Any, **named: Any) -> Any:
-        progress, size = self._progress, self._session.client.size
-        if size != progress.size and progress.length is not None:
-            if size == 1:
-                shard_for_one(loader, even_batches=self._trainer.accelerator.even_batches)
+        progress, self._is_planned = self._progress, True
+        if loader is self._prepared:
+            self._divide(loader)
+        if self._is_resized and progress.length is not None:
             loader = WithLength(loader, progress.length)
         values = original(args, loader, *arguments, **named)
         epochs, self._updates_per_epoch, max_steps = values[0], values[1], values[-1]
         self._check_plan(len(loader) if has_length(loader) else None, epochs, max_steps)
+        progress.follow(args, max_steps)
         if progress.output is not None:
             self._write_stand_in(epochs * self._updates_per_epoch)
         else:  # the step number at the end of an epoch would stand for the start of the next
@@ -121,13 +193,6 @@ class ResumedTraining(Training):
     def _begin(self) -> None:
         self._files.close()  # now, since a kill would leave them behind
         self._track()
-        size = self._session.client.size
-        for resplit in (each.cursor.resplit for each in self._loop.feeds.values()):
-            if resplit is not None and (samples := resplit.global_batch() or size) < size:
-                self._session.client.refuse(
-                    f"A global batch of {samples} samples cannot be divided among {size} ranks. Resume with a world "
-                    f"size of {samples} at most."
-                )
         self._loop.engine.load_weights()
         self._progress.load_into(self._trainer, {})
 
@@ -164,9 +229,9 @@ class ResumedTraining(Training):
         if self._rest is None:
             # After a skip, version 4 asks for more than is left. To end the pass would change `gather_for_metrics`.
             count = min(count, self._own_batches().left())
-        samples = original(batches, count, *arguments, **named)
-        self._weights.loaded(self._own_batches(), len(samples[0]))
-        return samples
+        if self._is_resized:
+            return self._weights.get_batch_samples(original, self._own_batches(), count, *arguments, **named)
+        return original(batches, count, *arguments, **named)
 
     def _restore(self) -> None:
         trainer = self._trainer
@@ -179,6 +244,9 @@ class ResumedTraining(Training):
                     "The persistent workers of the evaluation are started anew. If they draw random numbers, those "
                     "differ from now on. Without dataloader_persistent_workers they do not."
                 )
+        if self._stream is not None and self._batches is not None and self._progress.stream is not None:
+            self._loop.load_roots()
+            self._stream.resume(self._progress.stream, self._batches.loop[1])
         self._loop.restore(None if self._batches is None else self._batches.loop)
         self._progress.load_into(trainer, self._of_the_state)
         self._is_restored = True
@@ -205,6 +273,8 @@ class ResumedTraining(Training):
         if self._owed_loss is not None:
             loss.fill_(self._owed_loss)
             self._owed_loss = None
+        if self._is_resized and self._progress.epoch_ended:  # `train_loss` takes the rest from one rank's share alone
+            loss.copy_(self._trainer.accelerator.reduce(loss, "mean"))
         if named.get("learning_rate") is None:  # the epoch's last update was made in an earlier start
             grad_norm, named["learning_rate"] = self._progress.grad_norm, self._progress.learning_rate
         if self._was_reported:

@@ -5,18 +5,21 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
 
-from accelerate import skip_first_batches
+from accelerate import accelerator, skip_first_batches
 from torch import Tensor
 from transformers import trainer as stock_module
 from transformers.trainer_utils import has_length
 
+from coxless.integrations.samplers import label
 from coxless.integrations.transformers import checkpoints
 from coxless.integrations.transformers.batches import Batches, through
 from coxless.integrations.transformers.progress import Progress, callbacks_of
+from coxless.integrations.transformers.resizing import is_dealt
 from coxless.integrations.transformers.tracked import roots_of, things_of
 from coxless.tracking.marked import MarkedLoop
 from coxless.tracking.session import Session
 from coxless.training.elastic.patching import replaced, wrapped
+from coxless.training.elastic.tracked.feeds import Feed
 
 Call = Callable[..., Any]
 
@@ -29,6 +32,7 @@ class Training:
         self._installed = ExitStack()
         self._loop: MarkedLoop
         self._updates_per_epoch, self._began = 1, time.time() - progress.seconds
+        self._is_planned = False
         self._rest: Any = None
         """The loader for the rest of an epoch that began at the framework's checkpoint."""
         self._batches: Batches | None = None
@@ -44,6 +48,7 @@ class Training:
         trainer = self._trainer
         with self._installed:
             self._wrap(trainer.callback_handler, call_event=self._call_event)
+            self._wrap(trainer, get_train_dataloader=self._make_loader)
             self._wrap(trainer, set_initial_training_values=self._plan, get_batch_samples=self._get_batch_samples)
             self._wrap(trainer, _maybe_log_save_evaluate=self._report, _save_checkpoint=self._save)
             if hasattr(trainer, "_rotate_checkpoints"):  # an older version
@@ -65,10 +70,26 @@ class Training:
         for name, each in wrappers.items():
             self._installed.enter_context(wrapped(owner, name, each))
 
+    def _make_loader(self, original: Call) -> Any:
+        """Wraps `get_train_dataloader`, which a callback may call too."""
+        if self._is_planned:
+            return original()
+        with wrapped(accelerator, "prepare_data_loader", self._prepare_loader):
+            return original()
+
+    def _prepare_loader(self, original: Call, loader: Any, *arguments: Any, **named: Any) -> Any:
+        self._progress.batch_size = loader.batch_size
+        prepared = original(loader, *arguments, **named)
+        if self._progress.size == 1 and not is_dealt(prepared):
+            label(prepared, self._session.client.rank, self._session.client.size)
+        return prepared
+
     def _plan(self, original: Call, args: Any, loader: Any, *arguments: Any, **named: Any) -> Any:
         """Wraps `set_initial_training_values`: its results begin with the epochs and the updates of one."""
         values = original(args, loader, *arguments, **named)
         self._progress.length, self._updates_per_epoch = len(loader) if has_length(loader) else None, values[1]
+        self._progress.follow(args, values[-1])
+        self._is_planned = True
         return values
 
     def _begin(self) -> None:
@@ -91,9 +112,14 @@ class Training:
         install(replaced(owner, name, self._skip))
         roots, left_alone = roots_of(trainer)
         roots["trainer.state"] = self._of_the_state
-        self._loop = MarkedLoop(self._session, [*things_of(trainer), *loaders], roots, left_alone)
+        feeds = self._feed(loaders, roots, left_alone)
         for kind in set(map(type, loaders)):
-            install(through(self._loop, kind))
+            install(through(self._loop, feeds, kind))
+
+    def _feed(self, loaders: list[Any], roots: dict[str, object], left_alone: list[object]) -> dict[int, Feed]:
+        """Make the engine. Returns a feed for the id of each loader."""
+        self._loop = MarkedLoop(self._session, [*things_of(self._trainer), *loaders], roots, left_alone)
+        return self._loop.feeds
 
     def _skip(self, loader: Any, *_: object) -> Any:
         """The loop asks for the rest of an epoch. After a savepoint, the feed finds that by itself."""

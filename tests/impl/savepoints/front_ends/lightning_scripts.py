@@ -364,7 +364,7 @@ def scheduled(trainer_class):
     return outcome(trainer)
 
 
-def without_chance(trainer_class, **arguments):
+def without_chance(trainer_class):
     """Nothing depends on which rank has which sample."""
 
     class OneCycle(Classifier):
@@ -386,11 +386,32 @@ def without_chance(trainer_class, **arguments):
             return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
 
     callbacks = [ModelCheckpoint(monitor="val_loss", save_top_k=2)]
-    trainer = trainer_class(devices=3, max_epochs=3, logger=False, callbacks=callbacks, **QUIET, **arguments)
+    trainer = trainer_class(devices=3, max_epochs=3, logger=False, callbacks=callbacks, **QUIET)
     trainer.fit(
         OneCycle(random=False), DataLoader(Points(48, 0), batch_size=4), DataLoader(Points(12, 1), batch_size=2)
     )
     return outcome(trainer, size=trainer.world_size, means=trainer.lightning_module.means)
+
+
+def growing(trainer_class, *, divides, patience, devices="auto"):
+    """Each epoch has other samples, more of them and larger batches. No epoch counts as better than the first."""
+
+    class Growing(Classifier):
+        def train_dataloader(self):
+            epoch = self.current_epoch
+            size = (4 + 2 * epoch) // self.trainer.world_size if divides else 3 + epoch
+            return DataLoader(Points(13 + 5 * epoch, epoch), size, shuffle=True)
+
+        def configure_optimizers(self):
+            optimizer, steps = torch.optim.SGD(self.parameters(), lr=0.1), self.trainer.estimated_stepping_batches
+            scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / steps)
+            return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
+
+    callbacks = [EarlyStopping("val_loss", min_delta=10.0, patience=patience)]
+    options = {"max_epochs": 9, "reload_dataloaders_every_n_epochs": 1, **BARE}
+    trainer = trainer_class(devices=devices, callbacks=callbacks, **options)
+    trainer.fit(Growing(random=False), val_dataloaders=loaders()[1])
+    return outcome(trainer)
 
 
 class Unfreezing(BaseFinetuning):

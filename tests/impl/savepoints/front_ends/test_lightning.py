@@ -18,7 +18,8 @@ L = pytest.importorskip("lightning", reason="lightning is not installed")
 from lightning.pytorch.plugins.io import AsyncCheckpointIO  # noqa: E402
 from lightning.pytorch.strategies import FSDPStrategy  # noqa: E402
 
-from coxless.integrations.lightning import Trainer, cluster, packages, protect, support  # noqa: E402
+from coxless.integrations.lightning import Trainer, cluster, packages, protect  # noqa: E402
+from coxless.integrations.lightning.arguments import Arguments  # noqa: E402
 from coxless.integrations.lightning.outputs import Outputs  # noqa: E402
 from coxless.savepoints.messages import ADDRESS  # noqa: E402
 from coxless.tracking import session  # noqa: E402
@@ -145,38 +146,44 @@ def test_sigterm_to_one_rank_repeats_no_step(compare):
 
 
 @pytest.fixture
-def shrunk(crew, tmp_path, monkeypatch):
-    """A job of three ranks fails for good in its second epoch, and goes on from its checkpoint with two."""
+def later_job(crew, tmp_path, monkeypatch):
+    """A job fails for good in its second epoch, and another goes on from its checkpoint."""
     monkeypatch.setenv("COXLESS_CHECKPOINT", str(tmp_path / "saved"))
-    (folder := tmp_path / "shrunk").mkdir()
+    (folder := tmp_path / "resumed").mkdir()
 
-    def run(**arguments):
-        job = partial(scripts.ported, scripts.without_chance, **arguments)
+    def run(ranks, job, later_ranks, **changed):
         with pytest.raises(CrewFailed, match="no restart left"):
-            crew(3, job, *kills("train@6"), restart=False, cwd=folder, preload=PRELOAD)
-        return crew(2, job, cwd=folder, preload=PRELOAD).results[0]
+            crew(ranks, job, *kills("train@6"), restart=False, cwd=folder, preload=PRELOAD)
+        return crew(later_ranks, partial(job, **changed), cwd=folder, preload=PRELOAD)
 
     return run
 
 
 @processes
 @pytest.mark.long
-def test_fewer_ranks_keep_the_global_batch_the_schedule_and_the_metrics(shrunk, torchrun, tmp_path):
+def test_fewer_ranks_keep_the_global_batch_the_schedule_and_the_metrics(later_job, torchrun, tmp_path):
     (usual := tmp_path / "usual").mkdir()
     wanted = torchrun(3, partial(scripts.unmodified, scripts.without_chance), cwd=usual, preload=PRELOAD).results[0]
-    found = shrunk()
+    found = later_job(3, partial(scripts.ported, scripts.without_chance), 2).results[0]
     assert (found["size"], found["place"], found["best"]) == (2, wanted["place"], wanted["best"])
     torch.testing.assert_close(found["weights"], wanted["weights"])
     assert found["means"] == pytest.approx(wanted["means"], abs=1e-6)
     assert found["metrics"]["val_loss"] == pytest.approx(wanted["metrics"]["val_loss"], abs=1e-6)
-    assert scripts.left_in(tmp_path / "shrunk").keys() == scripts.left_in(usual).keys()
+    assert scripts.left_in(tmp_path / "resumed").keys() == scripts.left_in(usual).keys()
 
 
 @processes
 @pytest.mark.long
-def test_fewer_ranks_are_refused_if_the_loaders_are_made_anew(shrunk):
-    with pytest.raises(CrewFailed, match=r"reload_dataloaders_every_n_epochs.*Resume with a world size of 3"):
-        shrunk(reload_dataloaders_every_n_epochs=1)
+@pytest.mark.parametrize(("ranks", "later", "divides"), [(1, 2, False), (2, 1, True)])
+def test_other_ranks_keep_the_batches_of_loaders_that_grow_and_take_a_new_patience(
+    later_job, torchrun, tmp_path, ranks, later, divides
+):
+    usual = partial(scripts.unmodified, scripts.growing, divides=divides, devices=ranks, patience=3)
+    wanted = torchrun(ranks, usual, cwd=tmp_path, preload=PRELOAD).results[0]
+    job = partial(scripts.protected, scripts.growing, divides=divides, patience=9)
+    found = later_job(ranks, job, later, patience=3).results[0]
+    assert found["place"] == wanted["place"]
+    torch.testing.assert_close(found["weights"], wanted["weights"])
 
 
 @processes
@@ -330,6 +337,30 @@ def test_a_checkpoint_stays_until_a_savepoint_that_does_not_name_it_is_committed
     assert removed == ["second", "first"]
 
 
+def test_an_argument_that_a_state_dict_puts_back_is_named():
+    class Data(L.LightningDataModule):
+        def __init__(self, batch_size):
+            super().__init__()
+            self.batch_size = batch_size
+
+        def state_dict(self):
+            return {"batch_size": self.batch_size}
+
+        def load_state_dict(self, state):
+            vars(self).update(state)
+
+    def start(batch_size, monitor, earlier=None):
+        trainer = Trainer(callbacks=[L.pytorch.callbacks.EarlyStopping(monitor)], **BARE)
+        trainer.datamodule = Data(batch_size)
+        return Arguments(trainer, earlier, lambda text, *values: told.append(text % values))
+
+    told = []
+    later = start(8, "accuracy", start(4, "loss").given)
+    assert later.kept("datamodule", {"batch_size": 4}) == {"batch_size": 4}
+    assert not later.is_same_kind("callbacks[0]")
+    assert re.search("batch_size of Data is 8 in this start, .* puts back 4.*'loss'.*'accuracy'", "".join(told))
+
+
 def test_the_signature_is_lightnings():
     assert inspect.signature(Trainer) == inspect.signature(L.Trainer)
 
@@ -342,10 +373,10 @@ def test_a_strategy_that_starts_processes_is_refused_under_the_launcher(alone, m
 
 def test_what_no_savepoint_would_hold_is_refused_with_the_way_out(alone):
     with pytest.raises(ValueError, match="AsyncCheckpointIO is not supported"):
-        support.check_fit(trainer := Trainer(plugins=AsyncCheckpointIO(), **BARE))
+        cluster.check_fit(trainer := Trainer(plugins=AsyncCheckpointIO(), **BARE))
     trainer._accelerator_connector.strategy = FSDPStrategy()
     with pytest.raises(ValueError, match=r"FSDPStrategy is not supported.*ModelParallelStrategy"):
-        support.check_fit(trainer)
+        cluster.check_fit(trainer)
 
 
 def test_with_machines_of_unequal_sizes_the_data_is_divided_among_the_ranks_that_are_here(alone, monkeypatch):

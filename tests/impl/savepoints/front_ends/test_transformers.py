@@ -225,19 +225,29 @@ def later_job(crew, tmp_path, monkeypatch):
     return run
 
 
+RESIZED = {
+    "to one": (2, 1, {}),
+    "from one, with a last batch of one sample": (1, 2, {"samples": 11}),
+    "own mean": (3, 2, {"subclass": scripts.with_a_mean_as_loss}),
+    "uneven": (2, 3, {}),
+    "dispatched stream": (2, 3, {"stream": True, "collator": scripts.noisy_collator}),
+    "divided stream": (2, 1, {"stream": True, "accelerator_config": {"dispatch_batches": False}}),
+}
+
+
 @processes
 @long
-@pytest.mark.parametrize(
-    ("ranks", "later", "options"),
-    [(2, 1, {}), (3, 2, {"subclass": scripts.with_a_mean_as_loss}), (2, 3, {})],
-    ids=["to one", "own mean", "uneven"],
-)
+@pytest.mark.parametrize(("ranks", "later", "options"), RESIZED.values(), ids=RESIZED)
 def test_other_ranks_make_the_same_updates_and_log_the_same_means(later_job, torchrun, tmp_path, ranks, later, options):
-    options = options | {"dropout": 0.0, "optim": "sgd", "per_device_eval_batch_size": 1, "logging_steps": 4}
-    options |= {"samples": 34, "max_steps": 8}
+    """The later job also logs less often, which applies."""
+    common = {"dropout": 0.0, "optim": "sgd", "per_device_eval_batch_size": 1, "logging_steps": 4}
+    options = common | {"samples": 34, "max_steps": 8} | options
     expected = torchrun(ranks, partial(scripts.plain, **options), preload=PRELOAD, cwd=tmp_path).results[0]
-    result = later_job(ranks, options, later, {"gradient_accumulation_steps": 4}).results[0]
+    changed = {"gradient_accumulation_steps": 4, "logging_steps": 4}
+    result = later_job(ranks, options | {"logging_steps": 3}, later, changed).results[0]
     torch.testing.assert_close(result["weights"], expected["weights"], rtol=0, atol=1e-5)
+    for line in (*result["log"], *expected["log"]) if later > ranks else ():
+        line.pop("total_flos", None)  # a rank without a sample of its own repeats one
     assert result["log"] == [pytest.approx(line, rel=1e-4) for line in expected["log"]]
 
 

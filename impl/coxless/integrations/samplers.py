@@ -1,0 +1,48 @@
+"""What both Trainers do to keep the batches of a sampler with another number of ranks."""
+
+from typing import Any, NoReturn
+
+import torch.distributed as dist
+from torch.utils.data import SequentialSampler
+
+from coxless.errors import StateMismatchError
+from coxless.tracking.session import Session
+from coxless.training.elastic.loading.anatomy import Anatomy
+from coxless.training.elastic.loading.cursor import Cursor
+from coxless.training.elastic.loading.resplit import layout_of
+from coxless.training.elastic.loading.sources import Generators
+
+
+def label(loader: Any, rank: int, size: int) -> None:
+    """The frameworks give one process a sampler that knows no rank. With these names, a cursor can divide it later."""
+    parts = Anatomy(loader)
+    if parts.base is None or parts.stream or not hasattr(parts.samplers[0], "__dict__"):
+        return
+    if layout_of(parts.samplers, size)["rank"] is None:
+        vars(parts.samplers[0]).update(process_index=rank, num_processes=size)
+
+
+def agree_on_order(loader: Any, cursor: Cursor) -> None:
+    """A pass begins. If it is shuffled by the global generators, all ranks take those of the first.
+
+    Ranks with uneven shares of the batches have drawn different amounts, as for dropout.
+    """
+    if cursor.resplit is None or not dist.is_initialized():
+        return
+    samplers = Anatomy(loader).samplers
+    is_seeded = any(hasattr(each, "set_epoch") or getattr(each, "generator", None) is not None for each in samplers[1:])
+    if not (is_seeded or isinstance(samplers[-1], SequentialSampler)):
+        generators = Generators.of_process()
+        states = [generators.get()]
+        dist.broadcast_object_list(states)
+        generators.set(states[0])
+
+
+def refuse(session: Session, then: int, cause: str) -> NoReturn:
+    """Tell the launcher that the training would change with this number of ranks, and raise StateMismatchError."""
+    text = (
+        f"The world size was {then} at the savepoint, and cannot become {session.client.size}: {cause}. Resume with a "
+        f"world size of {then}."
+    )
+    session.client.refuse(text)
+    raise StateMismatchError(text)
