@@ -7,13 +7,16 @@ terminal), lines are dropped and counted, and the training continues.
 
 import contextlib
 import logging
+import math
 import os
+import re
 import selectors
 import sys
 import threading
+import time
 from collections import deque
 from collections.abc import Callable
-from typing import IO
+from typing import IO, Self
 
 logger = logging.getLogger(__name__)
 
@@ -24,6 +27,19 @@ LONGEST_LINE = 64 * 1024
 """Bytes. A longer line is split."""
 QUEUED_LINES = 100_000
 """The most lines that wait to be written. Further ones are dropped."""
+REMEMBERED_LINES = 100_000
+"""After so many different lines of tracebacks, each is shown once more."""
+
+_HEADER = "Traceback (most recent call last):"
+_CHAINS = (
+    "During handling of the above exception, another exception occurred:",
+    "The above exception was the direct cause of the following exception:",
+    f"Original {_HEADER}",  # of a loader's worker
+)
+_OF_TORCH = re.compile(r"^\[rank\d+\]: ?")
+_COLOR = re.compile(r"\x1b\[[\d;]*m")
+_BEGIN = re.compile(rf"(\[rank\d+\]: )?(?P<text>(  \+ Exception Group )?{re.escape(_HEADER)})$")
+_ERROR = re.compile(r"(  \| )?(?P<error>[\w.<>]+(:.*)?)$")
 
 
 def print_line(rank: int, stream: str, line: str) -> None:
@@ -199,3 +215,126 @@ class _Stream:
         """The incomplete line at the end of the output, if there is one."""
         rest, self._rest = self._rest.rstrip(b"\r"), b""
         return [rest] if rest else []
+
+
+class FoldedTracebacks:
+    """An `OnLine` that passes each Python traceback on once, and one line for each later one that is the same.
+
+    Lines are held back only while they may belong to a repetition, and for `patience` seconds at most.
+    """
+
+    def __init__(self, on_line: OnLine = print_line, patience: float = 1.0) -> None:
+        self._on_line, self._patience = on_line, patience
+        self._open: dict[tuple[int, str], _Traceback] = {}
+        self._shown: set[int] = set()
+        """The digest of each beginning of each traceback that was passed on."""
+        self._lock = threading.Lock()
+        self._timer: threading.Thread | None = None
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        """Pass on what is held back, unless nobody reads the output."""
+        if self._lock.acquire(timeout=self._patience):
+            try:
+                self._end_due(math.inf)
+            finally:
+                self._lock.release()
+
+    def __call__(self, rank: int, stream: str, line: str) -> None:
+        """Take a line."""
+        with self._lock:
+            own = self._open.get((rank, stream))
+            if own is not None and not own.take(line):
+                self._end(own)
+                own = None
+            if own is None and (own := _Traceback.begun_by(rank, stream, line)) is None:
+                self._on_line(rank, stream, line)
+                return
+            self._open[rank, stream] = own
+            if self._timer is None:
+                self._timer = threading.Thread(target=self._watch, name="coxless-output-timer", daemon=True)
+                self._timer.start()
+            # Ranks that fail together print together: one is shown, and the others wait to be compared with it.
+            is_new = own.digest not in self._shown and not any(each.is_shown for each in self._open.values())
+            if own.is_shown or is_new:
+                self._show(own)
+
+    def _watch(self) -> None:
+        while True:
+            time.sleep(self._patience / 20)
+            with self._lock:
+                self._end_due(time.monotonic())
+                if not self._open:
+                    self._timer = None
+                    return
+
+    def _end_due(self, now: float) -> None:
+        # Nothing marks the end of a traceback: more of its message, or a chained one, may follow its error.
+        for each in sorted(self._open.values(), key=lambda each: not each.is_shown):
+            if now > min(each.began + self._patience, each.ended + self._patience / 5):
+                with contextlib.suppress(OSError, ValueError):  # the forwarder reports it, at the next line
+                    self._end(each)
+
+    def _end(self, own: "_Traceback") -> None:
+        del self._open[own.rank, own.stream]
+        if not own.is_shown and own.ended < math.inf and own.digest in self._shown:
+            told = f"{own.lead}{own.error} (the same traceback is shown above)"
+            own.held[: own.length] = [(told, own.digest)]
+        self._show(own)
+
+    def _show(self, own: "_Traceback") -> None:
+        if len(self._shown) > REMEMBERED_LINES:
+            self._shown.clear()
+        held, own.held, own.is_shown = own.held, [], True
+        for line, digest in held:
+            self._on_line(own.rank, own.stream, line)
+            self._shown.add(digest)
+
+
+class _Traceback:
+    """One that a rank is printing, with those that are chained to it."""
+
+    def __init__(self, rank: int, stream: str, lead: str, line: str, text: str) -> None:
+        self.rank, self.stream = rank, stream
+        self.lead = lead
+        """What stood before it in its first line, such as a progress bar."""
+        self.digest = self._running = hash((stream, text))
+        self.length = self._count = 1
+        """How many of the lines are known to be its own. `digest` is of these."""
+        self.held = [(line, self.digest)]
+        self.is_shown = False
+        self.error = ""
+        self.began, self.ended = time.monotonic(), math.inf
+        """`ended`: when its error came, unless another one is to follow."""
+        self._has_prefix = bool(_OF_TORCH.match(line[len(lead) :]))
+        self._is_chained = False
+
+    @classmethod
+    def begun_by(cls, rank: int, stream: str, line: str) -> "_Traceback | None":
+        if _HEADER in line and (found := _BEGIN.search(plain := _COLOR.sub("", line))):
+            return cls(rank, stream, plain[: found.start()], line, found["text"])
+        return None
+
+    def take(self, line: str) -> bool:
+        """Returns False for a line that shows that it has ended before."""
+        text, prefixes = _OF_TORCH.subn("", _COLOR.sub("", line), count=1)
+        is_own, is_indented = True, text.startswith((" ", "\t"))
+        if text in _CHAINS:
+            self.ended, self._is_chained = math.inf, not text.endswith(_HEADER)
+        elif text.endswith(_HEADER) and not text.lstrip().startswith("|"):  # "|": a member of an exception group
+            if not self._is_chained:
+                return False
+            self._is_chained = False
+        elif self.ended < math.inf:  # further lines of the message look like any output, unless they are marked
+            is_own = self.length == self._count and (bool(prefixes) if self._has_prefix else is_indented)
+        elif found := _ERROR.match(text):
+            self.error, self.ended, self._is_chained = found["error"], time.monotonic(), False
+        elif text and not is_indented:
+            return False
+        self._running, self._count = hash((self._running, text)), self._count + 1
+        self.held.append((line, self._running))
+        if is_own:
+            self.digest, self.length = self._running, self._count
+        return True

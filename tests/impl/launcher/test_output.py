@@ -1,15 +1,18 @@
 """The output of the ranks arrives in whole lines, and a log file stays small."""
 
 import os
+import subprocess
+import sys
 import threading
 import time
 from collections.abc import Callable
+from itertools import zip_longest
 from pathlib import Path
 
 import pytest
 
 from coxless.launcher import output
-from coxless.launcher.output import OutputForwarder, _Stream
+from coxless.launcher.output import FoldedTracebacks, OutputForwarder, _Stream
 from coxless.stores.server import RotatingFile
 
 
@@ -108,3 +111,69 @@ def test_a_log_is_moved_aside_before_it_grows_beyond_its_limit(tmp_path: Path) -
     again = RotatingFile(path, limit=10)
     again.write(b"1234567890")
     assert (path.read_bytes(), (tmp_path / "log.1").read_bytes()) == (b"1234567890", b"x"), "what was there counts"
+
+
+SHOWN = " (the same traceback is shown above)"
+CHAINED = "try: {}['k']\nexcept KeyError as e: raise OSError('no data') from e"
+
+
+def printed_by(source: str, prefix: str = "") -> list[str]:
+    done = subprocess.run([sys.executable, "-ISc", source], capture_output=True, text=True, check=False)
+    return [prefix + line for line in done.stderr.splitlines()]
+
+
+def folded(*of_ranks: list[str]) -> list[list[str]]:
+    """What is left of each rank's lines, if all print at once."""
+    lines: list[list[str]] = [[] for _ in of_ranks]
+    with FoldedTracebacks(lambda rank, _, line: lines[rank].append(line), patience=60) as fold:
+        for row in zip_longest(*of_ranks):
+            for rank, line in enumerate(row):
+                if line is not None:
+                    fold(rank, "stderr", line)
+    return lines
+
+
+@pytest.mark.parametrize("prefix", ["", "[rank{}]: "])
+@pytest.mark.parametrize(
+    ("source", "error"),
+    [
+        ("import missing", "ModuleNotFoundError: No module named 'missing'"),
+        (CHAINED, "OSError: no data"),
+        ("try: raise ValueError('two\\nlines')\nfinally: 1 / 0", "ZeroDivisionError: division by zero"),
+        ("raise KeyboardInterrupt", "KeyboardInterrupt"),
+        ("raise RuntimeError('keys:\\n\\tmissing')", "RuntimeError: keys:"),
+        ("raise ExceptionGroup('all', [OSError(1)])", "ExceptionGroup: all (1 sub-exception)"),
+        ("exec('1 +')", "SyntaxError: invalid syntax"),
+    ],
+)
+def test_a_traceback_is_shown_once_for_all_ranks_and_starts(source: str, error: str, prefix: str) -> None:
+    text = printed_by(source)
+    first, second = ([prefix.format(rank) + line for line in text] for rank in range(2))
+    assert folded(["start", *first, "again", *first, "end"], ["start", *second, *second]) == [
+        ["start", *first, "again", error + SHOWN, "end"],
+        ["start", error + SHOWN, error + SHOWN],
+    ]
+
+
+def test_tracebacks_that_differ_or_break_off_stay_whole() -> None:
+    text = printed_by(CHAINED)
+    others = [text, printed_by(CHAINED.replace("no data", "no disk")), printed_by("\n" + CHAINED)]
+    others += [text[:2], [*text[:2], "starting again"], text[:-1]]
+    assert folded(*others) == others
+    assert folded(whole := [line for each in others for line in each]) == [whole]
+
+
+def test_a_progress_bar_before_a_traceback_stays() -> None:
+    first, *rest = printed_by("1 / 0")
+    assert folded([first, *rest], [f"3/10 {first}", *rest])[1] == [f"3/10 {rest[-1]}{SHOWN}"]
+
+
+def test_a_rank_that_falls_silent_within_a_traceback_is_not_waited_for() -> None:
+    text, lines = printed_by("1 / 0"), []
+    fold = FoldedTracebacks(lambda rank, _, line: lines.append(line), patience=0.05)
+    for line in text:
+        fold(0, "stderr", line)
+        assert lines[-1] == line, "a new one is not held back"
+    for line in text[:2]:
+        fold(1, "stderr", line)
+    until(lambda: lines == text + text[:2])
