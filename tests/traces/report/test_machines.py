@@ -91,7 +91,7 @@ def test_of_a_step_that_is_committed_twice_only_the_written_savepoint_is_on_disk
 def test_a_launcher_that_was_left_behind_adds_no_fault_and_no_pause(tmp_path):
     back = [*FIRST, loss(60, 0, 15, 10)[1], start(60, 5, 25), resume(65, 25, 0)]
     page = reported(record(tmp_path, back, [*SECOND, start(60, 5, 25)]), tmp_path)[1]
-    assert rows(page, "faults") == [["0:17", "15", "10", "5.0 s", "10.0 s", "5", "Rank 0 was lost"]]
+    assert rows(page, "faults") == [["0:17", "15", "10", "5.0 s", "10.0 s", "5", "not checked", "Rank 0 was lost"]]
 
 
 @pytest.mark.parametrize(("job", "runs"), [("a", False), ("b", True)])

@@ -68,9 +68,9 @@ def test_each_fault_has_its_age_its_pause_and_its_repeated_steps(tmp_path):
         "2 savepoints paused the ranks for 2.0 s (2.0 % of the run).\n"
     )
     assert rows(page, "faults") == [
-        ["0:17", "17", "10", "7.0 s", "with the next", "", "Rank 0 was ended by SIGKILL"],
-        ["0:20", "10", "10", "10.0 s", "8.0 s", "7", "Rank 0 was ended by SIGTERM"],
-        ["1:32", "77", "75", "2.0 s", "not resumed", "", rf"Rank 0 has raised {MARKUP}\x1b"],
+        ["0:17", "17", "10", "7.0 s", "with the next", "", "", "Rank 0 was ended by SIGKILL"],
+        ["0:20", "10", "10", "10.0 s", "8.0 s", "7", "not checked", "Rank 0 was ended by SIGTERM"],
+        ["1:32", "77", "75", "2.0 s", "not resumed", "", "", rf"Rank 0 has raised {MARKUP}\x1b"],
     ]
     assert [row[-1] for row in rows(page, "savepoints")] == [
         "committed, and written to disk",
@@ -82,6 +82,35 @@ def test_each_fault_has_its_age_its_pause_and_its_repeated_steps(tmp_path):
     steps = [(each["ts"] // 10**6, each["args"]["step"]) for each in events if each["ph"] == "C"]
     assert steps == [(10, 10), (17, 17), (25, 17), (25, 10), (30, 15), (90, 75), (92, 77)]
     assert "3 faults" in show(tmp_path / "job", quick=True).page
+
+
+@pytest.mark.parametrize(
+    ("events", "word", "cause"),
+    [
+        ([{"event": "resume_checked", "result": "exact"}], "exact", ""),
+        ([{"event": "resume_checked", "result": each} for each in ("close", "exact")], "equal up to rounding", ""),
+        (
+            [
+                {"event": "resume_differs", "reason": MARKUP},
+                {"event": "drill", "result": "differs", "seconds": 8.0, "repeated": 7},
+            ],
+            "not exact",
+            f", as a drill. The resume differs: {MARKUP}",
+        ),
+    ],
+)
+def test_each_fault_says_whether_its_resume_was_exact(tmp_path, events, word, cause):
+    checks = [{"t": "savepoints", "rank": None, "e": 126 * 10**9, "position": 10} | each for each in events]
+    folder = record(tmp_path / "job", lines=lambda whole: [*whole[:6], *checks, *whole[6:]])
+    sentence, page, _ = reported(folder, tmp_path)
+    assert f"repeated. The resume was {word}{f': {MARKUP}' if cause else ''}. No resume" in sentence
+    assert rows(page, "faults")[1][-2:] == [word, f"Rank 0 was ended by SIGTERM{cause}"]
+    assert "<script" not in page and ('id="reason" class="bad"' in page) == bool(cause)
+    assert_fit_the_schema([each._replace(lines=each.lines[6 : 6 + len(checks)]) for each in read_folder(folder)[0]])
+    assert (
+        f"The resumes were {word} 2 times"
+        in reported(record(folder, lines=lambda whole: [*whole[:6], *checks], pid=8), tmp_path)[0]
+    )
 
 
 def test_two_launchers_in_one_folder_follow_each_other(tmp_path):
@@ -119,6 +148,7 @@ def test_the_figures_of_a_real_job_agree_with_what_its_script_has_printed(job, t
     (pause,) = [each for each in events if each["ph"] == "X"]
     assert job.is_pause(pause["dur"] / 1e6) and job.is_age_at_the_fault(pause["args"]["age"])
     assert "admitted by the validator" in page
+    assert "a round of its launchers and no update" in reported(job.recording / "hosts", tmp_path)[0]
     assert_fit_the_schema([*read_folder(job.recording)[0], *read_folder(job.recording / "hosts")[0]])
 
 

@@ -8,7 +8,7 @@ from collections.abc import Hashable
 from typing import NamedTuple
 
 from coxless_traces.recordings.files import Line
-from coxless_traces.recordings.savepoints import Job, add
+from coxless_traces.recordings.savepoints import RESULTS, Job, add
 
 _ONCE_IN_A_START = ("job_starting", "savepoint_resumed", "rank_failed")
 _LARGEST = (1 << 63) - 1
@@ -82,4 +82,6 @@ def _both(one: _Told, other: _Told) -> _Told:
         line[name] = max(line[name], second.line[name])
     if line["event"] == "savepoint_committed":
         line["size"] = min(line["size"] + second.line["size"], _LARGEST)
+    if line["event"] == "resume_checked":
+        line["result"] = max(line["result"], second.line["result"], key=RESULTS.index)
     return first._replace(line=line)

@@ -7,9 +7,11 @@ from typing import Any, NamedTuple
 
 from coxless_traces.recordings.files import Flaw, Line, RecordedLines, ranks_in
 
-_CREW = "hosts"
+CREW = "hosts"
 """The subfolder with the recording of the launcher's crew."""
 _SOURCES = ("savepoint_committed", "checkpoint_loaded")
+RESULTS = ("exact", "close", "unchecked", "differs")
+"""Of the check of a resume, the best first. Of several, the worst counts."""
 
 
 class Step(NamedTuple):
@@ -29,6 +31,13 @@ class Savepoint(NamedTuple):
     reason: str | None = None
 
 
+class Check(NamedTuple):
+    """How the first step after a resume compares with its first run."""
+
+    result: str
+    reason: str = ""
+
+
 class Resume(NamedTuple):
     """All ranks train again. Times are in ns."""
 
@@ -39,6 +48,8 @@ class Resume(NamedTuple):
     line: int
     committed: int
     """The step of the last savepoint before this line, or the one that the machines have chosen; 0 without one."""
+    check: Check | None = None
+    is_drill: bool = False
 
 
 class Start(NamedTuple):
@@ -76,6 +87,8 @@ class Job:
     """The ranks whose last process was not seen to end."""
     loaded: list[Step] = field(default_factory=list)
     """The checkpoints from which it began, or went on."""
+    check: Check | None = None
+    """Of the resume from the checkpoint with which it began."""
     savepoints: list[Savepoint] = field(default_factory=list)
     checkpoints: list[Savepoint] = field(default_factory=list)
     faults: list[Fault] = field(default_factory=list)
@@ -102,8 +115,8 @@ class Job:
 def crew_folder(folder: Path) -> Path:
     """The folder with the files of the crew: `folder` itself, unless the only members were its launchers."""
     launchers = {path.name.split(".")[1] for path in folder.glob("supervisor.*")}
-    members = {path.name.split(".")[1] for path in folder.glob(f"{_CREW}/rank*")}
-    return folder / _CREW if launchers & members and not ranks_in(folder) else folder
+    members = {path.name.split(".")[1] for path in folder.glob(f"{CREW}/rank*")}
+    return folder / CREW if launchers & members and not ranks_in(folder) else folder
 
 
 def jobs_in(files: list[RecordedLines], flaws: list[Flaw]) -> list[Job]:
@@ -154,8 +167,28 @@ def add(job: Job, number: int, line: Line) -> None:
                 raise TypeError("the ranks resume without a fault")
             figures = _number(line, "position"), _ns(line, "seconds"), _number(line, "repeated")
             job.faults[-1] = job.faults[-1]._replace(resume=Resume(at, *figures, number, job.kept))
+        case "resume_checked" | "resume_differs" | "drill":
+            _add_check(job, line)
         case _:
             _add_news(job, number, line)
+
+
+def _add_check(job: Job, line: Line) -> None:
+    """It is about the last resume, even if another fault was told first."""
+    _number(line, "position")
+    at = max((at for at, fault in enumerate(job.faults) if fault.resume is not None), default=None)
+    resume = None if at is None else job.faults[at].resume
+    check, is_drill = job.check if resume is None else resume.check, line["event"] == "drill"
+    if not is_drill:
+        new = Check("differs", str(line["reason"])) if line["event"] == "resume_differs" else Check(line["result"])
+        if new.result not in RESULTS:
+            raise TypeError("result is none that a check can have")
+        check = max(check or new, new, key=lambda each: RESULTS.index(each.result))
+    if at is None or resume is None:
+        job.check = check
+    else:
+        resume = resume._replace(check=check, is_drill=is_drill or resume.is_drill)
+        job.faults[at] = job.faults[at]._replace(resume=resume)
 
 
 def _add_news(job: Job, number: int, line: Line) -> None:

@@ -8,6 +8,7 @@ from statistics import median_low
 
 from coxless.protocol.text import printable
 from coxless_traces.recordings.files import Progress, no_progress, no_recordings
+from coxless_traces.recordings.savepoints import CREW
 from coxless_traces.report.deaths import unended_of
 from coxless_traces.report.gaps import gaps_of, limits_of, unrecorded_of
 from coxless_traces.report.lines import RecordedFile, read_files
@@ -22,6 +23,11 @@ MUCH = 0.05
 
 SHORT = 0.7
 """A rank that was slow during a smaller part of the run was not always slow, so the report says when."""
+
+_OF_LAUNCHERS = (
+    "These files are of the machines. If the script calls coxless.track, an iteration here is a round of its launchers "
+    "and no update, and the pauses of the training are not shown."
+)
 
 
 @dataclass(frozen=True)
@@ -89,6 +95,7 @@ def read_run(folder: Path, progress: Progress = no_progress) -> Run:
     ended, unfinished = max(ended, began + 1000), sum(not each.proof for each in unended)
     blamed = blame(waits, turns)
     gaps, limits = tuple(gaps_of(recorded, of_process, unrecorded)), tuple(limits_of(files))
+    limits += (_OF_LAUNCHERS,) * (folder.resolve().name == CREW)
     return Run(
         files,
         began,

@@ -3,6 +3,7 @@
 Only the launcher has recorded, so there are no lanes of ranks. The page has no script, and all its text is escaped.
 """
 
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from html import escape
 from itertools import accumulate
@@ -13,7 +14,7 @@ from typing import Any, NamedTuple
 from coxless.protocol.text import printable
 from coxless_traces.recordings.files import Progress, no_progress, ranks_in, read_folder
 from coxless_traces.recordings.launchers import joined
-from coxless_traces.recordings.savepoints import Fault, Job, Step, crew_folder, jobs_in
+from coxless_traces.recordings.savepoints import Check, Fault, Job, Step, crew_folder, jobs_in
 from coxless_traces.report.page import TEMPLATE, judged
 from coxless_traces.report.words import clock, counted, duration
 
@@ -21,6 +22,7 @@ ROWS = 1000
 """A table has at most so many rows, the latest. The sums, the chart and the trace events have all."""
 _WIDTH, _HEIGHT = 1200, 240
 """Of the chart's coordinates. It is stretched to the page."""
+_RESULTS = {"exact": "exact", "close": "equal up to rounding", "unchecked": "not checked", "differs": "not exact"}
 _STYLE = """
 .chart { display: grid; grid-template-columns: auto 1fr; gap: .2rem .5rem; font-size: .87rem; color: var(--soft) }
 .chart div { display: flex; justify-content: space-between }
@@ -77,11 +79,29 @@ def reason(history: History) -> str:
         one = faults[0]
         what = f"{len(faults)} faults" if faults[1:] else f"After step {one.position}, rank {one.rank} {one.reason}"
         told.append(f"{what}: {', '.join(costs)}.")
+    told += _exactness(jobs)
     if any(job.faults and job.faults[-1].resume is None for job in jobs):
         told.append("No resume is recorded after the last fault.")
     if pauses:
         told.append(f"{counted(len(pauses), 'savepoint')} paused the ranks for {_part(sum(pauses), history)}.")
     return printable(" ".join(told if pauses else [*told, "No savepoint was committed."]))
+
+
+def _checks(jobs: list[Job]) -> list[Check | None]:
+    return [job.check for job in jobs if job.check] + [each.check for job in jobs for each in job.resumes]
+
+
+def _exactness(jobs: list[Job]) -> list[str]:
+    """Nothing for the recording of a release that made no checks."""
+    if not any(checks := _checks(jobs)):
+        return []
+    counts = Counter(each.result if each else "unchecked" for each in checks)
+    parts = [
+        f"{text} {counts[name]} times".replace(" 1 times", " once") for name, text in _RESULTS.items() if counts[name]
+    ]
+    told = f"The resumes were {', '.join(parts)}" if checks[1:] else f"The resume was {_RESULTS[min(counts)]}"
+    why = next((each.reason.rstrip(". ") for each in checks if each and each.reason), None)
+    return [f"{told}: {why}." if why else f"{told}."]
 
 
 def _part(length: int, history: History) -> str:
@@ -129,6 +149,8 @@ def page(folder: Path, history: History, *, quick: bool = False, progress: Progr
         facts, verdict = f"{facts}, {found['word']} by the validator", found["told"]
     faults = [_fault_row(begin, job, fault) for begin, job in history.jobs for fault in job.faults]
     news = [(clock(begin + at), text) for begin, job in history.jobs for at, text in job.news]
+    head = "at", "after step", "savepoint of step", "its age", "pause", "steps repeated", "resume", "cause"
+    differs = any(each and each.result == "differs" for each in _checks([job for _, job in history.jobs]))
     name, lines = _text(folder.resolve().name), "\n".join(map(_text, verdict))
     return f"""<!doctype html>
 <html lang="en">
@@ -143,12 +165,12 @@ def page(folder: Path, history: History, *, quick: bool = False, progress: Progr
 <body>
 <header>
 <h1 id="title">A recorded run: {name}</h1>
-<p id="reason" class="{"bad" * bool(history.gaps)}">{_text(reason(history))}</p>
+<p id="reason" class="{"bad" * bool(history.gaps or differs)}">{_text(reason(history))}</p>
 <p id="facts" class="soft">{_text(facts)}</p>
 </header>
 <main>
 {_chart(history)}
-{_table("Faults", ("at", "after step", "savepoint of step", "its age", "pause", "steps repeated", "cause"), faults)}
+{_table("Faults", head, faults)}
 {_table("Machines", ("at", "event"), news)}
 {_table("Savepoints", ("at", "step", "pause", "size", "result"), _savepoint_rows(history))}
 <h2>Did the launcher keep to the protocol?</h2>
@@ -165,10 +187,13 @@ def _text(text: object) -> str:
 
 def _fault_row(begin: int, job: Job, fault: Fault) -> Sequence[object]:
     kept = ("none", "") if fault.age is None else (fault.savepoint, duration(fault.age))
-    costs: tuple[object, ...] = ("not resumed" if fault is job.faults[-1] else "with the next", "")
-    if fault.resume is not None:
-        costs = duration(fault.resume.pause), fault.resume.repeated
-    return clock(begin + fault.at), fault.position, *kept, *costs, f"Rank {fault.rank} {fault.reason}"
+    costs: tuple[object, ...] = ("not resumed" if fault is job.faults[-1] else "with the next", "", "")
+    cause = f"Rank {fault.rank} {fault.reason}"
+    if (resume := fault.resume) is not None:
+        check = resume.check or Check("unchecked")
+        costs = duration(resume.pause), resume.repeated, _RESULTS[check.result]
+        cause += ", as a drill" * resume.is_drill + f". The resume differs: {check.reason}" * bool(check.reason)
+    return clock(begin + fault.at), fault.position, *kept, *costs, cause
 
 
 def _savepoint_rows(history: History) -> list[Sequence[object]]:
@@ -280,7 +305,8 @@ def _events(begin: int, job: Job) -> Iterator[dict[str, Any]]:
         yield event(2, f"after step {fault.position}, rank {fault.rank} {fault.reason}", fault.at, 0, **kept)
         if (resume := fault.resume) is not None:
             name = f"pause: {counted(resume.repeated, 'step')} repeated"
-            yield event(2, name, resume.at, resume.pause, repeated=resume.repeated, **kept)
+            check = resume.check._asdict() if resume.check else {}
+            yield event(2, name, resume.at, resume.pause, repeated=resume.repeated, **kept, **check)
     yield from (event(2, text, at) for at, text in job.news)
     for step in _steps(job):
         yield {"ph": "C", "name": "step", "ts": (begin + step.at) // 1000, "args": {"step": step.position}}
