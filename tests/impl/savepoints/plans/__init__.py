@@ -1,1 +1,0 @@
-"""The decisions of a job on several machines, at sizes that the model does not search."""
