@@ -38,7 +38,8 @@ if TYPE_CHECKING:
     from coxless.runtime.iteration import Iteration
     from coxless.stores.connect import connect
     from coxless.tracking.reentry.decorator import elastic
-    from coxless.tracking.track import track
+    from coxless.tracking.resumes.job import job_info
+    from coxless.tracking.track import savepoint, track
 
 __all__ = [
     "CorruptStoreError",
@@ -55,8 +56,10 @@ __all__ = [
     "UnfitStoreError",
     "connect",
     "elastic",
+    "job_info",
     "join",
     "join_from_env",
+    "savepoint",
     "track",
 ]
 
@@ -69,6 +72,8 @@ _HOME = {
     "Member": "protocol.values",
     "connect": "stores.connect",
     "elastic": "tracking.reentry.decorator",
+    "job_info": "tracking.resumes.job",
+    "savepoint": "tracking.track",
     "track": "tracking.track",
 }
 

@@ -99,7 +99,7 @@ FAULTS: tuple[Fault, ...] = (
         "a step that is repeated draws other numbers from Python's generator",
         (f"{GENERATORS}test_generators_draw_the_same_numbers_again_even_half_way_through_a_pair_of_normals",)),
     Fault("tracking.reentry.inputs:Inputs.restore",
-        "fields.update(first)", "pass",
+        "self._rewind(changed)", "pass",
         "a survivor divides its batch size by the number of ranks again in each entry",
         (f"{DECORATOR}test_each_entry_finds_the_options_and_generators_that_the_first_one_found",)),
     Fault("tracking.reentry.inputs:Inputs.restore",

@@ -119,14 +119,24 @@ Exit code:
     "--savepoints",
     is_flag=True,
     help="Protect the Trainer of transformers or Lightning in an unmodified SCRIPT. The flag also tells the launcher "
-    "before the first start that SCRIPT calls coxless.track(), which matters on several machines and with etcd, unless "
-    "its source shows it.",
+    "before the first start that SCRIPT calls coxless.track(), unless its source shows it.",
 )
 @click.option(
     "--savepoint-every",
     metavar="N",
     help="Take a savepoint every N steps of coxless.track() or a Trainer. DataParallel takes none.  "
     "[default: by their cost and the failures]",
+)
+@click.option(
+    "--exact",
+    is_flag=True,
+    help="End the job, with its state saved, if the first step after a resume differs from the first run. Otherwise "
+    "that is a warning.",
+)
+@click.option(
+    "--drill",
+    is_flag=True,
+    help="Kill rank 0 once, soon after the first savepoint, and say whether the resume was exact and what it has cost.",
 )
 @click.option(
     "--events",
@@ -158,6 +168,8 @@ def run(
     standby_import: tuple[str, ...],
     standby_exclude: tuple[str, ...],
     grace: timedelta,
+    exact: bool,
+    drill: bool,
     events: Path | None,
     metrics_port: int | None,
     module: bool,
@@ -216,8 +228,9 @@ def run(
         from coxless.metrics.counts import COUNTS
     except KeyboardInterrupt:  # from here on `run` handles the signal
         sys.exit(130)
+    settings |= {"exact": "1" if exact else None, "drill": "1" if drill else None}
     chosen = _variables(settings, placement.all_ranks)
-    if savepoints or (not no_python and _shows_savepoints(placement, script, module=module)):
+    if savepoints or (not no_python and keeps_savepoints(script, module=module, folders=_path())):
         chosen["COXLESS_USES_SAVEPOINTS"] = "1"
     inherited = {name for name in placement.defaults if variable(name, os.environ)}
     defaults = {name: text for name, text in placement.defaults.items() if name not in inherited}
@@ -277,13 +290,6 @@ def _variables(settings: dict[str, str | None], world_size: int) -> dict[str, st
     if folder is None:
         return flags
     return flags | {config.CHECKPOINT: str(folder) if isinstance(folder, Path) else folder.with_credentials()}
-
-
-def _shows_savepoints(placement: "Placement", script: str, *, module: bool) -> bool:
-    """The source is read only where it is too late to learn of savepoints at the first call of `track`."""
-    if placement.alone and "://" not in (placement.store or "").removeprefix("tcp://"):
-        return False
-    return keeps_savepoints(script, module=module, folders=_path())
 
 
 def _path() -> list[Path]:
@@ -349,7 +355,7 @@ class _Log:
             self._checkpoint = None
         elif self._stopping and self._checkpoint is not None:
             self(self._checkpoint)
-        if event.code == 0 or name in ("savepoint_failed", "checkpoint_failed"):
+        if event.code == 0 or name in ("savepoint_failed", "checkpoint_failed", "resume_differs"):
             return  # "finished" follows; a failure that matters is a warning
         if name in ("savepoint_committed", "checkpoint_saved") and not self._stopping:
             if event.at < self._printed.get(name, -60.0) + 60.0:

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-_SAVING = re.compile(r"coxless\.(track|integrations)\b")
+_SAVING = re.compile(r"coxless\.(track|savepoint|job_info|integrations)\b")
 _NEUTRAL = re.compile(r"coxless\.(connect|stores|errors|\w+Error|__version__)\b")
 _MOST_SOURCE = 2**20
 """Beyond so many bytes, a module that does not name coxless is as unknown as an installed one."""

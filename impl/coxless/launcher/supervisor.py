@@ -211,7 +211,8 @@ class Supervisor:
             if on_linux:
                 place = self._numbers, self.world_size, self.store_address, self.run_id
                 rescue, arguments = self._folder / _RESCUE_FOLDER, self.command[_script_at(self.command) + 1 :]
-                job = Job(*place, script, self._settings, rescue, self._report_savepoints, arguments)
+                settings = self._settings
+                job = Job(*place, script, settings, rescue, self._report_savepoints, arguments, settings.drill())
                 self._savepoints = SavepointKeeper(job, Alone if alone else Node)
             if self._standby is not None:
                 folder = self._folder / _STANDBY_FOLDER
@@ -399,6 +400,8 @@ class Supervisor:
             self._server.close()
         if self._forwarder is not None:
             self._forwarder.close()
+        if self._savepoints is not None:
+            self._savepoints.say_last_words()
         if self._starts is not None and self._starts.reason:  # after the traceback
             logger.error("the %s ends: %s", "launcher" if self._vacates else "job", printable(self._starts.reason))
         if self._folder is not None:

@@ -24,6 +24,8 @@ LONGEST_PATIENCE = timedelta(seconds=0.5)
 MIN_RANKS = "COXLESS_MIN_RANKS"
 CHECKPOINT = "COXLESS_CHECKPOINT"
 COLLECTIVE_TIMEOUT = "COXLESS_COLLECTIVE_TIMEOUT"
+DRILL = "COXLESS_DRILL"
+EXACT = "COXLESS_EXACT"
 JOIN_TIMEOUT = "COXLESS_JOIN_TIMEOUT"
 REJOIN_TIMEOUT = "COXLESS_REJOIN_TIMEOUT"
 RESCUE = "COXLESS_RESCUE"
@@ -201,6 +203,8 @@ class Settings:
         self.duration(REJOIN_TIMEOUT, zero=True)
         self.checkpoint()
         self.savepoint_every()
+        self.exact()
+        self.drill()
         durations = self._durations()
         self._refuse_rare_beats(durations, durations)
 
@@ -244,6 +248,19 @@ class Settings:
                 "most 15 digits"
             )
         return None if text is None else int(text)
+
+    def exact(self) -> bool:
+        """Whether a resume that differs from the first run ends the job."""
+        return self._switch(EXACT)
+
+    def drill(self) -> bool:
+        """Whether a rank is killed soon after the first savepoint."""
+        return self._switch(DRILL)
+
+    def _switch(self, variable: str) -> bool:
+        if (text := self._text(variable)) not in (None, "0", "1"):
+            raise ValueError(f"{self._said(variable)} is not allowed: give 1 or 0")
+        return text == "1"
 
     def checkpoint(self) -> Path | Url | None:
         """The absolute path or the URL of the checkpoint folder, which need not exist yet, or None."""

@@ -6,19 +6,20 @@ import re
 import socket
 import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from contextlib import ExitStack
 from importlib import import_module
 from typing import Any
 
 from torch import Tensor
 
-from coxless.errors import CoxlessError
+from coxless.errors import CoxlessError, StateMismatchError
 from coxless.protocol.variables import variable
-from coxless.savepoints import messages, trees
+from coxless.savepoints import messages, trainings, trees
 from coxless.savepoints.messages import BOUNDARY, DUE, IN_LOOP, PRIVATE, READY, RELEASED, SEGMENT, STEP, TICK, Message
 from coxless.savepoints.resumed import Resumed
 from coxless.savepoints.slots import Reader
+from coxless.savepoints.trainings import Earlier, Record, Within
 from coxless.savepoints.writer import Layout, Mapped
 from coxless.training.elastic.dtensors import local
 
@@ -28,6 +29,8 @@ _WORTH_SHARING = 16 << 10
 """Bytes. A smaller tensor is copied by each rank."""
 _SETTLED = 2
 """After so many steps the optimizers have their state, and it is known which gradients matter."""
+_DRILL = 3
+"""After so many steps of a job's first start, `--drill` wants a savepoint."""
 
 
 class NotProtectedError(Exception):
@@ -85,8 +88,20 @@ class Client:
         """The number of ranks when the job has all its machines."""
         self.tick: int = self.row[TICK]
         self.step: int = self.row[STEP]
-        self.resume: Sequence[Reader] = Resumed(self.call, *welcome["resume"]) if "resume" in welcome else ()
-        """The slots of all ranks, while this start has a savepoint to resume."""
+        self._latest: Sequence[Reader] = Resumed(self.call, *welcome["resume"]) if "resume" in welcome else ()
+        self.resume: Sequence[Reader] = self._latest
+        """The slots of all ranks, while this training has a savepoint to resume."""
+        self.resumed_number: int | None = welcome["resume"][0] if self.resume else None
+        self.written: int | None = None
+        """The number of the savepoint that the last call of `save` has written."""
+        self.restarted: bool = welcome["restarted"]
+        self.resumes = "resume" in welcome or "released" in welcome
+        self.training: str | None = None
+        """The address of the present one."""
+        self.replays = False
+        """Whether that was over at the savepoint. It runs from its own last one then, and takes none."""
+        self.earlier, self._first_tick = Earlier(self.rank, self.size), 0
+        self._drills_at = self.step + _DRILL if welcome["drills"] and not self.restarted else -1
         self.released: str | None = welcome.get("released")
         """The checkpoint folder, if it has only what an earlier release has written."""
         self._every: int = welcome["every"] or messages.NEVER
@@ -109,10 +124,52 @@ class Client:
             return None
         return import_module("coxless_deprecated.checkpoints").open_released(self.released, self.rank)
 
+    @functools.cached_property
+    def record(self) -> Record:
+        """That of the savepoint which this start resumes. Raises OSError if its machine is lost."""
+        found = Record.of(self._latest[self.rank % len(self._latest)]) if self._latest else Record()
+        return found._replace(name=found.name or self._welcome["launch"])
+
+    @property
+    def is_new_launch(self) -> bool:
+        """Whether another run of the command has written that savepoint, so that the user may have changed things."""
+        return bool(self.record.launch != self._welcome["launch"])
+
+    def begin_training(self, address: str) -> None:
+        """Keep the last savepoint of the training before, and choose `resume`.
+
+        Raises:
+            StateMismatchError: The savepoint knows no such training.
+        """
+        record = self.record
+        if self.training is not None and not self.replays:
+            last = self.call("last")[0]
+            is_its = last["tick"] >= self._first_tick
+            self.earlier.keep(self.training, Resumed(self.call, *last["savepoint"]) if is_its else ())
+            self._prepared, self._prepare_at = False, self.step + _SETTLED
+        self.training, self.replays = address, bool(self._latest) and address in record.earlier
+        self.resume, self._first_tick = self._latest, self.tick + (not self._latest)
+        if self.replays:
+            self.resume = Within(self._latest, address, record.earlier[address])
+            self.earlier.keep(address, self.resume)
+        elif self._latest and record.training not in (None, address):
+            raise StateMismatchError(
+                f"the savepoint is of the training {record.training!r}, and the script has come to {address!r} before "
+                "it. Run the same trainings in the same order, or begin with an empty checkpoint folder"
+            )
+
+    def forget_trainings(self, addresses: Container[str]) -> None:
+        """These are over, and no fault runs them again."""
+        self.earlier.drop(addresses)
+        if self.training in addresses:
+            self.training, self._prepared, self._prepare_at = None, False, self.step + _SETTLED
+
     def running(self) -> None:
         """The script trains, from its start or from the savepoint, which it does not read any more."""
-        if self._is_new:
-            self._is_new, self.resume, self.row[IN_LOOP] = False, [], 1
+        if self.replays:
+            self.resume = ()
+        elif self._is_new:
+            self._is_new, self.resume, self._latest, self.row[IN_LOOP] = False, (), (), 1
             self.of_release = None
             self.call("running")
 
@@ -128,11 +185,14 @@ class Client:
             wanted: A savepoint is wanted here, even if none is due.
             unfit: None may be taken here.
         """
+        if self.replays:
+            return False
         row = self.row
         self.step = row[STEP] = self.step + stepped
         self.tick = row[TICK] = row[BOUNDARY] = self.tick + 1
         row[IN_LOOP] = 1
         wanted = wanted or (stepped and (self.step % self._every == 0 or (self.step == 1 and self._saves_first_step)))
+        wanted = wanted or (stepped and self.step == self._drills_at)
         if (wanted or self.tick >= row[DUE]) and not unfit:
             return self._ask(wanted=wanted) or self._has_to_prepare()
         if self._is_new:
@@ -144,6 +204,8 @@ class Client:
 
     def loop_ended(self, *, outermost: bool) -> None:
         """A tracked loop is over."""
+        if self.replays:
+            return
         self.tick = self.row[TICK] = (self.tick // SEGMENT + 1) * SEGMENT
         self.row[IN_LOOP] = not outermost
 
@@ -176,8 +238,10 @@ class Client:
         Raises:
             TypeError: The tree has something that cannot be saved.
         """
-        flat = trees.Flattened(tree)
+        record = Record(self.record.name, self._welcome["launch"], self.training, self.earlier.sizes)
+        flat, self.written = trees.Flattened({**tree, trainings.KEY: record._asdict()}), None
         digests = self._survey(flat)
+        flat.tensors |= self.earlier.tensors
         names = {key: name for key, each in weights.items() if (name := flat.name_of(each)) is not None}
         layout = Layout(flat, names, self.rank, self._owners)
         on_cuda = any(each.is_cuda for each in flat.tensors.values())
@@ -190,6 +254,7 @@ class Client:
                 shared = {name: (owner - self._neighbours.start, digest) for name, (owner, digest) in owned.items()}
                 facts = {"pause": time.perf_counter() - self._began, "size": layout.size, "plan": self._plan}
                 self.call("written", whole=True, shared=shared, place=place, **facts)
+                self.written = grant["number"]
             self._grant = None
         if self._has_to_prepare():
             self._prepared = True
@@ -270,5 +335,5 @@ class Client:
             self._toucher.join()
         for slot in filter(None, self._slots):
             slot.unpin()
-        self._slots, self.resume = [None, None], ()
+        self._slots, self.resume, self._latest = [None, None], (), ()
         self._socket.close()

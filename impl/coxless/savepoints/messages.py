@@ -10,7 +10,9 @@ import mmap
 import os
 import socket
 import struct
+import time
 from collections.abc import Sequence
+from enum import StrEnum, auto
 from typing import Any, NamedTuple
 
 ADDRESS = "COXLESS_SAVEPOINTS"
@@ -28,6 +30,8 @@ loop, whether its slots are prepared, and whether it got SIGTERM. The launcher w
 to ask for a savepoint, and whether SIGTERM may end it. So does a rank whose script has ended."""
 IN_CALL, ABORTED = range(8, 10)
 """Whether the rank is in an elastic function, and whether the launcher wants it to leave that."""
+IN_TRAINING = 10
+"""Whether the rank has called `track` or a Trainer in this start, and so is past the set-up."""
 _ROW = 128
 _CLOSE_ON_EXEC = 1
 
@@ -45,6 +49,20 @@ class Elastic(NamedTuple):
     wait: float | None
     """Seconds."""
     start_over: bool
+
+
+class Result(StrEnum):
+    """How the first step of a resume compares with the first run. A later one weighs more."""
+
+    UNCHECKED = auto()
+    EXACT = auto()
+    CLOSE = auto()
+    DIFFERS = auto()
+
+
+def new_name() -> str:
+    """For a job: it sorts by time, and is unique."""
+    return f"{time.strftime('%Y-%m-%d_%H-%M-%S')}_{os.urandom(4).hex()}"
 
 
 def memory_file(name: str) -> int:

@@ -86,6 +86,10 @@ class Wrappers:
         """It makes no collective."""
         return self._buckets.state_dict()
 
+    def stop(self) -> None:
+        """The training is over."""
+        self._buckets.stop()
+
     def close(self) -> None:
         """The call of an elastic function is over."""
         self._buckets.close()

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
+from functools import partial
 from types import FrameType
 
 import torch
@@ -14,12 +15,14 @@ from coxless.savepoints.client import SHARED, Client
 from coxless.tracking import checks
 from coxless.tracking.ddp import Wrappers
 from coxless.tracking.gradients import Gradients
-from coxless.tracking.resizing.constants import constants
+from coxless.tracking.resizing.constants import changes, constants
 from coxless.tracking.resizing.loaders import Loaders
 from coxless.tracking.resizing.old_ranks import OldRanks
 from coxless.tracking.resizing.resized import Resized, lists_by_rank
 from coxless.tracking.resizing.streams import Streams
-from coxless.tracking.restored import Restored
+from coxless.tracking.resumes.check import Check
+from coxless.tracking.resumes.restored import Restored
+from coxless.tracking.resumes.set_up import SetUp
 from coxless.tracking.signals import Signals
 from coxless.tracking.tensors import Saved, Tensors
 from coxless.tracking.timeouts import Timeouts
@@ -83,6 +86,10 @@ class SlotEngine:
         except TypeError as error:
             raise TypeError(f"coxless.track cannot keep the state of these objects: {error}") from None
         self._built = self.moment()._replace(large={})
+        is_fresh = not any(getattr(each, "state", None) for each in things.optimizers.values())
+        self._set_up = SetUp(self._built.settings, vars(values), is_fresh=is_fresh, warn=warn)
+        self.check = Check(client, things.optimizers, lambda: self._tensors.names)
+        self.gradients.on_step = self.check.update
         self._size_before = len(client.resume) or client.size
         self.resized = self._size_before != client.size
         self._old = OldRanks(client.resume, client.rank, client.size) if self.resized else None
@@ -94,6 +101,8 @@ class SlotEngine:
             if self.resumed:
                 self._loaders.load(self.resumed, self._old)
         self.feeds = self._loaders.feeds
+        for feed in self.feeds.values():
+            feed.on_batch = partial(self.check.batch, feed.name)
         self._restored.find()
         wrappers.follow(self.resumed and self.resumed["ddp"])
 
@@ -131,6 +140,9 @@ class SlotEngine:
         saved.use_meshes_of(self._tensors.parameters.values())
         resumed: Tree = saved.copied(saved.tree["own"])
         self._objects.load(resumed["objects"])
+        for optimizer in self._things.optimizers.values():
+            optimizer._opt_called = True  # else a scheduler warns that it steps before the optimizer
+        self._set_up.merge(resumed, is_new_launch=client.is_new_launch, resized=self.resized, tells=not client.rank)
         return resumed
 
     def _apply_timeouts(self) -> None:
@@ -185,6 +197,8 @@ class SlotEngine:
         objects, client = carrier.baseline.objects, self._client
         with self._signals.undone():
             self._in_place.watch(*place, carrier.baseline)
+        if not self.count:
+            self._set_up.find_paths(objects)
         self._stale += carrier.stale * (not place[0])
         self._lists_by_rank[place] = lists_by_rank(objects, client.size)
         self._streams.begin(objects, self.resumed, self._old, client.rank, client.size)
@@ -215,9 +229,16 @@ class SlotEngine:
         steps = self.gradients.steps
         stepped = steps != self._steps if self._things.optimizers else iterations[-1] > 1
         self.count, self._steps, self._iterations = self.count + 1, steps, iterations
+        if stepped:
+            self.check.step_ended()
         self._last_savepoints += last
         wanted |= last and self._last_savepoints <= _LAST_SAVEPOINTS
         return self._client.reached(stepped=stepped, wanted=wanted, unfit=unfit)
+
+    def let_objects_run_the_loop(self) -> None:
+        """Such an object goes on from the state that `track` has given it, and has more that its `state_dict` omits."""
+        self._objects.skips_equal = True
+        self._restored.find(carried=self._things.others.keys() - self.moment().large.keys())
 
     def moment(self) -> Moment:
         """Copy the small state."""
@@ -243,6 +264,7 @@ class SlotEngine:
             "loaders": self._loaders.state_dict(loop),
             "lengths": self._loaders.lengths.state_dict(),
             "constants": self._constants,
+            "set-up": self._set_up.state_dict(),
             "modules": list(self._things.modules),
             "lists by rank": self._lists_by_rank,
             "streams": self._streams.state_dict(),
@@ -253,6 +275,8 @@ class SlotEngine:
         with self._signals.undone():
             shared["in place"], own["items"] = self._in_place.state_dict(len(position["loops"]))
             differing = self._client.save({SHARED: shared, "own": own}, self._tensors.weights(), self._iterations)
+        if self._client.written is not None:
+            self.check.saved(self._client.written)
         self._signals.wrap()
         self._wrappers.warn_of_divergence(differing, self._tensors.names)
         self._apply_timeouts()
@@ -304,8 +328,10 @@ class SlotEngine:
         with self._refusing():
             self._load_large(strict=True)
         self._load_in_place(strict=True)
+        suspicion = ""
         if (hooks := self._settings.hooks()) != own["hooks"]:
             self._warn(OTHER_HOOKS, hooks, own["hooks"])
+            suspicion = f"the model has {hooks} hooks, and had {own['hooks']}. Register them where it is built."
         for name, parameter in self._tensors.parameters.items():
             parameter.grad = saved.copied(saved.tree[SHARED]["gradients"].get(name))
         self.gradients.pending = False
@@ -320,15 +346,23 @@ class SlotEngine:
         self._loaders.resumed()
         if self._resized is not None:
             self._resized.report(self._constants or {})
-        else:
-            self._restored.check(own.get("checksums", {}), self._warn)
+        elif lost := self._restored.check(own.get("checksums", {}), self._warn):
+            suspicion = suspicion or f"load_state_dict has not restored {lost}."
+        self._set_up.compare_paths(own)
+        changed = changes(own.get("constants") or {}, self._constants or {})
+        donor = self._client.rank if self._old is None else self._old.donor
         self._saved = self.resumed = self._old = self._resized = None
         self.count, self._steps = 1, self.gradients.steps
         self._apply_timeouts()
         self._client.running()
+        if (number := self._client.resumed_number) is not None and not self._client.replays:
+            hint = f"The set-up has computed other values for {changed}." if changed else ""
+            if self._set_up.applied:
+                suspicion = f"the script has changed {self._set_up.applied}."
+            self.check.resumed(number, donor, resized=self.resized, suspicion=suspicion, hint=hint)
 
     def close(self, *, completed: bool) -> None:
-        """The call of an elastic function is over. Unless it is completed, the next one finds the objects as built."""
+        """The training is over. Unless it is completed, the next call of its function finds the objects as built."""
         self._signals.close()
         self._loaders.close()
         if not completed:
@@ -340,5 +374,5 @@ class SlotEngine:
                 self._objects.rewind(self._built.objects, self._built.generators)
             except Exception:  # noqa: BLE001  A `load_state_dict` of the script's may need the groups, which are gone.
                 self._stale += [Reference(each).get for each in self._stateful.values()]
-            self.stale = self._stale + self._in_place.stale()
+        self.stale = self._stale + self._in_place.stale()
         self._saved = self.resumed = self._old = self._resized = None

@@ -1,16 +1,24 @@
-"""Savepoints in the loop of a framework, which marks its boundaries and finds its own way back to them."""
+"""Savepoints in the loop of a framework or a library, which marks its boundaries and finds its own way back to them."""
 
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from typing import Any
 
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
+from coxless.tracking.engine import SlotEngine
 from coxless.tracking.session import Session
+from coxless.training.elastic.script import frames
+from coxless.training.elastic.script.flow import variables_of
+from coxless.training.elastic.script.libraries import is_script
 from coxless.training.elastic.tracked.engine import Tree
 from coxless.training.elastic.tracked.feeds import Feed, Opened
+from coxless.training.elastic.tracked.iterators import Link
+from coxless.training.elastic.tracked.loops import Loops
 from coxless.training.elastic.tracked.parts.things import Things
 from coxless.training.elastic.tracked.position import with_parts, without_parts
+from coxless.training.elastic.variables.attributes import Attributes
 from coxless.training.state.values import Values
 
 POSITION = "marked"
@@ -52,6 +60,8 @@ class MarkedLoop:
         own = self.engine.resumed
         self._saved_attributes = own and own["variables"] and with_parts(own["variables"], own["rare"])
         session.at_exit.append(lambda completed: None if completed else self._attributes.rewind())
+        self._has_ended = False
+        session.is_running = lambda: not self._has_ended
         self._hook = register_optimizer_step_post_hook(self._stepped)
         session.at_exit.append(lambda _: self._hook.remove())
 
@@ -61,6 +71,7 @@ class MarkedLoop:
 
     def got_batch(self, loader: str, number: int, batch: object) -> None:
         """Show the check of a resume a batch that has not come through `feeds`. number: within its epoch."""
+        self.engine.check.batch(loader, number, batch)
 
     def load_roots(self) -> None:
         """Load only the attributes, if this start resumes. It can be repeated until the next boundary."""
@@ -90,12 +101,67 @@ class MarkedLoop:
         """
         self._saved_attributes = None
         if self.engine.reached(place, last=False, wanted=wanted):
-            own: Tree = {"loops": [], POSITION: position()}  # It may refresh the roots.
-            attributes = self._attributes.state_dict()
-            own |= {"variables": without_parts(attributes), "rare": attributes["rare"]}
-            self.engine.take(self.engine.moment(), own, loop)
+            _take(self.engine, position(), self._attributes, loop)  # `position` may refresh the roots
 
     def end(self) -> None:
         """The training is over."""
+        self._has_ended = True
         self._hook.remove()
         self.engine.loop_ended(outermost=True)
+
+
+class Marks:
+    """The calls of `coxless.savepoint` in one training of `track`. The first one is the resume point."""
+
+    def __init__(self, session: Session, engine: SlotEngine, loops: Loops, link: Link) -> None:
+        self._session, self._engine, self._loops, self._link = session, engine, loops, link
+        self._attributes: Attributes | None = None
+        self._steps = 0
+        """At the last call."""
+
+    def reached(self) -> None:
+        """See `coxless.savepoint`."""
+        engine, loops = self._engine, self._loops
+        if self._link.get() is None or loops.stack:
+            return
+        if self._attributes is None:
+            self._attributes = self._begin()
+            if (own := engine.resumed) is not None:
+                if not loops.is_marked:
+                    raise loops.lost("it calls coxless.savepoint() before that loop")
+                engine.resume(
+                    None, partial(self._attributes.load_state_dict, with_parts(own["variables"], own["rare"]))
+                )
+                loops.at_resume_point()
+                return
+            loops.is_marked = True
+        else:
+            engine.gradients.iteration_ended(self._steps)
+        self._steps = engine.gradients.steps
+        loops.before_savepoint()
+        if not engine.gradients.pending and engine.reached([2 if engine.count else 1], last=False):
+            _take(engine, None, self._attributes, None)
+
+    def _begin(self) -> Attributes:
+        engine = self._engine
+        if engine.gradients.steps or any(
+            each.cursor.is_open and each.cursor.consumed for each in engine.feeds.values()
+        ):
+            raise RuntimeError(
+                "the first call of coxless.savepoint() comes after a batch or an update, which a resume would make "
+                "before its state is restored. Call it before each batch is fetched: with ignite, at "
+                "Events.GET_BATCH_STARTED. Give an earlier phase of the training a coxless.track() of its own"
+            )
+        roots: dict[str, object] = {}
+        for frame in [each for each in frames.stack() if is_script(each.f_globals, "__main__")]:
+            roots = frames.read(frame, variables_of(frame.f_code)) | roots
+        engine.let_objects_run_the_loop()
+        attributes = engine.attributes(roots, self._loops.left_alone)
+        self._session.at_exit.append(lambda completed: None if completed else attributes.rewind())
+        return attributes
+
+
+def _take(engine: SlotEngine, position: Any, attributes: Attributes, loop: tuple[Feed, Opened] | None) -> None:
+    changes = attributes.state_dict()
+    own: Tree = {"loops": [], POSITION: position, "variables": without_parts(changes), "rare": changes["rare"]}
+    engine.take(engine.moment(), own, loop)

@@ -3,16 +3,21 @@
 import logging
 import os
 import weakref
+from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
+from coxless.errors import StateMismatchError
 from coxless.protocol.variables import variable
 from coxless.runtime.crew.launchers import be_represented, refuse_member
 from coxless.savepoints.client import Client, NotProtectedError
+from coxless.savepoints.messages import IN_TRAINING
 from coxless.tracking.ddp import Wrappers
 from coxless.tracking.engine import SlotEngine
 from coxless.tracking.process import Process
+from coxless.tracking.resumes.files import atomic_saves, repeatable_deletions
+from coxless.training.elastic.script.libraries import loop_targets
 from coxless.training.elastic.script.switches import switches
 from coxless.training.elastic.tracked.parts.objects import LARGE, size_of
 from coxless.training.elastic.tracked.parts.things import Things
@@ -21,30 +26,98 @@ from coxless.training.state.values import Values
 
 logger = logging.getLogger("coxless.tracking.track")
 
+_HEAVY = 1 << 30
+"""Bytes of earlier trainings on a rank, from which the user is told what they cost."""
+
 
 class Session:
-    """The savepoints of one training: that of a script, or of one call of an elastic function."""
+    """The savepoints of a script, or of one call of an elastic function. It serves one training after the other."""
 
-    def __init__(self, client: Client, *, reenters: bool = False) -> None:
+    def __init__(self, client: Client, *, function: int | None = None) -> None:
+        """function: its number, if it is an elastic one."""
         self.client, self.warn = client, warn_once
-        self.reenters = reenters
+        self.reenters = function is not None
         """Whether it is that of an elastic function, which a BaseException ends at a fault."""
         self.owner: str | None = None
         """Who has attached."""
+        self.is_running: Callable[[], bool] = lambda: False
+        """Whether the owner's training is not over, so that no other can begin."""
         self.before_return: list[Callable[[], object]] = []
-        """Called when the function or the script has run to its end. A CoxlessError from one is a failure."""
+        """Called when the training has run to its end. A CoxlessError from one is a failure."""
         self.at_exit: list[Callable[[bool], object]] = []
-        """Called when a call of an elastic function is over, the last first, with whether it has completed."""
+        """Called when a later training begins, or the call is over; the last first, with whether it has completed."""
         self.stale: list[Callable[[], object]] = []
         """After these: weak references to what has changed and was not put back. No new call may find one of them."""
         self.trained: weakref.WeakSet[Any] = weakref.WeakSet()
         """What only a savepoint restores. Before `engine`, those that have outlived an earlier call."""
         self.at_attach: Callable[[], object] = lambda: None
+        self.mark: Callable[[], None] | None = None
+        """What `coxless.savepoint` does."""
+        self.trainings: list[str] = []
+        """The addresses of those that have begun."""
+        self._prefix = f"function {function}: " if function else ""  # so the decorator can be added before a resume
+        self._addresses = Counter[str]()
+        self._has_begun = False
         self._switches = {each: each.value for each in switches().values()}
-        self.at_exit.append(self._rewind_switches)
+        self._installed = ExitStack()
+        self._installed.enter_context(atomic_saves())
+        if client.restarted or client.resumes:
+            self._installed.enter_context(repeatable_deletions())
 
-    def _rewind_switches(self, completed: bool) -> None:
-        """It comes last: a loop rewinds them to what it began with, even if a `with` block around it has ended."""
+    def claim(self, owner: str) -> None:
+        """Begin a training, and end the one before. Raises as `attach`."""
+        if self.owner is not None:
+            if self.is_running():
+                raise RuntimeError(
+                    f"{owner} is called before the training of {self.owner} is over: name all state in one call, "
+                    "and loop over folds or trials with a plain for statement"
+                )
+            self.check_training()
+            self._end_training(completed=True)
+            self.stale += map(weakref.ref, self.trained)  # no loop of a new call would put these back
+        if not self._has_begun:
+            self._has_begun = True
+            self.trainings.append(self._address())
+            self.client.begin_training(self.trainings[-1])
+            if not self.client.rank and sum(each.nbytes for each in self.client.earlier.tensors.values()) > _HEAVY:
+                self.warn(
+                    "Each savepoint also holds the last one of each earlier training, which is more than 1 GiB by now. "
+                    "To keep only their results, put each training into a function with @coxless.elastic."
+                )
+        self.owner = owner
+        self.at_attach()
+
+    def _address(self) -> str:
+        """By the loops around it, so that a script may skip the folds that it has finished."""
+        named = (f"{name}={each!r} " for name, each in loop_targets().items() if type(each) in (int, float, str, bool))
+        self._addresses[label := "".join(named)[:200]] += 1
+        return f"{self._prefix}{label}#{self._addresses[label]}"
+
+    def check_training(self) -> None:
+        """The present training has run to its end. Raises CoxlessError if that is a failure."""
+        for check in self.before_return:
+            check()
+
+    def _end_training(self, *, completed: bool) -> None:
+        self.before_return.clear()
+        self.mark, self.is_running, self._has_begun = None, lambda: False, False
+        while self.at_exit:
+            self.at_exit.pop()(completed)
+
+    def check_end(self) -> None:
+        """The script has run to its end. Raises CoxlessError if that is a failure."""
+        self.check_training()
+        if self.client.replays:
+            raise StateMismatchError(
+                f"the script has ended without coming to the training {self.client.record.training!r}, which the "
+                "savepoint is of. Run the same trainings, or begin with an empty checkpoint folder"
+            )
+
+    def close(self, *, completed: bool) -> None:
+        """The call of an elastic function is over."""
+        with self._installed:
+            self._end_training(completed=completed)
+        # Last: a loop rewinds them to what it began with, even if a `with` block around it has ended.
         for switch, value in () if completed else self._switches.items():
             switch.value = value
 
@@ -55,6 +128,7 @@ class Session:
 
     def engine(self, things: Things, values: Values) -> SlotEngine:
         """The engine for these objects. After a resume it is a collective. Raises as `SlotEngine`."""
+        self.client.row[IN_TRAINING] = 1
         self.trained.update([*(module for _, module in things.named_modules()), *things.optimizers.values()])
         for each in things.others.values():  # `close` puts back only the small ones
             if size_of(each.state_dict()) > LARGE:
@@ -63,7 +137,8 @@ class Session:
                 except TypeError:  # it has no hash, or no weak reference
                     self.stale.append(weakref.ref(each) if hasattr(each, "__weakref__") else [each].copy)
         wrappers = Wrappers(things, warn_once, strict=self.reenters)
-        self.at_exit.append(lambda _: wrappers.close())
+        self.at_exit.append(lambda _: wrappers.stop())
+        self._installed.callback(wrappers.close)
         engine = SlotEngine(self.client, things, values, wrappers, warn_once)
 
         def close(completed: bool) -> None:
@@ -81,13 +156,14 @@ _said: set[object] = set()
 
 
 def attach(owner: str) -> Session | None:
-    """Claim the session. Returns None, after a warning, if no launcher keeps savepoints.
+    """Claim the session for a training. Returns None, after a warning, if no launcher keeps savepoints.
 
     Args:
         owner: Who trains, for an error message, as in "coxless.track()".
 
     Raises:
-        RuntimeError: The script or the elastic function has a training already.
+        RuntimeError: An earlier training is not over.
+        StateMismatchError: The savepoint is of other trainings.
     """
     if not _current:
         refuse_member()
@@ -99,18 +175,16 @@ def attach(owner: str) -> Session | None:
             return None
         be_represented()
         _current.append(new := Session(client))
-        Process(client).at_exit = new.before_return
+        Process(client).at_exit = [new.check_end]
     if (session := _current[0]) is None:
         return None
-    if session.owner is not None:
-        where, own = ("an elastic function", "an elastic function") if session.reenters else ("a script", "a job")
-        raise RuntimeError(
-            f"{owner} is called a second time, or after another training ({session.owner}), and {where} can resume "
-            f"only one: name all state in one call, or give each training {own} of its own"
-        )
-    session.owner = owner
-    session.at_attach()
+    session.claim(owner)
     return session
+
+
+def current_session() -> Session | None:
+    """That of the script, once it has a training; or that of the elastic function that runs."""
+    return _current[0] if _current else None
 
 
 def is_attached() -> bool:

@@ -1,10 +1,11 @@
-"""`coxless.track`."""
+"""`coxless.track` and `coxless.savepoint`."""
 
 from importlib import import_module
 from typing import Any
 
 from coxless.errors import NoProgressError
-from coxless.tracking.session import attach
+from coxless.tracking.marked import Marks
+from coxless.tracking.session import attach, current_session
 from coxless.training.elastic.tracked.hooks import Hooks
 from coxless.training.elastic.tracked.iterators import Link
 from coxless.training.elastic.tracked.loops import Loops
@@ -13,7 +14,7 @@ from coxless.training.elastic.tracked.state import State, sorted_out
 
 
 def track(*things: Any, **named: Any) -> State:
-    """Name what a script needs to resume. Call it once, on all ranks, before the loops.
+    """Name what a script needs to resume. Call it once for each training, on all ranks, before the loops.
 
     Under `coxless run`, each rank now and then copies these objects, the random generators and the variables of its
     loops into memory of the launcher. After a fault all ranks start again, and resume from that savepoint: the values
@@ -30,7 +31,7 @@ def track(*things: Any, **named: Any) -> State:
         named: The same, or the initial values of plain values. All become attributes of the result.
 
     Raises:
-        RuntimeError: The script or the elastic function has called `track` already.
+        RuntimeError: The loops of an earlier call have not run yet, or are still running.
         TypeError: Something cannot be tracked.
         ValueError: A name is taken.
         StateMismatchError: The state to resume does not fit these objects.
@@ -62,4 +63,22 @@ def track(*things: Any, **named: Any) -> State:
 
     session.before_return += [link.cut, loops.check_return, check_progress]
     session.at_exit.append(close)
+    session.is_running = lambda: bool(loops.stack) or not (loops.has_begun or loops.is_marked)
+    session.mark = Marks(session, engine, loops, link).reached
     return state
+
+
+def savepoint() -> None:
+    """Mark a place where a savepoint may be taken, in the loop of a library. Register it as a handler.
+
+    All ranks call it at the start of each iteration, before the batch is fetched. Name the object that runs the loop in
+    `track`: its `load_state_dict` has to make the loop go on from that iteration. All else is restored at the first
+    call. It costs next to nothing unless a savepoint is due, and does nothing in a loop that is tracked already, or
+    without `coxless run`.
+
+    Raises:
+        RuntimeError: The first call comes after a batch or an update.
+        StateMismatchError: The state to resume does not fit the tracked objects.
+    """
+    if (session := current_session()) is not None and session.mark is not None:
+        session.mark()

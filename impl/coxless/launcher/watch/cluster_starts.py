@@ -20,8 +20,6 @@ from coxless.stores.address import TcpAddress
 
 _FOR_THE_CAUSE = 3.0
 """Seconds after a collective has failed here, in which another machine may come out with the cause."""
-_FOR_THE_OUTPUT = 0.2
-"""Seconds until the last lines of a process that has ended are read."""
 _LINGER = 10.0, 60.0
 """The least and the most seconds that the other machines get to come to an error which is repeated here."""
 
@@ -49,10 +47,7 @@ class ClusterStarts(Starts):
         self._due_at: float | None = None
 
     def _evidence(self, number: int, now: float, grace: float) -> Evidence:
-        """Before `track` only its traceback tells whether a rank has failed by itself."""
         seen, latest = super()._evidence(number, now, grace), self._keeper.holdings.history.latest
-        if seen.raised is None and seen.code and not faults.ended_well(seen):
-            seen = seen._replace(raised=faults.raised_in(list(self._ranks[number].last_lines), seen.code))
         return seen._replace(step=max(seen.step, latest.step if latest else 0))
 
     def _is_cancelled(self, seen: Sequence[Evidence], now: float) -> bool:
@@ -69,9 +64,6 @@ class ClusterStarts(Starts):
 
     def _cause(self, seen: Sequence[Evidence], waited: float) -> Fault | None:
         halt, failed = self._context.halt, list(filter(faults.has_failed, seen))
-        unheard = [each for each in failed if each.rank not in self._keeper.start.raised]
-        if waited < _FOR_THE_OUTPUT and any(each.code in faults.WITH_LAST_WORDS for each in unheard):
-            return None
         first = self._keeper.start.ranks.start
         if halt is not None and halt.timeout is not None:
             return faults.first_cause([*seen, Evidence(halt.rank - first, 0, raised=halt.timeout)], waited, first)
@@ -118,7 +110,7 @@ class ClusterStarts(Starts):
                 # The plans end a job at the second error with one identity, so only the last two attempts have it.
                 identity = _identity(fault) if left is None or left <= 1 else ""
                 facts = start.ranks[fault.rank], fault.reason[:1000], identity, fault.lateness
-                delay = self._ranks[fault.rank].charge() if left is None else 0.0
+                delay = self._charge(fault) if left is None else 0.0
                 self._last_fault = self._last_fault if left is None else None  # else it raises its error itself
                 context.failure = Failure("", *facts, delay, context.step, boundary)
             self._keeper.ranks_ended(None, 0.0)

@@ -16,9 +16,10 @@ from coxless.launcher.events import Kind
 from coxless.launcher.rank import Rank
 from coxless.launcher.rank_process import state_of
 from coxless.runtime.crew.launchers import STACK_SIGNAL
+from coxless.savepoints.launcher import faults
 from coxless.savepoints.launcher.faults import OF_A_COLLECTIVE, Evidence, Fault, first_cause, has_failed
 from coxless.savepoints.launcher.keeper import Keeper
-from coxless.savepoints.messages import IN_CALL, IN_LOOP, SIGNALLED, STEP, TICK
+from coxless.savepoints.messages import IN_CALL, IN_LOOP, IN_TRAINING, SIGNALLED, STEP, TICK
 from coxless.stores.listening import bind, listen
 
 logger = logging.getLogger(__name__)
@@ -28,6 +29,8 @@ _TIME_TO_END = 2.0
 _TIME_TO_LEAVE = 10.0
 """Seconds for a rank to leave its elastic function. After that a restart is the shorter wait."""
 _TIME_FOR_STACKS = 0.2
+_FOR_THE_OUTPUT = 0.2
+"""Seconds until the last lines of a process that has ended are read."""
 _STOPPED = 600.0
 """Seconds for which a rank may be stopped, unless its collectives have a timeout that is known."""
 _LOOPBACK = "127.0.0.1"
@@ -84,6 +87,7 @@ class Starts:
         """Each rank's tick, and since when."""
         self._stopped: dict[int, float] = {}
         self._signalled_at: float | None = None
+        self._is_drill = False
         self._doomed: set[Rank] = set()
         """Those whose process is not to outlive the start."""
 
@@ -120,7 +124,7 @@ class Starts:
         elif failed or self._has_failed_elsewhere():
             if self._phase is Phase.RUNNING:
                 self._phase, self._failed_at, self._fault = Phase.FAILED, now, None
-            self._fault = self._fault or self._cause(seen, now - self._failed_at)
+            self._fault = self._fault or self._explained(seen, now - self._failed_at)
             if self._fault and now - self._failed_at >= self._time_to_complete(failed):
                 self._phase, self._kill_at = Phase.ENDING, now
                 self._since = self._failed_at
@@ -142,6 +146,26 @@ class Starts:
 
     def _has_failed_elsewhere(self) -> bool:
         return False
+
+    def _explained(self, seen: Sequence[Evidence], waited: float) -> Fault | None:
+        start, holdings = self._keeper.start, self._keeper.holdings
+        unheard = [each for each in seen if has_failed(each) and each.rank not in start.raised]
+        if waited < _FOR_THE_OUTPUT and any(each.code in faults.WITH_LAST_WORDS for each in unheard):
+            return None
+        if start.drilled:
+            self._is_drill = True
+            return Fault(0, "was killed by --drill", None)
+        fault = self._cause(seen, waited)
+        if fault is None or not ((holdings.restarted and holdings.history.has_trained) or holdings.latest):
+            return fault
+        row = start.rows[fault.rank]
+        return faults.with_remedy(
+            fault, in_set_up=not row[IN_TRAINING], is_repeated=holdings.restarted and row[STEP] <= self._keeper.steps
+        )
+
+    def _charge(self, fault: Fault) -> float | None:
+        """As `Rank.charge`. A drill uses up no restart."""
+        return 0.0 if self._is_drill else self._ranks[fault.rank].charge()
 
     def _cause(self, seen: Sequence[Evidence], waited: float) -> Fault | None:
         return first_cause(seen, waited)
@@ -166,7 +190,10 @@ class Starts:
             signalled = self._keeper.take_last() or now - self._signalled_at > grace
         code = None if rank.process is not None else rank.returncode
         if code is not None:
-            return Evidence(number, row[STEP], code, start.raised.get(number), number in start.finished)
+            seen = Evidence(number, row[STEP], code, start.raised.get(number), number in start.finished)
+            if seen.raised is None and not faults.ended_well(seen):  # before `track` only its traceback tells why
+                return seen._replace(raised=faults.raised_in(list(rank.last_lines), code))
+            return seen
         return Evidence(number, row[STEP], None, start.raised.get(number), hangs=hangs, signalled=signalled)
 
     def _show_stacks(self, number: int) -> None:
@@ -232,7 +259,7 @@ class Starts:
         elif fault.identity is not None and fault.identity in self._errors and not holdings.elastic:
             advice = ". If it only needs longer there, raise --collective-timeout" * fault.hung
             self._give_up(f"for the second time after step {step}, rank {fault.rank} {fault.reason}{advice}")
-        elif (delay := self._ranks[fault.rank].charge()) is not None:
+        elif (delay := self._charge(fault)) is not None:
             self._errors.add(fault.identity)
             self._restart_at = now + delay
         elif len(self._ranks) > holdings.least_ranks and holdings.elastic:
@@ -286,6 +313,7 @@ class Starts:
 
     def _restart(self, now: float, culprit: int | None, store: Callable[[], str]) -> None:
         again, self._has_started, self._phase = self._has_started, True, Phase.RUNNING
+        culprit = None if self._is_drill else culprit
         self._forget_start()
         try:
             self.store = store()

@@ -3,6 +3,7 @@
     savepoint-STEP/                 the manifest and the weights
         TICK-NUMBER/                one savepoint: a step can have several
             ranks0-3of8.RANDOM/     one attempt to write a part: its slots, and last its record
+            fingerprints.ranks0-3.json   of the step after it, if that has run
 
 So machines agree on the place without a word, and no file that a job resumes from is ever overwritten or renamed.
 """
@@ -19,6 +20,7 @@ from coxless.savepoints.checkpoints.manifest import MANIFEST, Manifest, Saved
 
 RECORD = "part.json"
 STEP = re.compile(r"savepoint-(\d{9,})")
+FINGERPRINTS = re.compile(r"fingerprints\.ranks(\d{1,9})-\d+\.json")
 _PART = re.compile(r"((\d+)-([0-9a-f]{13}))/ranks(\d+)-(\d+)of(\d+)\.[0-9a-f]{8}")
 
 
@@ -35,6 +37,11 @@ def key_of(saved: Saved) -> str:
 def new_part(saved: Saved, ranks: range) -> str:
     """The name of an attempt to write a part."""
     return f"{key_of(saved)}/ranks{ranks[0]}-{ranks[-1]}of{saved.ranks}.{os.urandom(4).hex()}"
+
+
+def fingerprints_of(saved: Saved, ranks: range) -> str:
+    """The name of the file with the fingerprints of these ranks."""
+    return f"{key_of(saved)}/fingerprints.ranks{ranks[0]}-{ranks[-1]}.json"
 
 
 def ranks_of(part: str) -> range:

@@ -213,6 +213,20 @@ class Folder:
             logger.warning("the checkpoint %s is whole, but its folder cannot be tidied: %s", found.location, error)
         return str(found.location)
 
+    def add_fingerprints(self, saved: Saved, ranks: range, content: bytes) -> None:
+        """Write those of some ranks beside their checkpoint. Raises as `write_parts` does."""
+        if self._find(saved).parts:  # another machine may have pruned it
+            files.put(self.path / folder_of(saved), catalogue.fingerprints_of(saved, ranks), content)
+
+    def fingerprints(self, name: str, ranks: range) -> list[bytes]:
+        """What `add_fingerprints` has written for a part of these ranks, as far as it can be read."""
+        found = []
+        with suppress(OSError):
+            for file in files.names_in(self.path / name):
+                if (named := catalogue.FINGERPRINTS.fullmatch(file)) and int(named[1]) in ranks:
+                    found.append((self.path / name / file).read_bytes())
+        return found
+
     def committed(self, saved: Saved) -> str | None:
         """The location of this savepoint, if it is whole. It is committed if need be. Raises as `write_parts` does."""
         return self.write_parts(saved, {}, progress=lambda: None, released=lambda: None)

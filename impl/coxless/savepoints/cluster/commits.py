@@ -48,6 +48,7 @@ class Commits:
         self._checkpoint = self._holdings.archiver and self._holdings.archiver.complete
         self._last_asked = self._abort_is_untold = False
         self._unanswered_since: float | None = None
+        self._fingerprinted: Saved | None = None
         self._halting: threading.Thread | None = None
         self._over = threading.Event()
 
@@ -95,6 +96,7 @@ class Commits:
         try:
             self._lead() if self._place == 0 else self._follow()
             self._archive_if_due()
+            self._mirror_fingerprints()
         except OSError:  # the vote shows whether that machine is gone, and else it is tried again
             time.sleep(_POLL)
             raise VoteNeededError from None
@@ -103,6 +105,21 @@ class Commits:
         if current is None or whole is None:
             return None
         return self._commit(current.savepoint) if whole else self._abort(current.savepoint.tick)
+
+    def _mirror_fingerprints(self) -> None:
+        """Give the next machine those of the last savepoint, so that a replacement of this one can check its resume."""
+        with self._lock:
+            latest, ranks, fingerprints = self._holdings.latest, self._rounds.start.ranks, self._holdings.fingerprints
+            if latest is None or latest.saved == self._fingerprinted or len(self._machines) == 1:
+                return
+            if not fingerprints.are_complete(number := latest.saved.number, ranks):
+                return
+            message = {"kind": "fingerprints", "number": number, "encoded": fingerprints.encoded(number, ranks)}
+        self._fingerprinted = latest.saved
+        with suppress(OSError):
+            self._contact.wire.call(
+                self._machines[(self._place + 1) % len(self._machines)], message, peers.within(_ANSWER)
+            )
 
     # --- Checkpoints. All machines have to write the same savepoint
 

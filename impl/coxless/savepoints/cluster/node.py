@@ -175,6 +175,7 @@ class Node:
         with self.holdings.lock:
             before_error = plan.cause.boundary if plan.cause and plan.cause.identity else None
             self.holdings.rounds.begin(name, range(*ranks), plan.past.size, before_error)
+            self.holdings.launch, self.holdings.restarted = plan.past.job, plan.pause is not None
             context.start, self._commits = plan, Commits(context, contact, plan, silence)
             if plan.rendezvous_port and not context.leaving:
                 context.halt = None
@@ -184,6 +185,11 @@ class Node:
             return self._commits
 
     def _answer(self, message: Message) -> Answer:
+        if message["kind"] == "fingerprints":  # a mirror is given them, and hands them on
+            with self.holdings.lock:
+                fingerprints, number = self.holdings.fingerprints, message["number"]
+                fingerprints.adopt(number, message.get("encoded", ""))
+                return {"encoded": fingerprints.encoded(number, range(*message.get("part", [0])))}, ()
         if "start" not in message:
             with self.holdings.lock:
                 held = self.context.copies.get(message["number"])

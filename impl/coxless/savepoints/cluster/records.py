@@ -93,7 +93,7 @@ class Past(NamedTuple):
     """What the job remembers. Each machine keeps that of the last plan that was committed."""
 
     job: str
-    """A random name, under which the job owns its checkpoint folder."""
+    """A unique name, under which the job owns its checkpoint folder."""
     plans: int = 0
     machines: int = 0
     """Of the last start, and so is `size`."""

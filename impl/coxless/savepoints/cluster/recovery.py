@@ -1,7 +1,6 @@
 """A launcher between two starts. In each iteration of the crew all report, prepare one plan, and vote on it."""
 
 import logging
-import os
 import socket
 import time
 from collections.abc import Callable, Iterable
@@ -35,7 +34,7 @@ class Recovery:
         self._context, self._contact, self._limits, self._silence = context, contact, limits, silence
         self._holdings, self._lock, self._crew = context.holdings, context.holdings.lock, contact.crew
         self._news = News(context)
-        self._past = Past(os.urandom(8).hex())
+        self._past = Past(self._holdings.launch)
         self._ran, self._failures, self._since = False, 0, 0.0
         self._known: tuple[Machine, ...] = ()
         self._damaged: dict[str, str] = {}
@@ -214,8 +213,11 @@ class Recovery:
                     self._holdings.memory.close()  # the slots for the next savepoint make room
                 peer = plan.machines[sources[self._failures % len(sources)]]
                 images = context.transfers.pull(contact.wire, peer, held, ranks, allocate, contact.look)
+                asked = {"kind": "fingerprints", "number": saved.number, "part": part}
+                encoded = contact.wire.call(peer, asked, contact.look)["encoded"]
                 with self._lock:
                     held.parts[ranks] = images
+                    self._holdings.fingerprints.adopt(saved.number, encoded)
 
     def _accept(self, plan: Plan, report: Report, loaded: Held | None) -> None:
         context, holdings, me = self._context, self._holdings, report.machine

@@ -4,6 +4,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from coxless.errors import CoxlessError
@@ -34,6 +35,10 @@ class Archiver:
         """The latest one that is known to be whole in the folder."""
         self._written: set[tuple[Saved, range]] = set()
         """The parts of the last write that has succeeded."""
+        self.writing: Saved | None = None
+        """Of the last write that has begun."""
+        self.without_fingerprints: Saved | None = None
+        """Of the last write that has succeeded, until `add_fingerprints`."""
         self._thread: threading.Thread | None = None
         self._next_at = self._moved_at = 0.0
         self.hurried = False
@@ -74,7 +79,19 @@ class Archiver:
     def begin(self, saved: Saved, parts: Mapping[range, Sequence[Reader]], release: Callable[[], None]) -> None:
         """Begin a write. It calls `release` once, when it reads the slots no longer."""
         self._release, self._given_up, self._moved_at = [release], "", time.monotonic()
+        self.writing = saved
         self._thread = threading.Thread(target=self._write, args=(saved, dict(parts)), name="coxless-disk", daemon=True)
+        self._thread.start()
+
+    def add_fingerprints(self, saved: Saved, ranks: range, encoded: str) -> None:
+        """Begin to write them beside their checkpoint. It counts as a write, so that no pruning comes between."""
+
+        def write() -> None:
+            with suppress(OSError, CoxlessError):  # a resume then says that it is not checked
+                self.folder.add_fingerprints(saved, ranks, encoded.encode())
+
+        self.without_fingerprints, self._moved_at = None, time.monotonic()
+        self._thread = threading.Thread(target=write, name="coxless-disk", daemon=True)
         self._thread.start()
 
     def check(self) -> None:
@@ -115,6 +132,7 @@ class Archiver:
             logger.error("%s", text)
         else:
             self._written, self._reached, self._failed = {(saved, each) for each in parts}, saved.tick, False
+            self.without_fingerprints = saved
             if path is not None and saved != self.complete:  # else the machine with the last part commits it
                 self.complete, seconds = saved, round(time.monotonic() - began, 3)
                 text = f"checkpoint of step {saved.step}: {printable(path)}"

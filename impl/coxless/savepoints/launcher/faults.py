@@ -15,6 +15,14 @@ WITH_LAST_WORDS = (1, -signal.SIGABRT)
 """The exit codes after a traceback of Python, and after an exception in a thread of torch."""
 OF_GLOO = re.compile(r"gloo/|pair closure|Timed out waiting")
 """Its errors have no class of their own. Most name one of its source files."""
+_OF_THE_SET_UP = (
+    "That is in the set-up, which has passed before and fails after a restart. If it refuses or reads its own "
+    "output, let it ask coxless.job_info().restarted or .resuming first"
+)
+_OF_A_REPEAT = (
+    "That step has run before the fault, and files are not rolled back. Let it accept what it has made or deleted "
+    "then, as with exist_ok=True, and name its folder after coxless.job_info().name"
+)
 _PREFIX = re.compile(r"^\[rank\d+\]: ?")
 _FRAME = re.compile(r'  File "(.*)", line (\d+)')
 _ERROR = re.compile(r"([\w.]+)(?:: (.*))?")
@@ -119,6 +127,15 @@ def first_cause(ranks: Sequence[Evidence], waited: float, first_rank: int = 0) -
             identity = what, first.raised.place, seen.step
             return Fault(seen.rank, reason, identity, first.raised.traceback, hung, OF_A_COLLECTIVE - 1)
     return _own_fault(first)._replace(lateness=OF_A_COLLECTIVE, raised=first.raised)
+
+
+def with_remedy(fault: Fault, *, in_set_up: bool, is_repeated: bool) -> Fault:
+    """Add the likely remedy to an error in code that has run before. is_repeated: its step has."""
+    if fault.identity is None or fault.hung:
+        return fault
+    of_files = is_repeated and fault.identity[0] in ("FileExistsError", "FileNotFoundError")
+    remedy = _OF_THE_SET_UP if in_set_up else _OF_A_REPEAT * of_files
+    return fault._replace(reason=f"{fault.reason.rstrip('. ')}. {remedy}") if remedy else fault
 
 
 def _lateness(seen: Evidence) -> int:

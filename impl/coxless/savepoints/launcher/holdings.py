@@ -16,11 +16,13 @@ from coxless.savepoints import machine
 from coxless.savepoints.checkpoints import Saved
 from coxless.savepoints.images import Image
 from coxless.savepoints.launcher.archiver import Archiver
+from coxless.savepoints.launcher.fingerprints import Fingerprints
 from coxless.savepoints.launcher.history import History, Report, Taken
 from coxless.savepoints.launcher.memory import Memory
 from coxless.savepoints.launcher.rounds import Rounds
 from coxless.savepoints.launcher.server import Start
-from coxless.savepoints.messages import STEP, Elastic
+from coxless.savepoints.launcher.verdicts import Drill, Verdicts
+from coxless.savepoints.messages import STEP, Elastic, new_name
 from coxless.savepoints.slots import Reader
 
 logger = logging.getLogger(__name__)
@@ -45,6 +47,8 @@ class Job(NamedTuple):
     """Called for each event, from any thread."""
     arguments: Sequence[str] = ()
     """The script's."""
+    drills: bool = False
+    """See `--drill`."""
 
 
 class Held(NamedTuple):
@@ -68,6 +72,10 @@ class Holdings(Generic[R]):
         self.job = job
         self.memory = Memory([Path(tempfile.gettempdir()), Path("/var/tmp"), *local, Path()])
         self.history = History(job.report)
+        self.fingerprints = Fingerprints()
+        self.verdicts = Verdicts(self.history, job.report, Drill.DUE if job.drills and 0 in job.ranks else Drill.NONE)
+        self.launch, self.restarted = new_name(), False
+        """The name of this run of the command, and whether it has had an earlier start. All machines agree in both."""
         start = Start.new(0, job.ranks, job.world_size)
         self.rounds = rounds(start, job.settings.savepoint_every(), self.memory, self.history)
         self.lock = self.rounds.changed
@@ -141,6 +149,9 @@ class Holdings(Generic[R]):
             held.parts[ranks] = [
                 Image.of_file(each, saved.number) for each in folder.open_part(name, ranks, self.allocate)
             ]
+            for encoded in folder.fingerprints(name, ranks):
+                with self.lock:
+                    self.fingerprints.adopt(saved.number, encoded)
         return held
 
     def resume_checkpoint(self, held: Held) -> None:
@@ -163,6 +174,18 @@ class Holdings(Generic[R]):
                 self.rounds.move(machine.pin(self.rounds.ledger))
             archiver.begin(saved, parts, release)
 
+    def archive_fingerprints(self, archiver: Archiver, *, at_end: bool = False) -> bool:
+        """Begin to write those of the last checkpoint beside it, once its step is over. Returns whether it has."""
+        with self.lock:
+            if archiver.busy or (saved := archiver.without_fingerprints) is None:
+                return False
+            ranks = self.rounds.start.ranks
+            if not (at_end or self.fingerprints.are_complete(saved.number, ranks)):
+                return False
+            if encoded := self.fingerprints.encoded(saved.number, ranks):
+                archiver.add_fingerprints(saved, ranks, encoded)
+            return bool(encoded)
+
     def write_last(self, archiver: Archiver, saved: Saved, parts: Parts, cancelled: Callable[[], bool]) -> bool:
         """Write them, and wait. Returns whether the folder has them."""
         size = sum(slot.size for slots in parts.values() for slot in slots)
@@ -170,7 +193,9 @@ class Holdings(Generic[R]):
         if not archiver.has(saved, parts) and not archiver.busy and not cancelled():
             self.archive(archiver, saved, parts)
             archiver.wait(cancelled, size)
-        if archiver.busy:
+        if not cancelled() and self.archive_fingerprints(archiver, at_end=True):
+            archiver.wait(cancelled, 0)
+        elif archiver.busy:
             logger.error("the checkpoint of step %d is not complete in %s", saved.step, archiver)
         return archiver.has(saved, parts)
 

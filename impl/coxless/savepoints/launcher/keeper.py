@@ -10,14 +10,29 @@ from typing import Any, Protocol
 from coxless.savepoints import machine, messages
 from coxless.savepoints.launcher.faults import Fault, Raised
 from coxless.savepoints.launcher.holdings import Holdings, Job
-from coxless.savepoints.launcher.rounds import Rounds
+from coxless.savepoints.launcher.rounds import PATIENCE, Rounds
 from coxless.savepoints.launcher.server import Parked, Peer, Reply, Server, Start
-from coxless.savepoints.messages import ABORTED, BOUNDARY, IN_CALL, IN_LOOP, RELEASED, STEP, TICK, Elastic, Message
+from coxless.savepoints.launcher.verdicts import Drill
+from coxless.savepoints.messages import (
+    ABORTED,
+    BOUNDARY,
+    IN_CALL,
+    IN_LOOP,
+    RELEASED,
+    STEP,
+    TICK,
+    Elastic,
+    Message,
+    Result,
+)
 
 logger = logging.getLogger(__name__)
 
 _OTHER_RANKS = "RANK and WORLD_SIZE are not those of its launcher, as with --sharded, which savepoints do not need"
-_TOO_LATE = "with --savepoints the launcher needs the checkpoint folder before the script runs: give --checkpoint"
+_TOO_LATE = (
+    "with --savepoints, or job_info() outside of the elastic function, the launcher needs the checkpoint folder before "
+    "the script runs: give --checkpoint"
+)
 _LEFT = Raised("CoxlessError", "it has left its elastic function", "a call of its launcher", "", in_collective=False)
 _NO_FINAL_ONE = (
     "only a state.range() that runs out ends with one, and a break does not. So no checkpoint has the final weights: "
@@ -55,7 +70,7 @@ class Keeper:
         self.driver = driver(job)
         self.holdings: Holdings[Rounds] = self.driver.holdings
         self._rounds, self._history, self._lock = self.holdings.rounds, self.holdings.history, self.holdings.lock
-        self._steps = 0
+        self.steps = 0
         """Of the foremost rank of the last start that has made any."""
         self.processes = list(range(len(job.ranks)))
         """Which of the launcher's processes runs each rank of the present start."""
@@ -96,8 +111,9 @@ class Keeper:
             if kind in ("ask", "plan", "survey", "reserve", "written", "committed"):
                 reply: Reply = getattr(self._rounds, kind)(start, rank, message)
                 return reply
-            if kind == "open":
-                return self._open(message["rank"])
+            if kind in ("open", "last", "fingerprint", "expected", "checked"):
+                reply = getattr(self, f"_{kind}")(start, rank, message)
+                return reply
             if kind == "running":
                 start.running.add(rank)
                 if len(start.running) == len(start.ranks):
@@ -120,12 +136,12 @@ class Keeper:
             if holdings.archiver is None or "elastic" in hello:
                 return {"refusal": _OTHER_RANKS}, ()
             holdings.fatal, rank = f"no checkpoint of this job can be written: {_OTHER_RANKS}", 0
-        elif rank in start.attached:
+        elif rank in start.attached and "only_asks" not in hello:
             holdings.fatal = (
                 f"a second process of rank {hello['RANK']} calls coxless.track(), and a rank has the savepoints of "
-                "only one: let 'coxless run --ranks N' start the processes, and give each training a job of its own"
+                "only one: let 'coxless run --ranks N' start the processes, in place of mp.spawn"
             )
-        start.attached.add(rank)
+        start.attached.update(() if "only_asks" in hello else [rank])
         if "elastic" in hello:
             start.rows[rank][IN_CALL] = 1
             self._adopt(Elastic(*hello["elastic"]))
@@ -134,15 +150,18 @@ class Keeper:
         rounds.wait(start, lambda: not holdings.fatal and (start.begun or self.driver.has_chosen()))
         if not start.begun:
             start.begun, start.iteration = True, start.number + rounds.ledger.rounds + 1
+            self._history.resumed_at = holdings.latest.saved.step if holdings.latest else 0
         peer.start, peer.rank, row = start, rank, start.rows[rank]
         reply: Message = {"rank": start.ranks[rank], "row": rank, "every": rounds.every}
         reply |= {"size": start.world_size, "full_size": holdings.job.world_size, "may_shrink": holdings.may_shrink}
+        reply |= {"launch": holdings.launch, "restarted": holdings.restarted, "drills": holdings.job.drills}
         if "elastic" in hello:
             reply |= {"store": holdings.job.store, "name": rounds.name or f"{self._server.name} {start.number}"}
             reply |= {"iteration": start.iteration, "archives": holdings.archiver is not None}
         if holdings.latest is not None:
             saved = holdings.latest.saved
-            row[TICK], row[BOUNDARY], row[STEP] = saved.tick, saved.tick, saved.step
+            if "only_asks" not in hello:
+                row[TICK], row[BOUNDARY], row[STEP] = saved.tick, saved.tick, saved.step
             reply["resume"] = saved.number, saved.ranks
         elif holdings.archiver is not None and holdings.archiver.folder.released:
             reply["released"] = holdings.archiver.address
@@ -192,8 +211,44 @@ class Keeper:
         self._lock.wait_for(lambda: parked.answer is not None)
         return parked.answer or {}, ()
 
-    def _open(self, rank: int) -> Reply:
-        image = self.holdings.latest and self.holdings.latest.slot(rank)
+    def _last(self, start: Start, rank: int, message: Message) -> Reply:
+        """A training is over. Its last savepoint is known once no round is open that this rank has written."""
+        rounds = self._rounds
+        rounds.wait(start, lambda: rounds.ledger.round is None or rank not in rounds.ledger.round.whole)
+        saved = self.holdings.latest and self.holdings.latest.saved
+        return {"savepoint": saved and (saved.number, saved.ranks), "tick": saved.tick if saved else -1}, ()
+
+    def _fingerprint(self, start: Start, rank: int, message: Message) -> Reply:
+        holdings, number, rounds = self.holdings, message["savepoint"], self._rounds
+        holdings.fingerprints.add(number, start.ranks[rank], message["entries"], complete=message["complete"])
+        needed = holdings.latest and holdings.latest.saved, holdings.archiver and holdings.archiver.writing
+        holdings.fingerprints.prune([each.number for each in needed if each])
+        if not (message["complete"] and holdings.verdicts.drill is Drill.DUE):
+            return {}, ()
+        self._lock.notify_all()
+        if start.ranks[rank] != 0:
+            return {}, ()
+        rounds.wait(start, lambda: rounds.ledger.round is None or rank not in rounds.ledger.round.whole)
+        if holdings.latest is None or holdings.latest.saved.number != number:
+            return {}, ()
+        rounds.wait(start, lambda: holdings.fingerprints.are_complete(number, start.ranks), PATIENCE)
+        holdings.verdicts.drill, start.drilled = Drill.KILLED, True
+        return {"drill": True}, ()
+
+    def _expected(self, start: Start, rank: int, message: Message) -> Reply:
+        return {"entries": self.holdings.fingerprints.of(message["savepoint"], message["rank"])}, ()
+
+    def _checked(self, start: Start, rank: int, message: Message) -> Reply:
+        holdings, result = self.holdings, Result(message["result"])
+        first = holdings.verdicts.add(start, rank, result, message["reason"])
+        if result is Result.DIFFERS and holdings.job.settings.exact():
+            if first:
+                holdings.fatal = f"the resume at step {self._history.resumed_at} is not exact, and --exact forbids that"
+            self._rounds.wait(start, lambda: False)  # so no later savepoint replaces the right one
+        return {}, ()
+
+    def _open(self, start: Start, rank: int, message: Message) -> Reply:
+        image = self.holdings.latest and self.holdings.latest.slot(message["rank"])
         extents = image.extents if image else ()
         files = list(dict.fromkeys(each.file for each in extents))
         places = [(files.index(file), offset, length) for file, offset, length in extents]
@@ -217,6 +272,7 @@ class Keeper:
             self._rounds.check()
             if self.holdings.archiver is not None:
                 self.holdings.archiver.check()
+                self.holdings.archive_fingerprints(self.holdings.archiver)
             self.driver.check()
 
     def take_last(self) -> bool:
@@ -271,10 +327,11 @@ class Keeper:
         """No process of the start is left. fault: why, if it has failed; since: from when it made no progress."""
         with self._lock:
             ended, rounds = self.start, self._rounds
-            self._steps = max(row[STEP] for row in ended.rows) or self._steps
+            self.steps = max(row[STEP] for row in ended.rows) or self.steps
             before_error = ended.rows[fault.rank][BOUNDARY] if fault and fault.identity else None
             rounds.ranks_ended(Start.new(ended.number + 1, ended.ranks, ended.world_size), before_error)
             os.close(ended.page)
+            self.holdings.restarted = True
             if fault is not None:
                 self._lock.wait_for(lambda: machine.may_start(rounds.ledger), 0.2)  # so the log names the right one
                 self._history.fault(fault, max(row[STEP] for row in ended.rows), since)
@@ -302,14 +359,19 @@ class Keeper:
             os.close(self.start.page)
         return holdings.rescued
 
+    def say_last_words(self) -> None:
+        """Tell again which resumes have differed, and how the drill has gone."""
+        for line in self.holdings.verdicts.last_words():
+            logger.warning("%s", line)
+
     def _warn_of_later_steps(self, *, finished: bool) -> None:
         saved, archiver = self._history.latest, self.holdings.archiver
         if saved is None and finished and archiver is not None and archiver.folder.released:
             return  # it has resumed at its end: an update would have brought a savepoint
-        if self._steps > (saved.step if saved else 0):
+        if self.steps > (saved.step if saved else 0):
             logger.warning(
                 "the ranks have come to step %d, and %s: %s",
-                self._steps,
+                self.steps,
                 f"the last savepoint is that of step {saved.step}" if saved else "no savepoint was taken",
                 _NO_FINAL_ONE if finished else "a job that goes on repeats the steps in between",
             )

@@ -11,7 +11,7 @@ from typing import Self
 
 from coxless.savepoints import messages
 from coxless.savepoints.launcher.faults import Raised
-from coxless.savepoints.messages import Message
+from coxless.savepoints.messages import Message, Result
 
 logger = logging.getLogger(__name__)
 
@@ -38,6 +38,10 @@ class Start:
     finished: set[int] = field(default_factory=set)
     raised: dict[int, Raised] = field(default_factory=dict)
     """In the order of their arrival."""
+    verdicts: dict[int, tuple[Result, str]] = field(default_factory=dict)
+    """Of the check of its resume, each with its reason."""
+    drilled: bool = False
+    """`--drill` has had its first rank killed."""
     timeout: float = 0.0
     """The longest time (s) that a collective of the script may take; 0 if that is not known."""
     timeout_is_ours: bool = False

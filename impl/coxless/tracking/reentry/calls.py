@@ -15,14 +15,13 @@ from torch.distributed import HashStore, Store
 from coxless.errors import AttemptsFailedError, CoxlessError, DivergedError, StateLostError
 from coxless.runtime.crew.launchers import be_represented
 from coxless.runtime.fault_injection import observers_of_training
-from coxless.savepoints.messages import IN_CALL, NEVER
+from coxless.savepoints.messages import IN_CALL, IN_TRAINING, NEVER
 from coxless.stores.connect import connect
 from coxless.tracking.reentry import results
 from coxless.tracking.reentry.client import ElasticClient, park
 from coxless.tracking.reentry.devices import fault_of_device
 from coxless.tracking.reentry.entry import Entry
 from coxless.tracking.reentry.options import Options
-from coxless.tracking.session import warn_once
 from coxless.training.elastic.unwinding import Reenter
 from coxless.training.health.verdict import backoff
 
@@ -60,22 +59,18 @@ class Calls:
             finally:
                 self._disconnect()
 
-    def call(self, function: Callable[[], Any], name: str) -> Any:
+    def call(self, function: Callable[[], Any], name: str, has_effects: Callable[[], bool] = bool) -> Any:
         """Return what the function has returned here, once it has on all ranks.
+
+        has_effects: whether it has changed something outside, so that a restarted rank cannot skip it.
 
         Raises:
             NotProtectedError: The launcher keeps no savepoints for this process.
             CoxlessError: The job has ended. The rank whose script has failed last gets that error instead.
         """
-        if self._returned and not self._returned[-1]:
-            warn_once(
-                "%s follows an elastic function that has left a model or an object behind. A rank that is restarted "
-                "from now on cannot get that, and cannot rejoin: put both into one elastic function",
-                name,
-            )
         try:
             with _frozen_heap():
-                return self._call(function, name)
+                return self._call(function, name, has_effects)
         except BaseException:
             self._disconnect()
             raise
@@ -83,34 +78,46 @@ class Calls:
             if self._client is not None:
                 self._client.row[IN_CALL] = 0
 
-    def _call(self, function: Callable[[], Any], name: str) -> Any:
-        number, first_tick, since = len(self._returned), None, -1
+    def _call(self, function: Callable[[], Any], name: str, has_effects: Callable[[], bool]) -> Any:
+        number, first_tick = len(self._returned), None
+        # A restarted rank enters such an earlier function again, and needs all others there.
+        since = -1 if all(self._returned) or self.has_own_launcher else NEVER
         outlived: Iterable[object] = ()
         while True:
             error, self.has_failed = None, True
             with suppress(Reenter):
                 client = self._connect()
-                if len(client.calls) > number:
-                    self._returned.append(client.calls[number])
-                    value, self.has_failed = results.returned(client.calls[number], name), False
+                if len(client.saved_calls) > number and (client.saved_calls[number] or self._cannot_replay(client)):
+                    self._returned.append(client.saved_calls[number])
+                    value, self.has_failed = results.returned(client.saved_calls[number], name), False
                     return value
-                if len(client.calls) < number:  # the savepoint is from before the last function's return
+                if len(client.saved_calls) < number:  # the savepoint is from before the last function's return
                     client.running()
                 if first_tick is None:
                     first_tick = client.tick + (not client.resume)
-                    since = first_tick if number else -1  # the script cannot go back to an earlier function
-                client.calls = list(self._returned)
+                    since = max(since, first_tick if number else -1)  # the script cannot go back to an earlier function
+                client.calls, client.row[IN_TRAINING] = list(self._returned), bool(number)
                 entry = Entry(client, self._store_for(client), number, self._timeout, self._observers)
                 entry.session.trained.update(outlived)
                 value, outlived = entry.run(function), entry.session.trained
                 gc.collect()  # modules are reference cycles, and the old model must be gone before a new one is built
                 if entry.has_returned:
-                    self._returned.append(results.kept(value, model_outlives=entry.model_outlives))
+                    since = NEVER  # nothing has been put back
+                    kept = [] if entry.model_outlives or has_effects() else results.kept(value)
+                    if entry.all_agree(bool(kept) and len(client.saved_calls) <= number):
+                        client.forget_trainings(entry.session.trainings)
+                    else:
+                        kept = []
+                    self._returned.append(kept)
                     client.calls, self.has_failed = list(self._returned), False
                     return value
                 since = max(since, NEVER if entry.is_dirty else first_tick if entry.model_outlives else -1)
-                error = self._judged(entry.error, client.step)
+                error = self._judged(entry.error, client.step, in_set_up=not entry.session.trainings)
             self._park(since, error)
+
+    def _cannot_replay(self, client: ElasticClient) -> bool:
+        """Whether the savepoint lacks the trainings of earlier functions."""
+        return self.has_own_launcher or client.of_release is not None
 
     @property
     def _timeout(self) -> timedelta:
@@ -137,14 +144,16 @@ class Calls:
             self._store = connect(client.store, timeout=self._timeout)
         return self._store
 
-    def _judged(self, error: Exception | None, step: int) -> Exception | None:
+    def _judged(self, error: Exception | None, step: int, *, in_set_up: bool) -> Exception | None:
         """Log an error of the script. Raises it if the process has to end, so that only this rank is restarted."""
         if (fault := fault_of_device(error)) is not None:
             logger.error("the device of this rank does not work any more, so its process ends: %s", fault)
             raise error or CoxlessError(f"the device has failed: {fault}")
         if error is not None:
             self._errors.append(step)
-            if self._errors.count(step) == 1 and self.options.max_attempts > 1 and not isinstance(error, DivergedError):
+            # An error of the set-up usually stays, and has its traceback at the end. The launcher names each.
+            is_told_later = in_set_up or self.options.max_attempts == 1 or isinstance(error, DivergedError)
+            if self._errors.count(step) == 1 and not is_told_later:
                 # As text: a handler that keeps the record would keep the error, too.
                 trace = "".join(traceback.format_exception(error)).rstrip()
                 logger.warning("the script has failed after step %d, and is tried again:\n%s", step, trace)

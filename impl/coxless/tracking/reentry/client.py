@@ -34,6 +34,8 @@ class ElasticClient(Client):
         """How many savepoints have led here."""
         self.calls: list[list[Any]] = []
         """See `results.kept`, for each earlier function of the script. Savepoints hold them."""
+        self.saved_calls: list[list[Any]] = []
+        """Those of the savepoint that this start resumes."""
         self.before_savepoint: Callable[[], None] = lambda: None
         self.after_savepoint: Callable[[], None] = lambda: None
         self._boundaries, self._archived_tick = 0, -1
@@ -43,13 +45,14 @@ class ElasticClient(Client):
         self._compare_every = 1 if self._every == 1 else options.savepoint_bound or messages.NEVER
 
     def read_savepoint(self) -> None:
-        """Take `calls` and `position` from the savepoint to resume. Raises OSError if its machine is lost."""
+        """Take `saved_calls` and `position` from the savepoint to resume. Raises OSError if its machine is lost."""
         if self.of_release is not None:
-            self.calls, self.position = self.of_release.calls, self.of_release.position
+            self.saved_calls, self.position = self.of_release.calls, self.of_release.position
         elif self.resume:
             index = self.resume[self.rank % len(self.resume)].index
             found = trees.rebuilt(index.tree, lambda name: tensor_of(self.resume, index.tensors[name]).clone(), _KEY)
-            self.calls, self.position = (found["calls"], found["position"]) if found else ([], self.step)
+            self.saved_calls, self.position = (found["calls"], found["position"]) if found else ([], self.step)
+        _ = self.record
 
     def trouble(self) -> str | None:
         """Why no wait for another rank can end well, if that is so. Any thread may call this."""
@@ -59,7 +62,7 @@ class ElasticClient(Client):
         """As `Client.reached`, within the bounds of the options."""
         if self.row[ABORTED]:
             raise Reenter
-        self._boundaries += 1
+        self._boundaries += not self.replays
         archives = self._boundaries % self._archive_every == 0
         self._bound = {"bound": [self._archived_tick, self._patience]} if archives else {}
         wanted = wanted or archives or self._boundaries % self._compare_every == 0

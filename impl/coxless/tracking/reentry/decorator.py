@@ -125,7 +125,7 @@ def elastic(
                     exits.append(SystemExit(ending.code))  # the function has ended well, and has to do so on all ranks
                     return None
 
-            result: R = _call(enter, name, options)
+            result: R = _call(enter, name, options, inputs.have_changed)
             if exits:
                 raise exits[0]
             return result
@@ -139,7 +139,7 @@ _calls: list[Calls] = []
 """A launched process has one, through all its calls."""
 
 
-def _call(function: Callable[[], Any], name: str, options: Options) -> Any:
+def _call(function: Callable[[], Any], name: str, options: Options, has_effects: Callable[[], bool]) -> Any:
     if is_attached():
         raise RuntimeError(
             f"{name} is called inside of another elastic function, or after coxless.track(): decorate only the outer "
@@ -161,7 +161,7 @@ def _call(function: Callable[[], Any], name: str, options: Options) -> Any:
     calls = _calls_with(options, name)
     if not calls.has_own_launcher:
         try:
-            return calls.call(function, name)
+            return calls.call(function, name, has_effects)
         except NotProtectedError as why:
             if variable(messages.ADDRESS, os.environ):
                 warn_once("%s keeps its savepoints in its own process, since %s.", name, str(why))

@@ -31,6 +31,7 @@ from coxless.training.elastic.unwinding import Reenter
 _TRACK = "call coxless.track(model, optimizer, ...) before the loop, or import Trainer from coxless.integrations"
 _LEAST_NAP, _NAP_FOR_EACH_RANK = 0.01, 0.0001
 """Seconds. The store gets at most 10,000 requests a second from a barrier."""
+_OBJECTION = 1 << 30
 _JOIN_TIMEOUT = timedelta(minutes=5)
 
 
@@ -43,7 +44,8 @@ class Entry:
         """number: of the function, among those of the script. observers: see `fault_injection`."""
         self._client, self._store, self._timeout, self._observers = client, store, timeout, observers
         self._name = f"{client.name}.{number}"
-        self.session = Session(client, reenters=True)
+        self.session = Session(client, function=number)
+        self._is_replayed = len(client.saved_calls) > number
         self._stepped: weakref.WeakValueDictionary[int, Tensor] = weakref.WeakValueDictionary()
         self._groups = Groups(
             *(store, self._name, client.rank, client.size),
@@ -99,9 +101,7 @@ class Entry:
 
     def _close(self) -> None:
         self._client.before_savepoint = self._client.after_savepoint = lambda: None
-        self.session.before_return.clear()
-        while self.session.at_exit:
-            self.session.at_exit.pop()(self.has_returned)
+        self.session.close(completed=self.has_returned)
 
     def _before_step(self, optimizer: Optimizer, *_: object) -> None:
         if self.session.owner is None:
@@ -125,33 +125,47 @@ class Entry:
             self._tell(point, position=self._client.position)
 
     def _return(self) -> None:
-        for check in self.session.before_return:
-            check()
+        if self._is_replayed:  # the savepoint is of a later function
+            self.session.check_training()
+        else:
+            self._end()
+        self._vote()
+        self._barrier("end", self._timeout)
+
+    def _end(self) -> None:
+        self.session.check_end()
         if self._client.resume:
             raise StateMismatchError(
                 "the function has returned without naming any state, and the job has a savepoint to resume. If the "
                 "script has changed, start with an empty checkpoint folder"
             )
         self._client.running()
-        self._vote()
-        self._barrier("end", self._timeout)
 
-    def _barrier(self, place: str, timeout: timedelta) -> None:
-        """It needs no process group, since the script makes and destroys those."""
+    def all_agree(self, vote: bool) -> bool:
+        """After the return: whether all ranks say yes. Raises Reenter."""
+        return not self._barrier("vote", self._timeout, objects=not vote)
+
+    def _barrier(self, place: str, timeout: timedelta, *, objects: bool = False) -> bool:
+        """Returns whether any rank objects. It needs no process group, since the script makes and destroys those."""
         if self._client.size == 1:
-            return
+            return objects
         key, deadline, nap = f"entry:{self._name}:{place}", time.monotonic() + timeout.total_seconds(), 0.001
         try:
             with ExitStack() as opened:
                 opened.callback(close_store, store := fresh_clone(self._store))
-                arrived = store.add(key, 1)
-                while arrived < self._client.size and not self._client.trouble() and time.monotonic() < deadline:
+                arrived = store.add(key, 1 + objects * _OBJECTION)
+                while (
+                    arrived % _OBJECTION < self._client.size
+                    and not self._client.trouble()
+                    and time.monotonic() < deadline
+                ):
                     time.sleep(nap := min(1.3 * nap, _NAP_FOR_EACH_RANK * self._client.size + _LEAST_NAP))
                     arrived = store.add(key, 0)
         except (OSError, RuntimeError) as error:
             raise Reenter(f"the store has failed: {error}") from None
-        if arrived < self._client.size:
+        if arrived % _OBJECTION < self._client.size:
             raise Reenter(f"timed out after {timeout.total_seconds():g} s at the {place} of the function")
+        return bool(arrived >= _OBJECTION)
 
     # --- Failures
 

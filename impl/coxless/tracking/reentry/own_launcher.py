@@ -78,6 +78,7 @@ class OwnLauncher:
                 logger.warning(
                     "the training state is saved in %s: give that as the checkpoint", keeper.holdings.job.rescue
                 )
+            keeper.say_last_words()
 
     def _signal(self, number: int) -> None:
         if number == signal.SIGKILL and self.keeper.start.rows[0][SIGNALLED]:

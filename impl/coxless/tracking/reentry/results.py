@@ -1,28 +1,23 @@
 """What a restarted rank learns of an earlier elastic function of the script.
 
-It cannot enter that one again: the savepoint is of a later one. So it may go on only if a plain return value is all
-that the call has left behind.
+It skips that one if a return value and the state of the generators are all that the call has left behind.
 """
 
 import copy
-from contextlib import suppress
 from typing import Any
 
 from coxless.errors import UnfinishedJobError
-from coxless.training.state.transfer import pack
-from coxless.training.state.values import check_types
-
-LARGEST = 1 << 20
-"""Bytes of tensors in a return value. Each later savepoint holds it."""
+from coxless.training.elastic import generators
+from coxless.training.elastic.variables.attributes import Attributes
 
 
-def kept(value: object, *, model_outlives: bool) -> list[Any]:
-    """A copy of a return value in a list; an empty list if the call has left more than a small plain value."""
-    with suppress(TypeError, RecursionError, RuntimeError):  # the last is for a tensor with a graph
-        check_types(value)
-        if not model_outlives and sum(tensor.nbytes for tensor in pack(value)[1]) <= LARGEST:
-            return [copy.deepcopy(value)]
-    return []
+def kept(value: object) -> list[Any]:
+    """A copy of a return value, and the generators; an empty list if no savepoint can hold that value."""
+    box, losses = list[object](), list[object]()
+    attributes = Attributes({"result": box}, warn=lambda *words: losses.append(words))
+    box.append(value)
+    tree = attributes.state_dict()
+    return [] if losses else [tree, generators.capture()]
 
 
 def returned(found: list[Any], name: str) -> Any:
@@ -31,6 +26,12 @@ def returned(found: list[Any], name: str) -> Any:
         raise UnfinishedJobError(
             f"{name} has ended, and this rank was started again during a later elastic function. Its process lacks the "
             "trained model or the object that was returned, so it cannot run the code after that call. Put both into "
-            "one function. The last savepoint is in the checkpoint folder, or else in the rescue folder"
+            "one function, or begin anew under 'coxless run'. The last savepoint is in the checkpoint folder, or else "
+            "in the rescue folder"
         )
-    return copy.deepcopy(found[0])
+    if len(found) == 1:  # a release has written the value itself
+        return copy.deepcopy(found[0])
+    box: list[object] = []
+    Attributes({"result": box}).load_state_dict(found[0])
+    generators.restore(found[1])
+    return box[0]

@@ -96,9 +96,15 @@ class Buckets:
                 parameter.grad = room_like(parameter).zero_()
         return earlier, True
 
+    def stop(self) -> None:
+        """Follow them no longer. A later training may go on with them."""
+        self._installed.close()
+        for each in self._followed:
+            each.stop()
+
     def close(self) -> None:
         """Have the DDP instances let go of their parameters, which a later call of the function may train."""
-        self._installed.close()
+        self.stop()
         for each in self._followed:
             each.detach()
 
@@ -178,10 +184,12 @@ class _Followed:
         self._record = record._replace(has_traced=record.has_traced or _has_traced(ddp))
         return self._record
 
-    def detach(self) -> None:
-        """Its hooks must not fire in a later entry, which may train the same parameters."""
+    def stop(self) -> None:
         self._stop_watching()
         self._views = {}
+
+    def detach(self) -> None:
+        """Its hooks must not fire in a later entry, which may train the same parameters."""
         if (ddp := self._ddp()) is None:
             return
         ddp.reducer._remove_autograd_hooks()

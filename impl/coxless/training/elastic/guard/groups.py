@@ -17,7 +17,7 @@ import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
 from coxless.errors import CollectiveError
-from coxless.protocol.variables import set_within
+from coxless.protocol.variables import set_within, variable
 from coxless.stores.blocking_calls import Attempt, leak_in_forks
 from coxless.training.elastic.guard import compiled, internals
 from coxless.training.elastic.guard.channel import Channel
@@ -219,6 +219,12 @@ class Groups:
         return group, own_store
 
     def _begin(self, rank: int, size: int) -> None:
+        if (told := variable("WORLD_SIZE", os.environ)) not in (None, str(self._size)) or size > self._size == 1:
+            raise ValueError(
+                f"the script asks for a world size of {size if size != self._size else told}, but in this call of the "
+                f"elastic function it is {self._size}, so the processes would train apart. In place of mp.spawn, call "
+                "the function once, read RANK and WORLD_SIZE inside it, and start it with 'coxless run --ranks N'"
+            )
         if (rank, size) != (self._rank, self._size):
             raise ValueError(
                 f"init_process_group got rank {rank} of {size}, but in this call of the elastic function the process "

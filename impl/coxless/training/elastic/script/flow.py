@@ -73,6 +73,11 @@ class Flow:
         """Whether a loop takes its values from an iterator."""
         return any(self.nodes[head].opname == "FOR_ITER" for head, each in _loops(self).items() if each == body)
 
+    def fors_around(self, index: int) -> list[int]:
+        """The heads of the `for` statements around an instruction, from the outermost."""
+        around = (head for head, body in _loops(self).items() if index in body)
+        return sorted(head for head in around if self.nodes[head].opname == "FOR_ITER")
+
     def leading_to(self, index: int) -> frozenset[int]:
         """The instructions from which one can be reached."""
         return _reached([index], _predecessors(self).__getitem__)

@@ -13,8 +13,8 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader, IterableDataset, Sampler
 
-from coxless.training.elastic.script.frames import package_of
-from coxless.training.elastic.script.liveness import assignments
+from coxless.training.elastic.script.frames import package_of, read, stack
+from coxless.training.elastic.script.liveness import assignments, targets_at
 
 _LIGHTNING = ("lightning.pytorch", "lightning.fabric", "pytorch_lightning", "lightning_fabric")
 _REPORTERS = frozenset(
@@ -108,6 +108,17 @@ def is_script(namespace: Mapping[str, Any], home: str) -> bool:
     if is_framework(namespace):
         return False
     return not (file.startswith(_INSTALLED) or "site-packages" in file or "dist-packages" in file)
+
+
+def loop_targets() -> dict[str, Any]:
+    """The variables of the script's `for` statements that are running, within the elastic function if there is one."""
+    found: dict[str, Any] = {}
+    for frame in stack():
+        if str(frame.f_globals.get("__name__")).startswith("coxless.tracking.reentry."):
+            break
+        if is_script(frame.f_globals, "__main__"):
+            found = read(frame, targets_at(frame.f_code, frame.f_lasti)) | found
+    return found
 
 
 def process_generators() -> Iterator[object]:

@@ -68,7 +68,9 @@ class Loops:
         self.steps_at_savepoint = 0
         self.resumed_training = False
         """Whether the entry has resumed in a loop that had made updates."""
-        self.is_marked = False
+        self.has_begun = False
+        """Whether any loop has."""
+        self.is_marked = bool(savepoints.resumed and not savepoints.resumed["loops"])
         """Whether the script marks the boundaries of a library's loop, in place of loops of its own."""
         self.before_savepoint: Callable[[], None] = lambda: None
         self.at_resume_point: Callable[[], None] = lambda: None
@@ -89,8 +91,11 @@ class Loops:
     def can_begin(self, frame: FrameType) -> bool:
         """Whether a loop that begins in this frame can have savepoints.
 
-        Within a pass it cannot: the batch would have to be loaded again. Nor can the second member of a `zip`.
+        Within a pass it cannot: the batch would have to be loaded again. Nor can the second member of a `zip`, nor any
+        loop where a library's is marked.
         """
+        if self.is_marked:
+            return False
         return not self.stack or not (self.stack[-1].is_pass or self.stack[-1].statement == (id(frame), frame.f_lasti))
 
     def begin(self, frame: FrameType, kind: str, *, goes_on: bool = False) -> Loop:
@@ -101,7 +106,7 @@ class Loops:
         Raises:
             StateMismatchError: The loop was not there on the way to the savepoint.
         """
-        outer = self.stack[-1] if self.stack else self._function
+        outer, self.has_begun = self.stack[-1] if self.stack else self._function, True
         address = outer.body.begin(f"{kind} at {site_of(frame)}", kind)
         where = f"{frame.f_code.co_filename}:{frame.f_lineno}"
         loop = Loop(address, (id(frame), frame.f_lasti), where, kind != RANGE, self._steps, self._steps)
@@ -275,8 +280,9 @@ class Loops:
     def lost(self, reason: str) -> StateMismatchError:
         """The error for a replay that does not lead to the resume point."""
         assert self.savepoints.resumed is not None
+        where = [each["where"] for each in self.savepoints.resumed["loops"]] or ["coxless.savepoint()"]
         return StateMismatchError(
-            f"the function cannot resume in the loop that was at {self.savepoints.resumed['loops'][-1]['where']}: "
+            f"the function cannot resume in the loop that was at {where[-1]}: "
             f"{reason}. Each call must come to the same tracked loops in the same order. If the script has changed, "
             "start with an empty checkpoint folder"
         )

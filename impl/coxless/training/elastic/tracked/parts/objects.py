@@ -36,6 +36,8 @@ class Objects:
 
     def __init__(self, things: Things, values: Values, device: torch.device) -> None:
         self._generators, self._values, self._device = things.generators, values, device
+        self.skips_equal = False
+        """Whether `load` leaves an object alone whose `state_dict` is the saved one already."""
         modules = dict(things.named_modules())
         self._metrics: dict[str, Any] = {n: each for n, each in modules.items() if is_a(each, "torchmetrics", "Metric")}
         self._collections: list[Any] = [m for m in modules.values() if is_a(m, "torchmetrics", "MetricCollection")]
@@ -93,7 +95,7 @@ class Objects:
                     "objects in each call and on all ranks, or start with an empty checkpoint folder"
                 )
         for name, thing in self._others.items():
-            if name not in private["large"]:
+            if not (name in private["large"] or (self.skips_equal and _equal(thing.state_dict(), own["others"][name]))):
                 thing.load_state_dict(own["others"][name])
         for name, metric in self._metrics.items():
             metric.reset()
@@ -119,6 +121,11 @@ class Objects:
     def _load_tracked_generators(self, private: Mapping[str, Any]) -> None:
         for name in self._generators.keys() & private["generators"].keys():
             _set_generator_state(self._generators[name], private["generators"][name])
+
+
+def _equal(state: Any, other: Any) -> bool:
+    (text, tensors), (other_text, others) = (pack(mapped(each, torch.Tensor.cpu)) for each in (state, other))
+    return text == other_text and all(map(torch.equal, tensors, others))
 
 
 def _refuse_unfit(name: str, state: Any) -> None:

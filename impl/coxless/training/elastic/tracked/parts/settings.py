@@ -97,7 +97,6 @@ class Settings:
                 optimizer.add_param_group({"params": named})  # a ZeroRedundancyOptimizer partitions it there
             elif len(named) == len(then["params"]):
                 groups[number]["params"][:] = named
-        optimizer._opt_called = True  # else a scheduler warns that it steps before the optimizer
 
     def as_built(self) -> None:
         """Undo what changes the next entry's set-up of objects that outlive this one: DDP skips frozen parameters."""

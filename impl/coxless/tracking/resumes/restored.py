@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from inspect import unwrap
 from types import CodeType, FunctionType
 from typing import Any
@@ -47,9 +47,13 @@ class Restored:
         self._built = self._checksums()
         self.left_alone: list[Without] = []
 
-    def find(self) -> None:
-        """Fill `left_alone`. It may call `state_dict`, which may be a collective."""
-        for owner in self._objects.values():
+    def find(self, carried: Container[str] = ()) -> None:
+        """Fill `left_alone`, with nothing of the carried ones. It may call `state_dict`, which may be a collective."""
+        self.left_alone = []
+        for name, owner in self._objects.items():
+            if name in carried:
+                self.left_alone.append(Without(owner, (), is_tracked=True))
+                continue
             chains, is_computed = _closure(type(owner), {("load_state_dict",)})
             if is_computed and isinstance(state := owner.state_dict(), Mapping):
                 chains |= {(key, "") for key in state}
@@ -59,35 +63,42 @@ class Restored:
         """The checksums of the attributes that have changed."""
         return {path: each for path, each in self._checksums().items() if self._built.get(path) != each}
 
-    def check(self, saved: Mapping[str, str], warn: Callable[..., None]) -> None:
-        """Warn unless all is as it was at a `state_dict`."""
+    def check(self, saved: Mapping[str, str], warn: Callable[..., None]) -> str:
+        """Warn unless all is as it was at a `state_dict`. Returns what is not, for a message."""
         now = self._checksums()
         if differing := [f"`{path}`" for path, each in saved.items() if now.get(path) != each]:
             warn(_NOT_RESTORED, ", ".join(differing))
+        return ", ".join(differing)
 
     def _checksums(self) -> dict[str, str]:
         return {
-            f"{name}.{key}": xxhash.xxh3_64_hexdigest(repr(self._plain(value, 0)).encode())
+            f"{name}.{key}": checksum(value, self._tracked)
             for name, owner in self._objects.items()
             for key, value in _own_fields(owner).items()
         }
 
-    def _plain(self, value: Any, depth: int) -> object:
-        """Its numbers and strings, alike in each process and in any type or order that a container may come back in."""
-        kind = kind_of(type(value))
-        if kind is Kind.ATOM:
-            return None if may_be_address(value) else value
-        if id(value) in self._tracked or depth > _DEEPEST:
-            return None
-        if kind in NUMERIC or isinstance(value, Tensor):
-            return fingerprint(value)
-        if kind is Kind.MAPPING or _has_attributes(value):
-            items = list((fields(value) if kind is Kind.MAPPING else _own_fields(value)).items())
-            return sorted(repr(self._plain(each, depth)) for each in items)
-        if kind in (Kind.COLLECTION, Kind.TUPLE):
-            plain = [self._plain(each, depth + 1) for each in contents(value)]
-            return sorted(map(repr, plain)) if isinstance(value, SETS) else plain
+
+def checksum(value: Any, skipped: Container[int] = ()) -> str:
+    """Of all the numbers and strings in a value. skipped: the ids of objects that are left out."""
+    return xxhash.xxh3_64_hexdigest(ascii(_plain(value, skipped, 0)).encode())
+
+
+def _plain(value: Any, skipped: Container[int], depth: int) -> object:
+    """Its numbers and strings, alike in each process and in any type or order that a container may come back in."""
+    kind = kind_of(type(value))
+    if kind is Kind.ATOM:
+        return None if may_be_address(value) else value
+    if id(value) in skipped or depth > _DEEPEST:
         return None
+    if kind in NUMERIC or isinstance(value, Tensor):
+        return fingerprint(value)
+    if kind is Kind.MAPPING or _has_attributes(value):
+        items = list((fields(value) if kind is Kind.MAPPING else _own_fields(value)).items())
+        return sorted(repr(_plain(each, skipped, depth)) for each in items)
+    if kind in (Kind.COLLECTION, Kind.TUPLE):
+        plain = [_plain(each, skipped, depth + 1) for each in contents(value)]
+        return sorted(map(repr, plain)) if isinstance(value, SETS) else plain
+    return None
 
 
 def _has_attributes(value: object) -> bool:

@@ -1,0 +1,77 @@
+"""Tells what the ranks have found when they checked a resume, and how a drill has gone."""
+
+import logging
+from enum import Enum, auto
+
+from coxless.protocol.text import printable
+from coxless.savepoints.launcher.history import History, Report
+from coxless.savepoints.launcher.server import Start
+from coxless.savepoints.messages import Result
+
+logger = logging.getLogger(__name__)
+
+_SHOWN = 3
+"""So many differences are told again at the end."""
+_WORDS = {
+    Result.EXACT: "is exact",
+    Result.CLOSE: "is equal within rounding",
+    Result.UNCHECKED: "is not checked",
+    Result.DIFFERS: "differs",
+}
+
+
+class Drill(Enum):
+    """How far `--drill` has come. Only the launcher of rank 0 has one."""
+
+    NONE = auto()
+    DUE = auto()
+    KILLED = auto()
+    DONE = auto()
+
+
+class Verdicts:
+    """The caller holds a lock."""
+
+    def __init__(self, history: History, report: Report, drill: Drill) -> None:
+        self._history, self._report, self.drill = history, report, drill
+        self._differences: list[str] = []
+        self._drilled = ""
+
+    def add(self, start: Start, rank: int, result: Result, reason: str) -> str:
+        """A rank of this machine has compared its step. Returns the sentence for a start's first difference, or ""."""
+        step, text = self._history.resumed_at, ""
+        if result is Result.DIFFERS and all(each is not result for each, _ in start.verdicts.values()):
+            text = printable(
+                f"the resume at step {step} differs from the first run on rank {start.ranks[rank]}: {reason}"
+            )
+            self._differences.append(text)
+            self._report("resume_differs", start.ranks[rank], text, position=step, reason=reason)
+            logger.warning("%s", text)
+        start.verdicts[rank] = result, reason
+        if len(start.verdicts) == len(start.ranks):
+            self._conclude(step, *max(start.verdicts.values(), key=lambda each: list(Result).index(each[0])))
+        return text
+
+    def _conclude(self, step: int, result: Result, reason: str) -> None:
+        if result is not Result.DIFFERS:
+            text = printable(f"the resume at step {step} {_WORDS[result]}: {reason}")
+            self._report("resume_checked", None, text, position=step, result=str(result))
+        if self.drill is Drill.KILLED:
+            self.drill, (seconds, repeated) = Drill.DONE, self._history.last_cost
+            steps = "1 repeated step" if repeated == 1 else f"{repeated} repeated steps"
+            self._drilled = f"drill: the resume {_WORDS[result]}. The kill has cost {seconds:.1f} s and {steps}"
+            facts = {"result": str(result), "seconds": seconds, "repeated": repeated}
+            self._report("drill", None, self._drilled, position=step, **facts)
+
+    def last_words(self) -> list[str]:
+        """What belongs in the job's last lines."""
+        lines = self._differences[:_SHOWN]
+        if more := len(self._differences[_SHOWN:]):
+            lines.append(f"{more} more resumes have differed")
+        if self.drill is Drill.DUE:
+            lines.append(
+                "drill: no rank was killed, since no step has followed a savepoint of coxless.track or a Trainer"
+            )
+        elif self.drill is Drill.KILLED:
+            lines.append("drill: failed, since the job has not repeated the step after the kill. See the errors above")
+        return lines + [self._drilled] * bool(self._drilled)

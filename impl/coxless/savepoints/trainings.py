@@ -1,0 +1,117 @@
+"""The trainings of one script, such as folds: which one a savepoint belongs to, and the last ones of those before it.
+
+The code after a training needs its result, so after a fault each earlier training resumes from its own last savepoint.
+Those travel within every later savepoint, as the bytes of their slots: so they are mirrored and written with it.
+"""
+
+import mmap
+import os
+import tempfile
+from collections.abc import Container, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, NamedTuple, Self
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from coxless.savepoints import slots, trees
+from coxless.savepoints.slots import Reader
+
+KEY = "job"
+"""Of a `Record` in a savepoint's tree."""
+_EARLIER = "earlier training "
+"""The names of their tensors begin with this. The tree does not name them."""
+
+
+class Record(NamedTuple):
+    """What a savepoint says of its job."""
+
+    name: str = ""
+    launch: str = ""
+    """Of the command that has written it. A job that resumes a checkpoint keeps its name, and is another launch."""
+    training: str | None = None
+    """Its address. None: any."""
+    earlier: Mapping[str, int] = {}
+    """By address: how many ranks have written the last savepoint of that training; 0 if it had none."""
+
+    @classmethod
+    def of(cls, slot: Reader) -> Self:
+        """Raises OSError if the slot's machine is lost."""
+        return cls(**trees.rebuilt(slot.index.tree, str, KEY) or {})
+
+
+class Earlier:
+    """A rank's share of the earlier trainings: the slots of the old ranks with its number, modulo the world size."""
+
+    def __init__(self, rank: int, size: int) -> None:
+        self._rank, self._size = rank, size
+        self.sizes: dict[str, int] = {}
+        """As `Record.earlier`."""
+        self._slots: dict[tuple[str, int], Tensor] = {}
+
+    @property
+    def tensors(self) -> dict[str, Tensor]:
+        """What each savepoint has to hold, by name."""
+        return {_name(*key): each for key, each in self._slots.items()}
+
+    def keep(self, address: str, savepoint: Sequence[Reader]) -> None:
+        """Copy the last savepoint of a training, which may be empty."""
+        self.sizes[address] = len(savepoint)
+        for rank in range(self._rank, len(savepoint), self._size):
+            self._slots[address, rank] = _without_earlier(savepoint[rank])
+
+    def drop(self, addresses: Container[str]) -> None:
+        """These trainings are not run again."""
+        self.sizes = {address: each for address, each in self.sizes.items() if address not in addresses}
+        self._slots = {key: each for key, each in self._slots.items() if key[0] in self.sizes}
+
+
+class Within(Sequence[Reader]):
+    """The last savepoint of an earlier training, as it lies in a later one."""
+
+    def __init__(self, later: Sequence[Reader], address: str, ranks: int) -> None:
+        self._later, self._address, self._ranks = later, address, range(ranks)
+        self._opened: dict[int, Reader] = {}
+
+    def __len__(self) -> int:
+        return len(self._ranks)
+
+    def __getitem__(self, index: Any) -> Any:
+        if isinstance(index, slice):
+            return [self[rank] for rank in self._ranks[index]]
+        if (rank := self._ranks[index]) not in self._opened:
+            self._opened[rank] = _Part(self._later[rank % len(self._later)], _name(self._address, rank))
+        return self._opened[rank]
+
+
+class _Part(Reader):
+    def __init__(self, whole: Reader, name: str) -> None:
+        self._whole, self._start = whole, whole.index.tensors[name].offset or 0
+        super().__init__(0)
+
+    def read(self, offset: int, length: int) -> memoryview:
+        return self._whole.read(self._start + offset, length)
+
+
+def _name(address: str, rank: int) -> str:
+    return f"{_EARLIER}{rank} {address}"
+
+
+def _without_earlier(slot: Reader) -> Tensor:
+    """The bytes of a slot with the number 0. The earlier trainings lie at its end, and are cut off."""
+    tensors = {name: each for name, each in slot.index.tensors.items() if not name.startswith(_EARLIER)}
+    end = max([slots.DATA, *(each.offset + each.nbytes for each in tensors.values() if each.offset is not None)])
+    index = slot.index._replace(tensors=tensors).encoded()
+    memory = _room(end + len(index))
+    np.frombuffer(memory, np.uint8)[:end] = np.frombuffer(slot.read(0, end), np.uint8)
+    slots.seal(memory, 0, end, index)
+    return torch.frombuffer(memory, dtype=torch.uint8)
+
+
+def _room(size: int) -> mmap.mmap:
+    """In a file where there is room for one, so that the next training has the memory."""
+    with suppress(OSError), tempfile.TemporaryFile() as file:
+        os.posix_fallocate(file.fileno(), 0, size)
+        return mmap.mmap(file.fileno(), size)
+    return mmap.mmap(-1, size)

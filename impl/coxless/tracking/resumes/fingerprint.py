@@ -1,0 +1,147 @@
+"""The fingerprint of a step: an entry for each of its first batches, and one for each optimizer's update."""
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import torch
+import xxhash
+from torch import Tensor
+from torch.optim import Optimizer
+
+from coxless.savepoints.messages import Result
+from coxless.tracking.resumes.restored import checksum
+from coxless.training.elastic.dtensors import local
+from coxless.training.elastic.script.libraries import loop_targets
+from coxless.training.elastic.tracked.parts.parameters import parameters_of
+from coxless.training.elastic.variables.snapshot import storage_of
+
+Entry = dict[str, Any]
+
+_BUCKETS = 16
+"""The gradients are summed up in so many groups of consecutive parameters."""
+_ROUNDING, _NONDETERMINISTIC = 1e-5, 2e-2
+"""Relative tolerances. Even deterministic kernels may sum in another order, as on another processor."""
+_NOISE = 1e-2
+"""A group's tolerance is at least that of this share of the whole norm: its gradient may be pure rounding error."""
+
+_OF_A_BATCH = (
+    "Likely cause: the data, its order or its augmentation depends on something that no savepoint holds, such as an "
+    "unseeded generator, a shuffle buffer, or files that have changed."
+)
+_OF_A_NUMBER = (
+    "Likely cause: something between the loader and the loop counts from 0 again. Use enumerate(), or count in a "
+    "variable of the loop."
+)
+_OF_A_SETTING = "Likely cause: the script computes it from a config or a counter that has another value now."
+
+
+class Finding(NamedTuple):
+    """How an entry compares with the first run's."""
+
+    result: Result
+    reason: str = ""
+
+
+def of_batch(loader: str, number: int, batch: object) -> Entry:
+    """It reads every bit of the batch."""
+    return {"loader": loader, "number": number, "checksum": checksum(batch)}
+
+
+def of_update(name: str, optimizer: Optimizer, names: Mapping[int, str], numbers: Mapping[str, int]) -> Entry:
+    """After an optimizer's step. names: of the parameters, by id. numbers: of each loader's latest batch."""
+    gradients = [(names.get(id(each), "?"), each.grad) for each in parameters_of(optimizer) if each.grad is not None]
+    settings = {
+        f"{name}.param_groups[{number}].{key}": repr(value.item() if isinstance(value, Tensor) else value)
+        for number, group in enumerate(optimizer.param_groups)
+        for key, value in group.items()
+        if _is_number(value)
+    }
+    counters = {name: value for name, value in loop_targets().items() if type(value) is int}
+    return {
+        "counters": {f"the number of the batch from {name!r}": each for name, each in numbers.items()}
+        | {f"the loop variable `{name}`": each for name, each in counters.items()},
+        "settings": settings,
+        "gradients": list(_buckets(gradients)),
+        "tolerance": max((_tolerance(each) for _, each in gradients), default=0.0),
+        "draws": xxhash.xxh3_64_hexdigest(torch.default_generator.get_state().numpy()),
+    }
+
+
+def _is_number(value: object) -> bool:
+    if isinstance(value, Tensor):
+        return bool(value.numel() == 1)
+    return isinstance(value, int | float) or (type(value) is tuple and all(type(each) is float for each in value))
+
+
+def _tolerance(gradient: Tensor) -> float:
+    deterministic = gradient.is_cpu or torch.are_deterministic_algorithms_enabled()
+    return max(_ROUNDING if deterministic else _NONDETERMINISTIC, float(torch.finfo(gradient.dtype).eps))
+
+
+def _buckets(gradients: Sequence[tuple[str, Tensor]]) -> Iterator[tuple[str, int, float, float]]:
+    """For each group: its first parameter, how many it has, and the norm and the sum of this rank's part."""
+    size = -(-len(gradients) // _BUCKETS)
+    for start in range(0, len(gradients), size or 1):
+        group = gradients[start : start + size]
+        sums = [each for _, gradient in group for each in _sums(gradient)]
+        numbers = [each.item() for each in sums]  # after all are launched, so that a device is awaited once
+        yield group[0][0], len(group), math.sqrt(sum(numbers[::2])), sum(numbers[1::2])
+
+
+def _sums(gradient: Tensor) -> tuple[Tensor, ...]:
+    """That of the squares, and the plain one, which shows a sign. It makes no collective."""
+    own = local(gradient).detach()
+    own = own._values() if own.is_sparse else own
+    if not storage_of(own):
+        return ()
+    own = torch.view_as_real(own.resolve_conj()) if own.is_complex() else own
+    if own.dtype not in (torch.float32, torch.float64):
+        return torch.linalg.vector_norm(own, dtype=torch.float32).square(), own.sum(dtype=torch.float32)
+    flat = own.reshape(-1)
+    with torch.autocast(own.device.type, enabled=False):
+        return flat.dot(flat), flat.sum()
+
+
+def compared(then: Entry, now: Entry, *, resized: bool = False) -> Finding:
+    """Compare two entries of one kind. resized: this rank has other samples, so only what all ranks share counts."""
+    if "loader" in then:
+        return Finding(Result.UNCHECKED) if resized else _batches(then, now)
+    for name, value in now["counters"].items():
+        if then["counters"].get(name, value) != value:
+            return Finding(
+                Result.DIFFERS, f"{name} is {value} at the update, and was {then['counters'][name]}. {_OF_A_NUMBER}"
+            )
+    for name, value in now["settings"].items():
+        if then["settings"].get(name, value) != value:
+            return Finding(Result.DIFFERS, f"`{name}` is {value}, and was {then['settings'][name]}. {_OF_A_SETTING}")
+    return Finding(Result.UNCHECKED) if resized else _gradients(then, now)
+
+
+def _batches(then: Entry, now: Entry) -> Finding:
+    if then["number"] != now["number"]:
+        reason = f"{now['loader']!r} gives its batch {now['number']}, and gave batch {then['number']}. {_OF_A_NUMBER}"
+        return Finding(Result.DIFFERS, reason)
+    if then["checksum"] != now["checksum"]:
+        return Finding(Result.DIFFERS, f"batch {now['number']} of {now['loader']!r} has other contents. {_OF_A_BATCH}")
+    return Finding(Result.EXACT)
+
+
+def _gradients(then: Entry, now: Entry) -> Finding:
+    old, new = ([tuple(each) for each in entry["gradients"]] for entry in (then, now))
+    if [each[:2] for each in old] != [each[:2] for each in new]:
+        counts = [sum(each[1] for each in buckets) for buckets in (new, old)]
+        return Finding(Result.DIFFERS, "other parameters have gradients: {}, in place of {}.".format(*counts))
+    if repr(old) == repr(new):  # NaN is not equal to itself
+        return Finding(Result.EXACT if old else Result.UNCHECKED)
+    tolerance = max(then["tolerance"], now["tolerance"])
+    floor = _NOISE * math.hypot(*(each[2] for each in old if math.isfinite(each[2])))
+    for (name, _, norm, total), (_, _, new_norm, new_total) in zip(old, new, strict=True):
+        if not (math.isfinite(norm) or math.isfinite(new_norm)):
+            continue
+        margin = tolerance * (min(norm, new_norm) + floor)
+        # The rounding of a sum grows with its terms, which may cancel.
+        if not (abs(new_norm - norm) <= margin and abs(new_total - total) <= 10 * margin + tolerance * abs(total)):
+            figures = f"norm {new_norm:.6g} and sum {new_total:.6g}, in place of {norm:.6g} and {total:.6g}"
+            return Finding(Result.DIFFERS, f"the gradients from {name!r} on have {figures}.")
+    return Finding(Result.CLOSE)

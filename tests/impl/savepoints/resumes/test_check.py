@@ -1,0 +1,201 @@
+"""The first step of a resume is compared with the first run."""
+
+import itertools
+import json
+import math
+import os
+import re
+
+import pytest
+import torch
+from torch.utils.data import DataLoader, IterableDataset
+
+from coxless.errors import CoxlessError
+from coxless.savepoints.launcher.fingerprints import Fingerprints
+from coxless.savepoints.messages import Result
+from coxless.tracking.resumes import fingerprint
+from coxless.tracking.resumes.restored import checksum
+from tests.impl.training.elastic.tracked.kit import _visits, calm, disturbed, loss_of, outcome, parts, untracked, update
+from tests.tiers.older_torch.marks import needs_elastic
+
+pytestmark = [needs_elastic, pytest.mark.usefixtures("warned")]
+
+
+def entry():
+    """How often the script has begun. No savepoint sees that."""
+    return next(_visits("entries"))
+
+
+def sound(track, fault, at):
+    model, optimizer, loader = parts(4)
+    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.5)
+    for epoch in track(model, optimizer, scheduler, loader).range(3):
+        for number, batch in enumerate(loader):
+            if at == "before":
+                fault(epoch, number)
+            loss_of(model, batch).backward()
+            if number % 2:
+                optimizer.step()
+                optimizer.zero_grad()
+                if at == "after":
+                    fault(epoch, number)
+        scheduler.step()
+    return outcome(model)
+
+
+def test_a_resume_that_repeats_an_update_is_found_exact_at_every_place(verdicts):
+    assert disturbed(sound, "after") == sound(untracked, calm, "after")
+    assert verdicts == ["exact"] * 9
+
+
+def test_a_resume_whose_update_had_not_been_made_is_not_called_exact(verdicts):
+    assert disturbed(sound, "before") == sound(untracked, calm, "before")
+    assert verdicts == ["unchecked"] * 18
+
+
+def lost_hook(track, fault):
+    model, optimizer, loader = parts()
+    for epoch in track(model, optimizer, loader).range(3):
+        if epoch == 1:
+            model[0].register_forward_hook(lambda module, inputs, output: output.tanh())
+        for number, batch in enumerate(loader):
+            update(model, optimizer, batch)
+            if (epoch, number) == (2, 1):
+                fault()
+
+
+def changed_config(track, fault):
+    model, optimizer, loader = parts()
+    config = {"weight": 1.0 + 0.001 * entry()}
+    for epoch in track(model, optimizer, loader).range(2):
+        for batch in loader:
+            optimizer.zero_grad()
+            (config["weight"] * loss_of(model, batch)).backward()
+            optimizer.step()
+            if epoch:
+                fault()
+
+
+def changed_rate(track, fault):
+    model, optimizer, _ = parts()
+    warm_up = 10 + 10 * entry()
+    for step in track(model, optimizer).range(4):
+        optimizer.param_groups[0]["lr"] = step / warm_up
+        update(model, optimizer, (torch.randn(4, 4), torch.randn(4, 1)))
+        if step == 2:
+            fault()
+
+
+class Unseeded(IterableDataset):
+    def __iter__(self):
+        return ((torch.tensor([float(each) for each in os.urandom(4)]), torch.ones(1)) for _ in range(16))
+
+
+def reshuffled_stream(track, fault):
+    model, optimizer, _ = parts()
+    loader = DataLoader(Unseeded(), 4)
+    for _ in track(model, optimizer, loader).range(1):
+        for number, batch in enumerate(loader):
+            if number == 2:
+                fault()
+            update(model, optimizer, batch)
+
+
+def shifted_number(track, fault):
+    model, optimizer, loader = parts(4)
+    start = entry()
+    for _ in track(model, optimizer, loader).range(1):
+        for number, batch in ((start + count, each) for count, each in enumerate(loader)):
+            update(model, optimizer, batch)
+            if number == 3:
+                fault()
+
+
+@pytest.mark.parametrize(
+    ("script", "told"),
+    [
+        (lost_hook, r"the gradients from '0\.weight' on have norm .* Likely cause: the model has 0 hooks, and had 1"),
+        (changed_config, r"the gradients from .* other values for `config\['weight'\]` \(was 1, is 1\.001\)"),
+        (changed_rate, r"`optimizer\.param_groups\[0\]\.lr` is 0\.1, and was 0\.2\. .*`warm_up` \(was 10, is 20\)"),
+        (reshuffled_stream, r"batch 2 of 'loader' has other contents\. Likely cause: the data, its order"),
+        (shifted_number, r"the loop variable `number` is 4 at the update, and was 3\. Likely cause"),
+    ],
+)
+def test_a_difference_is_named_at_once_and_again_at_the_end(verdicts, caplog, script, told):
+    disturbed(script)
+    assert len(verdicts) == 1 and re.search(told, verdicts[0])
+    lines = [each.getMessage() for each in caplog.records]
+    assert verdicts[0] in lines[-1] and sum(verdicts[0] in each for each in lines) == 2
+
+
+def test_with_exact_a_difference_ends_the_job_and_the_savepoint_before_it_is_saved(monkeypatch, tmp_path):
+    monkeypatch.setenv("COXLESS_EXACT", "1")
+    with pytest.raises(CoxlessError, match="the resume at step 7 is not exact"):
+        disturbed(lost_hook, checkpoint=tmp_path)
+    assert max(tmp_path.glob("savepoint-*")).name == "savepoint-000000007"
+
+
+def test_with_exact_a_sound_script_runs_to_its_end(monkeypatch):
+    monkeypatch.setenv("COXLESS_EXACT", "1")
+    assert disturbed(sound, "after") == sound(untracked, calm, "after")
+
+
+def test_a_checkpoint_has_the_fingerprint_so_another_job_checks_its_resume(verdicts, tmp_path):
+    def ends(*place):
+        if place == (1, 3):
+            raise KeyError
+
+    with pytest.raises(KeyError):
+        disturbed(sound, "after", fault=ends, checkpoint=tmp_path, max_attempts=1)
+    assert disturbed(sound, "after", fault=calm, checkpoint=tmp_path) == sound(untracked, calm, "after")
+    assert verdicts == ["exact"]
+
+
+def test_a_damaged_fingerprint_is_left_out():
+    kept, read = Fingerprints(), Fingerprints()
+    kept.add(7, 0, {"batch": 12345})
+    text = kept.encoded(7, [0, 1])
+    for damaged in (text[:-9], text.replace("12345", "12346"), "[]", "", b"\xff"):
+        read.adopt(7, damaged)
+    assert read.of(7, 0) == {}
+    read.adopt(7, text)
+    assert read.of(7, 0) == {"batch": 12345}
+
+
+def test_each_element_of_a_large_batch_counts():
+    batch = {"inputs": torch.zeros(512, 1024), "names": ["a"] * 100}
+    seen = {checksum(batch)}
+    batch["inputs"][300, 777] = 1e-30
+    seen.add(checksum(batch))
+    batch["names"][99] = "b"
+    assert len(seen | {checksum(batch)}) == 3
+
+
+def update_with(*gradients):
+    parameters = [torch.nn.Parameter(torch.zeros_like(each.to_dense())) for each in gradients]
+    for parameter, gradient in zip(parameters, gradients, strict=True):
+        parameter.grad = gradient
+    names = dict(zip(map(id, parameters), itertools.cycle("abc"), strict=False))
+    return json.loads(json.dumps(fingerprint.of_update("optimizer", torch.optim.SGD(parameters), names, {})))
+
+
+@pytest.mark.parametrize("dtype", [torch.float64, torch.float32, torch.bfloat16, torch.float16, torch.complex64])
+def test_rounding_is_tolerated_and_a_sign_or_a_factor_is_not(dtype):
+    generator = torch.Generator().manual_seed(0)
+    large, noise, other_noise = (torch.randn(2000, generator=generator) + 0.3 for _ in range(3))
+    rounded = large * (1 + torch.finfo(dtype).eps / 2 * noise.clamp(-1, 1).double())
+    then = update_with(large.to(dtype), (1e-8 * noise).to(dtype))
+
+    def result(first, second=noise):
+        return fingerprint.compared(then, update_with(first.to(dtype), (1e-8 * second).to(dtype))).result
+
+    assert result(large) is Result.EXACT
+    assert result(rounded, other_noise) is Result.CLOSE
+    assert [result(-large), result(1.05 * large), result(large * math.nan)] == [Result.DIFFERS] * 3
+
+
+def test_sparse_gradients_are_compared_and_an_overflow_repeats():
+    sparse, overflow = torch.eye(3).to_sparse(), torch.tensor([math.inf, math.nan])
+    then = update_with(sparse, overflow)
+    assert fingerprint.compared(then, update_with(sparse, overflow)).result is Result.EXACT
+    assert fingerprint.compared(then, update_with(2 * sparse, overflow)).result is Result.DIFFERS

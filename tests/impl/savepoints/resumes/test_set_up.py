@@ -1,0 +1,208 @@
+"""The set-up runs again: with changed settings, with its own files, and with configs that it has changed."""
+
+import os
+import signal
+import stat
+import subprocess
+import sys
+from collections import Counter
+from pathlib import Path
+
+import pytest
+import torch
+
+import coxless
+from coxless.tracking.reentry import decorator
+from coxless.tracking.resumes.files import atomic_saves
+from coxless.training.elastic.unwinding import Reenter
+from coxless.training.restart.hyperparameters import listed, merged
+from tests.impl.training.elastic.tracked.kit import _visits, calm, disturbed, network, outcome, seed, untracked, update
+from tests.tiers.older_torch.marks import needs_elastic
+
+pytestmark = [needs_elastic, pytest.mark.usefixtures("warned")]
+
+
+def scheduled(track, fault, steps, lr, decay, change_at=None):
+    """change_at: the reference makes the user's change by hand."""
+    seed()
+    model = network()
+    optimizer = torch.optim.SGD(model.parameters(), lr=lr, momentum=0.9, weight_decay=decay)
+    scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: step / 2 if step < 2 else 0.5 ** (step - 2))
+    rates = []
+    for step in track(model, optimizer, scheduler).range(steps):
+        if step == change_at:
+            scheduler.base_lrs = [lr / 4]
+            optimizer.param_groups[0] |= {"lr": optimizer.param_groups[0]["lr"] / 4, "weight_decay": 0.5}
+        update(model, optimizer, (torch.randn(4, 4), torch.randn(4, 1)))
+        rates.append(optimizer.param_groups[0]["lr"])
+        scheduler.step()
+        fault(step)
+    return outcome(model, rates=rates)
+
+
+def test_hyperparameters_that_the_user_changes_apply_from_the_checkpoint_on(tmp_path, warned):
+    disturbed(scheduled, 4, 0.125, 0.0, checkpoint=tmp_path)
+    resumed = disturbed(scheduled, 7, 0.125 / 4, 0.5, checkpoint=tmp_path)
+    assert resumed == scheduled(untracked, calm, 7, 0.125, 0.0, change_at=4)
+    assert warned() == [
+        "The script has changed `optimizer.param_groups[0].lr` (was 0.125, is 0.03125), "
+        "`optimizer.param_groups[0].weight_decay` (was 0.0, is 0.5) since the checkpoint, and the new values apply."
+    ]
+
+
+def test_a_restart_keeps_the_hyperparameters_of_the_first_start_and_says_so(warned):
+    def script(track, fault):
+        return scheduled(track, lambda step: step == 3 and fault(), 6, 0.125 / (1 + next(_visits("entries"))), 0.0)
+
+    assert disturbed(script) == scheduled(untracked, calm, 6, 0.125, 0.0)
+    assert "(was 0.125, is 0.0625) than before, and the resume restores the saved ones" in warned()[0]
+
+
+def test_a_tracked_value_that_the_user_changes_is_named_with_the_way_to_apply_it(tmp_path, warned):
+    def script(track, fault, noise):
+        state = track(noise=noise)
+        for _ in state.range(2):
+            state.noise /= 2
+        return state.noise
+
+    assert [disturbed(script, noise, checkpoint=tmp_path) for noise in (1.0, 8.0)] == [0.25, 0.25]
+    assert "`state.noise` (was 1.0, is 8.0)" in warned()[0] and "assign it within the training loop" in warned()[0]
+
+
+def test_a_merge_keeps_what_both_have_changed_and_all_if_the_script_has_loaded_a_state():
+    def state(momentum, milestones, epoch):
+        scheduler = {"milestones": Counter(milestones), "last_epoch": epoch}
+        return {"groups": {"sgd": [{"lr": 1.0, "momentum": momentum}]}, "schedulers": {"steps": scheduler}}
+
+    result, changes = merged(state(0.9, [5], 0), state(0.8, [5], 3), state(0.7, [5, 9], 0))
+    assert result == state(0.8, [5, 9], 3)
+    assert listed([each for each in changes if not each.applies]) == "`sgd.param_groups[0].momentum` (was 0.9, is 0.7)"
+    assert merged(state(0.9, [5], 0), state(0.9, [5], 3), state(0.7, [5, 9], 2))[0] == state(0.9, [5], 3)
+
+
+def with_a_folder(track, fault, root, dated):
+    job = coxless.job_info()
+    folder = root / (f"run{next(_visits('entries'))}" if dated else job.name)
+    folder.mkdir(exist_ok=job.restarted)
+    fault("set-up")
+    for step in track().range(3):
+        (folder / f"step{step}").write_text(f"{job.restarted} {job.resuming}")
+        if step == 1:
+            fault(step)
+    return {each.name: each.read_text() for each in folder.iterdir()}
+
+
+def test_the_name_of_a_job_stays_through_restarts_and_checkpoints(tmp_path, warned):
+    files = {"step0": "True False", "step1": "True True", "step2": "True True"}
+    for _ in range(2):
+        assert disturbed(with_a_folder, tmp_path, False, checkpoint=tmp_path / "checkpoints") == files
+    assert len(list(tmp_path.iterdir())) == 2 and warned() == []
+    assert disturbed(with_a_folder, tmp_path, False, fault=calm)["step0"] == "False False"
+
+
+def test_a_folder_that_has_another_name_after_a_restart_is_named(tmp_path, warned):
+    disturbed(with_a_folder, tmp_path, True)
+    assert warned()[0].startswith(f"`folder` is '{tmp_path}/run2' in this start, and was '{tmp_path}/run1' before.")
+
+
+def test_without_a_launcher_the_job_has_the_name_of_torchruns_run(monkeypatch):
+    monkeypatch.delenv("COXLESS_RUN_ID")
+    assert coxless.job_info() == (coxless.job_info().name, False, False)
+    monkeypatch.setenv("TORCHELASTIC_RUN_ID", "sweep/7")
+    monkeypatch.setenv("TORCHELASTIC_RESTART_COUNT", "2")
+    assert coxless.job_info() == ("sweep_7", True, False)
+
+
+CONFIG, CACHE = {}, {}
+
+
+def divide():
+    CONFIG["data"]["workers"] //= 2
+
+
+@pytest.mark.parametrize("library", ["dict", "omegaconf"])
+def test_each_entry_finds_nested_configs_as_the_first_one_did(monkeypatch, caplog, library):
+    make = dict if library == "dict" else pytest.importorskip("omegaconf").OmegaConf.create
+    monkeypatch.setitem(globals(), "CONFIG", make({"data": {"workers": 8}}))
+    monkeypatch.setitem(globals(), "CACHE", {})
+    seen = []
+
+    @coxless.elastic
+    def main(config):
+        config["data"]["batch_size"] //= 2
+        config["milestones"].append(30)
+        name = config["optimizer"].pop("name")
+        divide()
+        loaded = CACHE.setdefault("data", len(seen))
+        seen.append((config["data"]["batch_size"], [*config["milestones"]], name, CONFIG["data"]["workers"], loaded))
+        if len(seen) < 3:
+            raise Reenter
+
+    monkeypatch.setattr(decorator, "_calls", [])
+    monkeypatch.setenv("RANK", "0")
+    monkeypatch.setenv("WORLD_SIZE", "1")
+    main(make({"data": {"batch_size": 16}, "milestones": [10], "optimizer": {"name": "sgd"}}))
+    assert seen == [(8, [10, 30], "sgd", 4, 0)] * 3
+    assert "`seen` keeps what an earlier call of the elastic function has added" in caplog.text
+
+
+@pytest.mark.parametrize("given", [{}, {"rank": 1, "world_size": 2}])
+@pytest.mark.usefixtures("loopback")
+def test_a_worker_of_mp_spawn_is_refused_where_it_makes_its_group(monkeypatch, given):
+    @coxless.elastic
+    def worker():
+        if not given:
+            os.environ.update(RANK="1", WORLD_SIZE="2")
+        torch.distributed.init_process_group("gloo", **given)
+
+    with pytest.raises(ValueError, match=r"world size of 2.*In place of mp\.spawn"):
+        worker()
+
+
+KILLED_IN_A_SAVE = """
+import os, signal, sys, torch
+from torch import save
+from coxless.tracking.resumes.files import atomic_saves
+
+class Fatal:
+    def __reduce__(self):
+        os.kill(os.getpid(), signal.SIGKILL)
+
+with atomic_saves():
+    save([torch.ones(3), Fatal()], sys.argv[1])
+"""
+
+
+@pytest.mark.processes
+@pytest.mark.usefixtures("quick_processes")
+def test_a_kill_within_torch_save_leaves_the_old_file(tmp_path):
+    torch.save(1, file := tmp_path / "last.pt")
+    assert subprocess.Popen([sys.executable, "-c", KILLED_IN_A_SAVE, str(file)]).wait() == -signal.SIGKILL
+    assert torch.load(file) == 1
+    assert {each.name for each in tmp_path.iterdir()} <= {"last.pt", ".last.pt.rank0.part"}
+
+
+@pytest.mark.parametrize("has_unnamed_files", [True, False])
+@pytest.mark.parametrize("name", ["best.pt", "größe.pt"])
+def test_an_atomic_save_writes_torchs_bytes_through_a_link_and_keeps_the_mode(
+    tmp_path, monkeypatch, has_unnamed_files, name
+):
+    if not has_unnamed_files:
+        monkeypatch.setattr(os, "O_TMPFILE", os.O_DIRECTORY)
+    link, file = tmp_path / name, tmp_path / "target"
+    link.symlink_to(file)
+    torch.save("text", link)
+    expected = file.read_bytes()
+    file.write_text("old")
+    file.chmod(0o640)
+    with atomic_saves():
+        with pytest.raises(Exception, match="pickle|local object"):
+            torch.save(lambda: None, link)
+        assert file.read_text() == "old"
+        torch.save("text", link)
+        torch.save("text", os.devnull)
+        with pytest.raises(RuntimeError, match="does not exist"):
+            torch.save("text", tmp_path / "missing" / "best.pt")
+    assert (file.read_bytes()[:200], stat.S_IMODE(file.stat().st_mode)) == (expected[:200], 0o640)
+    assert torch.load(link) == "text" and link.is_symlink() and Path(os.devnull).is_char_device()
+    assert sorted(tmp_path.iterdir()) == sorted([link, file])
