@@ -2,13 +2,17 @@
 
 import csv
 import io
+import weakref
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any
 
 from coxless.integrations.lightning.packages import stock
-from coxless.training.elastic.patching import replaced
+from coxless.training.elastic.patching import replaced, skipped
+
+_continued: weakref.WeakSet[Any] = weakref.WeakSet()
+"""The writers that have the rows of an earlier training."""
 
 
 def _loggers(trainer: Any) -> list[Any]:
@@ -31,10 +35,19 @@ def rewritten_atomically(trainer: Any) -> Iterator[None]:
     """Lightning rewrites the file in place for a new column, where a kill would lose all rows."""
     with ExitStack() as stack:
         for logger in _loggers(trainer):
+            _continued.add(logger.experiment)
             stack.enter_context(
                 replaced(logger.experiment, "_rewrite_with_new_header", partial(_write, logger.experiment))
             )
         yield
+
+
+def mute(trainer: Any) -> Callable[[], None]:
+    """Drop new rows, since the files have them. Returns what ends that."""
+    stack = ExitStack()
+    for logger in _loggers(trainer):
+        stack.enter_context(skipped(logger.experiment, "log_metrics"))
+    return stack.close
 
 
 def flush(trainer: Any) -> list[int]:
@@ -49,6 +62,8 @@ def flush(trainer: Any) -> list[int]:
 def cut(trainer: Any, counts: Sequence[int] | None, warn: Callable[..., None]) -> None:
     """Drop the rows that were logged after `flush`, or all: they are logged again."""
     for index, writer in enumerate(each.experiment for each in _loggers(trainer)):
+        if counts is None and writer in _continued:
+            continue
         count = counts[index] if counts and index < len(counts) else 0
         writer.metrics.clear()
         writer.metrics_keys, rows = _read(writer)

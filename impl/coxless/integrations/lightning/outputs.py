@@ -16,8 +16,6 @@ from fsspec.core import url_to_fs
 
 from coxless.integrations.lightning import csv_rows
 from coxless.integrations.lightning.packages import package_of, stock
-from coxless.protocol.variables import variable
-from coxless.savepoints.messages import ADDRESS
 from coxless.tracking.session import Session
 from coxless.training.elastic.patching import replaced, wrapped
 
@@ -25,20 +23,28 @@ Tree = dict[str, Any]
 
 
 class Outputs:
-    """Those of one Trainer. All ranks make the same calls."""
+    """Those of one `fit`. All ranks make the same calls."""
 
-    def __init__(self, trainer: Any, session: Session, ordinal: int, saved: Tree | None) -> None:
+    def __init__(
+        self, trainer: Any, session: Session, ordinal: int, saved: Tree | None, *, fits: int, cuts: bool
+    ) -> None:
         """Read the journal, and pin the folders if this is the Trainer that has trained before the restart.
 
         Args:
-            trainer: Just made.
+            trainer: Just made, or about to fit.
             session: The script's.
             ordinal: How many Trainers the script has made before.
             saved: Rank 0's `state_dict` in the savepoint to resume.
+            fits: How often this Trainer has trained before.
+            cuts: Whether it is known that there is no savepoint if `saved` is None, so that old rows can be dropped.
         """
         self._trainer, self._warn, self._ordinal, self._saved = trainer, session.warn, ordinal, saved
         self._client, self._writes = session.client, session.client.rank == 0
-        self._run: str = saved["run"] if saved else _name_of_job()
+        self._at_exit, self._cuts = session.at_exit, cuts
+        self._replays = cuts and self._client.replays
+        """A later training has a savepoint, and may have gone on with the same files. They stay as they are."""
+        name = repr([self._client.record.name, session.trainings[0], ordinal, fits])
+        self._run: str = saved["run"] if saved else hashlib.sha256(name.encode()).hexdigest()[:12]
         self._savepoints: int = saved["savepoints"] if saved else 0
         self._path = os.path.join(self._folder(), f".coxless-{self._run}")
         self._files = url_to_fs(self._path)[0]
@@ -81,9 +87,12 @@ class Outputs:
                 logger._version, logger._experiment = version, None
         if self._writes:
             csv_rows.reopen(self._trainer)
-            if self._saved is None:
+            if self._replays:
+                unmute = csv_rows.mute(self._trainer)
+                self._at_exit.append(lambda _: unmute())
+            elif self._saved is None and self._cuts:
                 csv_rows.cut(self._trainer, None, self._warn)
-            for path in folders["configs"] if self._config_savers() else ():
+            for path in folders["configs"] if any(not each.already_saved for each in self._config_savers()) else ():
                 if (files := url_to_fs(path)[0]).exists(path):
                     files.rm_file(path)  # it is written again
 
@@ -122,6 +131,8 @@ class Outputs:
                 stack.enter_context(replaced(saver, "file_exists", self._exists))
             yield
         strategy.barrier()  # all ranks have written the last savepoint
+        if self._replays:
+            return
         while self._obsolete:
             self._remove(self._obsolete.popitem()[0])
         best = [each.best_model_path for each in self._savers() if self._writes and each.best_model_path]
@@ -166,6 +177,8 @@ class Outputs:
 
     def remove_obsolete(self) -> None:
         """Remove the files that the last committed savepoint does not name."""
+        if self._replays:
+            return
         committed = self._client.committed() if self._obsolete else -1
         for path in [path for path, tick in self._obsolete.items() if tick <= committed]:
             self._remove(path)
@@ -189,11 +202,5 @@ class Outputs:
 
     def resume(self) -> None:
         """The training is back at its savepoint."""
-        if self._writes and self._saved is not None:
+        if self._writes and self._saved is not None and not self._replays:
             csv_rows.cut(self._trainer, self._saved["rows"], self._warn)
-
-
-def _name_of_job() -> str:
-    """The same in all starts under one launcher, and another one under the next."""
-    launcher = (variable(ADDRESS, os.environ) or str(os.getpid())).partition("/")[0]
-    return hashlib.sha256(launcher.encode()).hexdigest()[:12]

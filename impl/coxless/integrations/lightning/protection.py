@@ -13,13 +13,13 @@ from coxless.integrations.lightning.fit import Fit
 from coxless.integrations.lightning.outputs import Outputs
 from coxless.integrations.lightning.packages import PACKAGES, check_version, package_of, stock
 from coxless.integrations.lightning.saved import Saved
-from coxless.tracking.session import Session, attach, warn_once
+from coxless.tracking.session import Session, attach, current_session, warn_once
 from coxless.training.elastic.patching import replaced, skipped, wrapped
 
 _OWNER = "Trainer.fit()"
-_SECOND = (
-    "This fit() has no savepoints, since a job can resume only one training, and it has another. After a fault it "
-    "begins anew. To protect it, give it a job or an elastic function of its own."
+_NESTED = (
+    "This fit() has no savepoints, since it runs within another training. After a fault it begins anew, if that "
+    "training comes to it again."
 )
 _TRAINED = (
     "%s() before fit() sees the weights that the module has got before the fault, so its result differs from the first "
@@ -34,7 +34,13 @@ class _Made:
     asked_ranks: int | None
     session: Callable[[], Session | None] = lambda: None
     """A weak reference."""
+    ordinal: int = -1
+    """How many Trainers the script has made before it. Those within a training do not count: a resume may skip them."""
     outputs: Outputs | None = None
+    training: str | None = None
+    """The one whose savepoint these have seen."""
+    fits: int = 0
+    """Those that it has begun to train in."""
     stock_attributes: frozenset[str] = frozenset()
     is_running: bool = False
 
@@ -83,29 +89,37 @@ def set_up(trainer: Any, construct: Callable[..., None], given: dict[str, Any]) 
     construct(**cluster.arguments_for_launcher(str(package_of(trainer)), given))
     cluster.check_start_method(trainer)
     made.stock_attributes = frozenset(vars(trainer))
-    if (session := _unclaimed_session()) is not None:
-        if session.reenters:  # this process may have had another rank
-            stock(trainer, "utilities").rank_zero_only.rank = session.client.rank
-        ordinal = _trainers[session] = _trainers.get(session, -1) + 1
-        # Now, since the script may ask for the log folder before `fit`. The proxy lets the Trainer be collected.
-        outputs = Outputs(weakref.proxy(trainer), session, ordinal, Saved(session).part(0, "outputs"))
-        made.session, made.outputs = weakref.ref(session), outputs
+    if (session := _session()) is None:
+        return
+    made.session = weakref.ref(session)
+    if session.reenters:  # this process may have had another rank
+        stock(trainer, "utilities").rank_zero_only.rank = session.client.rank
+    if not session.is_running():
+        made.ordinal = _trainers[session] = _trainers.get(session, -1) + 1
+        _outputs(trainer, made, session, is_next=session.owner is None)  # the script may ask for the log folder now
 
 
 def forget(trainer: Any) -> None:
     """The Trainer has not run, and is going to be constructed again."""
     if (made := _made.pop(trainer, None)) is not None and (session := made.session()) is not None:
-        _trainers[session] -= 1
+        _trainers[session] = _trainers.get(session, -1) - (made.ordinal >= 0)
 
 
-def _unclaimed_session() -> Session | None:
-    try:
-        session = attach(_OWNER)
-    except RuntimeError:  # the training is another's, and this Trainer may be for an evaluation
-        return None
-    if session is not None:
+def _session() -> Session | None:
+    """It ends no earlier training, since this Trainer may be for an evaluation."""
+    if ((session := current_session()) is None or not session.trainings) and (session := attach(_OWNER)) is not None:
         session.owner = None
     return session
+
+
+def _outputs(trainer: Any, made: _Made, session: Session, *, is_next: bool) -> Outputs:
+    """is_next: the session has turned to a training that has not begun, so its savepoint can be read."""
+    training = session.trainings[-1] if is_next else None
+    if made.outputs is None or made.training != training:
+        saved, proxy = Saved(session).part(0, "outputs") if is_next else None, weakref.proxy(trainer)  # no cycle
+        made.outputs = Outputs(proxy, session, made.ordinal, saved, fits=made.fits, cuts=is_next)
+        made.training = training
+    return made.outputs
 
 
 def protected_run(trainer: Any, run: Callable[..., Any], model: Any, ckpt_path: Any = None, **named: Any) -> Any:
@@ -118,12 +132,12 @@ def protected_run(trainer: Any, run: Callable[..., Any], model: Any, ckpt_path: 
     with ExitStack() as stack:
         stack.enter_context(replaced(made, "is_running", value=True))
         if (session := _claim(made) if fits else None) is not None:
-            assert made.outputs is not None
             cluster.check_fit(trainer)
-            fit = Fit(trainer, session, made.outputs, made.stock_attributes)
+            fit = Fit(trainer, session, _outputs(trainer, made, session, is_next=True), made.stock_attributes)
             cluster.check_ranks(trainer, made.asked_ranks, session, resumes=fit.resumes)
             ckpt_path = fit.first_ckpt_path(ckpt_path)
-            stack.push(functools.partial(_release, session, fit))
+            session.is_running = lambda: True
+            stack.push(functools.partial(_release, session, made, fit))
             stack.enter_context(fit.installed())
         elif fits:
             cluster.warn_if_alone(trainer, made.asked_ranks)
@@ -147,7 +161,7 @@ def _claim(made: _Made | None) -> Session | None:
     try:
         session = attach(_OWNER)
     except RuntimeError:
-        warn_once(_SECOND)
+        warn_once(_NESTED)
         return None
     if session is not None and (made is None or made.session() is not session):
         session.owner = None
@@ -158,10 +172,13 @@ def _claim(made: _Made | None) -> Session | None:
     return session
 
 
-def _release(session: Session, fit: Fit, error: type[BaseException] | None, *_: object) -> None:
-    """A Tuner ends its `fit` within the set-up by an exception. The training is the next one."""
+def _release(session: Session, made: _Made, fit: Fit, error: type[BaseException] | None, *_: object) -> None:
+    """A sweep may catch an exception. A Tuner raises one within the set-up, and the training is the next `fit`."""
+    session.is_running = lambda: False
     if error is not None and not fit.has_begun:
         session.owner = None
+    else:
+        made.fits += 1
 
 
 def _prepare_unwinding(trainer: Any, session: Session, error: BaseException) -> None:

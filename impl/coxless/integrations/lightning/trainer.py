@@ -22,8 +22,8 @@ class Trainer(_Stock):  # type: ignore[misc]  # Lightning's types are not follow
     Lightning's does, and says once that it is not protected. It takes the modules and callbacks of either `lightning`
     or `pytorch_lightning`.
 
-    The first `fit` of a script or of an elastic function has savepoints. After a fault its set-up runs again, up to
-    `on_train_start`, and so do `validate`, `test`, `predict` and any later `fit`.
+    Each `fit` has savepoints. After a fault its set-up runs again, up to `on_train_start`, and so do `validate`, `test`
+    and `predict`. A `fit` that was over restores its result.
 
     Raises:
         ValueError: The strategy or a plugin is not supported, or `devices` and `num_nodes` do not give the number of

@@ -56,6 +56,7 @@ def train(
         raise
     finally:
         _running.remove(trainer)
+        session.is_running = lambda: False  # a sweep may catch an exception, and go on
 
 
 def _training_of(trainer: Any, session: Session) -> Training:

@@ -44,7 +44,7 @@ def check(trainer: Any, trial: Any, size: int) -> None:
             getattr(args, "enable_jit_checkpoint", False),
             "coxless handles SIGTERM. Use coxless run --checkpoint",
         ),
-        ("trial", trial, "a job resumes one training. Give each trial a job of its own"),
+        ("trial", trial, "a restart would draw other trials. Loop over the settings, and call train() for each"),
     ]
     for name, value, reason in refused:
         if value:

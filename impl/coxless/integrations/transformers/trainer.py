@@ -40,7 +40,7 @@ class Trainer(transformers.Trainer):  # type: ignore[misc]
         """Train, from the last savepoint if there is one. `resume_from_checkpoint` counts only if there is none.
 
         Raises:
-            RuntimeError: The script or the elastic function has trained already.
+            RuntimeError: Another training is running.
             ValueError: The arguments ask for something that cannot be resumed, such as DeepSpeed.
             StateMismatchError: The savepoint is that of another training.
         """

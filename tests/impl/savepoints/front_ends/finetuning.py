@@ -272,14 +272,27 @@ def finetune(
     return result
 
 
+def in_folds(base, model=None, **options):
+    """The second fold is longer. Its Trainer then trains once more, for longer still."""
+    results = []
+    for fold in range(2):
+        args = TrainingArguments(f"out/{fold}", **ARGUMENTS | BY_STEPS | BEST | options, max_steps=3 + 2 * fold)
+        trainer = base(tiny_gpt2(), args, None, rows(18, fold), rows(6, 2), callbacks=[Places()])
+        results.append([trainer.train().training_loss, timeless(trainer.evaluate())])
+    args.max_steps, args.output_dir = 7, "out/again"
+    results.append([trainer.train().training_loss, list(map(timeless, trainer.state.log_history))])
+    weights = {name: each.detach().clone() for name, each in trainer.model.named_parameters()}
+    return {"folds": results, "weights": weights}
+
+
 def timeless(metrics):
     return {
         name: repr(value) if value != value else value for name, value in metrics.items() if not name.endswith(TIMINGS)
     }
 
 
-def plain(**options):
-    return finetune(transformers.Trainer, **options)
+def plain(*, main=finetune, **options):
+    return main(transformers.Trainer, **options)
 
 
 def print_warnings():
@@ -313,11 +326,11 @@ def sharded(*, protected):
     return [timeless(line) for line in trainer.state.log_history], shards
 
 
-def ported(*, decorated=False, outside=False, **options):
+def ported(*, main=finetune, decorated=False, outside=False, **options):
     print("a process begins")
     print_warnings()
     model = tiny_gpt2(lora=options.get("lora", False)) if outside else None
-    return (elastic(max_attempts=30)(finetune) if decorated else finetune)(Trainer, model, **options)
+    return (elastic(max_attempts=30)(main) if decorated else main)(Trainer, model, **options)
 
 
 def ported_with_places_in_saving(**options):

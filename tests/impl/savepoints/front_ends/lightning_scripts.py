@@ -478,12 +478,19 @@ def tuned_and_averaged(trainer_class):
     return outcome(trainer)
 
 
-def twice(trainer_class):
-    """A second training follows the first, and a Trainer for one device follows both."""
-    model = Classifier()
-    for _ in range(2):
-        (trainer := trainer_class(devices=2, max_epochs=1, **BARE)).fit(model, *loaders())
-    return outcome(trainer, test=trainer_class(devices=1, **BARE).test(model, loaders()[1], verbose=False))
+def in_folds(trainer_class):
+    """Two folds in one log folder, each tested. The last Trainer then goes on, and one for one device follows."""
+    results = []
+    for fold in range(2):
+        model, data = Classifier(), loaders(24 + 16 * fold)
+        callbacks = [ModelCheckpoint(monitor="val_loss")]
+        options = {"logger": CSVLogger("logs"), "log_every_n_steps": 1, "callbacks": callbacks, **QUIET}
+        (trainer := trainer_class(devices=2, max_epochs=1, **options)).fit(model, *data)
+        results += [outcome(trainer), trainer.test(model, data[1], verbose=False)]
+    trainer.fit_loop.max_epochs = 3
+    trainer.fit(model, *data)
+    alone = trainer_class(devices=1, **BARE)
+    return outcome(trainer, folds=results, test=alone.test(model, data[1], verbose=False))
 
 
 def with_random_validation(trainer_class):

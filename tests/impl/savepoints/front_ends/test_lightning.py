@@ -85,7 +85,7 @@ def test_kills_of_the_stock_trainer_in_set_up_validation_saving_and_testing_chan
         pytest.param(scripts.sharded, ["train@2", "validate@6"], [2, 5], marks=needs_fsdp2_on_cpu),
         (scripts.tuned_and_averaged, ["train@5", "train@10"], [5, 6]),
         (scripts.in_a_group, ["train@4"], [3]),
-        (scripts.twice, ["train@2", "test@0"], [2, 3]),
+        (scripts.in_folds, ["train@4", "train@7", "train@12"], [7, 10, 15]),
     ],
     ids=lambda each: getattr(each, "__name__", ""),
 )
@@ -322,9 +322,10 @@ def test_a_subclass_trains_the_modules_and_callbacks_of_pytorch_lightning(alone,
 
 
 def test_a_checkpoint_stays_until_a_savepoint_that_does_not_name_it_is_committed(tmp_path):
-    client, removed = SimpleNamespace(rank=1, tick=4, committed=lambda: 4), []
+    client, removed = SimpleNamespace(rank=1, tick=4, committed=lambda: 4, record=SimpleNamespace(name="job")), []
     trainer = Trainer(default_root_dir=tmp_path, logger=False)
-    outputs = Outputs(trainer, SimpleNamespace(client=client, warn=pytest.fail), 0, None)
+    running = SimpleNamespace(client=client, warn=pytest.fail, at_exit=[], trainings=["#1"])
+    outputs = Outputs(trainer, running, 0, None, fits=0, cuts=False)
     outputs._remove = removed.append
     for new, old in [("second", "first"), ("third", "second")]:
         outputs._save(lambda *_: None, {}, new)

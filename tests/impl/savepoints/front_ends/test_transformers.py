@@ -95,6 +95,13 @@ def test_kills_in_training_evaluation_saving_and_rotating_change_nothing(same_as
 
 @processes
 @long
+def test_kills_in_a_second_fold_and_in_a_second_training_of_its_trainer_change_nothing(same_as_unmodified):
+    ended = same_as_unmodified({"main": scripts.in_folds}, *before_updates(3, 6))
+    assert resumed_steps(ended) == [3 + 3, 3 + 5 + 6]
+
+
+@processes
+@long
 def test_a_half_deleted_checkpoint_does_not_stay_in_place_of_a_whole_one(same_as_unmodified):
     options = {"save_strategy": "steps", "save_steps": 2, "save_total_limit": 2, "callbacks": [scripts.HoursApart]}
     same_as_unmodified(options, kill_at("place.rotating@2", rank=0), script=scripts.ported_with_places_in_saving)
