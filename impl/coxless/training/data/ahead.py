@@ -44,6 +44,8 @@ class Ahead:
         """What the workers give next."""
         self.length = 0
         """The number of samples in a stream, as soon as it has ended once."""
+        self.checksum = 0
+        """Of the global batch that a stream has given last."""
         options.pop("persistent_workers", None)  # to the DataLoader all is one epoch
         self._begin: Callable[[int], None] | None = options.pop("worker_init_fn", None)
         # A copy: whoever seeds the default one before the model is built gets the same model with and without this.
@@ -88,7 +90,7 @@ class Ahead:
                 # Its traceback holds this object in a circle. Workers that the garbage collector finds end after 5 s.
                 raise error.with_traceback(None) from None
         self._expected = part.following()
-        self.length = loaded.length
+        self.length, self.checksum = loaded.length, loaded.checksum
         return loaded.batch
 
     def _start(self) -> Iterator[Loaded]:

@@ -59,8 +59,8 @@ class Batches:
     dataset, except that without workers numpy may drop a cached normal number.
 
     An IterableDataset is read in its order, and begins again when it ends. Each rank reads all of it, and keeps its
-    part. It has to give the same samples on all ranks. A rank on which it ends earlier gets StateMismatchError once
-    the others' have ended too.
+    part. It has to give the same samples on all ranks. They compare a checksum of each batch before its update, and
+    one that differs gets StateMismatchError. An attribute `coxless_fingerprint` of the dataset turns that off.
     """
 
     def __init__(self, dataset: Dataset[Any], *, batch_size: int, seed: int = 0, **options: Any) -> None:
@@ -80,6 +80,7 @@ class Batches:
             raise ValueError(f"batch_size is {batch_size}: a batch has at least 1 sample, of all ranks together")
         self._batch_size = batch_size
         self._samples: int | None = None
+        self._compares = isinstance(dataset, IterableDataset) and not hasattr(dataset, "coxless_fingerprint")
         numbers: Callable[[range], list[int]]
         if isinstance(dataset, IterableDataset):
             if options.get("num_workers", 0) > 1:
@@ -89,7 +90,7 @@ class Batches:
                 )
             # When the participants change, the worker goes back from what it has loaded in advance.
             ahead = (options.get("prefetch_factor") or 2) + 2
-            dataset = NumberedStream(dataset, keep=ahead * batch_size)
+            dataset = NumberedStream(dataset, batch_size=batch_size, seed=seed, keep=ahead)
             numbers = list
             self._source = f"a stream in batches of {batch_size}"
         elif isinstance(dataset, Sized):
@@ -131,12 +132,19 @@ class Batches:
             Exception: What the dataset raises, or what the DataLoader says of a worker that has died. The next call
                 loads the same part again, if need be with new workers.
         """
-        step.loads(self._source, self._ahead.length)
+        if not self._compares:
+            step.loads(self._source, self._ahead.length)
         part = Part(step.position, step.index, step.size)
         own = len(places_of(self._batch_size, part.participant, part.size))
         step.weigh(own, self._batch_size)
         if not own:
             return None
+        batch = self._load(part)
+        if self._compares:
+            step.loads(f"{self._source}, checksum {self._ahead.checksum:x}", self._ahead.length)
+        return batch
+
+    def _load(self, part: Part) -> Any:
         if self._last is not None and self._last[0] == part:  # the attempt before has failed
             batch = self._last[1].again()
             if batch is not None:

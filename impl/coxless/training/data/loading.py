@@ -43,6 +43,8 @@ class Loaded(NamedTuple):
     failure: ExceptionWrapper | None = None
     length: int = 0
     """The number of samples in a stream, if it has ended before."""
+    checksum: int = 0
+    """Of the samples that a stream has for all participants."""
 
 
 class _Outdated(Exception):
@@ -87,8 +89,10 @@ class Loading(Dataset[Any]):  # type: ignore[misc]  # torch's types are not foll
             return Loaded(task.series, failure=ExceptionWrapper(where=where))
 
     def _loaded(self, task: Task) -> Loaded:
-        batch = self._load(task)
-        return Loaded(task.series, batch, length=self.dataset.length if isinstance(self.dataset, NumberedStream) else 0)
+        if not isinstance(self.dataset, NumberedStream):
+            return Loaded(task.series, self._load(task))
+        _, checksum = self.dataset.batch(task.part.position)
+        return Loaded(task.series, self._load(task), length=self.dataset.length, checksum=checksum)
 
     def _load(self, task: Task) -> Any:
         seed_generators(seed_of(self._seed, "load", task.part.position, task.part.participant))

@@ -7,36 +7,62 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from typing import Any
 
+from coxless.training.data.checksum import checksum
+from coxless.training.data.generators import seed_generators, state_of_generators
+from coxless.training.data.sharding import seed_of
+
 
 class NumberedStream:
     """Sample `number` is what comes after so many others.
 
-    Ranks ask for rising numbers, and go back by a few batches when the participants change. So the last samples are
-    kept. Before these, the stream is read again.
+    Ranks ask for rising numbers, and go back by a few batches when the participants change. So the last batches are
+    kept. Before these, the stream is read again. Each global batch is read whole, with the same seed on all ranks.
     """
 
-    def __init__(self, stream: Iterable[Any], *, keep: int) -> None:
-        """keep: how many of the last samples can be asked for again at no cost."""
-        self.stream = stream
-        self._kept: deque[Any] = deque(maxlen=keep)
+    def __init__(self, stream: Iterable[Any], *, batch_size: int, seed: int, keep: int) -> None:
+        """keep: how many of the last batches can be asked for again at no cost."""
+        self.stream, self._batch_size, self._seed = stream, batch_size, seed
+        self._kept: deque[tuple[list[Any], int]] = deque(maxlen=keep)
         self._next = 0
-        """The number of the sample that comes next."""
+        """The position of the batch that comes next."""
         self._samples: Iterator[Any] | None = None
+        self._skips = callable(getattr(stream, "skip", None))
         self.length = 0
         """The number of samples in the stream, as soon as it has ended once."""
 
     def __getitem__(self, number: int) -> Any:
-        if self._samples is None or number < self._next - len(self._kept):
-            self._kept.clear()
-            self._next, self._samples = number, samples_from(self.stream, number, self._ended)
-        while self._next <= number:
-            try:
-                self._kept.append(next(self._samples))
-            except Exception:
-                self._samples = None  # it cannot go on after an error
-                raise
-            self._next += 1
-        return self._kept[number - self._next]
+        position, place = divmod(number, self._batch_size)
+        return self.batch(position)[0][place]
+
+    def batch(self, position: int) -> tuple[list[Any], int]:
+        """The samples of all participants, and their checksum."""
+        if self._samples is None or position < self._next - len(self._kept):
+            self._begin(position if self._skips else 0)
+            if self._next and self._draws():  # What it skips would take other random numbers than on the other ranks.
+                self._skips = False
+                self._begin(0)
+        while self._next <= position:
+            self._read()
+        return self._kept[position - self._next]
+
+    def _begin(self, position: int) -> None:
+        self._kept.clear()
+        self._next, self._samples = position, samples_from(self.stream, position * self._batch_size, self._ended)
+
+    def _draws(self) -> bool:
+        """Read a batch, and tell whether that takes random numbers."""
+        seed_generators(seed_of(self._seed, "read", self._next))
+        before = state_of_generators()
+        self._read()
+        return before != state_of_generators()
+
+    def _read(self) -> None:
+        seed_generators(seed_of(self._seed, "read", self._next))
+        samples, self._samples = self._samples, None  # it cannot go on after an error
+        assert samples is not None
+        batch = list(islice(samples, self._batch_size))
+        self._kept.append((batch, checksum(batch)[0]))
+        self._next, self._samples = self._next + 1, samples
 
     def _ended(self, count: int) -> None:
         self.length = self.length or count
@@ -45,8 +71,7 @@ class NumberedStream:
 def samples_from(stream: Any, start: int, ended: Callable[[int], None]) -> Iterator[Any]:
     """The samples of a stream from number `start` on. When the stream ends, it begins again.
 
-    With a method `skip` it can begin later by itself, as the streams of Hugging Face can. Others are read from the
-    beginning.
+    To begin later it needs a method `skip`, as the streams of Hugging Face have.
 
     Args:
         stream: It can be read again and again.
@@ -56,7 +81,7 @@ def samples_from(stream: Any, start: int, ended: Callable[[int], None]) -> Itera
     Raises:
         ValueError: The stream has no samples.
     """
-    if start and callable(getattr(stream, "skip", None)):
+    if start:
         rest = iter(stream.skip(start))
         for first in islice(rest, 1):  # there is none if it ends before
             yield first

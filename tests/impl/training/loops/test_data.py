@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from itertools import islice
 from typing import Any
 
 import pytest
@@ -90,7 +92,7 @@ def test_a_change_of_the_participants_reads_nothing_of_a_stream_again() -> None:
     batches = Batches(stream, batch_size=4)
     for position, size in [(0, 1), (1, 1), (1, 2), (2, 2), (1, 1)]:
         batches(step_at(position, 0, size))
-    assert stream.read == 10
+    assert stream.read == 12
 
 
 def test_a_rank_that_joins_reads_forward_unless_the_stream_can_begin_later() -> None:
@@ -114,6 +116,19 @@ def test_a_stream_that_ends_begins_again() -> None:
             for position in range(first, first + 3):
                 wanted = [number % 6 for number in range(4 * position, 4 * position + 4)]
                 assert batches(step_at(position)).tolist() == wanted
+
+
+def test_a_stream_that_draws_random_numbers_is_the_same_on_every_rank_also_on_one_that_joins() -> None:
+    class Shuffled(Stream):
+        def __iter__(self) -> Iterator[int]:
+            return iter(torch.randperm(self.length).tolist())
+
+        def skip(self, count: int) -> Iterator[int]:
+            return islice(self, count, None)
+
+    alone = Batches(Shuffled(40), batch_size=4)
+    wanted = [alone(step_at(position)).tolist() for position in range(3)]
+    assert [Batches(Shuffled(40), batch_size=4)(step_at(2, index, 4)).item() for index in range(4)] == wanted[2]
 
 
 def test_what_a_stream_cannot_do_is_refused() -> None:

@@ -26,7 +26,10 @@ DIFFERENT: dict[str, tuple[Callable[[bool], Batches], str]] = {
         lambda odd: Batches(Subset(range(41), range(odd, 40 + odd)), batch_size=12),
         r"fingerprint (\w{8}).* There: .* fingerprint (?!\1)",
     ),
-    "stream": (lambda odd: Batches(Stream(30 if odd else 40), batch_size=12), "ends after 30. There: .* after 40"),
+    "stream": (
+        lambda odd: Batches(Stream(30 if odd else 40), batch_size=12),
+        r"checksum (\w+).* There: .* checksum (?!\1)",
+    ),
 }
 
 

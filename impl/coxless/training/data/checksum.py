@@ -1,0 +1,51 @@
+"""A checksum of a batch or a sample that is the same in every process."""
+
+from __future__ import annotations
+
+import ctypes
+from pickle import Pickler
+from types import FunctionType
+from typing import Any
+
+import numpy
+import torch
+import xxhash
+
+
+class _Hashing(Pickler):
+    """What is serialized is never read back."""
+
+    def __init__(self) -> None:
+        self.hasher, self.is_whole = xxhash.xxh3_64(), True
+        self.write = self.hasher.update
+        super().__init__(self, protocol=5)
+        self.fast = True  # The memo would make the bytes depend on which equal strings are one object.
+
+    def reducer_override(self, value: Any) -> Any:
+        if isinstance(value, type | FunctionType) and value is not str:  # A local class cannot be pickled.
+            return str, (value.__qualname__,)
+        if isinstance(value, numpy.integer):  # the indices of many samplers, in each step
+            return str, (int(value),)
+        if not isinstance(value, torch.Tensor):
+            return NotImplemented
+        if not value.is_cpu:  # To read it would wait for the device.
+            self.is_whole = False
+            return str, ()
+        if value.is_nested or value.layout is not torch.strided:
+            return str, (value.unbind() if value.is_nested else value.to_dense(),)
+        dense = value.detach().resolve_conj().resolve_neg().contiguous()
+        data = (ctypes.c_char * dense.nbytes).from_address(dense.data_ptr()) if dense.nbytes else b""
+        return str, (str(dense.dtype), tuple(dense.shape), xxhash.xxh3_64_intdigest(data))
+
+
+def checksum(item: Any) -> tuple[int, bool]:
+    """Return a number of 53 bits, and whether it covers all of the item.
+
+    It does not cover the values of tensors on a device, nor anything of an item that cannot be pickled.
+    """
+    pickler = _Hashing()
+    try:
+        pickler.dump(item)
+    except Exception:  # noqa: BLE001  It has run the code of any library.
+        return 0, False
+    return pickler.hasher.intdigest() >> 11, pickler.is_whole
