@@ -101,9 +101,9 @@ class Loaders:
         ranks = {old.donor, *old.inherited, *(rank - 1 for rank in old.inherited if rank)}
         others = list(filter(None, (old[rank]["own"]["loaders"].get(feed.name) for rank in ranks)))
         same_samples = all(each["cursor"]["samples"] == now["samples"] for each in others)
-        is_stream = Anatomy(feed.loader).stream
+        is_stream, is_opaque = (parts := Anatomy(feed.loader)).stream, parts.is_opaque
         is_common = (
-            not (is_stream or then["layout"]["rank"])
+            not (is_stream or is_opaque or then["layout"]["rank"])
             and all(then["layout"][key] == now["layout"][key] for key in ("numbers", "kinds"))
             and all(each["batches"] == state["batches"] for each in others if each["trains"])
             and state["batches"]["length"] == cursor.batches()["length"]
@@ -114,6 +114,8 @@ class Loaders:
             cause = "has a sampler that does not divide the data by its attributes rank and num_replicas"
             if is_stream or not same_samples:
                 cause = "reads a stream" if is_stream else "has a dataset that depends on the rank or has changed"
+            elif is_opaque:
+                cause = f"is a {type(feed.loader).__name__}, which hides its sampler"
             raise StateMismatchError(
                 f"the loader {feed.name!r} {cause}, so its global batches cannot be split anew. That takes a "
                 "DataLoader with a DistributedSampler over one map-style dataset"

@@ -1,10 +1,13 @@
-"""What a loader is made of. All that is known of the insides of torch, torchdata and accelerate is here."""
+"""What a loader is made of. All that is known of the insides of torch and of other libraries is here."""
 
 from __future__ import annotations
 
 import copy
+import itertools
 import sys
-from collections.abc import Iterable, Iterator
+import threading
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from typing import Any
 
@@ -20,17 +23,38 @@ from torch.utils.data import (
     WeightedRandomSampler,
 )
 
+from coxless.training.elastic.loading.sources import of_hugging_face, reached
+from coxless.training.elastic.script.libraries import is_framework
+from coxless.training.elastic.variables.kinds import Kind, kind_of
 from coxless.training.state.transfer import pack
 
 _PRIVATE = ("_iterator", "_index_sampler")
 _TESTED = "2.13"
 _DEEPEST = 8
 _OF_TORCH = (BatchSampler, DistributedSampler, RandomSampler, SequentialSampler, WeightedRandomSampler)
+_WRAPPERS = {
+    ("timm.data.loader", "PrefetchLoader"): ("loader", True),
+    ("lightning.fabric.wrappers", "_FabricDataLoader"): ("_dataloader", False),
+    ("lightning_fabric.wrappers", "_FabricDataLoader"): ("_dataloader", False),
+}
+"""Those that make each item of one batch alone, so that a pass can begin anywhere: where each has its loader, and
+whether it looks ahead. Nothing but its code tells that of a wrapper."""
+END = "the pass is over"
+"""In place of the indices of a batch: a worker is to act as if its stream had ended."""
 
 
 def is_loader(candidate: object) -> bool:
-    """Return whether this is a DataLoader (also one of torchdata or accelerate), a sampler or an IterableDataset."""
-    return isinstance(candidate, DataLoader | Sampler | IterableDataset)
+    """Return whether this is a DataLoader of any library, a sampler, an IterableDataset or a wrapper."""
+    return isinstance(candidate, DataLoader | Sampler | IterableDataset) or is_wrapper(candidate)
+
+
+def is_wrapper(candidate: object) -> bool:
+    """Return whether this is another object that gives batches, such as a prefetcher, and does not save itself."""
+    kind = type(candidate)
+    if issubclass(kind, DataLoader | Sampler | IterableDataset | Mapping | Sequence | Set):
+        return False
+    iterates = hasattr(kind, "__iter__") or hasattr(kind, "__next__")
+    return iterates and kind_of(kind) is Kind.OBJECT and not hasattr(kind, "load_state_dict")
 
 
 class Anatomy:
@@ -39,9 +63,15 @@ class Anatomy:
     def __init__(self, loader: Iterable[Any]) -> None:
         """Raises RuntimeError if torch's DataLoader lacks a private attribute that is needed."""
         self.loader = loader
-        inner = getattr(loader, "__dict__", {}).get("base_dataloader", loader)
+        known = next((facts for name, facts in _WRAPPERS.items() if _iterates_as(loader, _class(*name))), None)
+        inner = getattr(loader, "__dict__", {}).get(known[0] if known else "base_dataloader", loader)
+        if known and not _is_plain(inner):
+            known, inner = None, loader
         self.base: Any = inner if isinstance(inner, DataLoader) else None
         """The DataLoader that does the loading, if there is one."""
+        self.wraps = is_wrapper(loader)
+        self.is_opaque = self.wraps and not known
+        """Whether it is a wrapper of which nothing is known."""
         if self.base is not None and (missing := [name for name in _PRIVATE if not hasattr(self.base, name)]):
             raise RuntimeError(
                 f"the DataLoader of torch {torch.__version__} has no {missing[0]}, which coxless needs to resume a "
@@ -56,13 +86,32 @@ class Anatomy:
         self.samplers = _chain(loader if self.base is None else getattr(self.base, self.slot))
         """That sampler, the one that it wraps, and so on."""
         shard = _class("accelerate.data_loader", "DataLoaderShard")
-        self.looks_ahead = _iterates_as(loader, shard) and not getattr(loader, "skip_batches", 0)
+        prepared = _iterates_as(loader, shard) and not getattr(loader, "skip_batches", 0)
+        self.is_lazy = bool(prepared or known)
+        """Whether the iterator of `base` is made when the first batch is asked for."""
+        self.looks_ahead = known[1] if known else prepared
         """Whether a batch is loaded before the one ahead of it is handed out."""
-        stateful = _iterates_as(self.base, _class("torchdata.stateful_dataloader", "StatefulDataLoader"))
-        self.transparent = (stateful or _iterates_as(self.base, DataLoader)) and (inner is loader or self.looks_ahead)
+        self.transparent = _is_plain(self.base) and (inner is loader or self.is_lazy)
         """Whether the batches of `base` come out one for one. An `__iter__` of the user's can do anything."""
-        self.saves_itself = stateful and inner is loader and self.stream and hasattr(self.dataset, "state_dict")
-        """Whether `state_dict` of the loader tells the place in a stream."""
+        stateful = _is_stateful(loader) and self.stream and hasattr(self.dataset, "state_dict")
+        self.saves_itself = stateful and not self.persistent  # Such workers would keep what they have loaded.
+        """Whether `state_dict` of the loader claims to tell the place in a stream."""
+
+    def within(self) -> list[Any]:
+        """Return what a wrapper or a pipeline holds, such as its DataLoaders."""
+        return list(reached({"": self.loader}).values())[1:] if self.base is None or self.wraps else []
+
+    def has_thread(self, before: Iterable[threading.Thread]) -> bool:
+        """Return whether a thread of the script's loads ahead. before: the threads when the pass began."""
+        if self.transparent or isinstance(self.loader, IterableDataset):
+            return False
+        held = [self.loader, *self.within()]
+        threads = {*threading.enumerate()} - {*before} | {each for each in held if isinstance(each, threading.Thread)}
+        homes = [str(getattr(getattr(each, "_target", None) or type(each), "__module__", "")) for each in threads]
+        own = any(
+            not is_framework({"__name__": home}) or home.startswith(("concurrent", "threading")) for home in homes
+        )
+        return own or any(isinstance(each, ThreadPoolExecutor) for each in held)
 
     @property
     def in_flight(self) -> int:
@@ -107,6 +156,10 @@ class Anatomy:
         if getattr(self.base, "next_iter_state", None) is not None:
             self.base.next_iter_state = None
 
+    def end_streams(self) -> None:
+        """Have the persistent workers end their streams, after the batches that they were asked for."""
+        self.base._iterator._sampler_iter = itertools.repeat(END)
+
     def end_workers(self, iterator: object = None) -> None:
         """End the workers of this iterator, and those that the loader keeps."""
         for each in (iterator, getattr(self.base, "_iterator", None)):
@@ -132,6 +185,29 @@ class Anatomy:
         finally:
             if attributes:
                 self.put(**before)
+
+
+class Starts:
+    """A stream of Hugging Face begins every later pass at a state that it has once loaded. This takes that back."""
+
+    def __init__(self, dataset: object) -> None:
+        """The state is not loaded yet."""
+        streams = of_hugging_face(reached({"": dataset})).values()
+        self._streams = [(each, each._state_dict, each._starting_state_dict) for each in streams]
+
+    def forget(self, *, unused: bool = False) -> None:
+        """Do so for the streams that have begun. unused: also for the others."""
+        for stream, state, start in self._streams:
+            if unused or stream._state_dict is not state:
+                stream._starting_state_dict = start
+
+
+def _is_stateful(loader: object) -> bool:
+    return _iterates_as(loader, _class("torchdata.stateful_dataloader", "StatefulDataLoader"))
+
+
+def _is_plain(loader: object) -> bool:
+    return _is_stateful(loader) or _iterates_as(loader, DataLoader)
 
 
 def _class(module: str, name: str) -> type | None:

@@ -8,6 +8,8 @@ first item was the first batch of a resumed pass.
 from __future__ import annotations
 
 import builtins
+import gc
+import itertools
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
@@ -56,6 +58,23 @@ def resumed_batch(cursor: object, skipped: int, warn: Callable[..., None]) -> No
                 "What lies between enumerate() and the loader takes several batches for one item. After the resume, it "
                 "counts on from the number of batches, which may not be the number of items."
             )
+
+
+def counters() -> list[Any]:
+    """Return each `enumerate` on the heap."""
+    objects = gc.get_objects()
+    return list(itertools.compress(objects, map(_ENUMERATE.__subclasscheck__, map(type, objects))))
+
+
+def count_of(counter: Any) -> int:
+    """Return the number that an `enumerate` gives next."""
+    return int(counter.__reduce__()[1][1] + getattr(counter, "offset", 0))
+
+
+def count_on(counts: list[int], source: object) -> None:
+    """Give the objects that wait for their first item what `count_of` has returned, from the innermost."""
+    for counter, count in zip(reversed(_asking.objects), counts, strict=False):
+        counter.source, counter.offset = source, counter.offset + count - count_of(counter)
 
 
 def _release(cursor: object) -> None:

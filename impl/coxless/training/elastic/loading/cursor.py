@@ -4,17 +4,30 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Any
 
+from torch.utils.data import DataLoader
+
 from coxless.errors import StateMismatchError
 from coxless.training.data.fingerprint import dataset_fingerprint
-from coxless.training.elastic.loading.anatomy import Anatomy, datasets_within
+from coxless.training.elastic.loading.anatomy import Anatomy, datasets_within, is_wrapper
 from coxless.training.elastic.loading.contents import Contents
 from coxless.training.elastic.loading.counting import resumed_batch
 from coxless.training.elastic.loading.passes import Lasting, Pass, Progress
 from coxless.training.elastic.loading.resplit import Resplit, layout_of, named
-from coxless.training.elastic.loading.sources import Generators, State, differing, is_counter, numbers_of, set_numbers
+from coxless.training.elastic.loading.sources import (
+    Generators,
+    State,
+    differing,
+    is_counter,
+    numbers_of,
+    of_hugging_face,
+    reached,
+    set_numbers,
+)
+from coxless.training.elastic.loading.threads import Gate
 from coxless.training.elastic.loading.workers import MOVED, Stamps
 from coxless.training.elastic.script.libraries import Without
 
@@ -25,9 +38,10 @@ def resumable(loader: Iterable[Any], *, rank: int, size: int, full_size: int, wa
     The cursor iterates with the `__iter__` that the loader has now, so the caller may replace that afterwards.
     warn: takes a format and its arguments, as a logger does, and logs each message once.
 
-    Raises TypeError for an iterator, and for what is not iterable.
+    Raises TypeError for an iterator that is not the script's own class, and for what is not iterable.
     """
-    if (isinstance(loader, Iterator) and not hasattr(loader, "__getitem__")) or not isinstance(loader, Iterable):
+    runs_again = isinstance(loader, Iterable) and (not isinstance(loader, Iterator) or hasattr(loader, "__getitem__"))
+    if not (runs_again or is_wrapper(loader)):
         raise TypeError(
             f"a {type(loader).__name__} cannot be run again after a fault; give the DataLoader, the sampler or the "
             "dataset that it comes from"
@@ -42,8 +56,15 @@ class Cursor:
         """Use `resumable`."""
         self._rank, self._size, self._full_size, self._warn = rank, size, full_size, warn
         self._parts = parts = Anatomy(loader)
-        self._iterate = partial(type(loader).__iter__, loader)
+        self._iterate: Callable[[Any], Iterator[Any]] = getattr(type(loader), "__iter__", _itself)
+        self.is_direct = False
+        """Whether a new pass goes on with the wrapper as it is, since the script calls `next` on that."""
+        held = [each for each in parts.within() if isinstance(each, DataLoader) and each is not parts.base]
+        self.inner = {id(each): Cursor(each, rank, size, size, warn) for each in held if each.persistent_workers}
+        """For the loaders within whose workers outlive a pass, by id. The caller leads their passes through these."""
         self._counters = named(parts.samplers) | datasets_within(parts.dataset if parts.stream else None)
+        streams = of_hugging_face(reached({"": loader}) if parts.stream or parts.is_opaque else {}).values()
+        self._counters |= {f"stream{number}": each for number, each in enumerate(streams) if each is not parts.dataset}
         if parts.base is not None and parts.base is not loader:
             self._counters["loader"] = loader
         self._first_numbers = numbers_of(self._counters)
@@ -56,8 +77,11 @@ class Cursor:
         self._samples = "" if parts.stream or parts.dataset is None else dataset_fingerprint(parts.dataset)
         self._progress: Progress | None = None
         self._at_start: State = {}
+        self._unsettled: State | None = None
+        """A wrapper's copy of `state_dict`, to be taken again when the open pass has been abandoned."""
         self._open: Callable[[], Pass | None] = lambda: None
         self._contents = Contents(parts, self.left_alone())
+        self._first_contents = self._contents.state_dict() if parts.is_opaque else None
         self._first_generators = self._own, self._own.get()
         if parts.workers and not getattr(parts.base, "in_order", True):
             parts.put(in_order=True)
@@ -87,7 +111,14 @@ class Cursor:
         """Return the counters and the generators that the cursor restores, for a `Carried` of the rest."""
         self._find_generators()
         names = [path.partition(".") for path in numbers_of(self._counters)]
-        return [*(Without(self._counters[owner], [key]) for owner, _, key in names), *self._own]
+        own = [*(Without(self._counters[owner], [key]) for owner, _, key in names), *self._own]
+        if self._parts.wraps and not self._parts.is_opaque:  # The loops reach its dataset and its samplers through it.
+            own.append(Without(self._parts.loader, ["stream"], is_tracked=True))
+        return own
+
+    def within(self) -> list[object]:
+        """Return what a wrapper holds, and so resumes with it."""
+        return self._parts.within()
 
     def batches(self) -> State:
         """Return the loader's length and a digest of its latest batch. Ranks with the same batches agree in both."""
@@ -124,6 +155,7 @@ class Cursor:
         progress = self._progress if self.is_open else None
         lasting = self._lasting
         between = progress is None and self._parts.persistent
+        has_contents = not progress.has_thread if progress else self._parts.is_opaque
         return {
             "rank": self._rank,
             "size": self._size,
@@ -131,7 +163,8 @@ class Cursor:
             "layout": self._layout,
             "generators": self._own.get(),
             "numbers": self._numbers(),
-            "contents": progress and self._contents.state_dict(),
+            "contents": self._contents.state_dict() if has_contents else None,
+            "inner": None if progress else self._inner_states(),
             "seed": lasting.seed,
             "workers": list(lasting.stamps.latest) if between else None,
             "pass": progress and progress.state_dict() | self._at_start,
@@ -162,11 +195,9 @@ class Cursor:
         self._lasting.seed = state["seed"]
         if own and len(state["workers"] or ()) == self._parts.workers:
             self._lasting.stamps = Stamps(state["workers"] or [])
-        if state["seed"] is not None and self._parts.stream:
-            self._warn(
-                "The persistent workers of an IterableDataset are made anew. They get back their generators and the "
-                "dataset's integers as of their last batch. Whatever else the dataset keeps between passes is lost."
-            )
+        if own and state["size"] == self._size:
+            self._load_inner(state.get("inner"))
+            self._contents.load_state_dict(state["contents"] if self._parts.is_opaque else None)
         stamps = state["workers"] or (state["pass"] or {}).get("workers", ())
         if moved := next((each[MOVED] for each in stamps if MOVED in each), None):
             self._warn(
@@ -189,17 +220,40 @@ class Cursor:
         self._parts.end_workers()
         self._lasting.running = False
         self._keep_layout(self._own_layout)
+        for cursor in self.inner.values():
+            cursor.close()
 
     def rewind(self) -> None:
         """Put the counters and the generators back to where the script has made them."""
         set_numbers(self._counters, self._first_numbers)
         Generators.set(*self._first_generators)
+        self._contents.load_state_dict(self._first_contents)
+
+    def _inner_states(self, *, for_next_pass: bool = False) -> list[State]:
+        states = [cursor.state_dict() for cursor in self.inner.values()]
+        for cursor, state in zip(self.inner.values(), states, strict=True):
+            if for_next_pass and state["pass"]:  # The wrapper has kept the iterator of a pass that was broken off.
+                cursor._unsettled = state
+        return states
+
+    def _load_inner(self, states: list[State] | None) -> None:
+        for cursor, state in zip(self.inner.values(), states or (), strict=False):
+            cursor.load_state_dict(state)
+            if state["pass"]:
+                self._warn(
+                    "A wrapper has kept the iterator of its DataLoader beyond a pass, so the random state of the "
+                    "persistent workers is lost, and results can differ. Use persistent_workers=False."
+                )
 
     def _begin(self, recorded: State | None) -> Pass:
         if (earlier := self._open()) is not None and self._parts.persistent:
             earlier.abandon()
+        if self._unsettled is not None:
+            self._unsettled.update(self.state_dict())
+            self._unsettled = None
         self._find_generators()
         self._at_start = {"numbers": self._numbers(), "length": self._length(), "contents": self._contents.state_dict()}
+        self._at_start |= {"inner": self._inner_states(for_next_pass=True), "direct": self.is_direct}
         lasting = self._lasting
         if lasting.seed is not None and not lasting.running and (changed := self._contents.changed_for_workers()):
             self._warn(
@@ -208,34 +262,60 @@ class Cursor:
                 changed,
             )
         self._progress = Progress(self._parts, self._lasting, self._own, recorded)
-        opened = Pass(self._progress, self._at_start, self._progress.open(self._iterate))
+        iterate = partial(_itself if self.is_direct else self._iterate, self._parts.loader)
+        opened = Pass(self._progress, self._at_start, self._progress.open(iterate))
         self._open = weakref.ref(opened)
         return opened
 
     def _resume(self, state: State) -> Pass:
         recorded = self._adapted(state)
+        same, self.is_direct = False, recorded.get("direct", False)
         with Generators.of_process().kept():
-            self._contents.load_state_dict(recorded.get("contents"))
-            self._set(state, {"numbers": recorded["numbers"], "generators": {}})
-            opened = self._begin(recorded)
-            if not opened.catch_up():
-                self._warn(
-                    "The loader gives other batches than before the fault, so in this pass some samples may come twice "
-                    "and others not at all. Give its sampler or dataset a generator of its own with a fixed seed."
-                )
+            if recorded["place"]:
+                with suppress(Exception):  # If the data is at fault, the error comes again.
+                    opened, same = self._read_again(state, recorded)
+                if not same:  # The loader's `state_dict` has left something out, such as a shuffle buffer.
+                    assert self._progress is not None
+                    self._progress.forget_place()
+                    self.load_state_dict(state)
+            if not same:
+                opened, same = self._read_again(state, recorded | {"place": None})
+        if opened.gate is not None and opened.gate.draws_elsewhere:
+            self._warn(
+                "A loader has a thread that loads ahead, and draws random numbers outside of its DataLoader, so "
+                "results can differ from now on. Draw them in the dataset, or in the training loop."
+            )
+        elif not same:
+            self._warn(
+                "The loader gives other batches than before the fault, so in this pass some samples may come twice "
+                "and others not at all. Give its sampler or dataset a generator of its own with a fixed seed."
+            )
         self._contents.load_state_dict(recorded.get("contents") and state["contents"])
         self._set(state, state)
         opened.announce = partial(resumed_batch, self, self.consumed, self._warn)
         return opened
 
+    def _read_again(self, state: State, recorded: State) -> tuple[Pass, bool]:
+        """Also returns whether the batches were the same."""
+        self._load_inner(recorded.get("inner"))
+        self._contents.load_state_dict(recorded.get("contents"))
+        self._set(state, {"numbers": recorded["numbers"], "generators": {}})
+        gate = Gate(Generators.of_process() | self._own) if recorded.get("thread") else None
+        with gate.before([self._parts.loader, *self._parts.within()]) if gate else nullcontext():
+            opened = self._begin(recorded)
+            opened.gate = gate
+            return opened, opened.catch_up()
+
     def _adapted(self, state: State) -> State:
         """The recorded pass, as this rank has to resume it."""
         recorded: State = dict(state["pass"])
+        if "chain" not in recorded:  # An older release has another digest, and nothing by which to check a place.
+            recorded["last"] = recorded["place"] = None
         if state["rank"] == self._rank and state["size"] == self._size:
             return recorded
         if self._resplit is not None and state["size"] == self._layout["size"]:
             self._resplit.known = recorded["consumed"] - 1, state["rank"], recorded["last"]
-        recorded["last"] = recorded["contents"] = None
+        recorded["last"] = recorded["contents"] = recorded["inner"] = None
         then, now = recorded["length"], self._length()
         if then and now is not None and then != now:
             recorded["consumed"] = recorded["consumed"] * now // then
@@ -304,4 +384,9 @@ class Cursor:
 
     def _end_pass(self) -> None:
         if (opened := self._open()) is not None and opened.is_open:
+            opened.progress.forget_place()
             self._parts.end_workers(opened.detach())
+
+
+def _itself(loader: Any) -> Any:
+    return loader

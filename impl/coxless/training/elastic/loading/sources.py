@@ -27,6 +27,8 @@ from coxless.training.elastic.variables.kinds import Kind, kind_of
 State = dict[str, Any]
 
 _LONG = 64
+_SHARED_EPOCH = "_epoch.shared"
+"""Hugging Face keeps the epoch of a stream in a tensor, for persistent workers."""
 _OF_THE_PROCESS = re.compile(r"[._](fd|fileno|handle|pid|rank|world_size|num_replicas)$")
 
 
@@ -37,9 +39,11 @@ class Generators:
         self._generators = dict(generators)
 
     @classmethod
-    def of_process(cls) -> Generators:
-        """Return the global generators of torch, Python and numpy."""
+    def of_process(cls, *, device: bool = False) -> Generators:
+        """Return the global generators of torch, Python and numpy. device: also that of a GPU which is in use."""
         found = {"torch": torch.default_generator, "python": random, "numpy": sys.modules.get("numpy.random")}
+        if device and torch.cuda.is_initialized():
+            found["cuda"] = torch.cuda.default_generators[torch.cuda.current_device()]
         return cls({name: generator for name, generator in found.items() if generator is not None})
 
     @classmethod
@@ -103,7 +107,13 @@ def numbers_of(owners: Mapping[str, object]) -> State:
         for name, owner in owners.items()
         for key, value in getattr(owner, "__dict__", {}).items()
         if type(value) is int
-    }
+    } | {f"{name}.{_SHARED_EPOCH}": owner.epoch for name, owner in of_hugging_face(owners).items()}
+
+
+def of_hugging_face(owners: Mapping[str, object]) -> dict[str, Any]:
+    """Return those of these objects that are streams of `datasets`."""
+    kind = getattr(sys.modules.get("datasets"), "IterableDataset", None)
+    return {name: each for name, each in owners.items() if kind is not None and isinstance(each, kind)}
 
 
 def is_counter(path: str) -> bool:
@@ -115,7 +125,9 @@ def set_numbers(owners: Mapping[str, object], numbers: Mapping[str, Any]) -> Non
     """Set what `numbers_of` has returned. Other entries are left out."""
     for path, value in numbers.items():
         name, _, key = path.partition(".")
-        if type(value) is int and hasattr(owners.get(name), "__dict__"):
+        if key == _SHARED_EPOCH and name in owners:
+            of_hugging_face(owners)[name].set_epoch(value)
+        elif type(value) is int and hasattr(owners.get(name), "__dict__"):
             vars(owners[name])[key] = value
 
 

@@ -3,31 +3,40 @@
 Each batch brings along the state that its worker had afterwards, a stamp. New workers begin from stamps, so no earlier
 batch has to be loaded again, not even for workers that have lived through many passes. Only what has changed since the
 start of a worker travels: next to nothing, if loading draws no random numbers.
+
+A persistent worker also sends a stamp when its stream ends. That one has all that the passes have changed in its copy
+of the dataset, such as the epoch that a shuffling stage counts.
 """
 
 from __future__ import annotations
 
+import ctypes
 import itertools
+import pickle
 import weakref
 from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from torch import Tensor, nn
 from torch.utils.data import IterableDataset, get_worker_info
+from torch.utils.data._utils import fetch
+from torch.utils.data._utils.worker import _IterableDatasetStopIteration
 
-from coxless.training.elastic.loading.anatomy import datasets_within
+from coxless.training.elastic.loading.anatomy import END, Starts, datasets_within
 from coxless.training.elastic.loading.sources import (
     Generators,
     State,
     differing,
     is_counter,
-    numbers_of,
     reached,
     set_numbers,
 )
+from coxless.training.elastic.variables.attributes import Attributes
 
 MOVED = "(moved)"
 """In a stamp: the path of a number that the worker has changed in its copy of the dataset. It is not restored."""
+_CONTENTS = "(contents)"
 _keys = itertools.count()
 _receivers: weakref.WeakValueDictionary[int, Stamps] = weakref.WeakValueDictionary()
 
@@ -42,17 +51,24 @@ class Stamps:
         self.turn = 0
         """The worker whose batch comes next."""
         self._arrived: list[deque[State]] = [deque() for _ in first]
+        self._last: dict[int, State] = {}
         self._key = next(_keys)
         _receivers[self._key] = self
 
-    def hooks(self, loader: Any, *, count: bool) -> dict[str, object]:
-        """Return the attributes with which a loader makes such workers. count: also carry the dataset's integers."""
-        worker = _Worker(self._key, list(self.latest), loader.worker_init_fn, loader.collate_fn, count)
-        return {"worker_init_fn": worker.begin, "collate_fn": worker.collate}
+    def hooks(self, loader: Any, *, lasting: bool, placed: bool) -> dict[str, object]:
+        """Return the attributes with which a loader makes such workers.
+
+        lasting: they read a stream in pass after pass. placed: they begin at a `state_dict` of the loader.
+        """
+        each = _Worker(self._key, list(self.latest), loader.worker_init_fn, loader.collate_fn, (lasting, placed))
+        return {"worker_init_fn": each.begin, "collate_fn": each.collate}
 
     def arrive(self, worker: int, stamp: State) -> None:
-        """Note the stamp of a batch that has come in. The thread that pins memory may call this."""
-        self._arrived[worker].append(stamp)
+        """Note a stamp that has come in. The thread that pins memory may call this."""
+        if _CONTENTS in stamp:
+            self._last[worker] = stamp | {_CONTENTS: pickle.loads(stamp[_CONTENTS])}
+        else:
+            self._arrived[worker].append(stamp)
 
     def hand_out(self) -> None:
         """Note that the loader has handed out a batch. Workers take turns, but for those whose stream has ended."""
@@ -68,6 +84,7 @@ class Stamps:
         for worker, arrived in enumerate(self._arrived):
             while arrived:
                 self.latest[worker] = arrived.popleft()
+            self.latest[worker] = self._last.pop(worker, self.latest[worker])
 
 
 class _Worker:
@@ -79,9 +96,10 @@ class _Worker:
         first: list[State],
         begin: Callable[[int], None] | None,
         collate: Callable[..., Any],
-        count: bool,
+        flags: tuple[bool, bool],
     ) -> None:
-        self._key, self._first, self._begin, self._collate, self._count = key, first, begin, collate, count
+        self._key, self._first, self._begin, self._collate = key, first, begin, collate
+        self._lasting, self._placed = flags
 
     def begin(self, number: int) -> None:
         if self._begin is not None:
@@ -89,27 +107,62 @@ class _Worker:
         info = get_worker_info()
         assert info is not None
         self._number = number
-        self._counters = datasets_within(info.dataset if self._count else None)
+        self._starts = Starts(info.dataset if self._placed else None)
         owners = {"dataset": info.dataset, "collate": self._collate}
         own = Generators.within(owners)
         found = {} if isinstance(info.dataset, IterableDataset) else reached(owners)  # A stream is read again.
         self._owners = {name: each for name, each in found.items() if _numbers_in({name: each})}
         self._numbers = _numbers_in(self._owners)
         self._generators = Generators.of_process() | own
-        self._unused = self._state()
-        self._generators.set(self._first[number])
-        set_numbers(self._counters, self._first[number])
+        self._unused = self._generators.get()
+        first = self._first[number]
+        if self._lasting:
+            self._stamp_ends(owners, first.get(_CONTENTS))
+            set_numbers(datasets_within(info.dataset), first)  # Only older releases have those.
+        self._generators.set(first)
 
     def collate(self, samples: Any) -> _Stamped:
         batch = self._collate(samples)
-        stamp = differing(self._state(), self._unused)
+        self._starts.forget()
+        stamp = differing(self._generators.get(), self._unused)
         if moved := differing(_numbers_in(self._owners), self._numbers).keys() & self._numbers.keys():
             stamp[MOVED] = min(moved)
         return _Stamped(self._key, self._number, stamp, batch)
 
-    def _state(self) -> State:
-        counters = {path: value for path, value in numbers_of(self._counters).items() if is_counter(path)}
-        return self._generators.get() | counters
+    def _stamp_ends(self, owners: dict[str, object], first: State | None) -> None:
+        """It changes classes of torch, which serve only this loader in this process."""
+        reachable = Attributes(owners, warn=lambda *_: None, alone=False, lasting=True).carrier.baseline.objects
+        lost: list[Any] = []
+        shared = list(filter(_is_the_scripts, reachable.values()))
+        contents = Attributes(owners, left_alone=shared, warn=lambda *words: lost.extend(words[-1]), lasting=True)
+        if first is not None:
+            contents.load_state_dict(first)
+        fetcher, end, stamp = fetch._IterableDatasetFetcher, _IterableDatasetStopIteration, State()
+        original = fetcher.fetch
+
+        def fetch_or_end(of: object, indices: object) -> Any:
+            nonlocal stamp
+            try:
+                if indices == END:
+                    raise StopIteration
+                return original(of, indices)
+            except StopIteration:
+                stamp = differing(self._generators.get(), self._unused)
+                stamp[_CONTENTS] = pickle.dumps(contents.state_dict())
+                stamp |= {MOVED: lost[0][0]} if lost else {}
+                raise
+
+        fetcher.fetch = fetch_or_end
+        end.__reduce__ = lambda _: (_receive_end, (self._key, self._number, stamp))
+
+
+def _is_the_scripts(value: object) -> bool:
+    """Whether the training process has its state: a worker must not write an earlier value into shared memory."""
+    if isinstance(value, Tensor):
+        return bool(value.is_shared())
+    if isinstance(value, nn.Module):
+        return next(value.parameters(), None) is not None
+    return isinstance(value, ctypes._SimpleCData | ctypes.Array) or type(value).__module__.startswith("multiprocessing")
 
 
 def _numbers_in(owners: Mapping[str, object]) -> State:
@@ -133,3 +186,7 @@ def _receive(key: int, worker: int, stamp: State, batch: Any) -> Any:
     if (stamps := _receivers.get(key)) is not None:
         stamps.arrive(worker, stamp)
     return batch
+
+
+def _receive_end(key: int, number: int, stamp: State) -> Any:
+    return _receive(key, number, stamp, _IterableDatasetStopIteration(number))

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from types import FrameType
 from typing import Any
 
-from coxless.training.elastic.loading import counting
+from coxless.training.elastic.loading import counting, passes
 from coxless.training.elastic.script import frames
 from coxless.training.elastic.variables import carried
 
@@ -27,6 +27,11 @@ def caller() -> FrameType:
 def is_carrying() -> bool:
     """Whether the call comes from saving or restoring a loop's variables, and not from the script."""
     return any(frame.f_globals is vars(carried) for frame in frames.stack())
+
+
+def is_loading() -> bool:
+    """Whether the call comes from within a cursor's pass, and not from the script."""
+    return any(frame.f_globals is vars(passes) for frame in frames.stack())
 
 
 def loops_at_once(frame: FrameType) -> bool:
@@ -65,6 +70,37 @@ def counting_wrapper(iterator: object) -> str | None:
         if type(each) is not zip or not all(map(_resumes, each.__reduce__()[1])):
             return type(each).__name__
     return None
+
+
+def frames_between() -> list[FrameType]:
+    """The script's generators and iterators through which a loop is asking for its next item, from the innermost."""
+    loop = frames.loop_frame()
+    inner = itertools.takewhile(lambda each: each is not loop, frames.stack())
+    return [each for each in inner if frames.package_of(each.f_globals) != "coxless"]
+
+
+def enumerates_around(iterator: object) -> list[tuple[Any, bool]]:
+    """Each `enumerate` that is waiting for the iterator's next item, from the innermost. This searches the heap.
+
+    With each comes whether its items are known to be the iterator's, one for one.
+    """
+    between = frames_between()
+    depths = {id(iterator): 0}
+    for depth, frame in enumerate(between, 1):
+        own = [frame] if frames.is_generator(frame) else frames.read(frame, frame.f_code.co_varnames[:1]).values()
+        depths |= dict.fromkeys(map(id, own), depth)
+    plain = all(frames.package_of(each.f_globals) == "tqdm" for each in between)
+    found = []
+    for counter in counting.counters():
+        layer = [counter]
+        for steps in range(_DEPTH):
+            layer = gc.get_referents(*layer)
+            keys = [id(each.gi_frame if type(each) is types.GeneratorType else each) for each in layer]
+            if reached := [depths[key] for key in keys if key in depths]:
+                found.append((min(reached), steps, counter))
+                break
+            layer = [each for each in layer if _hands_on(each)]
+    return [(counter, plain and not steps) for _, steps, counter in sorted(found, key=lambda each: each[:2])]
 
 
 def _may_count(kind: type) -> bool:

@@ -29,6 +29,8 @@ class Opened:
         self.consumed = 0
         self.spans = False
         """Whether it has given batches before and after a savepoint."""
+        self.counts: list[int] = []
+        """Of each `enumerate` around it at a savepoint, where they need not be its batches."""
 
     @property
     def is_open(self) -> bool:
@@ -51,6 +53,8 @@ class Feed:
         """Whether a loop over it that is over has made an update."""
         self.on_batch: Callable[[int, Any], None] = lambda number, batch: None
         """Called with each batch that the script gets, and its number in the pass."""
+        self.counts: Callable[[], list[int]] = list
+        """Gives `Opened.counts` of the pass that is at a boundary."""
         self._opened: list[weakref.ref[Opened]] = []
         self._passes = 0
         self._generator: FrameType | None = None
@@ -95,6 +99,8 @@ class Feed:
         opened = loop or max(reversed(candidates), key=lambda each: each.spans, default=None)
         if opened and opened.is_open:
             self.cursor.back_to(opened.iterator)
+        if opened:
+            opened.counts = self.counts() if opened is loop else []
         facts = opened and {key: value for key, value in vars(opened).items() if key != "iterator"}
         return {"cursor": self.cursor.state_dict(), "pass": facts, "streams": self.streams, "passes": self._passes}
 

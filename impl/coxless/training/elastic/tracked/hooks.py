@@ -21,8 +21,10 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils.data import DataLoader, dataloader
 
 from coxless.training.elastic.loading import counting_from
+from coxless.training.elastic.loading.anatomy import is_wrapper
+from coxless.training.elastic.loading.threads import gated
 from coxless.training.elastic.patching import replaced
-from coxless.training.elastic.tracked.callers import caller, is_carrying
+from coxless.training.elastic.tracked.callers import caller, is_carrying, is_loading
 from coxless.training.elastic.tracked.iterators import OTHER_THREAD, Link, Pass
 from coxless.training.elastic.tracked.loops import Loops
 from coxless.training.elastic.tracked.parts.things import Things
@@ -40,7 +42,11 @@ class Hooks:
         self._loops, self._link, self._savepoints, self._warn = loops, link, loops.savepoints, loops.warn
         self._optimizers = set(map(id, things.optimizers.values()))
         self._schedulers = _with_parts([*things.schedulers.values(), *things.others.values()])
-        self._loaders = _with_parts(things.loaders.values())
+        cursors = [feed.cursor for feed in self._savepoints.feeds.values()]
+        self._loaders = _with_parts(things.loaders.values()) | {id(each) for one in cursors for each in one.within()}
+        self._inner = {key: each for one in cursors for key, each in one.inner.items()}
+        self._direct: dict[int, Pass] = {}
+        """The passes over wrappers on which the script calls `next`."""
         held = [getattr(each, "generator", None) for each in things.loaders.values()]
         self._generators = set(map(id, [None, torch.default_generator, *held, *things.given]))
         """Those that a resume restores."""
@@ -53,7 +59,10 @@ class Hooks:
         for kind in _SCHEDULERS:
             install(_preceded(kind, "step", self._before_schedule))
         for kind in dict.fromkeys([DataLoader, *map(type, things.loaders.values())]):
-            install(replaced(kind, "__iter__", self._iter_of(kind)))
+            if hasattr(kind, "__iter__"):
+                install(replaced(kind, "__iter__", self._iter_of(kind)))
+        for kind in {type(each) for each in things.loaders.values() if is_wrapper(each) and hasattr(each, "__next__")}:
+            install(replaced(kind, "__next__", self._next_of(kind)))
         loops.before_savepoint, loops.at_resume_point = self._check_untracked, self._replay.close
         if loops.replays:
             self._watch_replay(things, outlived)
@@ -63,6 +72,7 @@ class Hooks:
     def close(self) -> None:
         """Leave torch as it was."""
         self._installed.close()
+        self._direct.clear()
 
     def _after_step(self, optimizer: Optimizer, *_: object) -> None:
         loops, gradients = self._loops, self._savepoints.gradients
@@ -104,16 +114,41 @@ class Hooks:
             loops = self._link.get() if type(loader) is kind and feed is not None else None
             # A DataLoader reads its sampler and its dataset ahead of the script.
             if loops and feed and not caller().f_globals.get("__name__", "").startswith(("torch.utils.", "torchdata")):
+                if is_wrapper(loader) and is_loading():  # It begins itself anew.
+                    return original(loader)
+                feed.cursor.is_direct = False
                 return Pass(self._link, loops, feed)
-            if feed and self._link.is_open and self._link.get() is None:
+            inner = self._inner.get(id(loader)) if self._link.is_open and kind is DataLoader else None
+            if inner is not None and type(loader).__iter__ is __iter__:
+                return gated(loader, inner.begin())
+            if feed and type(loader) is kind and self._link.is_open and self._link.get() is None:
                 self._warn(OTHER_THREAD)
             iterator = original(loader)
             if kind is DataLoader and id(loader) not in self._loaders and hasattr(iterator, "_num_yielded"):
                 self._untracked[iterator] = 0, 0
                 self._check_lasting_state(loader)
-            return iterator
+            return gated(loader, iterator) if kind is DataLoader else iterator
 
         return __iter__
+
+    def _next_of(self, kind: type[Any]) -> Callable[[Any], Any]:
+        original = kind.__next__
+
+        @functools.wraps(original)
+        def __next__(wrapper: Any) -> Any:
+            key, loops = id(wrapper), self._link.get()
+            if (feed := self._savepoints.feeds.get(key)) is None or loops is None or is_loading():
+                return original(wrapper)
+            if key not in self._direct:
+                feed.cursor.is_direct = True
+                self._direct[key] = Pass(self._link, loops, feed)
+            try:
+                return next(self._direct[key])
+            except StopIteration:
+                del self._direct[key]
+                raise
+
+        return __next__
 
     def _check_lasting_state(self, loader: Any) -> None:
         """Only a first pass seeds persistent workers, so a new one would shift the global generator as well."""
@@ -128,7 +163,8 @@ class Hooks:
     def _find_earlier_iterators(self) -> None:
         kind = getattr(dataloader, "_BaseDataLoaderIter", None)
         if kind is not None:
-            self._untracked.update({each: (0, 0) for each in gc.get_objects() if issubclass(type(each), kind)})
+            found = [each for each in gc.get_objects() if issubclass(type(each), kind)]
+            self._untracked.update({each: (0, 0) for each in found if id(each) not in self._loaders})
 
     def _check_untracked(self) -> None:
         for iterator, (before, times) in list(self._untracked.items()) if self._untracked else ():
@@ -149,7 +185,7 @@ class Hooks:
         install(warning_of_use(has_later_weights, self._warn))
         install(counting_from(self))
         assert self._savepoints.resumed is not None
-        kinds = self._savepoints.resumed["loops"][-1]["address"]
+        kinds = [kind for loop in self._savepoints.resumed["loops"][-1:] for kind in loop["address"]]
         for feed in self._savepoints.feeds.values():
             if feed.kind in kinds:
                 self._installed.enter_context(counting_from(feed.cursor))

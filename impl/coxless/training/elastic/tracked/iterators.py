@@ -8,9 +8,16 @@ import threading
 from collections.abc import Callable, Iterable, Iterator, Sized
 from typing import Any, Generic, TypeVar, cast
 
-from coxless.training.elastic.loading.counting import resumed_batch
+from coxless.training.elastic.loading.counting import count_of, count_on, resumed_batch
 from coxless.training.elastic.script.frames import package_of
-from coxless.training.elastic.tracked.callers import caller, counting_wrapper, is_for_statement, loops_at_once
+from coxless.training.elastic.tracked.callers import (
+    caller,
+    counting_wrapper,
+    enumerates_around,
+    frames_between,
+    is_for_statement,
+    loops_at_once,
+)
 from coxless.training.elastic.tracked.feeds import Feed
 from coxless.training.elastic.tracked.loops import RANGE, Loop, Loops
 from coxless.training.elastic.tracked.position import Replay
@@ -18,8 +25,8 @@ from coxless.training.elastic.variables import loop_frame
 
 T = TypeVar("T")
 OTHER_THREAD = (
-    "A tracked loader is read by another thread, so its place after a fault is not that of the training. Use the "
-    "DataLoader's own workers to load ahead."
+    "A tracked loader is read by another thread, so its place after a fault is not that of the training. Give "
+    "coxless.track() the object that starts the thread, or use the DataLoader's own workers to load ahead."
 )
 
 
@@ -31,6 +38,8 @@ class Link:
         self._owner = os.getpid(), threading.get_ident()
         self.wrappers: dict[str, str | None] = {}
         """What `counting_wrapper` has found, by site."""
+        self.counts_batches: set[tuple[object, ...]] = set()
+        """The sites, with the code between each and its loader, at which `enumerate` counts the loader's batches."""
 
     def get(self) -> Loops | None:
         """None after the entry, and in another thread or a loader's worker."""
@@ -179,7 +188,11 @@ class Pass:
                 self._warn(OTHER_THREAD)
             return self._feed.next(self._opened)
         if self._loop is not None and self._loop in loops.stack:
-            loops.advance_pass(self._loop, (self._feed, self._opened), lambda: self._can_resume(loops))
+            self._feed.counts = self._counts
+            try:
+                loops.advance_pass(self._loop, (self._feed, self._opened), lambda: self._can_resume(loops))
+            finally:
+                self._feed.counts = list  # A `break` must drop the last reference to this.
         else:
             self._begin(loops)
         try:
@@ -201,8 +214,21 @@ class Pass:
         self._loop = loop
         if loop.replay is Replay.RESUME:
             loops.resume(loop, (feed, opened))
-            if opened.before:  # an `enumerate` around a generator has counted its earlier passes, too
+            if opened.counts:
+                count_on(opened.counts, self)
+            elif opened.before:  # an `enumerate` around a generator has counted its earlier passes, too
                 resumed_batch(self, opened.before + opened.consumed, loops.warn)
+
+    def _counts(self) -> list[int]:
+        """A wrapper may hold batches back, drop them or join them. To keep an `enumerate` would keep the pass open."""
+        assert self._loop is not None
+        site = self._loop.where, *(frame.f_code for frame in frames_between())
+        if site in self._link.counts_batches:
+            return []
+        found = enumerates_around(self)
+        if all(is_plain for _, is_plain in found):
+            self._link.counts_batches.add(site)
+        return [count_of(counter) for counter, _ in found]
 
     def _stream(self, loops: Loops) -> None:
         count, before, self._savepoints = loops.savepoints.count, self._savepoints, loops.savepoints.count

@@ -92,6 +92,61 @@ class StreamWithState(IterableDataset):
         self.place = state["place"]
 
 
+class Buffered(IterableDataset):
+    """Its order depends on all that the model has drawn between its batches."""
+
+    def __iter__(self):
+        buffer = list(range(6))
+        for sample in range(6, 18):
+            buffer.append(sample)
+            yield buffer.pop(random.randrange(len(buffer)))
+
+
+class Remembering(IterableDataset):
+    """It changes a list within a pass, and a number after its last sample."""
+
+    def __init__(self):
+        self.stages = [{"order": list(range(6)), "offset": 0.5}]
+
+    def __iter__(self):
+        stage = self.stages[0]
+        for _ in range(6):
+            random.shuffle(stage["order"])
+            yield stage["order"][0] + stage["offset"]
+        stage["offset"] += 10 + noise()
+
+
+class Long(IterableDataset):
+    place, read = 0, None
+
+    def __iter__(self):
+        while self.place < 220:
+            next(self.read)
+            self.place += 1
+            yield self.place - 1
+
+    def state_dict(self):
+        return {"place": self.place}
+
+    def load_state_dict(self, state):
+        self.place = state["place"]
+
+
+class Twice(IterableDataset):
+    def __init__(self, stream):
+        self.stream = stream
+
+    def __iter__(self):
+        yield from self.stream
+        yield from self.stream
+
+    def state_dict(self):
+        return self.stream.state_dict()
+
+    def load_state_dict(self, state):
+        self.stream.load_state_dict(state)
+
+
 class Balanced(DistributedSampler):
     def __iter__(self):
         weights = 1 + 14 * (torch.arange(len(self.dataset)) < 2).float()
@@ -140,6 +195,14 @@ def cursor_of(loader, rank=0, size=1, full_size=None, warnings=None):
 
 def sent(tree):
     return unpack(*pack(tree))
+
+
+def after(batches, loader, **options):
+    cursor = cursor_of(loader, **options)
+    rest = cursor.begin()
+    for _ in range(batches):
+        next(rest)
+    return sent(cursor.state_dict())
 
 
 def set_epoch(loader, epoch):

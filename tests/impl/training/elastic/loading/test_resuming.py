@@ -1,5 +1,6 @@
 """A cursor gives what the unmodified loader gives, wherever it is resumed."""
 
+import itertools
 import multiprocessing
 from functools import partial
 
@@ -37,6 +38,7 @@ ALONE = {
     "batch sampler": lambda **o: DataLoader(s.Augmented(), batch_sampler=s.batches_of(s.Lazy()), **o),
     "no batches": lambda **o: DataLoader(s.Augmented(), None, sampler=s.Counting(), **o),
     "stream": lambda **o: DataLoader(s.Stream(), 2, **o),
+    "shuffle buffer": lambda **o: DataLoader(s.Buffered(), 2, **o),
     "own __iter__": lambda **o: s.Doubling(s.Augmented(3), 2, shuffle=True, **o),
     "torchdata": lambda **o: stateful(s.Augmented(), 2, shuffle=True, **o),
     "torchdata's stream": lambda **o: stateful(s.StreamWithState(), 2, **o),
@@ -103,31 +105,62 @@ def test_persistent_workers_augment_alike_after_a_pass_that_was_broken_off():
 
 @pytest.mark.processes
 @pytest.mark.long
-def test_a_stream_with_persistent_workers_resumes_and_says_what_it_cannot_carry():
-    warnings = []
-    check(partial(ALONE["stream"], num_workers=2, persistent_workers=True), every=5, warnings=warnings)
-    assert len(warnings) == 1 and "Whatever else the dataset keeps" in warnings[0]
-
-
-def after(batches, loader, **options):
-    cursor = s.cursor_of(loader, **options)
-    rest = cursor.begin()
-    for _ in range(batches):
-        next(rest)
-    return s.sent(cursor.state_dict())
+@pytest.mark.parametrize("stop", [None, 2])
+def test_persistent_workers_get_back_what_their_stream_keeps_between_passes(stop):
+    check(lambda: DataLoader(s.Remembering(), 2, num_workers=2, persistent_workers=True), every=7, stop=stop)
 
 
 def test_a_resume_loads_only_the_last_batch_again():
-    state, samples = after(40, DataLoader(s.Plain(100), 2)), s.Plain(100)
+    state, samples = s.after(40, DataLoader(s.Plain(100), 2)), s.Plain(100)
     assert next(s.cursor_of(DataLoader(samples, 2)).begin(state)).tolist() == [80, 81]
     assert samples.loaded == [78, 79, 80, 81]
 
 
-def test_a_stream_that_torchdata_can_place_is_not_read_again(monkeypatch):
-    state, drawn = after(2, stateful(s.StreamWithState(), 2)), []
-    monkeypatch.setattr(s, "noise", lambda: drawn.append(1) or 0)
-    assert [batch.tolist() for batch in s.cursor_of(stateful(s.StreamWithState(), 2)).begin(state)] == [[5, 6], [7]]
-    assert len(drawn) == 3
+def resumed_late(make, saves=(100, 200)):
+    """A loader that is resumed at the last of these savepoints, and the rest of its pass."""
+    cursor = s.cursor_of(make())
+    batches = cursor.begin()
+    for number in range(1, saves[-1] + 1):
+        next(batches)
+        state = s.sent(cursor.state_dict()) if number in saves else None
+    cursor.close()
+    return (loader := make()), s.cursor_of(loader).begin(state)
+
+
+@pytest.mark.parametrize(("saves", "first"), [((100, 199), 0), ((100, 200), 100)])
+def test_the_state_of_a_stream_is_used_only_if_enough_batches_can_check_it(saves, first, monkeypatch):
+    monkeypatch.setattr(s.Long, "read", read := itertools.count())
+    _, rest = resumed_late(lambda: stateful(s.Long(), None), saves)
+    assert list(rest) == list(range(saves[-1], 220))
+    assert next(read) == saves[-1] + 220 - first
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("kind", "workers"), [("plain", 0), ("shuffled", 0), ("twice", 1)])
+def test_the_state_of_a_stream_of_hugging_face_loses_nothing_and_cuts_no_later_pass(kind, workers):
+    datasets = pytest.importorskip("datasets", reason="datasets is not installed")
+
+    def make():
+        stream = datasets.Dataset.from_dict({"n": range(220)}).to_iterable_dataset(num_shards=2)
+        stream = {"plain": stream, "shuffled": stream.shuffle(seed=1, buffer_size=9), "twice": s.Twice(stream)}[kind]
+        return stateful(stream, None, num_workers=workers)
+
+    whole, (loader, rest) = list(make()), resumed_late(make)
+    assert (list(rest), list(loader)) == (whole[200:], whole)
+
+
+def test_one_value_that_differs_in_an_earlier_batch_of_a_stream_is_reported():
+    class Changing(torch.utils.data.IterableDataset):
+        values = iter([0.0, 1.0])
+
+        def __iter__(self):
+            batches = torch.zeros(3, 9999)
+            batches[0, 77] = next(self.values)
+            return iter(batches)
+
+    warnings = []
+    s.cursor_of(Changing(), warnings=warnings).begin(s.after(2, Changing()))
+    assert len(warnings) == 1 and "some samples may come twice" in warnings[0]
 
 
 def test_the_scripts_own_checkpoint_of_a_stateful_loader_still_works():
@@ -142,7 +175,7 @@ def test_a_savepoint_wins_over_the_place_that_the_script_has_loaded():
     old, loader = stateful(s.Plain(), 2), stateful(s.Plain(), 2)
     next(iter(old))
     loader.load_state_dict(old.state_dict())
-    assert next(s.cursor_of(loader).begin(after(3, stateful(s.Plain(), 2)))).tolist() == [6, 7]
+    assert next(s.cursor_of(loader).begin(s.after(3, stateful(s.Plain(), 2)))).tolist() == [6, 7]
 
 
 @pytest.mark.processes
@@ -171,7 +204,7 @@ def test_the_workers_of_a_pass_end_at_a_break():
 def test_persistent_workers_from_before_the_cursor_are_reported_at_a_resume():
     loader, warnings = DataLoader(s.Plain(4), num_workers=1, persistent_workers=True), []
     next(iter(loader))
-    state, cursor = after(2, loader), s.cursor_of(loader, warnings=warnings)
+    state, cursor = s.after(2, loader), s.cursor_of(loader, warnings=warnings)
     assert [batch.item() for batch in cursor.begin(state)] == [2, 3]
     cursor.close()
     assert len(warnings) == 1 and "no pass over it before track()" in warnings[0]
@@ -195,7 +228,7 @@ def test_a_sampler_that_cannot_be_repeated_is_reported():
         def __iter__(self):
             return iter(next(self.orders))
 
-    warnings, state = [], after(2, DataLoader(s.Plain(), 2, sampler=Unseeded()))
+    warnings, state = [], s.after(2, DataLoader(s.Plain(), 2, sampler=Unseeded()))
     assert len(list(s.cursor_of(DataLoader(s.Plain(), 2, sampler=Unseeded()), warnings=warnings).begin(state))) == 3
     assert len(warnings) == 1 and "some samples may come twice" in warnings[0]
 
@@ -221,7 +254,7 @@ def test_an_order_that_a_sampler_shuffles_in_place_resumes(kind):
 def test_another_split_than_before_the_fault_is_an_error():
     first, second = (DataLoader(random_split(torch.arange(40), [30, 10], s.own(seed))[0]) for seed in (1, 2))
     with pytest.raises(StateMismatchError, match="random_split"):
-        s.cursor_of(second).load_state_dict(after(1, first))
+        s.cursor_of(second).load_state_dict(s.after(1, first))
 
 
 def test_batches_out_of_order_are_put_in_order_and_that_is_said():

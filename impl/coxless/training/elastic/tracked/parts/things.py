@@ -16,6 +16,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from coxless.training.elastic.loading import is_loader
+from coxless.training.elastic.loading.anatomy import Anatomy, is_wrapper
 from coxless.training.elastic.tracked.parts.accelerator import CheckpointNumbers
 from coxless.training.elastic.tracked.parts.fields import Fields
 
@@ -117,13 +118,15 @@ class Things:
             yield from root.named_modules(seen, name)
 
     def drop_parts_of_loaders(self) -> None:
-        """A sampler or dataset goes with its loader."""
+        """A sampler or dataset goes with its loader, and a loader with its wrapper."""
         parts = {
             id(part)
             for loader in self.loaders.values()
             for owner in (loader, getattr(loader, "batch_sampler", None))
             for part in (getattr(owner, name, None) for name in ("sampler", "batch_sampler", "dataset"))
         }
+        held = {id(each): set(map(id, Anatomy(each).within())) for each in self.loaders.values() if is_wrapper(each)}
+        parts |= {part for key, within in held.items() for part in within if key not in held.get(part, ())}
         self.loaders = {name: each for name, each in self.loaders.items() if id(each) not in parts}
 
     def names(self) -> list[str]:
