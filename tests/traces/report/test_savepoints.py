@@ -95,7 +95,7 @@ def test_each_fault_has_its_age_its_pause_and_its_repeated_steps(tmp_path):
                 {"event": "drill", "result": "differs", "seconds": 8.0, "repeated": 7},
             ],
             "not exact",
-            f", as a drill. The resume differs: {MARKUP}",
+            f". The resume differs: {MARKUP}",
         ),
     ],
 )
@@ -108,7 +108,7 @@ def test_each_fault_says_whether_its_resume_was_exact(tmp_path, events, word, ca
     assert "<script" not in page and ('id="reason" class="bad"' in page) == bool(cause)
     assert_fit_the_schema([each._replace(lines=each.lines[6 : 6 + len(checks)]) for each in read_folder(folder)[0]])
     assert (
-        f"The resumes were {word} 2 times"
+        f"Each resume was {word}"
         in reported(record(folder, lines=lambda whole: [*whole[:6], *checks], pid=8), tmp_path)[0]
     )
 

@@ -49,7 +49,6 @@ class Resume(NamedTuple):
     committed: int
     """The step of the last savepoint before this line, or the one that the machines have chosen; 0 without one."""
     check: Check | None = None
-    is_drill: bool = False
 
 
 class Start(NamedTuple):
@@ -167,7 +166,7 @@ def add(job: Job, number: int, line: Line) -> None:
                 raise TypeError("the ranks resume without a fault")
             figures = _number(line, "position"), _ns(line, "seconds"), _number(line, "repeated")
             job.faults[-1] = job.faults[-1]._replace(resume=Resume(at, *figures, number, job.kept))
-        case "resume_checked" | "resume_differs" | "drill":
+        case "resume_checked" | "resume_differs":  # the fault and the check of a drill have lines of their own
             _add_check(job, line)
         case _:
             _add_news(job, number, line)
@@ -178,17 +177,15 @@ def _add_check(job: Job, line: Line) -> None:
     _number(line, "position")
     at = max((at for at, fault in enumerate(job.faults) if fault.resume is not None), default=None)
     resume = None if at is None else job.faults[at].resume
-    check, is_drill = job.check if resume is None else resume.check, line["event"] == "drill"
-    if not is_drill:
-        new = Check("differs", str(line["reason"])) if line["event"] == "resume_differs" else Check(line["result"])
-        if new.result not in RESULTS:
-            raise TypeError("result is none that a check can have")
-        check = max(check or new, new, key=lambda each: RESULTS.index(each.result))
+    new = Check("differs", str(line["reason"])) if line["event"] == "resume_differs" else Check(line["result"])
+    if new.result not in RESULTS:
+        raise TypeError("result is none that a check can have")
+    earlier = job.check if resume is None else resume.check
+    check = max(earlier or new, new, key=lambda each: RESULTS.index(each.result))
     if at is None or resume is None:
         job.check = check
     else:
-        resume = resume._replace(check=check, is_drill=is_drill or resume.is_drill)
-        job.faults[at] = job.faults[at]._replace(resume=resume)
+        job.faults[at] = job.faults[at]._replace(resume=resume._replace(check=check))
 
 
 def _add_news(job: Job, number: int, line: Line) -> None:

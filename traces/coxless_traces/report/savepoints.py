@@ -96,10 +96,10 @@ def _exactness(jobs: list[Job]) -> list[str]:
     if not any(checks := _checks(jobs)):
         return []
     counts = Counter(each.result if each else "unchecked" for each in checks)
-    parts = [
-        f"{text} {counts[name]} times".replace(" 1 times", " once") for name, text in _RESULTS.items() if counts[name]
-    ]
-    told = f"The resumes were {', '.join(parts)}" if checks[1:] else f"The resume was {_RESULTS[min(counts)]}"
+    parts = [f"{n} {'was' if n == 1 else 'were'} {text}" for name, text in _RESULTS.items() if (n := counts[name])]
+    told = f"Of {len(checks)} resumes, {' and '.join(parts)}"
+    if not parts[1:]:
+        told = f"{'Each' if checks[1:] else 'The'} resume was {_RESULTS[min(counts)]}"
     why = next((each.reason.rstrip(". ") for each in checks if each and each.reason), None)
     return [f"{told}: {why}." if why else f"{told}."]
 
@@ -192,7 +192,7 @@ def _fault_row(begin: int, job: Job, fault: Fault) -> Sequence[object]:
     if (resume := fault.resume) is not None:
         check = resume.check or Check("unchecked")
         costs = duration(resume.pause), resume.repeated, _RESULTS[check.result]
-        cause += ", as a drill" * resume.is_drill + f". The resume differs: {check.reason}" * bool(check.reason)
+        cause += f". The resume differs: {check.reason}" * bool(check.reason)
     return clock(begin + fault.at), fault.position, *kept, *costs, cause
 
 
