@@ -8,7 +8,7 @@ the state and continues in the middle of their epoch, so the result stays the sa
 `--rejoin-timeout` they go on without it, and the loader repeats the batches of the dropped update.
 
 - **Batches.** `TrainingLoader` takes the global batch size. Skip a batch on all ranks or on none. To look at a sample,
-  take `loader.dataset[0]`.
+  take `loader.dataset[0]`. A fault shifts the count of `enumerate(loader)`, and not `loader.number`.
 - **State.** Give `DistributedDataParallel` everything that changes and has a `state_dict`, and `model.keep` every
   variable that lasts. Other variables are reset on a restarted rank.
 - **The top of an epoch** runs again on a restarted rank. What it does to hyperparameters, schedulers, buffers and kept

@@ -77,6 +77,7 @@ class Epochs:
                 attempt.step.weight = 0
                 attempt.average()
             else:
+                self._driver.snapshot.secure()  # the code at the top of an epoch may change anything
                 try:
                     yield self._epoch
                 except GeneratorExit:
@@ -98,6 +99,11 @@ class Epochs:
     def left(self) -> int:
         """The number of batches of this epoch that are still to come."""
         return self._batches - self._position()[1] - self._taken
+
+    @property
+    def has_average(self) -> bool:
+        """Whether a module is registered, such as an average of the weights."""
+        return any(isinstance(each, torch.nn.Module) for each in self._driver.state.registered.values())
 
     def place(self) -> tuple[int, int] | None:
         """The rank and the world size, where the first participant is rank 0; None before the first batch."""
@@ -161,6 +167,7 @@ class Epochs:
             step.weight = 0
             attempt.average()
             if attempt.update is not None:
+                self._driver.snapshot.secure()  # and so may the code after its last batch
                 return None
             self._decide()
         part = Part(step.position + self._taken, step.index, step.size)

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import gc
+import logging
+import weakref
 import zlib
 from array import array
-from collections.abc import Iterator, Sized
+from collections.abc import Callable, Iterator, Sized
 from typing import Any
 
 import torch
@@ -15,6 +18,13 @@ from coxless.distributed.process_group import get_rank, get_world_size
 from coxless.training.data.ahead import Ahead
 from coxless.training.data.fingerprint import dataset_fingerprint
 from coxless.training.data.loading import Part
+
+logger = logging.getLogger(__name__)
+
+_MISCOUNTED = (
+    "after a fault, enumerate(loader) gives the number %d to batch %d of this epoch. If that number decides when an "
+    "average of the weights is updated, the average is now wrong on this rank: use loader.number"
+)
 
 
 class DistributedSampler:
@@ -111,6 +121,8 @@ class TrainingLoader:
         self._epochs: Epochs | None = None
         self._given: int | None = None  # batches, in the present loop
         self._order: list[int] = []
+        self.number = 0
+        """Of the present batch in its epoch, from 0. Unlike the count of `enumerate`, no fault changes it."""
         self._first = 0  # the position of the first batch in this order
         self._ahead = Ahead(dataset, self._samples_of, seed=sampler.seed, **options)
 
@@ -130,6 +142,11 @@ class TrainingLoader:
         self._epochs = epochs
 
     def __iter__(self) -> Iterator[Any]:
+        batches = self._loop(lambda: any(type(each) is enumerate for each in gc.get_referrers(weak())))
+        weak = weakref.ref(batches)
+        return batches
+
+    def _loop(self, is_enumerated: Callable[[], bool]) -> Iterator[Any]:
         epochs = self._epochs
         if epochs is None:
             raise RuntimeError("this loader needs a training: `for epoch in model.epochs(start, stop, loader)`")
@@ -142,9 +159,15 @@ class TrainingLoader:
             )
         digest = zlib.crc32(array("q", self._order))
         shuffled = f"set_epoch({self.sampler.epoch}), fingerprint {digest:08x}{self._fingerprint}"
+        looks = epochs.has_average  # the ranks compare weights, hyperparameters and kept values, but not that
         try:
             while (part := epochs.take(shuffled)) is not None:
                 self._first = part.position - part.position % (self._batches + 1)
+                self.number = part.position - self._first
+                if looks and self.number != self._given:
+                    looks = False  # it takes a walk through all objects
+                    if is_enumerated():
+                        logger.warning(_MISCOUNTED, self._given, self.number)
                 whole = self._batch(part)
                 epochs.weigh(len(whole[part.participant :: part.size]), len(whole))
                 self._given += 1

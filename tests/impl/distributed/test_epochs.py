@@ -12,12 +12,14 @@ import pytest
 import torch
 from torch import nn
 from torch.optim.lr_scheduler import StepLR
+from torch.optim.swa_utils import AveragedModel
 from torch.utils.data import DataLoader, TensorDataset
 
 import coxless.distributed as dist
 from coxless.distributed import DistributedDataParallel, DistributedSampler, TrainingLoader
 from coxless.distributed.process_group import ProcessGroup
 from coxless.errors import IncompleteSumError, StateMismatchError
+from coxless.training.state import rollback
 from tests.impl.distributed.conftest import mine
 from tests.impl.training.ranks import (
     SAMPLES,
@@ -55,6 +57,7 @@ class Script:
     stop: int = EPOCHS
     counts: dict[int, list[float]] = field(default_factory=dict)
     made: int = 0
+    others: tuple[Any, ...] = ()
 
     def run(self) -> Script:
         self.crew = Crew(self.harbour, self.rank, self.number)
@@ -65,7 +68,7 @@ class Script:
         self.loader = TrainingLoader(DATA, self.batch_size, sampler=self.sampler)
         scaler = torch.amp.GradScaler("cpu", init_scale=8.0, enabled=self.scaled)
         scalers = {"scaler": scaler} if self.scaled else {}
-        self.model = model = DistributedDataParallel(net, optimizer, self.scheduler, **scalers)
+        self.model = model = DistributedDataParallel(net, optimizer, self.scheduler, *self.others, **scalers)
         self.stateful, start = (net, optimizer, self.scheduler), 0
         if self.saved is not None:
             start = self.saved["epochs"]
@@ -383,3 +386,44 @@ def test_without_a_training_the_functions_say_what_is_missing() -> None:
         next(iter(loader))
     with pytest.raises(RuntimeError, match="the training has not begun"):
         DistributedDataParallel(*build_with_sgd(0)).step()
+
+
+@pytest.mark.parametrize(
+    ("averages", "dies", "times", "small"),
+    [
+        ("evaluation", "evaluation", 2, False),
+        ("epoch", "updated", 5, False),
+        ("epoch", "epoch", 2, False),
+        ("backward", "backward", 1, True),
+    ],
+)
+@pytest.mark.filterwarnings("ignore:Detected call of `lr_scheduler.step")
+def test_a_large_average_counts_each_model_once(
+    store: Any, monkeypatch: pytest.MonkeyPatch, caplog: Any, averages: str, dies: str, times: int, small: bool
+) -> None:
+    """small: it has about the size of the model."""
+    monkeypatch.setattr(rollback, "SMALL", 0)
+
+    def script(rank: int, number: int, then: Callable[[str, int, Script], object]) -> Script:
+        def at(place: str, epoch: int, script: Script) -> None:
+            if place == averages and (place != "backward" or script.loader.number % 3 == 0):
+                script.others[0].update_parameters(script.model.module)
+            then(place, epoch, script)
+
+        average = AveragedModel(build_with_sgd(0)[0])
+        average.register_buffer("body", torch.zeros(1 if small else 10_000))
+        return Script(harbour, rank, number, at, others=(average,))
+
+    def dies_and_comes_back() -> Script:
+        with pytest.raises(Killed):
+            script(1, 1, Countdown(dies, times)).run()
+        return script(1, 2, lambda *_: None).run()
+
+    harbour = Harbour(store, 1)
+    (expected,) = script(0, 1, lambda *_: None).run().others
+    harbour = Harbour(store, 2)
+    scripts = together([script(0, 1, wait_for_the_next_life).run, dies_and_comes_back])
+    for each in scripts:
+        torch.testing.assert_close(each.others[0].state_dict(), expected.state_dict())
+    if averages == "backward":  # the survivor has its batches again
+        assert "enumerate(loader) gives the number 2 to batch 0" in caplog.text

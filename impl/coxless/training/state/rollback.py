@@ -27,6 +27,10 @@ _READ_PER_STEP = 4 << 20
 """Bytes of uncopied tensors that a step reads on average, to learn of writes that torch does not count."""
 _FIRST_STEPS, _LONGEST_PERIOD = 4, 256
 """They are read in each of the first steps, and at least once a period; on a device, which has to wait, only then."""
+_NOT_PUT_BACK = (
+    "a step failed that had changed %s, which is too much to be put back; the next one changes it again. Change it "
+    "after the update: in an observer at 'applied', or after model.step()"
+)
 
 
 class Part(Protocol):
@@ -45,8 +49,9 @@ class Part(Protocol):
 class StepSnapshot:
     """All parts of one training state."""
 
-    def __init__(self, state: TrainingState) -> None:
-        self._state = state
+    def __init__(self, state: TrainingState, *, copies_averages: bool = False) -> None:
+        """copies_averages: what is registered is always copied, unless it is far larger than the model."""
+        self._state, self._copies_averages = state, copies_averages
         self.buffers = _Buffers(state)
         self.hyperparameters = _Hyperparameters(state)
         self._frozen = _FrozenObject(state)
@@ -61,6 +66,8 @@ class StepSnapshot:
         for name in self._state.registered.keys() - self._registered.keys():
             told = f"what is registered as {name!r}"
             self._registered[name] = _Object(told, self._state.registered[name], "registered", name)
+            if self._copies_averages:  # the step reads as many bytes anyway
+                self._registered[name].free = 2 * sum(each.nbytes for each in self._state.weights())
         self._parts = [self.buffers, self.hyperparameters, self._frozen, self._values, *self._registered.values()]
         for part in self._parts:
             part.snapshot()
@@ -87,8 +94,9 @@ class StepSnapshot:
             part.forget_digests()
 
     def secure(self) -> None:
-        """Copy large registered parts now: user code will run before the rollback."""
-        for part in (self._values, *self._registered.values()):
+        """Copy large parts now: user code will run that may write into them, and that may have to be undone."""
+        frozen = [] if self._frozen.independent else [self._frozen]
+        for part in (*frozen, self._values, *self._registered.values()):
             part.secure()
 
     def settings(self) -> dict[str, Any]:
@@ -185,6 +193,8 @@ class _Object:
     def __init__(self, told: str, thing: Stateful, section: str, name: str | None = None) -> None:
         self._told, self._thing, self._section, self._name = told, thing, section, name
         self.copies = False
+        self.free = 0
+        """Up to so many bytes it does not count as large."""
         self._kept: dict[str, Any] | None = None
         self._shared: dict[object, WatchedTensor] = {}  # the tensors that are not copied, by `key_of`
         self._steps = 0
@@ -219,7 +229,7 @@ class _Object:
         ]
 
     def _too_large(self, state: dict[str, Any]) -> list[Tensor]:
-        return _if_large(state)
+        return _if_large(state, self.free)
 
     def _learn(self, written: list[WatchedTensor]) -> None:
         self.copies = self.copies or bool(written)
@@ -251,11 +261,7 @@ class _Object:
     def roll_back(self) -> None:
         if written := self._written():
             self._learn(written)
-            logger.warning(
-                "a step failed that had changed %s, which is too much to be put back; the next one changes it again. "
-                "Change it after the update, in an observer at 'applied'",
-                self._told,
-            )
+            logger.warning(_NOT_PUT_BACK, self._told)
         if self._kept is not None and (self.independent or not written):
             self._thing.load_state_dict(self._copied(self._kept))
         # Loading a tensor into itself counts as a write.
@@ -266,6 +272,8 @@ class _Object:
     def put_into(self, state: dict[str, Any]) -> None:
         if self._kept is None:
             return
+        if any(each.has_new_version() for each in self._shared.values()):
+            logger.warning(_NOT_PUT_BACK, self._told)  # whoever takes this state makes the step again
         kept = self._copied(self._kept)
         if self._name is not None:
             state[self._section][self._name] = kept
@@ -302,9 +310,9 @@ class _Values(_Object):
         return [tensor for value in state.values() for tensor in _if_large(value)]
 
 
-def _if_large(state: object) -> list[Tensor]:
+def _if_large(state: object, free: int = 0) -> list[Tensor]:
     tensors = list(_tensors(state))
-    return tensors if sum(tensor.nbytes for tensor in tensors) > SMALL else []
+    return tensors if sum(tensor.nbytes for tensor in tensors) > max(SMALL, free) else []
 
 
 def _cloned(value: Any) -> Any:
