@@ -135,6 +135,7 @@ class DistributedDataParallel(nn.Module):  # type: ignore[misc]  # torch's types
             trainer.register(f"{number} {type(thing).__name__}", thing)
         trainer.register(loader.describe(), cursor := Cursor())  # the ranks compare the name
         if start:
+            trainer._driver.storage.set_up.has_loaded = True
             trainer.load_state_dict(trainer.state_dict() | {"position": start * positions})
         self._epochs = group.epochs = Epochs(trainer, cursor, stop=stop, batches=len(loader))
         loader.begin(self._epochs)

@@ -393,9 +393,11 @@ class DataParallel:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Takes over a state.
 
-        From a checkpoint: before `steps`; the crew starts from the furthest one that a rank brings.
+        From a checkpoint: before `steps`; the crew starts from the furthest one that a rank brings. A hyperparameter
+        that the script has changed since then applies, or the log says that it does not.
         """
-        self._driver.load(state, holds=self._driver.machine.holds)
+        machine = self._driver.machine
+        self._driver.load(state, holds=machine.holds, resumes=machine.rank < 0)
 
 
 if not TYPE_CHECKING:  # a type checker would accept every name

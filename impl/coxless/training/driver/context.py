@@ -139,7 +139,7 @@ class Context(ABC):
         """Prepare for a front end whose script has these values, and counts on a fixed set of ranks."""
         until = max(start_over_until, self.policy.start_over_until)
         self.state.values, self.policy = values, self.policy._replace(start_over_until=until, keeps_ranks=True)
-        self.snapshot = StepSnapshot(self.state)
+        self.snapshot = StepSnapshot(self.state, copies_averages=True)
 
     def state_dict(self) -> dict[str, Any]:
         """The state; within an attempt as it was before. Raises RuntimeError for one that is torn."""
@@ -153,8 +153,12 @@ class Context(ABC):
             self.snapshot.put_into(state)
         return state
 
-    def load(self, state: Mapping[str, Any], *, holds: bool = False) -> None:
-        """Overwrite the replica. holds: it is the crew's afterwards."""
+    def load(self, state: Mapping[str, Any], *, holds: bool = False, resumes: bool = False) -> None:
+        """Overwrite the replica. holds: it is the crew's afterwards. resumes: it comes from a checkpoint."""
+        if resumes:
+            state = self.storage.set_up.resumed(state, trained=self.trained)
+        elif not self.trained:
+            self.storage.set_up.received(state)
         self.feed(machine.Loading())
         self.state.load_state_dict(state)
         self.snapshot.forget_digests()
@@ -252,7 +256,7 @@ class Context(ABC):
 
     def checkpoint(self) -> dict[str, Any]:
         """What a checkpoint holds."""
-        return self.journal.beside(self.state_dict())
+        return self.storage.set_up.beside(self.journal.beside(self.state_dict()))
 
     def rescue(self, error: BaseException | None = None) -> None:
         """Save the state, if this rank is the one to do that: all holders may end now. error: what ends this one."""

@@ -177,6 +177,7 @@ class Driver(Context):
             raise RuntimeError(f"iteration {self.machine.number} is over: was the crew advanced outside of steps()?")
         if self.machine.rank >= 0:
             return
+        self.storage.set_up.end()
         crew: Any = self.crew
         rank = crew.rank if crew.iteration is None else crew.iteration.participants[crew.iteration.index].rank
         waiting = self.waiting()

@@ -63,7 +63,7 @@ def _take_checkpoint(rank: Context, ending: Ending | None) -> Event | None:
     message = "this rank brings the checkpoint of position %d"
     happened("checkpoint_loaded", logger, logging.INFO, message, position, position=position)
     if calls == now.call:
-        rank.load(found)
+        rank.load(found, resumes=True)
         return None
     ended = ending is not None and "final" in found and position == ending.position
     owner, roster = ending[2:] if ending is not None and ended else (heir(now), now.ranks)
@@ -139,13 +139,13 @@ def skip(rank: Context) -> Event:
                 "another script, take another checkpoint folder"
             )
         if "position" in pending:
-            rank.load(pending)
+            rank.load(pending, resumes="format" in pending)  # only a checkpoint has one
         journal.pending = {}
         return machine.CaughtUp(len(journal.entries))
     entry, last = journal.entries[index], index == len(journal.entries) - 1
     exact = last and "final" in pending
     if exact:
-        rank.load(pending)
+        rank.load(pending, resumes="format" in pending)
         journal.pending, journal.final = {}, FinalState(rank.state.state_dict())
     elif last and pending.get("closing") and pending["owner"] == now.rank:
         raise UnfinishedJobError(

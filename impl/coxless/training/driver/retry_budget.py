@@ -110,8 +110,13 @@ class RetryBudget:
         retries, self._retried_at = self._retried_at != position, position
         return retries
 
-    def void(self, position: int, reason: str | None) -> None:
-        """Counts an update that trains nothing, for this reason; None: one that trains.
+    @property
+    def is_void(self) -> bool:
+        """Whether the last update has trained nothing."""
+        return self._void > 0
+
+    def void(self, position: int, reason: str | None, advice: str = "") -> None:
+        """Counts an update that trains nothing, for this reason; None: one that trains. advice: ends the error.
 
         Raises:
             NoProgressError: There were too many in a row.
@@ -119,7 +124,8 @@ class RetryBudget:
         self._void = 0 if reason is None else self._void + 1
         if self._void >= self._most:
             self._void = 0
-            raise NoProgressError(f"position {position}: {self._most} updates in a row trained nothing: {reason}")
+            told = f"position {position}: {self._most} updates in a row trained nothing: {reason}"
+            raise NoProgressError(f"{told}. {advice}" if advice else told)
         if reason is not None:
             message = "the update at position %d is skipped: %s"
             happened("update_skipped", logger, logging.WARNING, message, position, reason, position=position)

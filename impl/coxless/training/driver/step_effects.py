@@ -24,6 +24,10 @@ from coxless.training.state.several import drop_gradients
 logger = logging.getLogger(__name__)
 
 _NOT_FINITE = "the gradients are NaN or infinite. Lower the learning rate, or look for a bad sample"
+_GO_BACK = (
+    "A resume takes the script's new rate. If it fails at once, the checkpoint had diverged already: delete the newest "
+    "ones, or give another folder to begin again"
+)
 _EMPTY = (
     "no rank has a gradient for its samples. If they do not fit into memory while ranks are missing, use "
     "micro_batches() or --min-ranks; to skip a batch on purpose, set step.weight = 0"
@@ -40,7 +44,8 @@ def begin(rank: Context) -> Event:
     if digest := due_digest(rank):  # now: the forward pass changes the buffers
         _check_weights(rank, kind_of(digest) & WHOLE)
     rank.versions = state.versions() if saver is not None and may_save(rank.machine) else []
-    if saver is not None and saver.due(state.position, first=may_save(rank.machine)):
+    # While updates are skipped, checkpoints of the same weights would push out those from before the divergence.
+    if saver is not None and not rank.budget.is_void and saver.due(state.position, first=may_save(rank.machine)):
         saver.copy(state.position, rank.checkpoint, state.structure().fixed)
     rank.seed()
     parcel, rank.parcel = rank.parcel, None
@@ -76,7 +81,7 @@ def reduce(rank: Context) -> Event:
         rank.participants.group.confirm()
         if rank.budget.retries(position):
             raise CollectiveError("the gradients are NaN or infinite")
-        rank.budget.void(position, _NOT_FINITE)
+        rank.budget.void(position, _NOT_FINITE, _GO_BACK)
         rank.snapshot.buffers.roll_back()
         attempt.update = update._replace(total=0.0)
     elif update.empty and attempt.step._cut is not None:
@@ -177,5 +182,7 @@ def _check_weights(rank: Context, slices: int = WHOLE) -> None:
     if name := rank.state.first_nan(slices):
         told = f"position {rank.state.position}: parameter {name!r} has values that are NaN, on all ranks"
         if rank.policy.check_finite:
-            raise NoProgressError(f"{told}. Go on from the last finite checkpoint, with a lower learning rate")
+            raise NoProgressError(
+                f"{told}. Go on from the last finite checkpoint, with a lower learning rate. {_GO_BACK}"
+            )
         logger.error("%s. The last finite checkpoint is kept", told)

@@ -26,6 +26,7 @@ from coxless.training.restart.checkpoints import Checkpoints
 from coxless.training.restart.mount import SLICE, Mount, suspect_of
 from coxless.training.restart.places import OutageError
 from coxless.training.restart.saver import GRACE, Saver
+from coxless.training.restart.set_up import SetUp
 from coxless.training.state.training_state import TrainingState
 from coxless.training.state.transfer import pack, unpack
 
@@ -42,6 +43,7 @@ class Storage:
     def __init__(self, state: TrainingState, saver: Saver | None, crew: CrewLike) -> None:
         self._state = state
         self.saver = saver
+        self.set_up = SetUp(state, crew.run_id)
         rescue = path_variable(RESCUE, os.environ)
         self._rescue = Checkpoints(Path(rescue, _name_of(crew)), keep=1) if rescue else None
         weak = weakref.ref(crew)  # a write that hangs keeps the saver, which must not keep the crew's connection open
@@ -103,7 +105,7 @@ class Storage:
 
     def _write(self, folder: Checkpoints, state: Callable[[], Mapping[str, Any]]) -> bool:
         try:
-            write = partial(folder.write, unpack(*pack(state())), self._state.structure().fixed)
+            write = partial(folder.write, unpack(*pack(self.set_up.beside(state()))), self._state.structure().fixed)
             Mount(folder.folder).call(write, grace=GRACE, waiting=self._waiting)
         except Exception as error:  # noqa: BLE001  (it must not hide the error that ends the script)
             logger.warning("the state cannot be saved to %s: %s", folder.folder, error)

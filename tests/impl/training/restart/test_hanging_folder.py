@@ -233,7 +233,7 @@ def test_with_default_settings_a_restarted_rank_joins_while_the_folder_hangs(tmp
 
 def test_a_saver_that_a_hanging_write_keeps_alive_does_not_keep_the_crew_and_its_connection(tmp_path):
     class Beating:
-        iteration, beats = None, 0
+        iteration, beats, run_id = None, 0, "test"
 
         def send_heartbeat(self):
             self.beats += 1

@@ -34,7 +34,7 @@ At = Callable[[str, DataParallel, int], object]
 def written() -> None:
     """Waits for the threads that write. The real process would wait at its end."""
     for thread in threading.enumerate():
-        if thread.name == THREAD:
+        if thread.name == THREAD and thread.is_alive():  # else another rank is just starting it
             thread.join(30)
 
 

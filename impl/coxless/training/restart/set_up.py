@@ -1,0 +1,139 @@
+"""The hyperparameters that the script's set-up has built. A checkpoint records them, so a resume sees what changed."""
+
+from __future__ import annotations
+
+import copy
+import logging
+import os
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import ReduceLROnPlateau
+
+from coxless.protocol.text import printable
+from coxless.protocol.variables import variable
+from coxless.training.restart.hyperparameters import Change, Path, Tree, _assigned, _leaves, _name, listed, merged
+from coxless.training.state.several import Optimizers, Schedulers, schedulers_of
+from coxless.training.state.training_state import TrainingState
+
+logger = logging.getLogger(__name__)
+
+_KEY = "set_up"
+"""Only in checkpoints: a rank of an earlier release would refuse a transfer with a part that it does not know."""
+_PROGRESS = {"last_epoch", "_step_count", "_last_lr", "best", "num_bad_epochs", "cooldown_counter", "T_cur", "T_i"}
+"""What the steps of torch's schedulers change in these."""
+_APPLIED = "the script has changed %s since the checkpoint of position %d. The training goes on with the change"
+_IGNORED = (
+    "the training goes on from position %d with what was saved, and not with what the set-up gives: %s. To change "
+    "one of these, assign it in the loop body at that position, and with a scheduled rate also the group's `lr`"
+)
+
+
+class SetUp:
+    """What the set-up has built in this process, and what it had built for the state that is trained."""
+
+    def __init__(self, state: TrainingState, run: str) -> None:
+        self._state, self._run = state, run
+        self._own: Tree = {}
+        self._recorded: Tree = {}
+        self._unknown: list[Path] = []
+        """Where `_recorded` may not be what the state has begun with."""
+        self.has_loaded = False
+        """Whether the set-up has loaded a checkpoint by itself, so that its values are not what the user has chosen."""
+        self._is_fresh = True
+
+    def end(self) -> None:
+        """The set-up is over, at the latest now."""
+        if not self._own:
+            self._own = self._recorded = copy.deepcopy(self._tree(self._state.state_dict()))
+
+    def beside(self, state: Mapping[str, Any]) -> dict[str, Any]:
+        """A state together with the record, for a checkpoint."""
+        self.end()
+        return {**state, _KEY: {"built": self._recorded, "unknown": self._unknown, "run": self._run}}
+
+    def received(self, state: Mapping[str, Any]) -> None:
+        """This rank is about to take the state of another one, whose script may be older."""
+        self.end()
+        self._unknown = [*{*self._unknown, *self._unexplained(self._present(), self._leaves(state))}]
+        self._is_fresh = False
+
+    def resumed(self, state: Mapping[str, Any], *, trained: bool) -> Mapping[str, Any]:
+        """Return a checkpoint's state with the user's changes, and log them. trained: this process has made updates."""
+        self.end()
+        own, saved, record = dict(_leaves(self._own, ())), self._leaves(state), state.get(_KEY)
+        # What the script assigns between its loops is in no record.
+        present = self._present() if self._is_fresh and not trained else own
+        unknown = [path for path in own if repr(present.get(path)) != repr(own[path])]
+        unknown += self._unexplained(own, saved) if record is None else record["unknown"]
+        then = self._own if record is None else record["built"]
+        then = _assigned(then, {path: own[path] for path in unknown if path in own}, ())
+        # A fault must not change a job whose set-up gives other values each time, such as by an unseeded draw.
+        restarted = trained or variable("TORCHELASTIC_RESTART_COUNT", os.environ) not in (None, "0")
+        same_job = restarted and record is not None and record["run"] == self._run
+        tree, changes = merged(then, self._tree(state), self._own, applies=not (same_job or self.has_loaded))
+        self._unknown = [path for path in {*unknown} & {*saved} & {*present} if saved[path] != present[path]]
+        ignored = [each for each in changes if not each.applies]
+        ignored += sorted(Change(_name(path), saved[path], present[path], False) for path in self._unknown)
+        if applied := [each for each in changes if each.applies]:
+            logger.warning(_APPLIED, printable(listed(applied)), state["position"])
+        if ignored:
+            logger.warning(_IGNORED, state["position"], printable(listed(ignored)))
+        self._recorded, self._is_fresh = self._own if applied else then, False
+        places = {place: tree[kind][name] for kind, name, place in self._places() if name in tree[kind]}
+        return _put(state, places) if applied else state
+
+    def _unexplained(self, own: Mapping[Path, Any], saved: Mapping[Path, Any]) -> list[Path]:
+        """The hyperparameters that differ, although no scheduler sets them."""
+        schedulers = [*schedulers_of(self._state.scheduler), *self._state.registered.values()]
+        plateau = any(isinstance(each, ReduceLROnPlateau) for each in schedulers)
+
+        def is_scheduled(path: Path) -> bool:
+            if path[0] != "groups":
+                return bool(_PROGRESS.intersection(path))
+            if path[3] == "lr":
+                return plateau or (*path[:3], "initial_lr") in own
+            return path[3] in ("momentum", "betas") and (*path[:3], "max_momentum") in own
+
+        differing = [path for path in own if path in saved and repr(saved[path]) != repr(own[path])]
+        return [path for path in differing if not is_scheduled(path)]
+
+    def _present(self) -> dict[Path, Any]:
+        return self._leaves(self._state.state_dict())
+
+    def _leaves(self, state: Mapping[str, Any]) -> dict[Path, Any]:
+        return dict(_leaves(self._tree(state), ()))
+
+    def _tree(self, state: Mapping[str, Any]) -> Tree:
+        tree: dict[str, dict[str, Any]] = {"groups": {}, "schedulers": {}}
+        for kind, name, place in self._places():
+            node: Any = state
+            for key in place:
+                node = node.get(key) if isinstance(node, Mapping) else None
+            if node is not None:
+                tree[kind][name] = node
+        return tree
+
+    def _places(self) -> Iterator[tuple[str, str, Path]]:
+        """The kind and the name of each optimizer and scheduler, and where a state has its hyperparameters."""
+        things: list[tuple[str, Path, object]] = []
+        for name, thing in ("optimizer", self._state.optimizer), ("scheduler", self._state.scheduler):
+            if isinstance(thing, Optimizers | Schedulers):
+                things += [(f"{name}[{number}]", (name, str(number)), each) for number, each in enumerate(thing.each)]
+            else:
+                things.append((name, (name,), thing))
+        things += [(name, ("registered", name), each) for name, each in self._state.registered.items()]
+        for name, place, each in things:
+            if isinstance(each, Optimizer) or place[0] == "optimizer":
+                yield "groups", name, (*place, "param_groups")
+            elif place[0] == "scheduler" or hasattr(each, "optimizer") or "Schedule" in type(each).__name__:
+                yield "schedulers", name, place
+
+
+def _put(node: Mapping[str, Any], values: Mapping[Path, Any]) -> dict[str, Any]:
+    """A copy of nested dictionaries with other values at some places. All else is shared."""
+    result = dict(node)
+    for (key, *rest), value in values.items():
+        result[key] = _put(result[key], {tuple(rest): value}) if rest else value
+    return result
