@@ -11,7 +11,6 @@ from coxless.training.elastic.script.libraries import Without
 _OF_THE_LOOP = (
     *("state", "control", "callback_handler", "accelerator", "_tr_loss", *COUNTERS),
     *("_memory_tracker", "_eval_dataloaders", "gather_function", "model_preparation_time", "push_in_progress"),
-    "current_gradient_accumulation_steps",
 )
 """The Trainer's attributes that `Progress` saves, or that each start makes anew."""
 _RENEWED = ("_gradient_checkpointing_func", "_require_grads_hook", "_require_grads_hooks")

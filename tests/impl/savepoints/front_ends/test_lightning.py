@@ -49,6 +49,7 @@ def compare(crew, torchrun, tmp_path):
         ended = crew(ranks, job, *faults, cwd=faulty, preload=PRELOAD, timeout=timedelta(minutes=4))
         scripts.assert_same(ended.results, wanted.results)
         scripts.assert_same(scripts.left_in(faulty), scripts.left_in(usual), "files")
+        assert "differs" not in [each["result"] for each in ended.events if each["event"] == "resume_checked"]
         return ended
 
     return run

@@ -67,6 +67,7 @@ def same_as_unmodified(both, tmp_path, capfd):
                     assert result[name] == wanted[name], name
         assert scripts.files(tmp_path / "disturbed") == scripts.files(tmp_path / "usual")
         assert len(resumed_steps(ended)) == len(faults)
+        assert "differs" not in [each["result"] for each in ended.events if each["event"] == "resume_checked"]
         assert "not to be a single sample" not in capfd.readouterr().out
         told = {line.partition(".")[0] for each in ended.output for line in re.findall("warning: (.*)", each)}
         assert told == set(warns)
@@ -255,7 +256,8 @@ def test_other_ranks_make_the_same_updates_and_log_the_same_means(later_job, tor
     torch.testing.assert_close(result["weights"], expected["weights"], rtol=0, atol=1e-5)
     for line in (*result["log"], *expected["log"]) if later > ranks else ():
         line.pop("total_flos", None)  # a rank without a sample of its own repeats one
-    assert result["log"] == [pytest.approx(line, rel=1e-4) for line in expected["log"]]
+    count = len(expected["log"]) - ("collator" in options)  # the evaluation's samples get other noise
+    assert result["log"][:count] == [pytest.approx(line, rel=1e-4) for line in expected["log"][:count]]
 
 
 @processes
