@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import operator
 import zlib
+from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple
 
 import torch
 
+from coxless.errors import StateMismatchError
 from coxless.training.divergence.digests import alike
 from coxless.training.group.agreement import halves, odd_ones
 from coxless.training.group.crew_interface import IterationLike
@@ -18,6 +20,10 @@ from coxless.training.state.training_state import TrainingState
 from coxless.training.step import Step
 
 _SAME_SAMPLES = "Give `Batches` the same dataset, batch size and seed on every rank"
+_WHOLE_STREAM = (
+    "`Batches` divides a stream itself, so each rank has to read all of it: do not split it by rank, seed what "
+    "shuffles it, and give all ranks the same batch size"
+)
 _SAME_BATCH = "Skip a batch on all ranks or on none, and give `set_epoch` the epoch of the loop"
 _LARGEST = 1e100  # sums and products of smaller numbers cannot overflow
 
@@ -67,6 +73,11 @@ class Consistency:
 
     def check_samples(self, step: Step, rows: Sequence[Row]) -> None:
         """Raises StateMismatchError on those that load other samples."""
+        source, _, checksum = step.samples.partition(", checksum ")  # that of a stream is another in each step
+        counts = Counter(row.samples for row in rows if row.samples)
+        # Without a majority that has trained alike so far, whoever went on might have only a part of the stream.
+        if checksum and len(counts) > 1 and (not step.position or 2 * max(counts.values()) <= counts.total()):
+            raise StateMismatchError(f"the ranks read other samples at position {step.position}. {_WHOLE_STREAM}")
         mine = step.samples + (f", which ends after {step.length}" if step.length else "")
         for words, said, advice in (
             (mine, [row.samples for row in rows], _SAME_SAMPLES),
@@ -74,7 +85,7 @@ class Consistency:
             (_batch_of(step), [row.batch for row in rows], _SAME_BATCH),
         ):
             refuse_other_samples(self._group, step.iteration, words, said, advice, device=self._device)
-        self._state.takes(step.samples)
+        self._state.takes(source)
 
     def check_weights(self, step: Step, rows: Sequence[Row]) -> None:
         """Raises DivergedError on all participants if their digests differ. Else notes what is still to be compared."""

@@ -49,6 +49,22 @@ def test_a_rank_that_loads_other_samples_is_refused_and_the_others_go_on(store: 
 
 
 @pytest.mark.usefixtures("loopback")
+def test_a_stream_that_is_split_by_rank_is_refused_on_all_ranks_before_the_first_update(store: Any) -> None:
+    class Split(Stream):
+        def __iter__(self) -> Any:
+            return iter(range(self.length, 40, 2))
+
+    harbour, batches = Harbour(store, 2), [Batches(Split(rank), batch_size=12) for rank in range(2)]
+
+    def learn(trainer: DataParallel, step: Step, rank: int) -> None:
+        loss_of(trainer.model, batches[rank](step)).backward()
+
+    for error in together([partial(train, harbour, rank, build, learn) for rank in range(2)]):
+        with pytest.raises(StateMismatchError, match=r"other samples at position 0\. .* do not split it by rank"):
+            raise error
+
+
+@pytest.mark.usefixtures("loopback")
 def test_a_dataset_that_has_changed_before_a_restart_is_told(
     store: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
