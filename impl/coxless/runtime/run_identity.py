@@ -49,8 +49,11 @@ class Wanted(NamedTuple):
     """None: any run that the ranks on this store agree on."""
     restarted: bool = False
     """Its launcher says that this process replaces an earlier one of the same run."""
-    in_empty_store: str | None = None
-    """The name that a run without one gets there. None: a random one."""
+
+    @property
+    def in_empty_store(self) -> str | None:
+        """The name that the run gets there. None: a random one."""
+        return self.run
 
 
 ANY_RUN = Wanted(None)
@@ -189,8 +192,7 @@ class Claim:
             OtherRunError: Another run uses the store, and is alive.
             ConnectionBroken: The store did not answer.
         """
-        first = self._wanted.run or self._wanted.in_empty_store or self._mine
-        theirs = parse_run(self._connection.claim("", first))
+        theirs = parse_run(self._connection.claim("", self._wanted.in_empty_store or self._mine))
         if theirs == self._mine:
             return theirs
         if theirs != self._theirs:

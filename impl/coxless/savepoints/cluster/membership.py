@@ -15,7 +15,7 @@ from coxless.runtime.config import Timing, World
 from coxless.runtime.crew.crew import Crew, driver_of, in_call
 from coxless.runtime.iteration import Iteration
 from coxless.runtime.progress_check import moved_on
-from coxless.runtime.run_identity import wanted_run
+from coxless.runtime.run_identity import Wanted, wanted_run
 from coxless.savepoints.cluster.records import decoded
 from coxless.savepoints.launcher.holdings import Job
 from coxless.stores.connect import connect
@@ -30,11 +30,16 @@ PROGRESS = "savepoint step"
 """Published from the first commit until the job has finished."""
 FINISHED = "savepoints finished"
 """Published then: the job's name. A machine that comes back later must not train from its old savepoint."""
-_UNNAMED = "agreed-savepoints"
-"""Not random: the machine that replaces the store's may reach the new store before those with the savepoint do."""
 _SLICE = timedelta(seconds=1)
 _HURRIED = 3.0
 """Seconds for which a launcher that is about to end waits for the store."""
+
+
+class _JobsRun(Wanted):
+    @property
+    def in_empty_store(self) -> str:
+        """Not random: the machine that replaces the store's may reach it before those with the savepoint do."""
+        return self.run or "agreed-savepoints"
 
 
 class VoteNeededError(Exception):
@@ -71,8 +76,7 @@ class Membership:
         with ExitStack() as opened:
             store = self._retried(lambda: connect(job.store, timeout=timedelta(seconds=_HURRIED)))
             opened.callback(close_store, store)
-            world = World(job.ranks.start, job.world_size, 1)
-            run = wanted_run(job.run_id or None)._replace(in_empty_store=_UNNAMED)
+            world, run = World(job.ranks.start, job.world_size, 1), _JobsRun(*wanted_run(job.run_id or None))
             self.crew = self._retried(lambda: Crew(store, world, timing, run=run, of_hosts=True))
             opened.callback(self.crew.leave)
             self._driver = driver_of(self.crew)
