@@ -130,7 +130,7 @@ class Entry:
         else:
             self._end()
         self._vote()
-        self._barrier("end", self._timeout)
+        self._barrier("end", self._groups.longest_timeout)
 
     def _end(self) -> None:
         self.session.check_end()

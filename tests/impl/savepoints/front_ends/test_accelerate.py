@@ -70,3 +70,19 @@ def test_accelerates_numbered_checkpoints_keep_their_numbers_and_an_interrupted_
     saved = sorted((tmp_path / "job/checkpoints").iterdir())
     assert [each.name for each in saved] == ["checkpoint_1", "checkpoint_2"]
     assert [torch.load(each / "scheduler.bin")["last_epoch"] for each in saved] == [2, 3]
+
+
+@pytest.mark.long
+def test_the_accelerator_counts_its_batches_on_after_a_fault(crew, tmp_path):
+    counting = (
+        WITH_ACCELERATE.replace("@coxless.elastic", "@coxless.elastic(max_attempts=30)")
+        .replace("    state = ", "    counts = []\n    state = ")
+        .replace(
+            "            if accelerator.sync",
+            "            counts.append(accelerator.step)\n            if accelerator.sync",
+        )
+        .replace("accelerator.get_state_dict(model)", "counts")
+    )
+    where, script = written(tmp_path / "job", counting)
+    assert len(crew(2, script, fail_every_collective(), **where).failed) >= 5
+    assert torch.load(tmp_path / "job/final.pt") == [1, 2, 3, 4, 0] * 2

@@ -85,6 +85,8 @@ class Groups:
         self.is_stuck = False
         """Whether the device has failed, or is still busy, after the exit. Then only a new process can go on."""
         self._store, self._name, self._rank, self._size, self._timeout = store, f"{name}:torch", rank, size, timeout
+        self.longest_timeout = timeout
+        """Of all groups so far."""
         self._supervisor = Supervisor(watch, lookout, on_collective, size)
         self._entry_store = EntryStore(store, f"{prefix_of_meeting(self._name)}/store/", self._supervisor)
         self._meetings: Counter[tuple[str, tuple[int, ...]]] = Counter()
@@ -202,6 +204,7 @@ class Groups:
         timeout = min(self._timeout if timeout == c10d._get_default_timeout(backend) else timeout, LONGEST_TIMEOUT)
         self._meetings[name, tuple(ranks)] += 1
         where = f"{self._name}/{name}.{min(ranks, default=0)}.{self._meetings[name, tuple(ranks)]}"
+        self.longest_timeout = max(self.longest_timeout, timeout)
         meeting = _Meeting(where, rank, size, timeout)
         channels: dict[str, Channel] = {}
         for kind in sorted(set(kinds.values())):

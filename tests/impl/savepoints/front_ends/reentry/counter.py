@@ -65,7 +65,14 @@ def with_a_model_from_outside():
 def leaves_its_model():
     model = new_model()
     coxless.elastic(train)(2, model=model)
-    coxless.elastic(train)()
+    return coxless.elastic(train)()[0], model.weight.item(), restarts()
+
+
+@coxless.elastic(timeout=timedelta(seconds=2))
+def evaluates_long_at_its_end():
+    dist.init_process_group("gloo", timeout=timedelta(hours=3))
+    time.sleep(4 * (dist.get_rank() == 0))
+    return restarts()
 
 
 def forgets_track():

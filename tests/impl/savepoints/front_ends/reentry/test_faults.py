@@ -4,7 +4,7 @@ from datetime import timedelta
 
 import pytest
 
-from coxless_traces.testkit import CrewFailed, freeze_at, kill_at, lose_store_at
+from coxless_traces.testkit import freeze_at, kill_at, lose_store_at
 from tests.impl.savepoints.front_ends.reentry import counter
 from tests.impl.savepoints.front_ends.reentry.counter import STEPS, TOTAL
 
@@ -36,12 +36,14 @@ def test_a_rank_that_dies_in_or_before_a_second_call_gets_the_result_of_the_firs
 
 
 @pytest.mark.long
-def test_a_rank_that_dies_in_a_second_call_does_not_go_on_without_the_model_of_the_first(crew, tmp_path, monkeypatch):
-    monkeypatch.setattr("coxless_traces.testkit.crew.RESTARTS", 1)
-    monkeypatch.setenv("COXLESS_MIN_RANKS", "2")
-    with pytest.raises(CrewFailed, match="rank 1 has ended with code 1, and has no restart left"):
-        crew(2, counter.leaves_its_model, kill_at("place.step@5", 1), cwd=tmp_path)
-    assert float((tmp_path / "result").read_text()) == sum(range(24))
+def test_a_rank_that_dies_in_a_second_call_gets_the_model_of_the_first_back(crew, tmp_path):
+    results = crew(2, counter.leaves_its_model, kill_at("place.step@5", 1), cwd=tmp_path).results
+    assert results == ((TOTAL, sum(range(24)), 1),) * 2
+
+
+@pytest.mark.long
+def test_the_scripts_longer_timeout_holds_at_the_end_of_the_function(crew):
+    assert crew(2, counter.evaluates_long_at_its_end).results == (0, 0)
 
 
 @pytest.mark.long
