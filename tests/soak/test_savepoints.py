@@ -88,6 +88,11 @@ def test_another_bit_after_a_resume_is_a_violation():
     assert broken([*lines[:-1], lines[-1] | {"digest": "another"}], events) == ["as the unmodified script"]
 
 
+def test_an_alarm_of_the_check_of_resumes_is_a_violation():
+    lines, events = history()
+    assert broken(lines, [*events, events[-1] | {"event": "resume_differs", "reason": "a batch"}]) == ["no false alarm"]
+
+
 def test_a_step_that_never_came_is_a_violation():
     lines, events = history()
     assert broken([line for line in lines if line.get("step") != 3], events) == ["as the unmodified script"]

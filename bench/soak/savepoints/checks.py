@@ -152,6 +152,7 @@ def violations(
         "it is the last committed": list(last_committed(starts, events)),
         "no checkpoint is lost": list(checkpoints(starts)),
         "the repeated steps are told": list(repeated(starts)),
+        "no false alarm": [each["reason"] for each in events if each["event"] == "resume_differs"],
         "only the decorator keeps processes": list(processes(starts, decorated=decorated)),
         "one start finishes": [f"rank {rank} has not, in the last" for rank in range(RANKS) if rank not in finished],
         "progress": [f"no new step for {seconds:.0f} s" for seconds in stalls(lines) if seconds > STALL],

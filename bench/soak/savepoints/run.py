@@ -134,6 +134,8 @@ class SavepointSoak:
             "SIGKILL of the standby": str(done["kill standby"]),
             "processes that survived a fault": str(checks.survivors(checks.starts_of(lines, events))),
             "rank restarts": f"{len(restarts)} ({sum(restarts)} warm)",
+            "resumes found exact": f"{sum(each.get('result') == 'exact' for each in events)} of "
+            f"{seen['resume_checked'] + seen['resume_differs']}, and {seen['resume_differs']} alarms",
             "savepoints": f"{seen['savepoint_committed']} committed, {seen['savepoint_failed']} failed",
             "resumes": f"{seen['savepoint_resumed']} after a fault, {seen['checkpoint_loaded']} from a checkpoint",
             "most steps repeated": str(max(each.get("repeated", 0) for each in events)),
