@@ -33,6 +33,7 @@ LAYERS: dict[str, set[str]] = {
         "coxless.runtime",
         "coxless.savepoints",
         "coxless.tracking",
+        "coxless.training.data",
         "coxless.training.elastic",
         "coxless.training.elastic.script",
         "coxless.training.elastic.tracked",

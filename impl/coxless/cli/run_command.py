@@ -223,6 +223,7 @@ def run(
     try:
         from coxless import errors
         from coxless.launcher import supervisor
+        from coxless.launcher.output import FoldedTracebacks
         from coxless.metrics import serving
         from coxless.metrics.catalogue import RUN
         from coxless.metrics.counts import COUNTS
@@ -254,6 +255,7 @@ def run(
                 restart=supervisor.backoff(restarts, first=backoff, window=restart_window, stable=stable),
                 standby=warm,
                 environment=environment | defaults | chosen,
+                on_line=served.enter_context(FoldedTracebacks()),
                 on_event=None if quiet else _Log(),
                 grace=grace if placement.grace is None else placement.grace,
             )

@@ -18,7 +18,7 @@ _OTHER_SAMPLES = (
 )
 _NAN = (
     "The training has ended with NaN in the parameter %r. Lower the learning rate, or look for a bad sample or a "
-    "faulty device, and go on from an older checkpoint."
+    "faulty device, and delete the checkpoints with NaN to go on from an older one."
 )
 
 

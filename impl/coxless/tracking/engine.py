@@ -73,6 +73,8 @@ class SlotEngine:
         self._lists_by_rank: dict[tuple[int, str], list[str]] = {}
         self._constants: dict[str, str] | None = None
         """As the first tracked loop has found them."""
+        self._constants_now: Callable[[], dict[str, str]] | None = None
+        """Until a new launch has resumed: reads them again."""
         self._timeouts = Timeouts(Settings().duration(COLLECTIVE_TIMEOUT))
         self._apply_timeouts()
         self.count = self._steps = self._last_savepoints = 0
@@ -165,6 +167,8 @@ class SlotEngine:
         carried = Carried(frame, left_alone=others, warn=warn, roots=roots, alone=False, around=undone)
         if self._constants is None:
             self._constants = constants(frame, carried.objects, left_alone)
+            if self.resumed and self._client.is_new_launch and not (self.resized or self._client.rank):
+                self._constants_now = partial(constants, frame, carried.objects, left_alone)
         self._watch(place, carried.carrier)
         return carried
 
@@ -349,7 +353,11 @@ class SlotEngine:
         elif lost := self._restored.check(own.get("checksums", {}), self._warn):
             suspicion = suspicion or f"load_state_dict has not restored {lost}."
         self._set_up.compare_paths(own)
-        changed = changes(own.get("constants") or {}, self._constants or {})
+        then, built = own.get("constants") or {}, self._constants or {}
+        changed, read, self._constants_now = changes(then, built), self._constants_now, None
+        if read is not None:
+            now = read()
+            self._set_up.tell_of_variables(changes(then, {k: v for k, v in built.items() if now.get(k, v) != v}))
         donor = self._client.rank if self._old is None else self._old.donor
         self._saved = self.resumed = self._old = self._resized = None
         self.count, self._steps = 1, self.gradients.steps
@@ -363,6 +371,8 @@ class SlotEngine:
 
     def close(self, *, completed: bool) -> None:
         """The training is over. Unless it is completed, the next call of its function finds the objects as built."""
+        self.check.close()
+        self._constants_now = None
         self._signals.close()
         self._loaders.close()
         if not completed:

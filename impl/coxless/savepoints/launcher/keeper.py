@@ -33,6 +33,7 @@ _TOO_LATE = (
     "with --savepoints, or job_info() outside of the elastic function, the launcher needs the checkpoint folder before "
     "the script runs: give --checkpoint"
 )
+_FOR_A_LATE_RANK = 60.0
 _LEFT = Raised("CoxlessError", "it has left its elastic function", "a call of its launcher", "", in_collective=False)
 _NO_FINAL_ONE = (
     "only a state.range() that runs out ends with one, and a break does not. So no checkpoint has the final weights: "
@@ -211,10 +212,15 @@ class Keeper:
         self._lock.wait_for(lambda: parked.answer is not None)
         return parked.answer or {}, ()
 
-    def _last(self, start: Start, rank: int, message: Message) -> Reply:
-        """A training is over. Its last savepoint is known once no round is open that this rank has written."""
+    def _await_decision(self, start: Start, rank: int) -> None:
+        """Of a round that the rank has written. It stays open for good if another rank tracks nothing."""
         rounds = self._rounds
-        rounds.wait(start, lambda: rounds.ledger.round is None or rank not in rounds.ledger.round.whole)
+        limit = None if len(start.attached) == len(start.ranks) else _FOR_A_LATE_RANK
+        rounds.wait(start, lambda: rounds.ledger.round is None or rank not in rounds.ledger.round.whole, limit)
+
+    def _last(self, start: Start, rank: int, message: Message) -> Reply:
+        """A training is over, and the rank asks for its last savepoint."""
+        self._await_decision(start, rank)
         saved = self.holdings.latest and self.holdings.latest.saved
         return {"savepoint": saved and (saved.number, saved.ranks), "tick": saved.tick if saved else -1}, ()
 
@@ -228,7 +234,7 @@ class Keeper:
         self._lock.notify_all()
         if start.ranks[rank] != 0:
             return {}, ()
-        rounds.wait(start, lambda: rounds.ledger.round is None or rank not in rounds.ledger.round.whole)
+        self._await_decision(start, rank)
         if holdings.latest is None or holdings.latest.saved.number != number:
             return {}, ()
         rounds.wait(start, lambda: holdings.fingerprints.are_complete(number, start.ranks), PATIENCE)

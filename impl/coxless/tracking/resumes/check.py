@@ -5,6 +5,7 @@ Each entry goes to the launcher at once, since the fault may strike in that very
 
 import os
 import signal
+import threading
 from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -67,6 +68,11 @@ class Check:
         self._steps: list[_Step] = []
         """There are several if no step lies between two savepoints."""
         self._comparison: _Comparison | None = None
+        self._thread = os.getpid(), threading.get_ident()
+
+    def close(self) -> None:
+        """The training is over. The script may keep an iterator."""
+        self._steps, self._comparison = [], None
 
     def saved(self, savepoint: int) -> None:
         """This rank has written a savepoint."""
@@ -82,7 +88,7 @@ class Check:
     def batch(self, loader: str, number: int, batch: object) -> None:
         """The training has got a batch."""
         entry = None
-        for step in self._steps:
+        for step in self._steps if self._steps and self._thread == (os.getpid(), threading.get_ident()) else ():
             step.numbers[loader] = number
             step.batches[loader] += 1
             if step.batches[loader] <= _BATCHES:
@@ -134,7 +140,9 @@ class Check:
             return
         results = comparison.results
         updates = {result for key, result in results.items() if key.startswith(_UPDATE)}
-        same = "the same batches, " * any(not key.startswith(_UPDATE) for key in results)
+        same = "the same batches, " * any(
+            results[key] is Result.EXACT for key in results if not key.startswith(_UPDATE)
+        )
         if updates & {Result.EXACT, Result.CLOSE}:
             result = Result.CLOSE if Result.CLOSE in updates else Result.EXACT
             self._tell(

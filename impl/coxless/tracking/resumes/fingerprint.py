@@ -10,7 +10,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from coxless.savepoints.messages import Result
-from coxless.tracking.resumes.restored import checksum
+from coxless.training.data.checksum import checksum
 from coxless.training.elastic.dtensors import local
 from coxless.training.elastic.script.libraries import loop_targets
 from coxless.training.elastic.tracked.parts.parameters import parameters_of
@@ -44,8 +44,9 @@ class Finding(NamedTuple):
 
 
 def of_batch(loader: str, number: int, batch: object) -> Entry:
-    """It reads every bit of the batch."""
-    return {"loader": loader, "number": number, "checksum": checksum(batch)}
+    """It reads every bit of the batch, unless that cannot be pickled."""
+    bits, is_whole = checksum(batch, on_devices=True)
+    return {"loader": loader, "number": number, "checksum": bits if is_whole else None}
 
 
 def of_update(name: str, optimizer: Optimizer, names: Mapping[int, str], numbers: Mapping[str, int]) -> Entry:
@@ -124,7 +125,7 @@ def _batches(then: Entry, now: Entry) -> Finding:
         return Finding(Result.DIFFERS, reason)
     if then["checksum"] != now["checksum"]:
         return Finding(Result.DIFFERS, f"batch {now['number']} of {now['loader']!r} has other contents. {_OF_A_BATCH}")
-    return Finding(Result.EXACT)
+    return Finding(Result.UNCHECKED if now["checksum"] is None else Result.EXACT)
 
 
 def _gradients(then: Entry, now: Entry) -> Finding:

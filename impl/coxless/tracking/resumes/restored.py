@@ -72,13 +72,13 @@ class Restored:
 
     def _checksums(self) -> dict[str, str]:
         return {
-            f"{name}.{key}": checksum(value, self._tracked)
+            f"{name}.{key}": _checksum(value, self._tracked)
             for name, owner in self._objects.items()
             for key, value in _own_fields(owner).items()
         }
 
 
-def checksum(value: Any, skipped: Container[int] = ()) -> str:
+def _checksum(value: Any, skipped: Container[int]) -> str:
     """Of all the numbers and strings in a value. skipped: the ids of objects that are left out."""
     return xxhash.xxh3_64_hexdigest(ascii(_plain(value, skipped, 0)).encode())
 

@@ -74,6 +74,11 @@ class SetUp:
         if kept and tells:
             self._warn(_RESTORED, hyperparameters.listed(kept), _why(is_new_launch, is_fresh, resized))
 
+    def tell_of_variables(self, overwritten: str) -> None:
+        """overwritten: the numbers that the set-up has computed differently, and that the resume has put back."""
+        if overwritten:
+            self._warn(_RESTORED, overwritten, "since the loop changes them")
+
     def compare_paths(self, own: Tree) -> None:
         """Warn of the first folder that has another name now."""
         for name, was in own.get("set-up", {}).get("paths", {}).items():

@@ -15,7 +15,8 @@ import xxhash
 class _Hashing(Pickler):
     """What is serialized is never read back."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, on_devices: bool) -> None:
+        self._on_devices = on_devices
         self.hasher, self.is_whole = xxhash.xxh3_64(), True
         self.write = self.hasher.update
         super().__init__(self, protocol=5)
@@ -28,22 +29,22 @@ class _Hashing(Pickler):
             return str, (int(value),)
         if not isinstance(value, torch.Tensor):
             return NotImplemented
-        if not value.is_cpu:  # To read it would wait for the device.
+        if value.is_meta or not (value.is_cpu or self._on_devices):  # To read it would wait for the device.
             self.is_whole = False
             return str, ()
         if value.is_nested or value.layout is not torch.strided:
             return str, (value.unbind() if value.is_nested else value.to_dense(),)
-        dense = value.detach().resolve_conj().resolve_neg().contiguous()
+        dense = getattr(value, "_local_tensor", value).detach().cpu().resolve_conj().resolve_neg().contiguous()
         data = (ctypes.c_char * dense.nbytes).from_address(dense.data_ptr()) if dense.nbytes else b""
         return str, (str(dense.dtype), tuple(dense.shape), xxhash.xxh3_64_intdigest(data))
 
 
-def checksum(item: Any) -> tuple[int, bool]:
+def checksum(item: Any, *, on_devices: bool = False) -> tuple[int, bool]:
     """Return a number of 53 bits, and whether it covers all of the item.
 
-    It does not cover the values of tensors on a device, nor anything of an item that cannot be pickled.
+    It covers the values of tensors on a device only if asked to, and nothing of an item that cannot be pickled.
     """
-    pickler = _Hashing()
+    pickler = _Hashing(on_devices=on_devices)
     try:
         pickler.dump(item)
     except Exception:  # noqa: BLE001  It has run the code of any library.

@@ -34,7 +34,7 @@ def merged(then: Tree, saved: Tree, now: Tree, *, applies: bool = True) -> tuple
     A value that the training has left alone takes the new one. A learning rate that it has changed is scaled as its
     base rate is. Nothing applies if a scheduler has advanced in the set-up, as by the script's own checkpoint.
     """
-    old, new, trained = dict(_leaves(then, ())), dict(_leaves(now, ())), dict(_leaves(saved, ()))
+    old, new, trained = dict(leaves(then, ())), dict(leaves(now, ())), dict(leaves(saved, ()))
     changed = [path for path in new if path in old and path in trained and repr(old[path]) != repr(new[path])]
     applies = applies and not any(path[-1] in _POSITIONS for path in changed)
     values = {path: new[path] for path in changed if applies and trained[path] == old[path]}
@@ -49,8 +49,8 @@ def merged(then: Tree, saved: Tree, now: Tree, *, applies: bool = True) -> tuple
             changed = [path, *(each for each in changed if each != path)]
     values |= {path: rates[each] for path, each in trained.items() if "_last_lr" in path and each in rates}
     named = [path for path in changed if not set(path[2:]).intersection(_DERIVED + _POSITIONS)]
-    changes = [Change(_name(path), old[path], new[path], path in values) for path in sorted(named, key=repr)]
-    return _assigned(saved, values, ()), changes
+    changes = [Change(name_of(path), old[path], new[path], path in values) for path in sorted(named, key=repr)]
+    return assigned(saved, values, ()), changes
 
 
 def listed(changes: Sequence[Change]) -> str:
@@ -59,7 +59,8 @@ def listed(changes: Sequence[Change]) -> str:
     return told + f" and {len(changes) - _SHOWN} more" * (len(changes) > _SHOWN)
 
 
-def _leaves(node: Any, path: Path) -> Iterator[tuple[Path, Any]]:
+def leaves(node: Any, path: Path) -> Iterator[tuple[Path, Any]]:
+    """The numbers and strings below a node, each with its path."""
     if isinstance(node, Tensor):
         if node.numel() == 1:
             yield path, node.item()
@@ -69,10 +70,11 @@ def _leaves(node: Any, path: Path) -> Iterator[tuple[Path, Any]]:
         yield path, node
     elif isinstance(node, Mapping | list | tuple) and path[-1:] != ("params",):
         for key, each in node.items() if isinstance(node, Mapping) else enumerate(node):
-            yield from _leaves(each, (*path, key))
+            yield from leaves(each, (*path, key))
 
 
-def _assigned(node: Any, values: Mapping[Path, Any], path: Path) -> Any:
+def assigned(node: Any, values: Mapping[Path, Any], path: Path) -> Any:
+    """The node with these values at their paths. It stays as it is."""
     if path in values and isinstance(node, Counter):
         return Counter(values[path])
     if path in values:
@@ -80,11 +82,12 @@ def _assigned(node: Any, values: Mapping[Path, Any], path: Path) -> Any:
     if not any(each[: len(path)] == path for each in values):
         return node
     if isinstance(node, Mapping):
-        return {key: _assigned(each, values, (*path, key)) for key, each in node.items()}
-    return type(node)(_assigned(each, values, (*path, number)) for number, each in enumerate(node))
+        return {key: assigned(each, values, (*path, key)) for key, each in node.items()}
+    return type(node)(assigned(each, values, (*path, number)) for number, each in enumerate(node))
 
 
-def _name(path: Path) -> str:
+def name_of(path: Path) -> str:
+    """As a script would write it."""
     kind, owner, *steps = path
     inner = "".join(f"[{each}]" if isinstance(each, int) else f".{each}" for each in steps)
     return f"`{owner}{'.param_groups' * (kind == 'groups')}{inner}`"

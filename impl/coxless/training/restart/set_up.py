@@ -13,7 +13,7 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from coxless.protocol.text import printable
 from coxless.protocol.variables import variable
-from coxless.training.restart.hyperparameters import Change, Path, Tree, _assigned, _leaves, _name, listed, merged
+from coxless.training.restart.hyperparameters import Change, Path, Tree, assigned, leaves, listed, merged, name_of
 from coxless.training.state.several import Optimizers, Schedulers, schedulers_of
 from coxless.training.state.training_state import TrainingState
 
@@ -62,20 +62,20 @@ class SetUp:
     def resumed(self, state: Mapping[str, Any], *, trained: bool) -> Mapping[str, Any]:
         """Return a checkpoint's state with the user's changes, and log them. trained: this process has made updates."""
         self.end()
-        own, saved, record = dict(_leaves(self._own, ())), self._leaves(state), state.get(_KEY)
+        own, saved, record = dict(leaves(self._own, ())), self._leaves(state), state.get(_KEY)
         # What the script assigns between its loops is in no record.
         present = self._present() if self._is_fresh and not trained else own
         unknown = [path for path in own if repr(present.get(path)) != repr(own[path])]
         unknown += self._unexplained(own, saved) if record is None else record["unknown"]
         then = self._own if record is None else record["built"]
-        then = _assigned(then, {path: own[path] for path in unknown if path in own}, ())
+        then = assigned(then, {path: own[path] for path in unknown if path in own}, ())
         # A fault must not change a job whose set-up gives other values each time, such as by an unseeded draw.
         restarted = trained or variable("TORCHELASTIC_RESTART_COUNT", os.environ) not in (None, "0")
         same_job = restarted and record is not None and record["run"] == self._run
         tree, changes = merged(then, self._tree(state), self._own, applies=not (same_job or self.has_loaded))
         self._unknown = [path for path in {*unknown} & {*saved} & {*present} if saved[path] != present[path]]
         ignored = [each for each in changes if not each.applies]
-        ignored += sorted(Change(_name(path), saved[path], present[path], False) for path in self._unknown)
+        ignored += sorted(Change(name_of(path), saved[path], present[path], False) for path in self._unknown)
         if applied := [each for each in changes if each.applies]:
             logger.warning(_APPLIED, printable(listed(applied)), state["position"])
         if ignored:
@@ -103,7 +103,7 @@ class SetUp:
         return self._leaves(self._state.state_dict())
 
     def _leaves(self, state: Mapping[str, Any]) -> dict[Path, Any]:
-        return dict(_leaves(self._tree(state), ()))
+        return dict(leaves(self._tree(state), ()))
 
     def _tree(self, state: Mapping[str, Any]) -> Tree:
         tree: dict[str, dict[str, Any]] = {"groups": {}, "schedulers": {}}

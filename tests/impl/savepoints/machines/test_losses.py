@@ -40,6 +40,26 @@ def test_a_replacement_resumes_from_the_mirror_bit_for_bit(machines, layout, eac
 
 
 @long
+def test_a_replacement_checks_its_resume_against_the_mirror_and_exact_ends_all_machines(machines):
+    start = machines.job("folds.py", "--nnodes 2 --savepoint-every 3 --exact", FAULTS="linger:1:10,lose:1:11")
+    gone, survivor = start(1), start(0)
+    assert gone.wait() == -signal.SIGKILL
+    replacement = start(1, REVERSED="1")
+    assert (replacement.wait(), survivor.wait()) == (1, 1)
+    reasons = replacement.told("resume_differs", "reason") + survivor.told("resume_differs", "reason")
+    assert "batch 1 of 'loader' has other contents" in reasons[0]
+    assert "--exact forbids that" in survivor.output and survivor.rescued
+
+
+@long
+def test_a_drill_on_two_machines_ends_with_the_same_bits(machines):
+    start = machines.job("folds.py", "--nnodes 2 --restarts 0 --drill")
+    first, second = start(0), start(1)
+    assert machines.finish(first, second) == unmodified("folds.py", 2)
+    assert (first.told("drill", "result"), second.told("resume_checked", "result")) == (["exact"], ["exact"])
+
+
+@long
 def test_sigterm_to_a_machine_and_its_mirror_loses_no_step(machines):
     start = machines.job("paced.py", "--nnodes 3 --savepoints", LAYOUT="fsdp")
     *leaving, survivor = map(start, range(3))

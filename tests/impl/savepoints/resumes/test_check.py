@@ -14,7 +14,6 @@ from coxless.errors import CoxlessError
 from coxless.savepoints.launcher.fingerprints import Fingerprints
 from coxless.savepoints.messages import Result
 from coxless.tracking.resumes import fingerprint
-from coxless.tracking.resumes.restored import checksum
 from tests.impl.training.elastic.tracked.kit import _visits, calm, disturbed, loss_of, outcome, parts, untracked, update
 from tests.tiers.older_torch.marks import needs_elastic
 
@@ -163,6 +162,9 @@ def test_a_damaged_fingerprint_is_left_out():
 
 
 def test_each_element_of_a_large_batch_counts():
+    def checksum(batch):
+        return fingerprint.of_batch("loader", 0, batch)["checksum"]
+
     batch = {"inputs": torch.zeros(512, 1024), "names": ["a"] * 100}
     seen = {checksum(batch)}
     batch["inputs"][300, 777] = 1e-30

@@ -2,6 +2,8 @@
 
 import ast
 import re
+import subprocess
+import sys
 
 import pytest
 
@@ -54,3 +56,26 @@ def test_a_drill_finds_a_set_up_that_refuses_its_own_folder(tmp_path, caplog):
     assert job.code == 1 and job.supervisor.rescued is not None
     assert caplog.messages[-2].startswith("drill: failed")
     assert re.search(r"second time .* FileExistsError .* fails after a restart.*job_info\(\)", caplog.messages[-1])
+
+
+@pytest.mark.parametrize(
+    ("decorator", "attempts"), [("", 2), pytest.param("@coxless.elastic", 5, marks=[needs_elastic, pytest.mark.long])]
+)
+def test_an_error_in_the_set_up_has_one_traceback(tmp_path, decorator, attempts):
+    lines = [
+        "import coxless",
+        decorator,
+        "def main():",
+        " print('call')",
+        " import absent",
+        " coxless.track()",
+        "main()",
+    ]
+    (tmp_path / "train.py").write_text("\n".join(lines))
+    command = [sys.executable, "-m", "coxless", "run", "--ranks", "2", "--backoff", "0", "train.py"]
+    ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=200)
+    assert ended.returncode == 1 and max(ended.stdout.count(f"{rank}] call") for rank in (0, 1)) == attempts
+    assert ended.stderr.count("Traceback (most recent call last)") == 1, ended.stderr
+    assert (
+        "No module named 'absent'" in ended.stderr.splitlines()[-1] and "restart" not in ended.stderr.splitlines()[-1]
+    )

@@ -58,15 +58,17 @@ def test_a_restart_keeps_the_hyperparameters_of_the_first_start_and_says_so(warn
     assert "(was 0.125, is 0.0625) than before, and the resume restores the saved ones" in warned()[0]
 
 
-def test_a_tracked_value_that_the_user_changes_is_named_with_the_way_to_apply_it(tmp_path, warned):
-    def script(track, fault, noise):
-        state = track(noise=noise)
+def test_values_that_both_the_user_and_the_loop_change_are_named_with_the_way_to_apply_them(tmp_path, warned):
+    def script(track, fault, rate, factor):
+        state = track(noise=rate)
         for _ in state.range(2):
-            state.noise /= 2
-        return state.noise
+            state.noise /= factor
+            rate /= factor
+        return state.noise, rate
 
-    assert [disturbed(script, noise, checkpoint=tmp_path) for noise in (1.0, 8.0)] == [0.25, 0.25]
-    assert "`state.noise` (was 1.0, is 8.0)" in warned()[0] and "assign it within the training loop" in warned()[0]
+    assert [disturbed(script, *each, checkpoint=tmp_path) for each in ((1.0, 2), (8.0, 3))] == [(0.25, 0.25)] * 2
+    assert "to `state.noise` (was 1.0, is 8.0) than" in warned()[0] and "to `rate` (was 1, is 8) than" in warned()[1]
+    assert all("assign it within the training loop" in each for each in warned())
 
 
 def test_a_merge_keeps_what_both_have_changed_and_all_if_the_script_has_loaded_a_state():
@@ -196,7 +198,7 @@ def test_an_atomic_save_writes_torchs_bytes_through_a_link_and_keeps_the_mode(
     file.write_text("old")
     file.chmod(0o640)
     with atomic_saves():
-        with pytest.raises(Exception, match="pickle|local object"):
+        with pytest.raises(Exception, match=r"pickle|local object"):
             torch.save(lambda: None, link)
         assert file.read_text() == "old"
         torch.save("text", link)

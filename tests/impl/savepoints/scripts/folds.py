@@ -18,6 +18,10 @@ def elastic(function):
     return coxless.elastic(function)
 
 
+def collate(rows):
+    return torch.tensor(rows[:: -1 if os.environ.get("REVERSED") else 1])
+
+
 def fold(number):
     if not dist.is_initialized():
         dist.init_process_group("gloo")
@@ -27,7 +31,7 @@ def fold(number):
     model = torch.nn.parallel.DistributedDataParallel(network)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.001 * (1 + number), momentum=0.5)
     rows = [row for row in range(72) if row % 3 != number]
-    loader = DataLoader(rows, 12 // dist.get_world_size(), sampler=DistributedSampler(rows))
+    loader = DataLoader(rows, 12 // dist.get_world_size(), sampler=DistributedSampler(rows), collate_fn=collate)
     for epoch in track(model, optimizer, loader).range(2):
         for count, batch in enumerate(loader):
             optimizer.zero_grad()
