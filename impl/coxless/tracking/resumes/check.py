@@ -156,8 +156,10 @@ class Check:
     def _tell(self, finding: Finding) -> None:
         comparison, self._comparison = self._comparison, None
         if comparison is not None:
-            hint = f" {comparison.hint}" if finding.result is Result.DIFFERS and comparison.hint else ""
-            self._client.call("checked", result=finding.result, reason=(finding.reason + hint)[:1500])
+            result, reason = finding
+            if comparison.hint and result in (Result.DIFFERS, Result.UNCHECKED) and not comparison.resized:
+                reason = f"{reason.rstrip('.')}. {comparison.hint}"
+            self._client.call("checked", result=result, reason=reason[:1500])
 
 
 def _why_unchecked(has_begun: bool, has_updated: bool, resized: bool) -> str:

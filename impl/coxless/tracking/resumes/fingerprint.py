@@ -45,7 +45,7 @@ class Finding(NamedTuple):
 
 def of_batch(loader: str, number: int, batch: object) -> Entry:
     """It reads every bit of the batch, unless that cannot be pickled."""
-    bits, is_whole = checksum(batch, on_devices=True)
+    bits, is_whole = checksum(batch, thorough=True)
     return {"loader": loader, "number": number, "checksum": bits if is_whole else None}
 
 

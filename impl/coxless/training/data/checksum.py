@@ -15,8 +15,7 @@ import xxhash
 class _Hashing(Pickler):
     """What is serialized is never read back."""
 
-    def __init__(self, *, on_devices: bool) -> None:
-        self._on_devices = on_devices
+    def __init__(self) -> None:
         self.hasher, self.is_whole = xxhash.xxh3_64(), True
         self.write = self.hasher.update
         super().__init__(self, protocol=5)
@@ -29,7 +28,7 @@ class _Hashing(Pickler):
             return str, (int(value),)
         if not isinstance(value, torch.Tensor):
             return NotImplemented
-        if value.is_meta or not (value.is_cpu or self._on_devices):  # To read it would wait for the device.
+        if value.is_meta or not (value.is_cpu or isinstance(self, _Thorough)):  # To read it would wait for the device.
             self.is_whole = False
             return str, ()
         if value.is_nested or value.layout is not torch.strided:
@@ -39,12 +38,20 @@ class _Hashing(Pickler):
         return str, (str(dense.dtype), tuple(dense.shape), xxhash.xxh3_64_intdigest(data))
 
 
-def checksum(item: Any, *, on_devices: bool = False) -> tuple[int, bool]:
+class _Thorough(_Hashing):
+    """It waits for devices, and calls Python for each object. That would take too long in every step."""
+
+    def persistent_id(self, value: Any) -> Any:
+        """The order of a set of strings is another in each process."""
+        return sorted(checksum(each, thorough=True) for each in value) if isinstance(value, set | frozenset) else None
+
+
+def checksum(item: Any, *, thorough: bool = False) -> tuple[int, bool]:
     """Return a number of 53 bits, and whether it covers all of the item.
 
-    It covers the values of tensors on a device only if asked to, and nothing of an item that cannot be pickled.
+    It covers the values of tensors on a device only if thorough, and nothing of an item that cannot be pickled.
     """
-    pickler = _Hashing(on_devices=on_devices)
+    pickler = _Thorough() if thorough else _Hashing()
     try:
         pickler.dump(item)
     except Exception:  # noqa: BLE001  It has run the code of any library.

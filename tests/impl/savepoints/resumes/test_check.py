@@ -171,6 +171,7 @@ def test_each_element_of_a_large_batch_counts():
     seen.add(checksum(batch))
     batch["names"][99] = "b"
     assert len(seen | {checksum(batch)}) == 3
+    assert [*{0, 8}] != [*{8, 0}] and checksum([{0, 8}]) == checksum([{8, 0}]) != checksum([{8, 1}])
 
 
 def update_with(*gradients):
