@@ -29,6 +29,7 @@ LAYERS: dict[str, set[str]] = {
         "coxless.tracking.resumes",
     },
     "coxless.tracking.resumes": {
+        "coxless",
         "coxless.protocol",
         "coxless.runtime",
         "coxless.savepoints",
@@ -112,6 +113,7 @@ LAYERS: dict[str, set[str]] = {
         "coxless.savepoints.launcher",
         "coxless.stores",
         "coxless.tracking",
+        "coxless.tracking.resumes",
         "coxless.training.elastic",
         "coxless.training.elastic.guard",
         "coxless.training.elastic.script",

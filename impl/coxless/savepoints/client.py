@@ -13,7 +13,7 @@ from typing import Any
 
 from torch import Tensor
 
-from coxless.errors import CoxlessError, StateMismatchError
+from coxless.errors import CoxlessError
 from coxless.protocol.variables import variable
 from coxless.savepoints import messages, trainings, trees
 from coxless.savepoints.messages import BOUNDARY, DUE, IN_LOOP, PRIVATE, READY, RELEASED, SEGMENT, STEP, TICK, Message
@@ -100,6 +100,8 @@ class Client:
         """The address of the present one."""
         self.replays = False
         """Whether that was over at the savepoint. It runs from its own last one then, and takes none."""
+        self.is_over = False
+        """For `Record.is_over`."""
         self.earlier, self._first_tick = Earlier(self.rank, self.size), 0
         self._drills_at = self.step + _DRILL if welcome["drills"] and not self.restarted else -1
         self.released: str | None = welcome.get("released")
@@ -135,28 +137,28 @@ class Client:
         """Whether another run of the command has written that savepoint, so that the user may have changed things."""
         return bool(self.record.launch != self._welcome["launch"])
 
-    def begin_training(self, address: str) -> None:
-        """Keep the last savepoint of the training before, and choose `resume`.
+    @property
+    def saved_trainings(self) -> list[str]:
+        """The addresses of those that the savepoint to resume has, with its own last."""
+        return [*self.record.earlier, self.record.training] if self._latest and self.record.training else []
 
-        Raises:
-            StateMismatchError: The savepoint knows no such training.
-        """
+    def discard(self) -> None:
+        """The script does not resume the savepoint."""
+        self.resume, self._latest, self.replays, self.resumed_number = (), (), False, None
+
+    def begin_training(self, address: str, saved: str | None) -> None:
+        """Keep the last savepoint of the training before, and choose `resume`. saved: one of `saved_trainings`."""
         record = self.record
-        if self.training is not None and not self.replays:
+        if self.training is not None and self.training not in self.earlier.sizes:
             last = self.call("last")[0]
             is_its = last["tick"] >= self._first_tick
             self.earlier.keep(self.training, Resumed(self.call, *last["savepoint"]) if is_its else ())
             self._prepared, self._prepare_at = False, self.step + _SETTLED
-        self.training, self.replays = address, bool(self._latest) and address in record.earlier
+        self.training, self.replays, self.is_over = address, saved in record.earlier, False
         self.resume, self._first_tick = self._latest, self.tick + (not self._latest)
-        if self.replays:
-            self.resume = Within(self._latest, address, record.earlier[address])
+        if saved is not None and self.replays:
+            self.resume = Within(self._latest, saved, record.earlier[saved])
             self.earlier.keep(address, self.resume)
-        elif self._latest and record.training not in (None, address):
-            raise StateMismatchError(
-                f"the savepoint is of the training {record.training!r}, and the script has come to {address!r} before "
-                "it. Run the same trainings in the same order, or begin with an empty checkpoint folder"
-            )
 
     def forget_trainings(self, addresses: Container[str]) -> None:
         """These are over, and no fault runs them again."""
@@ -238,7 +240,7 @@ class Client:
         Raises:
             TypeError: The tree has something that cannot be saved.
         """
-        record = Record(self.record.name, self._welcome["launch"], self.training, self.earlier.sizes)
+        record = Record(self.record.name, self._welcome["launch"], self.training, self.earlier.sizes, self.is_over)
         flat, self.written = trees.Flattened({**tree, trainings.KEY: record._asdict()}), None
         digests = self._survey(flat)
         flat.tensors |= self.earlier.tensors

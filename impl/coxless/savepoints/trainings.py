@@ -34,6 +34,8 @@ class Record(NamedTuple):
     """Its address. None: any."""
     earlier: Mapping[str, int] = {}
     """By address: how many ranks have written the last savepoint of that training; 0 if it had none."""
+    is_over: bool = False
+    """Whether the training's outermost loop has run out."""
 
     @classmethod
     def of(cls, slot: Reader) -> Self:

@@ -20,7 +20,7 @@ from coxless.tracking.resizing.loaders import Loaders
 from coxless.tracking.resizing.old_ranks import OldRanks
 from coxless.tracking.resizing.resized import Resized, lists_by_rank
 from coxless.tracking.resizing.streams import Streams
-from coxless.tracking.resumes.check import Check
+from coxless.tracking.resumes.check import Check, Context
 from coxless.tracking.resumes.restored import Restored
 from coxless.tracking.resumes.set_up import SetUp
 from coxless.tracking.signals import Signals
@@ -43,6 +43,10 @@ from coxless.training.state.values import Values
 
 _LAST_SAVEPOINTS = 8
 """So many outermost loops end with a savepoint. A script with more of them has short ones."""
+_FINISHED = (
+    "The checkpoint holds a finished training, so the script has got its result and made no step, whatever its "
+    "arguments are now. To train anew, give an empty checkpoint folder."
+)
 _FIRST_BOUNDARIES = 6
 """At so many of each start, the batches of an update are counted."""
 
@@ -74,12 +78,13 @@ class SlotEngine:
         self._constants: dict[str, str] | None = None
         """As the first tracked loop has found them."""
         self._constants_now: Callable[[], dict[str, str]] | None = None
-        """Until a new launch has resumed: reads them again."""
+        """Until the resume: reads them again."""
         self._timeouts = Timeouts(Settings().duration(COLLECTIVE_TIMEOUT))
         self._apply_timeouts()
         self.count = self._steps = self._last_savepoints = 0
         self._iterations: list[int] = []
-        self.has_later_weights = False
+        self.has_later_weights = self._resumes_checkpoint = False
+        self._first_step = client.step
         self._stale: list[Callable[[], object]] = []
         self.stale: list[Callable[[], object]] = []
         """After `close`: weak references to what a loop has changed, and what cannot be put back."""
@@ -90,7 +95,7 @@ class SlotEngine:
         self._built = self.moment()._replace(large={})
         is_fresh = not any(getattr(each, "state", None) for each in things.optimizers.values())
         self._set_up = SetUp(self._built.settings, vars(values), is_fresh=is_fresh, warn=warn)
-        self.check = Check(client, things.optimizers, lambda: self._tensors.names)
+        self.check = Check(client, things.optimizers, self._tensors)
         self.gradients.on_step = self.check.update
         self._size_before = len(client.resume) or client.size
         self.resized = self._size_before != client.size
@@ -144,7 +149,7 @@ class SlotEngine:
         self._objects.load(resumed["objects"])
         for optimizer in self._things.optimizers.values():
             optimizer._opt_called = True  # else a scheduler warns that it steps before the optimizer
-        self._set_up.merge(resumed, is_new_launch=client.is_new_launch, resized=self.resized, tells=not client.rank)
+        self._set_up.merge(resumed, client, resized=self.resized)
         return resumed
 
     def _apply_timeouts(self) -> None:
@@ -167,7 +172,7 @@ class SlotEngine:
         carried = Carried(frame, left_alone=others, warn=warn, roots=roots, alone=False, around=undone)
         if self._constants is None:
             self._constants = constants(frame, carried.objects, left_alone)
-            if self.resumed and self._client.is_new_launch and not (self.resized or self._client.rank):
+            if self.resumed:
                 self._constants_now = partial(constants, frame, carried.objects, left_alone)
         self._watch(place, carried.carrier)
         return carried
@@ -235,7 +240,7 @@ class SlotEngine:
         self.count, self._steps, self._iterations = self.count + 1, steps, iterations
         if stepped:
             self.check.step_ended()
-        self._last_savepoints += last
+        self._last_savepoints, self._client.is_over = self._last_savepoints + last, last
         wanted |= last and self._last_savepoints <= _LAST_SAVEPOINTS
         return self._client.reached(stepped=stepped, wanted=wanted, unfit=unfit)
 
@@ -289,8 +294,15 @@ class SlotEngine:
         """Ranks with uneven inputs count alike again from here."""
         self._client.loop_ended(outermost=outermost)
 
-    def check_weights(self) -> None:
-        """The function or the script has run to its end."""
+    def check_end(self) -> None:
+        """The training has run to its end."""
+        if (
+            self._resumes_checkpoint
+            and self._client.step == self._first_step
+            and not self.gradients.steps
+            and not self._client.rank
+        ):
+            self._warn(_FINISHED)
         if self._things.optimizers:
             checks.look_for_nan(self._tensors.parameters, self._warn)
 
@@ -353,21 +365,31 @@ class SlotEngine:
         elif lost := self._restored.check(own.get("checksums", {}), self._warn):
             suspicion = suspicion or f"load_state_dict has not restored {lost}."
         self._set_up.compare_paths(own)
-        then, built = own.get("constants") or {}, self._constants or {}
-        changed, read, self._constants_now = changes(then, built), self._constants_now, None
-        if read is not None:
-            now = read()
-            self._set_up.tell_of_variables(changes(then, {k: v for k, v in built.items() if now.get(k, v) != v}))
+        context = Context(self.resized, suspicion, self._set_up.unapplied, self._set_up.applied, self._changed(own))
         donor = self._client.rank if self._old is None else self._old.donor
+        self._resumes_checkpoint = self._client.is_new_launch and not self._client.replays
         self._saved = self.resumed = self._old = self._resized = None
         self.count, self._steps = 1, self.gradients.steps
         self._apply_timeouts()
         self._client.running()
         if (number := self._client.resumed_number) is not None and not self._client.replays:
-            hint = f"The set-up has computed other values for {changed}." if changed else ""
-            if self._set_up.applied:
-                suspicion = f"the script has changed {self._set_up.applied}."
-            self.check.resumed(number, donor, resized=self.resized, suspicion=suspicion, hint=hint)
+            self.check.resumed(number, donor, context)
+
+    def _changed(self, own: Tree) -> str:
+        """The numbers that the set-up has computed differently, and that the loops use as they are."""
+        then, built, read, self._constants_now = (
+            own.get("constants") or {},
+            self._constants or {},
+            self._constants_now,
+            None,
+        )
+        if read is None or self.resized:
+            return ""
+        now = read()
+        restored = {name: each for name, each in built.items() if now.get(name, each) != each}
+        if self._client.is_new_launch and not self._client.rank:
+            self._set_up.tell_of_variables(changes(then, restored))
+        return changes(then, {name: each for name, each in built.items() if name not in restored})
 
     def close(self, *, completed: bool) -> None:
         """The training is over. Unless it is completed, the next call of its function finds the objects as built."""

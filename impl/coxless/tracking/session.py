@@ -3,7 +3,6 @@
 import logging
 import os
 import weakref
-from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
@@ -17,7 +16,7 @@ from coxless.tracking.ddp import Wrappers
 from coxless.tracking.engine import SlotEngine
 from coxless.tracking.process import Process
 from coxless.tracking.resumes.files import atomic_saves, repeatable_deletions
-from coxless.training.elastic.script.libraries import loop_targets
+from coxless.tracking.resumes.sites import Site, go_on_without
 from coxless.training.elastic.script.switches import switches
 from coxless.training.elastic.tracked.parts.objects import LARGE, size_of
 from coxless.training.elastic.tracked.parts.things import Things
@@ -55,9 +54,10 @@ class Session:
         """What `coxless.savepoint` does."""
         self.trainings: list[str] = []
         """The addresses of those that have begun."""
-        self._prefix = f"function {function}: " if function else ""  # so the decorator can be added before a resume
-        self._addresses = Counter[str]()
-        self._has_begun = False
+        self._function = function or 0  # so the decorator can be added before a resume
+        self._resumed: list[str] = []
+        """The savepoint's trainings that the script has come to."""
+        self._has_begun = self._has_engine = False
         self._switches = {each: each.value for each in switches().values()}
         self._installed = ExitStack()
         self._installed.enter_context(atomic_saves())
@@ -73,25 +73,31 @@ class Session:
                     "and loop over folds or trials with a plain for statement"
                 )
             self.check_training()
+            if not self._has_engine:  # it has failed in its set-up, and this may be another attempt
+                self.client.forget_trainings([self.trainings.pop()])
+                self._resumed = self._resumed[: len(self.trainings)]
             self._end_training(completed=True)
             self.stale += map(weakref.ref, self.trained)  # no loop of a new call would put these back
         if not self._has_begun:
-            self._has_begun = True
-            self.trainings.append(self._address())
-            self.client.begin_training(self.trainings[-1])
-            if not self.client.rank and sum(each.nbytes for each in self.client.earlier.tensors.values()) > _HEAVY:
-                self.warn(
-                    "Each savepoint also holds the last one of each earlier training, which is more than 1 GiB by now. "
-                    "To keep only their results, put each training into a function with @coxless.elastic."
-                )
+            self._begin(Site.here(self._function, len(self.trainings)))
         self.owner = owner
         self.at_attach()
 
-    def _address(self) -> str:
-        """By the loops around it, so that a script may skip the folds that it has finished."""
-        named = (f"{name}={each!r} " for name, each in loop_targets().items() if type(each) in (int, float, str, bool))
-        self._addresses[label := "".join(named)[:200]] += 1
-        return f"{self._prefix}{label}#{self._addresses[label]}"
+    def _begin(self, site: Site) -> None:
+        client = self.client
+        left = [each for each in client.saved_trainings if each not in self._resumed]
+        if (saved := next(filter(site.is_at, left), None)) is not None:
+            self._resumed.append(saved)
+        elif left and (text := go_on_without(client, left[-1], site)) and not client.rank:
+            self.warn("%s", text)
+        client.begin_training(site.address, saved)
+        self.trainings.append(site.address)
+        self._has_begun, self._has_engine = True, False
+        if not client.rank and sum(each.nbytes for each in client.earlier.tensors.values()) > _HEAVY:
+            self.warn(
+                "Each savepoint also holds the last one of each earlier training, which is more than 1 GiB by now. "
+                "To keep only their results, put each training into a function with @coxless.elastic."
+            )
 
     def check_training(self) -> None:
         """The present training has run to its end. Raises CoxlessError if that is a failure."""
@@ -107,9 +113,9 @@ class Session:
     def check_end(self) -> None:
         """The script has run to its end. Raises CoxlessError if that is a failure."""
         self.check_training()
-        if self.client.replays:
+        if self.client.replays and not self.client.record.is_over:
             raise StateMismatchError(
-                f"the script has ended without coming to the training {self.client.record.training!r}, which the "
+                f"the script has ended without coming to {Site.at(self.client.saved_trainings[-1])}, which the "
                 "savepoint is of. Run the same trainings, or begin with an empty checkpoint folder"
             )
 
@@ -128,7 +134,7 @@ class Session:
 
     def engine(self, things: Things, values: Values) -> SlotEngine:
         """The engine for these objects. After a resume it is a collective. Raises as `SlotEngine`."""
-        self.client.row[IN_TRAINING] = 1
+        self.client.row[IN_TRAINING], self._has_engine = 1, True
         self.trained.update([*(module for _, module in things.named_modules()), *things.optimizers.values()])
         for each in things.others.values():  # `close` puts back only the small ones
             if size_of(each.state_dict()) > LARGE:
@@ -145,7 +151,7 @@ class Session:
             engine.close(completed=completed)
             self.stale += engine.stale
 
-        self.before_return.append(engine.check_weights)
+        self.before_return.append(engine.check_end)
         self.at_exit.append(close)
         return engine
 

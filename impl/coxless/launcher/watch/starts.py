@@ -193,6 +193,8 @@ class Starts:
             seen = Evidence(number, row[STEP], code, start.raised.get(number), number in start.finished)
             if seen.raised is None and not faults.ended_well(seen):  # before `track` only its traceback tells why
                 return seen._replace(raised=faults.raised_in(list(rank.last_lines), code))
+            if seen.raised is None and self._keeper.was_interrupted and number not in start.running:
+                return seen._replace(raised=faults.NOT_RESUMED)
             return seen
         return Evidence(number, row[STEP], None, start.raised.get(number), hangs=hangs, signalled=signalled)
 

@@ -41,6 +41,10 @@ class Raised(NamedTuple):
     """It comes from torch.distributed, so another rank may be its cause."""
 
 
+NOT_RESUMED = Raised("SystemExit", "code 0, without going on with the training", "its end", "", in_collective=False)
+"""Stands for a guard that takes the output of an interrupted training for that of a finished one."""
+
+
 class Evidence(NamedTuple):
     """What is known of a rank before the launcher ends it."""
 

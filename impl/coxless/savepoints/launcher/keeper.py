@@ -73,6 +73,8 @@ class Keeper:
         self._rounds, self._history, self._lock = self.holdings.rounds, self.holdings.history, self.holdings.lock
         self.steps = 0
         """Of the foremost rank of the last start that has made any."""
+        self.was_interrupted = False
+        """Whether the last start that has trained has ended within a tracked loop."""
         self.processes = list(range(len(job.ranks)))
         """Which of the launcher's processes runs each rank of the present start."""
         self.parked: dict[int, Parked] = {}
@@ -334,6 +336,8 @@ class Keeper:
         with self._lock:
             ended, rounds = self.start, self._rounds
             self.steps = max(row[STEP] for row in ended.rows) or self.steps
+            if len(ended.running) == len(ended.ranks):
+                self.was_interrupted = any(row[IN_LOOP] for row in ended.rows)
             before_error = ended.rows[fault.rank][BOUNDARY] if fault and fault.identity else None
             rounds.ranks_ended(Start.new(ended.number + 1, ended.ranks, ended.world_size), before_error)
             os.close(ended.page)
@@ -381,5 +385,7 @@ class Keeper:
                 f"the last savepoint is that of step {saved.step}" if saved else "no savepoint was taken",
                 _NO_FINAL_ONE if finished else "a job that goes on repeats the steps in between",
             )
+        elif saved is not None and finished and not self._history.has_trained:
+            logger.warning("the script has ended without resuming the checkpoint of step %d", saved.step)
         elif saved is None and self._history.has_trained:
             logger.warning("no savepoint was taken, so nothing is saved: the tracked loops have counted no step")

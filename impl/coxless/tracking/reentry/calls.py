@@ -7,6 +7,7 @@ import traceback
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
+from itertools import takewhile
 from types import SimpleNamespace
 from typing import Any
 
@@ -22,6 +23,8 @@ from coxless.tracking.reentry.client import ElasticClient, park
 from coxless.tracking.reentry.devices import fault_of_device
 from coxless.tracking.reentry.entry import Entry
 from coxless.tracking.reentry.options import Options
+from coxless.tracking.resumes.sites import Site, go_on_without
+from coxless.tracking.session import warn_once
 from coxless.training.elastic.unwinding import Reenter
 from coxless.training.health.verdict import backoff
 
@@ -41,6 +44,8 @@ class Calls:
         self._store: Store | None = None
         self._returned: list[list[Any]] = []
         """See `results.kept`."""
+        self._sites: list[str] = []
+        """The address of each."""
         self._observers = observers_of_training(with_steps=True)
         self._errors: list[int] = []
         """The step of each error of the script."""
@@ -79,7 +84,7 @@ class Calls:
                 self._client.row[IN_CALL] = 0
 
     def _call(self, function: Callable[[], Any], name: str, has_effects: Callable[[], bool]) -> Any:
-        number, first_tick = len(self._returned), None
+        site, first_tick, is_placed = Site.here(), None, self.has_own_launcher
         # A restarted rank enters such an earlier function again, and needs all others there.
         since = -1 if all(self._returned) or self.has_own_launcher else NEVER
         outlived: Iterable[object] = ()
@@ -87,6 +92,10 @@ class Calls:
             error, self.has_failed = None, True
             with suppress(Reenter):
                 client = self._connect()
+                if not is_placed:
+                    self._pass_skipped(client, site)
+                    is_placed, since = True, since if all(self._returned) else NEVER
+                client.sites, number = self._sites, len(self._returned)
                 if len(client.saved_calls) > number and (client.saved_calls[number] or self._cannot_replay(client)):
                     self._returned.append(client.saved_calls[number])
                     value, self.has_failed = results.returned(client.saved_calls[number], name), False
@@ -114,6 +123,16 @@ class Calls:
                 since = max(since, NEVER if entry.is_dirty else first_tick if entry.model_outlives else -1)
                 error = self._judged(entry.error, client.step, in_set_up=not entry.session.trainings)
             self._park(since, error)
+
+    def _pass_skipped(self, client: ElasticClient, site: Site) -> None:
+        """Count the savepoint's calls that the script has left out on its way here, as those that it has finished."""
+        number = len(self._returned)
+        left = client.saved_sites[number:]
+        skipped = list(takewhile(lambda each: not site.is_at(each), left))
+        if left and skipped == left and (text := go_on_without(client, left[-1], site)) and not client.rank:
+            warn_once("%s", text)
+        self._returned += [*client.saved_calls[number:], []][: len(skipped)]
+        self._sites += [*skipped, site.address]
 
     def _cannot_replay(self, client: ElasticClient) -> bool:
         """Whether the savepoint lacks the trainings of earlier functions."""

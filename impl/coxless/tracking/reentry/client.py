@@ -36,6 +36,9 @@ class ElasticClient(Client):
         """See `results.kept`, for each earlier function of the script. Savepoints hold them."""
         self.saved_calls: list[list[Any]] = []
         """Those of the savepoint that this start resumes."""
+        self.sites: list[str] = []
+        """The addresses of the calls, with the present one. Empty in a rank that is its own launcher."""
+        self.saved_sites: list[str] = []
         self.before_savepoint: Callable[[], None] = lambda: None
         self.after_savepoint: Callable[[], None] = lambda: None
         self._boundaries, self._archived_tick = 0, -1
@@ -52,7 +55,8 @@ class ElasticClient(Client):
             index = self.resume[self.rank % len(self.resume)].index
             found = trees.rebuilt(index.tree, lambda name: tensor_of(self.resume, index.tensors[name]).clone(), _KEY)
             self.saved_calls, self.position = (found["calls"], found["position"]) if found else ([], self.step)
-        _ = self.record
+            self.saved_sites = (found or {}).get("sites", [])
+        _ = self.record  # while an OSError is expected
 
     def trouble(self) -> str | None:
         """Why no wait for another rank can end well, if that is so. Any thread may call this."""
@@ -74,7 +78,8 @@ class ElasticClient(Client):
             self.before_savepoint()
         if is_savepoint and self._bound:
             self._bound, self._archived_tick = {"bound": [self.tick, 0.0]}, self.tick
-        differing = super().save({**tree, _KEY: {"calls": self.calls, "position": self.position + 1}}, weights, place)
+        own = {"calls": self.calls, "sites": self.sites, "position": self.position + 1}
+        differing = super().save({**tree, _KEY: own}, weights, place)
         if is_savepoint:
             self.position += 1
             self.after_savepoint()

@@ -7,20 +7,21 @@ import os
 import signal
 import threading
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
-import torch
 from torch.optim import Optimizer
 
 from coxless.savepoints.client import Client
 from coxless.savepoints.messages import Result
 from coxless.tracking.resumes import fingerprint
 from coxless.tracking.resumes.fingerprint import Entry, Finding
+from coxless.training.elastic.tracked.parts.parameters import Parameters
 
 _BATCHES = 8
 """Of each loader in one step. Later ones show in the gradients."""
-_UPDATE = "update of "
+_BATCH, _UPDATE, _WEIGHTS = "batch ", "update of ", "weights"
 _OF_DRAWS = (
     "Likely cause: the step draws other random numbers, since code that does not run again has changed what it does."
 )
@@ -36,9 +37,25 @@ class _Step:
 
     savepoint: int
     """Its number."""
+    is_own: bool = True
+    """False with another number of ranks: the record under this rank's number is that of other samples."""
     batches: Counter[str] = field(default_factory=Counter)
     numbers: dict[str, int] = field(default_factory=dict)
     updates: set[str] = field(default_factory=set)
+
+
+class Context(NamedTuple):
+    """What is known of a resume before its first step. Each text is empty if there is nothing to say."""
+
+    resized: bool
+    suspicion: str
+    """What is not restored. It is a difference unless the step shows that it does not matter."""
+    unapplied: str
+    """The hyperparameters for which the script has other values than the training. That is a difference."""
+    applied: str
+    """Those that the user has changed, so that the update has to differ."""
+    changed: str
+    """The other numbers that the set-up has computed differently. They may be harmless."""
 
 
 @dataclass
@@ -48,22 +65,19 @@ class _Comparison:
     step: _Step
     expected: dict[str, Entry]
     """The entries of the first run that have not come again yet."""
-    resized: bool
-    suspicion: str
-    """What is known not to be restored."""
-    hint: str
-    """What else has changed. It may be harmless."""
+    context: Context
     results: dict[str, Result] = field(default_factory=dict)
+
+    @property
+    def updates(self) -> set[Result]:
+        return {result for key, result in self.results.items() if key.startswith(_UPDATE)}
 
 
 class Check:
     """The training thread calls its methods. Outside of such a step they return at once."""
 
-    def __init__(
-        self, client: Client, optimizers: Mapping[str, Optimizer], names: Callable[[], dict[int, str]]
-    ) -> None:
-        """names: returns those of the parameters, by id."""
-        self._client, self._names = client, names
+    def __init__(self, client: Client, optimizers: Mapping[str, Optimizer], parameters: Parameters) -> None:
+        self._client, self._parameters = client, parameters
         self._optimizers = {id(each): name for name, each in optimizers.items()}
         self._steps: list[_Step] = []
         """There are several if no step lies between two savepoints."""
@@ -78,11 +92,15 @@ class Check:
         """This rank has written a savepoint."""
         self._steps = [*self._steps[-2:], _Step(savepoint)]
 
-    def resumed(self, savepoint: int, rank: int, *, resized: bool, suspicion: str, hint: str) -> None:
-        """All is restored. rank: the one whose state this is. The others: see `_Comparison`."""
+    def resumed(self, savepoint: int, rank: int, context: Context) -> None:
+        """All is restored. rank: the one whose state this is."""
         expected = self._client.call("expected", savepoint=savepoint, rank=rank)[0]["entries"]
-        self._steps = [step := _Step(savepoint)]
-        self._comparison = _Comparison(step, expected, resized, suspicion, hint)
+        if context.applied:
+            expected = {key: each for key, each in expected.items() if key.startswith(_BATCH)}
+        self._steps = [step := _Step(savepoint, is_own=not context.resized)]
+        self._comparison = _Comparison(step, expected, context)
+        if context.unapplied:
+            self._tell(Finding(Result.DIFFERS, f"the training goes on with the old values of {context.unapplied}."))
         self._conclude()
 
     def batch(self, loader: str, number: int, batch: object) -> None:
@@ -93,78 +111,84 @@ class Check:
             step.batches[loader] += 1
             if step.batches[loader] <= _BATCHES:
                 entry = entry or fingerprint.of_batch(loader, number, batch)
-                self._note(step, f"batch {step.batches[loader]} of {loader}", entry)
+                self._note(step, f"{_BATCH}{step.batches[loader]} of {loader}", entry)
 
     def update(self, optimizer: Optimizer) -> None:
         """A tracked optimizer has made a step."""
         for step in self._steps:
             if (name := self._optimizers[id(optimizer)]) not in step.updates:
                 step.updates.add(name)
-                with torch.no_grad():
-                    self._note(
-                        step, _UPDATE + name, fingerprint.of_update(name, optimizer, self._names(), step.numbers)
-                    )
+                self._note(
+                    step, _UPDATE + name, fingerprint.of_update(name, optimizer, self._parameters.names, step.numbers)
+                )
 
     def step_ended(self) -> None:
         """The script is at a boundary, and has made a step since the last one."""
         if not self._steps:
             return
-        steps, self._steps = self._steps, []
+        steps, self._steps, weights = self._steps, [], fingerprint.of_weights(self._parameters.parameters)
         if (comparison := self._comparison) is not None:
             if missing := [key.removeprefix(_UPDATE) for key in comparison.expected if key.startswith(_UPDATE)]:
                 self._tell(Finding(Result.DIFFERS, f"{missing[0]!r} has made no update, and did before."))
-            comparison.expected.clear()
+            # Adam turns a rounding error in a gradient near 0 into a whole step.
+            is_due = _WEIGHTS in comparison.expected and comparison.updates == {Result.EXACT}
+            comparison.expected = {_WEIGHTS: comparison.expected[_WEIGHTS]} if is_due else {}
             self._conclude()
         for step in steps:
-            if self._client.call("fingerprint", savepoint=step.savepoint, entries={}, complete=True)[0].get("drill"):
-                os.kill(os.getpid(), signal.SIGKILL)
+            self._note(step, _WEIGHTS, weights)
 
     def _note(self, step: _Step, key: str, entry: Entry) -> None:
         comparison = self._comparison
-        if not (comparison and comparison.step is step and comparison.resized):  # else it is another rank's record
-            self._client.call("fingerprint", savepoint=step.savepoint, entries={key: entry}, complete=False)
-        if comparison is None or comparison.step is not step or (then := comparison.expected.pop(key, None)) is None:
-            return
-        result, reason = fingerprint.compared(then, entry, resized=comparison.resized)
+        if comparison and comparison.step is step and (then := comparison.expected.pop(key, None)) is not None:
+            self._compare(comparison, key, then, entry)
+        facts = {
+            "savepoint": step.savepoint,
+            "entries": {key: entry} if step.is_own else {},
+            "complete": key == _WEIGHTS,
+        }
+        if self._client.call("fingerprint", **facts)[0].get("drill"):
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    def _compare(self, comparison: _Comparison, key: str, then: Entry, now: Entry) -> None:
+        result, reason = fingerprint.compared(then, now, resized=comparison.context.resized)
         if result is not Result.DIFFERS:
             comparison.results[key] = result
             self._conclude()
             return
         if "Likely cause" not in reason:
-            other = _OF_DRAWS if then["draws"] != entry["draws"] else _OF_GRADIENTS
-            reason += f" Likely cause: {comparison.suspicion}" if comparison.suspicion else f" {other}"
+            other = _OF_DRAWS if then.get("draws") != now.get("draws") else _OF_GRADIENTS
+            reason += f" Likely cause: {comparison.context.suspicion}" if comparison.context.suspicion else f" {other}"
         self._tell(Finding(result, reason))
 
     def _conclude(self) -> None:
         if (comparison := self._comparison) is None or comparison.expected:
             return
-        results = comparison.results
-        updates = {result for key, result in results.items() if key.startswith(_UPDATE)}
-        same = "the same batches, " * any(
-            results[key] is Result.EXACT for key in results if not key.startswith(_UPDATE)
-        )
-        if updates & {Result.EXACT, Result.CLOSE}:
-            result = Result.CLOSE if Result.CLOSE in updates else Result.EXACT
-            self._tell(
-                Finding(result, f"its first step has {same or 'the same '}learning rates and gradients as before")
-            )
-        elif comparison.suspicion and not comparison.resized:
-            self._tell(Finding(Result.DIFFERS, comparison.suspicion))
+        results, context = comparison.results, comparison.context
+        is_cleared = not context.suspicion or _WEIGHTS in results or Result.CLOSE in comparison.updates
+        if comparison.updates & {Result.EXACT, Result.CLOSE} and is_cleared:
+            same = ["batches"] * any(each is Result.EXACT for key, each in results.items() if key.startswith(_BATCH))
+            same += ["learning rates", "gradients", *[_WEIGHTS] * (_WEIGHTS in results)]
+            result = Result.CLOSE if Result.CLOSE in results.values() else Result.EXACT
+            self._tell(Finding(result, f"its first step has the same {', '.join(same[:-1])} and {same[-1]} as before"))
+        elif context.suspicion and not context.resized:
+            self._tell(Finding(Result.DIFFERS, context.suspicion))
         else:
-            self._tell(Finding(Result.UNCHECKED, _why_unchecked(bool(results), bool(updates), comparison.resized)))
+            self._tell(Finding(Result.UNCHECKED, _why_unchecked(comparison)))
 
     def _tell(self, finding: Finding) -> None:
         comparison, self._comparison = self._comparison, None
         if comparison is not None:
             result, reason = finding
-            if comparison.hint and result in (Result.DIFFERS, Result.UNCHECKED) and not comparison.resized:
-                reason = f"{reason.rstrip('.')}. {comparison.hint}"
+            if comparison.context.changed:
+                reason = f"{reason.rstrip('.')}. The set-up has computed other values for {comparison.context.changed}"
             self._client.call("checked", result=result, reason=reason[:1500])
 
 
-def _why_unchecked(has_begun: bool, has_updated: bool, resized: bool) -> str:
-    if not has_begun:
+def _why_unchecked(comparison: _Comparison) -> str:
+    if comparison.context.applied:
+        return "the script has changed its hyperparameters"
+    if not comparison.results:
         return "there is no record of the step after the savepoint"
-    if resized:
-        return "the ranks divide the batches anew" + ", and the learning rates are as before" * has_updated
+    if comparison.context.resized:
+        return "the ranks divide the batches anew" + ", and the learning rates are as before" * bool(comparison.updates)
     return "its first step begins as before, and there are no gradients of the first run to compare"

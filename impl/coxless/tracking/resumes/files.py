@@ -20,6 +20,8 @@ from coxless.training.elastic.patching import wrapped
 logger = logging.getLogger(__name__)
 
 _OPEN = "_open_zipfile_writer"
+_unlink = os.unlink
+"""Past `repeatable_deletions`."""
 
 
 def atomic_saves() -> AbstractContextManager[None]:
@@ -93,7 +95,7 @@ def _draft(target: str) -> Iterator[str]:
     finally:
         os.close(descriptor)
         with suppress(OSError):
-            os.unlink(hidden)
+            _unlink(hidden)
 
 
 def _replace(draft: str, target: str) -> None:
@@ -103,7 +105,7 @@ def _replace(draft: str, target: str) -> None:
             shutil.copymode(target, draft)
         if draft != hidden:
             with suppress(FileNotFoundError):
-                os.unlink(hidden)
+                _unlink(hidden)
             # Only with a descriptor does Python follow the link in /proc. An absolute path ignores it.
             os.link(draft, hidden, src_dir_fd=0)
         os.replace(hidden, target)

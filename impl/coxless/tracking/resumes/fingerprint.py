@@ -1,4 +1,4 @@
-"""The fingerprint of a step: an entry for each of its first batches, and one for each optimizer's update."""
+"""The fingerprint of a step: entries for its first batches, each optimizer's update, and the weights."""
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
@@ -19,9 +19,11 @@ from coxless.training.elastic.variables.snapshot import storage_of
 Entry = dict[str, Any]
 
 _BUCKETS = 16
-"""The gradients are summed up in so many groups of consecutive parameters."""
+"""Gradients and weights are summed up in so many groups of consecutive parameters."""
 _ROUNDING, _NONDETERMINISTIC = 1e-5, 2e-2
 """Relative tolerances. Even deterministic kernels may sum in another order, as on another processor."""
+_OF_WEIGHTS = 1e-6
+"""They are compared only after equal gradients."""
 _NOISE = 1e-2
 """A group's tolerance is at least that of this share of the whole norm: its gradient may be pure rounding error."""
 
@@ -44,9 +46,23 @@ class Finding(NamedTuple):
 
 
 def of_batch(loader: str, number: int, batch: object) -> Entry:
-    """It reads every bit of the batch, unless that cannot be pickled."""
-    bits, is_whole = checksum(batch, thorough=True)
-    return {"loader": loader, "number": number, "checksum": bits if is_whole else None}
+    """It reads every bit of the batch, but for the fields that cannot be pickled."""
+    parts: Mapping[str, object] = {"": batch}
+    if isinstance(batch, Mapping | list | tuple) and len(batch) <= _BUCKETS:
+        items = batch.items() if isinstance(batch, Mapping) else enumerate(batch)
+        parts = {f" in [{key!r:.60}]": each for key, each in items}
+    found = {name: checksum(each, thorough=True) for name, each in parts.items()}
+    return {
+        "loader": loader,
+        "number": number,
+        "checksums": {name: whole and bits for name, (bits, whole) in found.items()},
+    }
+
+
+def of_weights(parameters: Mapping[str, Tensor]) -> Entry:
+    """At the end of the step, so that it covers the optimizers' state and whatever follows their update."""
+    weights = [each for each in parameters.items() if each[1].is_floating_point() or each[1].is_complex()]
+    return {"weights": list(_buckets(weights)), "tolerance": _OF_WEIGHTS}
 
 
 def of_update(name: str, optimizer: Optimizer, names: Mapping[int, str], numbers: Mapping[str, int]) -> Entry:
@@ -94,7 +110,7 @@ def _sums(gradient: Tensor) -> tuple[Tensor, ...]:
     """That of the squares, and the plain one, which shows a sign. It makes no collective."""
     own = local(gradient).detach()
     own = own._values() if own.is_sparse else own
-    if not storage_of(own):
+    if not storage_of(own) or own.element_size() == 1:  # 8-bit floats have no sum
         return ()
     own = torch.view_as_real(own.resolve_conj()) if own.is_complex() else own
     if own.dtype not in (torch.float32, torch.float64):
@@ -108,6 +124,8 @@ def compared(then: Entry, now: Entry, *, resized: bool = False) -> Finding:
     """Compare two entries of one kind. resized: this rank has other samples, so only what all ranks share counts."""
     if "loader" in then:
         return Finding(Result.UNCHECKED) if resized else _batches(then, now)
+    if "weights" in then:
+        return _sums_of("weights", then, now)
     for name, value in now["counters"].items():
         if then["counters"].get(name, value) != value:
             return Finding(
@@ -116,23 +134,27 @@ def compared(then: Entry, now: Entry, *, resized: bool = False) -> Finding:
     for name, value in now["settings"].items():
         if then["settings"].get(name, value) != value:
             return Finding(Result.DIFFERS, f"`{name}` is {value}, and was {then['settings'][name]}. {_OF_A_SETTING}")
-    return Finding(Result.UNCHECKED) if resized else _gradients(then, now)
+    return Finding(Result.UNCHECKED) if resized else _sums_of("gradients", then, now)
 
 
 def _batches(then: Entry, now: Entry) -> Finding:
     if then["number"] != now["number"]:
         reason = f"{now['loader']!r} gives its batch {now['number']}, and gave batch {then['number']}. {_OF_A_NUMBER}"
         return Finding(Result.DIFFERS, reason)
-    if then["checksum"] != now["checksum"]:
-        return Finding(Result.DIFFERS, f"batch {now['number']} of {now['loader']!r} has other contents. {_OF_A_BATCH}")
-    return Finding(Result.UNCHECKED if now["checksum"] is None else Result.EXACT)
+    old, new = then["checksums"], now["checksums"]
+    if other := [name for name in old | new if old.get(name) != new.get(name)]:
+        where = other[0] * (len(other) < len(new) or len(new) == 1)
+        return Finding(
+            Result.DIFFERS, f"batch {now['number']} of {now['loader']!r} has other contents{where}. {_OF_A_BATCH}"
+        )
+    return Finding(Result.UNCHECKED if any(each is False for each in new.values()) else Result.EXACT)
 
 
-def _gradients(then: Entry, now: Entry) -> Finding:
-    old, new = ([tuple(each) for each in entry["gradients"]] for entry in (then, now))
+def _sums_of(kind: str, then: Entry, now: Entry) -> Finding:
+    old, new = ([tuple(each) for each in entry[kind]] for entry in (then, now))
     if [each[:2] for each in old] != [each[:2] for each in new]:
         counts = [sum(each[1] for each in buckets) for buckets in (new, old)]
-        return Finding(Result.DIFFERS, "other parameters have gradients: {}, in place of {}.".format(*counts))
+        return Finding(Result.DIFFERS, f"other parameters have {kind}: {counts[0]}, in place of {counts[1]}.")
     if repr(old) == repr(new):  # NaN is not equal to itself
         return Finding(Result.EXACT if old else Result.UNCHECKED)
     tolerance = max(then["tolerance"], now["tolerance"])
@@ -144,5 +166,5 @@ def _gradients(then: Entry, now: Entry) -> Finding:
         # The rounding of a sum grows with its terms, which may cancel.
         if not (abs(new_norm - norm) <= margin and abs(new_total - total) <= 10 * margin + tolerance * abs(total)):
             figures = f"norm {new_norm:.6g} and sum {new_total:.6g}, in place of {norm:.6g} and {total:.6g}"
-            return Finding(Result.DIFFERS, f"the gradients from {name!r} on have {figures}.")
+            return Finding(Result.DIFFERS, f"the {kind} from {name!r} on have {figures}.")
     return Finding(Result.CLOSE)

@@ -6,6 +6,8 @@ from itertools import islice
 from pathlib import PurePath
 from typing import Any
 
+from coxless.errors import StateMismatchError
+from coxless.savepoints.client import Client
 from coxless.training.elastic.script import frames
 from coxless.training.elastic.script.flow import variables_of
 from coxless.training.elastic.script.libraries import is_script
@@ -19,6 +21,10 @@ _APPLIED = "The script has changed %s since the checkpoint, and the new values a
 _RESTORED = (
     "The set-up gives other values to %s than before, and the resume restores the saved ones, %s. To apply a new "
     "value, assign it within the training loop, or begin with an empty checkpoint folder."
+)
+_OTHER_TRAINING = (
+    "the script gives other values to %s than in the training that it has finished at this place. Run the same "
+    "trainings in the same order, with a seed for their hyperparameters, or begin with an empty checkpoint folder"
 )
 _OTHER_FOLDER = (
     "%s is %r in this start, and was %r before. What the script has saved there, such as its best model, is not in "
@@ -38,6 +44,8 @@ class SetUp:
         self._has_looked = False
         self.applied = ""
         """The hyperparameters that the resume has changed, for a message."""
+        self.unapplied = ""
+        """Those for which the script has other values than the training, after a restart."""
 
     def find_paths(self, objects: Mapping[str, Any]) -> None:
         """The first loop begins, and reaches these objects. Only a name with a digit can follow the time."""
@@ -52,16 +60,24 @@ class SetUp:
             self._paths = dict(islice((each for each in self._paths.items() if _is_place(each[1])), _PATHS))
         return {"built": self._built, "paths": self._paths}
 
-    def merge(self, own: Tree, *, is_new_launch: bool, resized: bool, tells: bool) -> None:
-        """Apply what the user has changed to the settings that are going to be loaded. tells: say what is done."""
+    def merge(self, own: Tree, client: Client, *, resized: bool) -> None:
+        """Apply what the user has changed to the settings that are going to be loaded, and say what is done.
+
+        Raises:
+            StateMismatchError: The training is an earlier one, and had other hyperparameters.
+        """
         if (before := own.get("set-up")) is None:
             return
-        then, now = before["built"], self._built
-        is_fresh = then["is fresh"] and now["is fresh"]
+        then, now, is_new_launch, tells = before["built"], self._built, client.is_new_launch, not client.rank
+        is_fresh = then["is fresh"] and now["is fresh"] and not hyperparameters.has_advanced(then, now)
         if not (is_fresh or is_new_launch):  # the script has loaded a checkpoint that it wrote meanwhile
             return
         applies = is_new_launch and is_fresh and not resized
         own["settings"], changes = hyperparameters.merged(then, own["settings"], now, applies=applies)
+        if changes and is_fresh and not resized and (client.replays or not is_new_launch):
+            if client.replays:
+                raise StateMismatchError(_OTHER_TRAINING % hyperparameters.listed(changes))
+            self.unapplied = hyperparameters.listed(changes)
         self.applied = hyperparameters.listed([each for each in changes if each.applies])
         if self.applied and tells:
             self._warn(_APPLIED, self.applied)

@@ -4,6 +4,7 @@ It is a three-way merge of what the set-up built then, what the training made of
 Each is a tree with "groups", the parameter groups of each optimizer, and "schedulers", the `state_dict` of each.
 """
 
+import math
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -36,7 +37,7 @@ def merged(then: Tree, saved: Tree, now: Tree, *, applies: bool = True) -> tuple
     """
     old, new, trained = dict(leaves(then, ())), dict(leaves(now, ())), dict(leaves(saved, ()))
     changed = [path for path in new if path in old and path in trained and repr(old[path]) != repr(new[path])]
-    applies = applies and not any(path[-1] in _POSITIONS for path in changed)
+    applies = applies and not has_advanced(then, now)
     values = {path: new[path] for path in changed if applies and trained[path] == old[path]}
     rates = {}
     for path in (path for path in trained if path[0] == "groups" and path[3:] == ("lr",)):
@@ -47,10 +48,47 @@ def merged(then: Tree, saved: Tree, now: Tree, *, applies: bool = True) -> tuple
                 rates[trained[path]] = values[path]
             old[path], new[path] = old[base], new[base]  # a warm-up begins at 0 with any rate
             changed = [path, *(each for each in changed if each != path)]
+    for old_rate, new_rate in _rescheduled(saved["schedulers"], assigned(saved, values, ())["schedulers"]):
+        rates[old_rate] = new_rate
+        values |= {path: new_rate for path, each in trained.items() if path[3:] == ("lr",) and each == old_rate}
     values |= {path: rates[each] for path, each in trained.items() if "_last_lr" in path and each in rates}
     named = [path for path in changed if not set(path[2:]).intersection(_DERIVED + _POSITIONS)]
     changes = [Change(name_of(path), old[path], new[path], path in values) for path in sorted(named, key=repr)]
     return assigned(saved, values, ()), changes
+
+
+def _rescheduled(saved: Any, new: Any) -> Iterator[tuple[float, float]]:
+    """Each saved rate that a schedule of another length replaces, with its value there.
+
+    These schedulers compute a rate from the last one, so after their end a longer schedule would stay at 0.
+    """
+    if saved is new or isinstance(saved, Counter) or not isinstance(saved, Mapping | list):
+        return
+    for key in saved if isinstance(saved, Mapping) else range(len(saved)):
+        yield from _rescheduled(saved[key], new[key])
+    if isinstance(saved, Mapping) and saved.get("last_epoch", 0) > 0 and {"_last_lr", "base_lrs"} <= saved.keys():
+        for rate, old_base, base in zip(saved["_last_lr"], saved["base_lrs"], new["base_lrs"], strict=False):
+            then, now = _shape(saved, float(old_base)), _shape(new, float(base))
+            if then is not None and now is not None:  # another scheduler may have scaled it too
+                yield float(rate), now * (float(rate) / then if then > 1e-12 * abs(base) else 1.0)
+
+
+def _shape(state: Mapping[str, Any], base: float) -> float | None:
+    """The rate of `CosineAnnealingLR`, `PolynomialLR` or `LinearLR`; None for any other scheduler."""
+    match state:
+        case {"T_max": length, "eta_min": least, "last_epoch": step} if length:
+            return float(least + (base - least) * (1 + math.cos(math.pi * step / length)) / 2)
+        case {"total_iters": length, "power": power, "last_epoch": step} if length:
+            return float(base * (1 - min(step / length, 1)) ** power)
+        case {"total_iters": length, "start_factor": first, "end_factor": last, "last_epoch": step} if length:
+            return float(base * (first + (last - first) * min(step / length, 1)))
+    return None
+
+
+def has_advanced(then: Tree, now: Tree) -> bool:
+    """Whether a scheduler is at another step when the set-up is over, as after the script's own checkpoint."""
+    old = dict(leaves(then, ()))
+    return any(path[-1] in _POSITIONS and old.get(path, each) != each for path, each in leaves(now, ()))
 
 
 def listed(changes: Sequence[Change]) -> str:

@@ -75,6 +75,31 @@ def changed_config(track, fault):
                 fault()
 
 
+def lost_hook_of_the_optimizer(track, fault):
+    model, optimizer, _ = parts()
+    for step in track(model, optimizer).range(4):
+        if step == 0:
+            optimizer.register_step_post_hook(lambda *_: model[0].weight.data.mul_(0.999))
+        update(model, optimizer, (torch.randn(4, 4), torch.randn(4, 1)))
+        if step == 2:
+            fault()
+
+
+def changed_clamp(track, fault):
+    model, optimizer, _ = parts()
+    limit = 0.3 + 0.01 * entry()
+    for step in track(model, optimizer).range(6):
+        if step == 4:
+            fault()
+        update(model, optimizer, (torch.randn(4, 4), torch.randn(4, 1)))
+        model[0].weight.data.clamp_(-limit, limit)
+
+
+def test_what_follows_the_update_shows_in_the_weights(verdicts):
+    disturbed(changed_clamp, savepoint_every=3)
+    assert re.search(r"the weights from '0\.weight' on have .* `limit` \(was 0\.3, is 0\.31\)", verdicts[0])
+
+
 def changed_rate(track, fault):
     model, optimizer, _ = parts()
     warm_up = 10 + 10 * entry()
@@ -114,9 +139,10 @@ def shifted_number(track, fault):
     ("script", "told"),
     [
         (lost_hook, r"the gradients from '0\.weight' on have norm .* Likely cause: the model has 0 hooks, and had 1"),
+        (lost_hook_of_the_optimizer, r"the model has 0 hooks, and had 1"),
         (changed_config, r"the gradients from .* other values for `config\['weight'\]` \(was 1, is 1\.001\)"),
         (changed_rate, r"`optimizer\.param_groups\[0\]\.lr` is 0\.1, and was 0\.2\. .*`warm_up` \(was 10, is 20\)"),
-        (reshuffled_stream, r"batch 2 of 'loader' has other contents\. Likely cause: the data, its order"),
+        (reshuffled_stream, r"batch 2 of 'loader' has other contents in \[0\]\. Likely cause: the data, its order"),
         (shifted_number, r"the loop variable `number` is 4 at the update, and was 3\. Likely cause"),
     ],
 )
@@ -163,7 +189,7 @@ def test_a_damaged_fingerprint_is_left_out():
 
 def test_each_element_of_a_large_batch_counts():
     def checksum(batch):
-        return fingerprint.of_batch("loader", 0, batch)["checksum"]
+        return tuple(fingerprint.of_batch("loader", 0, batch)["checksums"].values())
 
     batch = {"inputs": torch.zeros(512, 1024), "names": ["a"] * 100}
     seen = {checksum(batch)}

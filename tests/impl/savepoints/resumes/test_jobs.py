@@ -14,7 +14,8 @@ pytestmark = real_jobs
 
 
 @pytest.mark.parametrize(
-    "form", ["", *(pytest.param(each, marks=[needs_elastic, pytest.mark.long]) for each in ("each", "models", "all"))]
+    "form",
+    ["", *(pytest.param(each, marks=[needs_elastic, pytest.mark.long]) for each in ("each", "models", "all", "skips"))],
 )
 def test_folds_end_as_without_faults_and_no_finished_one_trains_again(tmp_path, form):
     job = Job("folds.py", 2, tmp_path, every=2, FORM=form, FAULTS="kill:0:11,kill:1:21", COXLESS_EXACT=1).run()
@@ -51,11 +52,12 @@ def test_a_drill_says_that_the_resume_is_exact_and_uses_up_no_restart(tmp_path, 
     assert re.fullmatch(r"drill: the resume is exact\. The kill has cost .* s and 1 repeated step", caplog.messages[-1])
 
 
-def test_a_drill_finds_a_set_up_that_refuses_its_own_folder(tmp_path, caplog):
-    job = Job("folds.py", 1, tmp_path, GUARD="refuses", COXLESS_DRILL=1).run()
+@pytest.mark.parametrize(("guard", "error"), [("refuses", "FileExistsError"), ("exits", "SystemExit")])
+def test_a_drill_finds_a_set_up_that_refuses_its_own_folder(tmp_path, caplog, guard, error):
+    job = Job("folds.py", 1, tmp_path, GUARD=guard, COXLESS_DRILL=1).run()
     assert job.code == 1 and job.supervisor.rescued is not None
     assert caplog.messages[-2].startswith("drill: failed")
-    assert re.search(r"second time .* FileExistsError .* fails after a restart.*job_info\(\)", caplog.messages[-1])
+    assert re.search(rf"second time .* {error} .* fails after a restart.*job_info\(\)", caplog.messages[-1])
 
 
 @pytest.mark.parametrize(

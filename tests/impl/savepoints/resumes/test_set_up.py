@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from torch.optim import lr_scheduler
 
 import coxless
 from coxless.tracking.reentry import decorator
@@ -50,12 +51,38 @@ def test_hyperparameters_that_the_user_changes_apply_from_the_checkpoint_on(tmp_
     ]
 
 
-def test_a_restart_keeps_the_hyperparameters_of_the_first_start_and_says_so(warned):
+def test_a_restart_keeps_the_hyperparameters_of_the_first_start_and_says_so(warned, verdicts):
     def script(track, fault):
         return scheduled(track, lambda step: step == 3 and fault(), 6, 0.125 / (1 + next(_visits("entries"))), 0.0)
 
     assert disturbed(script) == scheduled(untracked, calm, 6, 0.125, 0.0)
     assert "(was 0.125, is 0.0625) than before, and the resume restores the saved ones" in warned()[0]
+    assert verdicts[0].startswith("the training goes on with the old values of `optimizer.param_groups[0].lr`")
+
+
+SCHEDULES = {
+    "cosine": lambda optimizer, steps: lr_scheduler.CosineAnnealingLR(optimizer, steps),
+    "polynomial": lambda optimizer, steps: lr_scheduler.PolynomialLR(optimizer, steps, 2.0),
+    "linear": lambda optimizer, steps: lr_scheduler.LinearLR(optimizer, 1.0, 0.0, steps),
+    "warm-up": lambda optimizer, steps: lr_scheduler.SequentialLR(
+        optimizer, [lr_scheduler.LinearLR(optimizer, 0.1, 1.0, 2), SCHEDULES["cosine"](optimizer, steps - 2)], [2]
+    ),
+}
+
+
+@pytest.mark.parametrize("kind", SCHEDULES)
+def test_a_schedule_that_has_ended_at_0_and_is_made_longer_goes_on_as_the_longer_one(tmp_path, kind):
+    def script(track, fault, steps, lr):
+        optimizer, rates = torch.optim.SGD(network().parameters(), lr=lr), []
+        scheduler = SCHEDULES[kind](optimizer, steps)
+        for _ in track(optimizer, scheduler).range(steps):
+            rates.append(scheduler.get_last_lr()[0])
+            optimizer.step()
+            scheduler.step()
+        return rates
+
+    disturbed(script, 4, 0.1, checkpoint=tmp_path)
+    assert disturbed(script, 8, 0.05, checkpoint=tmp_path)[4:] == pytest.approx(script(untracked, calm, 8, 0.05)[4:])
 
 
 def test_values_that_both_the_user_and_the_loop_change_are_named_with_the_way_to_apply_them(tmp_path, warned):
@@ -68,7 +95,7 @@ def test_values_that_both_the_user_and_the_loop_change_are_named_with_the_way_to
 
     assert [disturbed(script, *each, checkpoint=tmp_path) for each in ((1.0, 2), (8.0, 3))] == [(0.25, 0.25)] * 2
     assert "to `state.noise` (was 1.0, is 8.0) than" in warned()[0] and "to `rate` (was 1, is 8) than" in warned()[1]
-    assert all("assign it within the training loop" in each for each in warned())
+    assert all("assign it within the training loop" in each for each in warned()[:2])
 
 
 def test_a_merge_keeps_what_both_have_changed_and_all_if_the_script_has_loaded_a_state():
@@ -98,7 +125,8 @@ def test_the_name_of_a_job_stays_through_restarts_and_checkpoints(tmp_path, warn
     files = {"step0": "True False", "step1": "True True", "step2": "True True"}
     for _ in range(2):
         assert disturbed(with_a_folder, tmp_path, False, checkpoint=tmp_path / "checkpoints") == files
-    assert len(list(tmp_path.iterdir())) == 2 and warned() == []
+    assert len(list(tmp_path.iterdir())) == 2
+    assert len(warned()) == 1 and warned()[0].startswith("The checkpoint holds a finished training")
     assert disturbed(with_a_folder, tmp_path, False, fault=calm)["step0"] == "False False"
 
 

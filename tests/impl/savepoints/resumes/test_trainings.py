@@ -53,13 +53,63 @@ def test_a_script_may_skip_its_finished_folds_and_may_not_run_others(tmp_path):
     with pytest.raises(KeyError):
         disturbed(skipping, [0, 1, 2], (), fault=stop_in_the_last_fold, checkpoint=tmp_path, max_attempts=1)
     options = {"fault": calm, "checkpoint": tmp_path, "max_attempts": 1}
-    with pytest.raises(StateMismatchError, match="of the training 'number=2 #1', and the script has come to 'number=3"):
+    with pytest.raises(StateMismatchError, match=r"of the training with number=2, .* another one \(number=3\)"):
         disturbed(skipping, [0, 3], (), **options)
-    with pytest.raises(StateMismatchError, match="has ended without coming to the training 'number=2 #1'"):
+    with pytest.raises(StateMismatchError, match="has ended without coming to the training with number=2"):
         disturbed(skipping, [0, 1], (), **options)
     expected = fold(untracked, calm, 2)
     assert disturbed(skipping, [0, 1, 2], (0, 1), **options) == expected
     assert next(_visits("updates")) == 2
+
+
+def skipping_by_files(track, fault, folder, form):
+    """Each training leaves a file, and is skipped if that exists."""
+
+    def train(number):
+        torch.save(fold(track, fault, number), folder / str(number))
+
+    if form == "phases":
+        if not (folder / "0").exists():
+            train(0)
+        fault("between")
+        if not (folder / "2").exists():
+            train(2)
+    for config in {"dicts": [{"number": 0}, {"number": 2}], "arrays": np.array([[0, 5], [2, 5]])}.get(form, ()):
+        if not (folder / str(number := int(config["number" if form == "dicts" else 0]))).exists():
+            train(number)
+        fault("between")
+    return [torch.load(folder / each) for each in "02"]
+
+
+@pytest.mark.parametrize("form", ["phases", "dicts", "arrays"])
+def test_a_training_never_gets_the_savepoint_of_one_that_the_script_has_skipped(tmp_path, warned, form):
+    expected = [fold(untracked, calm, number) for number in (0, 2)]
+    assert disturbed(skipping_by_files, tmp_path, form) == expected
+    assert next(_visits("updates")) == 9 + 6
+    assert len(warned()) == 1 and "the script has come to another one" in warned()[0]
+
+
+def test_another_branch_of_the_script_leads_to_the_same_training(warned):
+    def script(track, fault):
+        if coxless.job_info().restarted:
+            return fold(track, fault, number=0)
+        return fold(track, fault, 0)
+
+    expected = fold(untracked, calm, 0)
+    assert (disturbed(script), next(_visits("updates")), warned()) == (expected, 9, [])
+
+
+def test_a_finished_trial_is_not_given_to_one_with_other_hyperparameters():
+    def trial(track, fault, number):
+        model, optimizer, _ = parts()
+        optimizer.param_groups[0]["lr"] = 0.1 * next(_visits("trials"))  # as an unseeded sampler would
+        for step in track(model, optimizer).range(2):
+            update(model, optimizer, (torch.randn(4, 4), torch.randn(4, 1)))
+            if (number, step) == (1, 1):
+                fault()
+
+    with pytest.raises(StateMismatchError, match=r"other values to `optimizer.*lr` .* that it has finished"):
+        disturbed(lambda track, fault: [trial(track, fault, number) for number in range(2)], max_attempts=2)
 
 
 def test_a_training_within_a_tracked_loop_is_refused_with_the_way_out():

@@ -1,6 +1,7 @@
 """Three folds with DDP, which refuse an old output folder. FORM says where `@coxless.elastic` stands."""
 
 import os
+import sys
 from pathlib import Path
 
 import torch
@@ -42,6 +43,12 @@ def fold(number):
     return network if FORM == "models" and number == 0 else network(x[number::3]).detach().numpy()
 
 
+def remembered(number):
+    if not (file := Path(os.environ["FOLDER"], f"fold{number}-{RANK}.pt")).exists():
+        torch.save(elastic(fold)(number), file)
+    return torch.load(file, weights_only=False)
+
+
 def phases():
     """One model is trained twice, and the rounding of its all-reduce depends on DDP's buckets."""
     dist.init_process_group("gloo")
@@ -64,6 +71,8 @@ def phases():
 def main():
     if os.environ.get("PHASES"):
         return phases()
+    if FORM == "skips":
+        return [remembered(number) for number in range(3)]
     first, *others = [(elastic(fold) if FORM in ("each", "models") else fold)(number) for number in range(3)]
     return [first(x[::3]).detach().numpy() if FORM == "models" else first, *others]
 
@@ -71,5 +80,7 @@ def main():
 if (guard := os.environ.get("GUARD")) and RANK == 0:
     import coxless
 
+    if guard == "exits" and Path(os.environ["FOLDER"], "out").exists():
+        sys.exit()
     Path(os.environ["FOLDER"], "out").mkdir(exist_ok=guard == "asks" and coxless.job_info().restarted)
 print("result", [float(each.sum()) for each in (elastic(main) if FORM == "all" else main)()])

@@ -6,6 +6,8 @@ import random
 import sys
 import sysconfig
 from collections.abc import Collection, Iterator, Mapping
+from itertools import dropwhile, takewhile
+from types import FrameType
 from typing import Any, NamedTuple
 
 import torch
@@ -48,6 +50,7 @@ _DATA = frozenset(
     | {"torch.distributed.algorithms.model_averaging", "graphlib", "xml.etree.ElementTree", "email.message"}
 )
 """The parts of `_MACHINERY` whose objects hold a script's state."""
+_OF_THE_DECORATOR = "coxless.tracking.reentry."
 _INSTALLED = (sysconfig.get_path("stdlib"), "<frozen")
 
 _OF_A_MODULE = frozenset(vars(nn.Module())) - {"training"} | {
@@ -110,14 +113,18 @@ def is_script(namespace: Mapping[str, Any], home: str) -> bool:
     return not (file.startswith(_INSTALLED) or "site-packages" in file or "dist-packages" in file)
 
 
+def script_frames() -> list[FrameType]:
+    """The script's functions that are running, from the innermost; within the elastic function if there is one."""
+    callers = dropwhile(lambda each: package_of(each.f_globals) == "coxless", stack())
+    within = takewhile(lambda each: not str(each.f_globals.get("__name__")).startswith(_OF_THE_DECORATOR), callers)
+    return [each for each in within if is_script(each.f_globals, "__main__")]
+
+
 def loop_targets() -> dict[str, Any]:
-    """The variables of the script's `for` statements that are running, within the elastic function if there is one."""
+    """The variables of the `for` statements that are running in those."""
     found: dict[str, Any] = {}
-    for frame in stack():
-        if str(frame.f_globals.get("__name__")).startswith("coxless.tracking.reentry."):
-            break
-        if is_script(frame.f_globals, "__main__"):
-            found = read(frame, targets_at(frame.f_code, frame.f_lasti)) | found
+    for frame in script_frames():
+        found = read(frame, targets_at(frame.f_code, frame.f_lasti)) | found
     return found
 
 

@@ -44,7 +44,9 @@ class Settings:
 
     def hooks(self) -> int:
         """How many hooks the modules and parameters of this rank have."""
-        return self._hooks.count(self.modules.values(), self._weights.parameters.values())
+        return self._hooks.count(
+            self.modules.values(), self._weights.parameters.values(), self._things.optimizers.values()
+        )
 
     def _group(self, group: dict[str, Any]) -> dict[str, Any]:
         names = self._weights.names
