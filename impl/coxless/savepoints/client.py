@@ -95,6 +95,8 @@ class Client:
         self.written: int | None = None
         """The number of the savepoint that the last call of `save` has written."""
         self.restarted: bool = welcome["restarted"]
+        self.began: float = welcome["began"]
+        """The time.time() from which the set-up of this start has run."""
         self.resumes = "resume" in welcome or "released" in welcome
         self.training: str | None = None
         """The address of the present one."""

@@ -1,5 +1,6 @@
 """What a savepoint in the launcher's slots holds, and when each part of it is restored."""
 
+import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
@@ -93,8 +94,7 @@ class SlotEngine:
         except TypeError as error:
             raise TypeError(f"coxless.track cannot keep the state of these objects: {error}") from None
         self._built = self.moment()._replace(large={})
-        is_fresh = not any(getattr(each, "state", None) for each in things.optimizers.values())
-        self._set_up = SetUp(self._built.settings, vars(values), is_fresh=is_fresh, warn=warn)
+        self._set_up = SetUp(things, self._built.settings, vars(values), warn)
         self.check = Check(client, things.optimizers, self._tensors)
         self.gradients.on_step = self.check.update
         self._size_before = len(client.resume) or client.size
@@ -364,7 +364,7 @@ class SlotEngine:
             self._resized.report(self._constants or {})
         elif lost := self._restored.check(own.get("checksums", {}), self._warn):
             suspicion = suspicion or f"load_state_dict has not restored {lost}."
-        self._set_up.compare_paths(own)
+        self._set_up.compare_paths(own, self._client.began if not self._client.rank else math.inf)
         context = Context(self.resized, suspicion, self._set_up.unapplied, self._set_up.applied, self._changed(own))
         donor = self._client.rank if self._old is None else self._old.donor
         self._resumes_checkpoint = self._client.is_new_launch and not self._client.replays
@@ -384,12 +384,15 @@ class SlotEngine:
             None,
         )
         if read is None or self.resized:
-            return ""
+            return self._set_up.other_layers
         now = read()
         restored = {name: each for name, each in built.items() if now.get(name, each) != each}
         if self._client.is_new_launch and not self._client.rank:
             self._set_up.tell_of_variables(changes(then, restored))
-        return changes(then, {name: each for name, each in built.items() if name not in restored})
+        changed = changes(then, {name: each for name, each in built.items() if name not in restored})
+        if self._client.replays and not self._client.rank:
+            self._set_up.tell_of_replay(changed)
+        return ", ".join(filter(None, (changed, self._set_up.other_layers)))
 
     def close(self, *, completed: bool) -> None:
         """The training is over. Unless it is completed, the next call of its function finds the objects as built."""

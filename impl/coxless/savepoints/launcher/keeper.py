@@ -158,6 +158,7 @@ class Keeper:
         reply: Message = {"rank": start.ranks[rank], "row": rank, "every": rounds.every}
         reply |= {"size": start.world_size, "full_size": holdings.job.world_size, "may_shrink": holdings.may_shrink}
         reply |= {"launch": holdings.launch, "restarted": holdings.restarted, "drills": holdings.job.drills}
+        reply["began"] = start.began
         if "elastic" in hello:
             reply |= {"store": holdings.job.store, "name": rounds.name or f"{self._server.name} {start.number}"}
             reply |= {"iteration": start.iteration, "archives": holdings.archiver is not None}

@@ -4,6 +4,7 @@ import logging
 import os
 import socket
 import threading
+import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -29,6 +30,7 @@ class Start:
     world_size: int
     page: int
     rows: list[memoryview]
+    began: float = field(default_factory=time.time)
     attached: set[int] = field(default_factory=set)
     """The ranks that have called `track`."""
     begun: bool = False

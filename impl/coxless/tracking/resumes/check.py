@@ -14,7 +14,7 @@ from typing import NamedTuple
 from torch.optim import Optimizer
 
 from coxless.savepoints.client import Client
-from coxless.savepoints.messages import Result
+from coxless.savepoints.messages import STEP, Result
 from coxless.tracking.resumes import fingerprint
 from coxless.tracking.resumes.fingerprint import Entry, Finding
 from coxless.training.elastic.tracked.parts.parameters import Parameters
@@ -131,7 +131,7 @@ class Check:
             if missing := [key.removeprefix(_UPDATE) for key in comparison.expected if key.startswith(_UPDATE)]:
                 self._tell(Finding(Result.DIFFERS, f"{missing[0]!r} has made no update, and did before."))
             # Adam turns a rounding error in a gradient near 0 into a whole step.
-            is_due = _WEIGHTS in comparison.expected and comparison.updates == {Result.EXACT}
+            is_due = _WEIGHTS in comparison.expected and (comparison.updates == {Result.EXACT} or not self._optimizers)
             comparison.expected = {_WEIGHTS: comparison.expected[_WEIGHTS]} if is_due else {}
             self._conclude()
         for step in steps:
@@ -147,6 +147,7 @@ class Check:
             "complete": key == _WEIGHTS,
         }
         if self._client.call("fingerprint", **facts)[0].get("drill"):
+            self._client.row[STEP] = self._client.step + 1  # the boundary is not counted yet
             os.kill(os.getpid(), signal.SIGKILL)
 
     def _compare(self, comparison: _Comparison, key: str, then: Entry, now: Entry) -> None:
@@ -164,12 +165,15 @@ class Check:
         if (comparison := self._comparison) is None or comparison.expected:
             return
         results, context = comparison.results, comparison.context
-        is_cleared = not context.suspicion or _WEIGHTS in results or Result.CLOSE in comparison.updates
-        if comparison.updates & {Result.EXACT, Result.CLOSE} and is_cleared:
+        is_cleared = (
+            not context.suspicion or results.get(_WEIGHTS) is Result.EXACT or Result.CLOSE in comparison.updates
+        )
+        if {results.get(_WEIGHTS), *comparison.updates} & {Result.EXACT, Result.CLOSE} and is_cleared:
             same = ["batches"] * any(each is Result.EXACT for key, each in results.items() if key.startswith(_BATCH))
-            same += ["learning rates", "gradients", *[_WEIGHTS] * (_WEIGHTS in results)]
+            same += ["learning rates", "gradients"] * bool(comparison.updates) + [_WEIGHTS] * (_WEIGHTS in results)
+            listed = " and ".join(filter(None, (", ".join(same[:-1]), same[-1])))
             result = Result.CLOSE if Result.CLOSE in results.values() else Result.EXACT
-            self._tell(Finding(result, f"its first step has the same {', '.join(same[:-1])} and {same[-1]} as before"))
+            self._tell(Finding(result, f"its first step has the same {listed} as before"))
         elif context.suspicion and not context.resized:
             self._tell(Finding(Result.DIFFERS, context.suspicion))
         else:

@@ -23,7 +23,7 @@ _BUCKETS = 16
 _ROUNDING, _NONDETERMINISTIC = 1e-5, 2e-2
 """Relative tolerances. Even deterministic kernels may sum in another order, as on another processor."""
 _OF_WEIGHTS = 1e-6
-"""They are compared only after equal gradients."""
+"""They are compared only after equal gradients, or if no optimizer is tracked."""
 _NOISE = 1e-2
 """A group's tolerance is at least that of this share of the whole norm: its gradient may be pure rounding error."""
 
@@ -62,7 +62,8 @@ def of_batch(loader: str, number: int, batch: object) -> Entry:
 def of_weights(parameters: Mapping[str, Tensor]) -> Entry:
     """At the end of the step, so that it covers the optimizers' state and whatever follows their update."""
     weights = [each for each in parameters.items() if each[1].is_floating_point() or each[1].is_complex()]
-    return {"weights": list(_buckets(weights)), "tolerance": _OF_WEIGHTS}
+    deterministic = all(_is_deterministic(each) for _, each in weights)
+    return {"weights": list(_buckets(weights)), "tolerance": _OF_WEIGHTS if deterministic else _NONDETERMINISTIC}
 
 
 def of_update(name: str, optimizer: Optimizer, names: Mapping[int, str], numbers: Mapping[str, int]) -> Entry:
@@ -91,9 +92,12 @@ def _is_number(value: object) -> bool:
     return isinstance(value, int | float) or (type(value) is tuple and all(type(each) is float for each in value))
 
 
+def _is_deterministic(tensor: Tensor) -> bool:
+    return bool(tensor.is_cpu or torch.are_deterministic_algorithms_enabled())
+
+
 def _tolerance(gradient: Tensor) -> float:
-    deterministic = gradient.is_cpu or torch.are_deterministic_algorithms_enabled()
-    return max(_ROUNDING if deterministic else _NONDETERMINISTIC, float(torch.finfo(gradient.dtype).eps))
+    return max(_ROUNDING if _is_deterministic(gradient) else _NONDETERMINISTIC, float(torch.finfo(gradient.dtype).eps))
 
 
 def _buckets(gradients: Sequence[tuple[str, Tensor]]) -> Iterator[tuple[str, int, float, float]]:

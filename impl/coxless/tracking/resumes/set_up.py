@@ -1,6 +1,9 @@
-"""What the set-up has made differently than before the savepoint: hyperparameters, and the names of folders."""
+"""What the set-up has made differently than before the savepoint: hyperparameters, folders and files."""
 
+import inspect
+import math
 import os
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from itertools import islice
 from pathlib import PurePath
@@ -12,19 +15,31 @@ from coxless.training.elastic.script import frames
 from coxless.training.elastic.script.flow import variables_of
 from coxless.training.elastic.script.libraries import is_script
 from coxless.training.elastic.tracked.engine import Tree
+from coxless.training.elastic.tracked.parts.things import Things
 from coxless.training.elastic.variables.kinds import Kind, fields, kind_of
 from coxless.training.restart import hyperparameters
 
-_PATHS, _FIELDS, _LONGEST = 64, 512, 1024
-"""The most paths that are remembered, the most fields of an object among which they are sought, and their length."""
+_PATHS, _FILES, _FIELDS, _LONGEST = 64, 16, 512, 1024
+"""The most folders and files that are remembered, the most strings among which they are sought, and their length."""
+_TICK = 0.02
+"""Seconds by which the clock of a file system may lag."""
+_OF_THE_PROCESS = ("_", "num_workers", "prefetch_factor", "timeout", "local_rank", "iteration")
+_TRUNCATED = (
+    "The set-up has cut %s, the file %r, from %d bytes to %d. Write it anew only if not coxless.job_info().restarted."
+)
 _APPLIED = "The script has changed %s since the checkpoint, and the new values apply."
 _RESTORED = (
     "The set-up gives other values to %s than before, and the resume restores the saved ones, %s. To apply a new "
     "value, assign it within the training loop, or begin with an empty checkpoint folder."
 )
 _OTHER_TRAINING = (
-    "the script gives other values to %s than in the training that it has finished at this place. Run the same "
-    "trainings in the same order, with a seed for their hyperparameters, or begin with an empty checkpoint folder"
+    "the script gives other values to %s than in the training that it has finished at this place. A search has to "
+    "repeat its trials in each start: seed its sampler, and keep its study in memory. For other trainings, give an "
+    "empty checkpoint folder"
+)
+_OTHER_NUMBERS = (
+    "A finished training is restored, for which the set-up had computed other values of %s. Its result is that of the "
+    "old values. If these matter, seed what draws them, and begin with an empty checkpoint folder."
 )
 _OTHER_FOLDER = (
     "%s is %r in this start, and was %r before. What the script has saved there, such as its best model, is not in "
@@ -35,30 +50,39 @@ _OTHER_FOLDER = (
 class SetUp:
     """What one start has built."""
 
-    def __init__(self, settings: Tree, values: Mapping[str, Any], *, is_fresh: bool, warn: Callable[..., None]) -> None:
-        """settings: as built. values: the named ones. is_fresh: no optimizer has loaded a state of the script's own."""
-        numbers = {name: each for name, each in values.items() if type(each) in (int, float)}
-        groups = {name: [each | {"params": []} for each in groups] for name, groups in settings["groups"].items()}
-        self._built = {"groups": groups, "schedulers": settings["schedulers"], "values": numbers, "is fresh": is_fresh}
-        self._warn, self._paths = warn, dict[str, str]()
+    def __init__(self, things: Things, settings: Tree, values: Mapping[str, Any], warn: Callable[..., None]) -> None:
+        """settings: as built. values: the named ones."""
+        self._built = {
+            "groups": {name: [each | {"params": []} for each in own] for name, own in settings["groups"].items()},
+            "schedulers": settings["schedulers"],
+            "values": {name: each for name, each in values.items() if type(each) in (int, float)},
+            "layers": _numbers_of_layers(things),
+            # No optimizer has loaded a state of the script's own.
+            "is fresh": not any(getattr(each, "state", None) for each in things.optimizers.values()),
+        }
+        self._warn, self._paths, self._files = warn, dict[str, str](), dict[str, str]()
         self._has_looked = False
+        self.other_layers = ""
+        """The numbers of layers and loaders that are others than before, for a message."""
         self.applied = ""
         """The hyperparameters that the resume has changed, for a message."""
         self.unapplied = ""
         """Those for which the script has other values than the training, after a restart."""
 
     def find_paths(self, objects: Mapping[str, Any]) -> None:
-        """The first loop begins, and reaches these objects. Only a name with a digit can follow the time."""
+        """The first loop begins, and reaches these objects."""
         found = ((name, str(each)) for name, each in _named(objects) if type(each) is str or isinstance(each, PurePath))
-        dated = (each for each in found if len(each[1]) < _LONGEST and any(map(str.isdigit, each[1])))
-        self._paths = self._paths or dict(islice(dated, _PATHS * 4))
+        self._paths = self._paths or dict(islice((each for each in found if 0 < len(each[1]) < _LONGEST), _FIELDS))
 
     def state_dict(self) -> Tree:
         """It holds no string but those that lead into a folder: others may be secrets."""
         if not self._has_looked:
-            self._has_looked = True
-            self._paths = dict(islice((each for each in self._paths.items() if _is_place(each[1])), _PATHS))
-        return {"built": self._built, "paths": self._paths}
+            self._has_looked, named = True, self._paths.items()
+            self._files = dict(islice((each for each in named if os.path.isfile(each[1])), _FILES))
+            dated = (each for each in named if any(map(str.isdigit, each[1])))  # only such a name can follow the time
+            self._paths = dict(islice((each for each in dated if _is_place(each[1])), _PATHS))
+        files = {name: (path, _size(path)[0]) for name, path in self._files.items()}
+        return {"built": self._built, "paths": self._paths, "files": files}
 
     def merge(self, own: Tree, client: Client, *, resized: bool) -> None:
         """Apply what the user has changed to the settings that are going to be loaded, and say what is done.
@@ -74,33 +98,67 @@ class SetUp:
             return
         applies = is_new_launch and is_fresh and not resized
         own["settings"], changes = hyperparameters.merged(then, own["settings"], now, applies=applies)
-        if changes and is_fresh and not resized and (client.replays or not is_new_launch):
-            if client.replays:
-                raise StateMismatchError(_OTHER_TRAINING % hyperparameters.listed(changes))
+        layers = [] if resized or not is_fresh else _changes(then["layers"], now["layers"])
+        self.other_layers = hyperparameters.listed(layers)
+        if client.replays and is_fresh and not resized and (changes or layers):
+            raise StateMismatchError(_OTHER_TRAINING % hyperparameters.listed(changes + layers))
+        if is_fresh and not resized and not is_new_launch:
             self.unapplied = hyperparameters.listed(changes)
         self.applied = hyperparameters.listed([each for each in changes if each.applies])
         if self.applied and tells:
             self._warn(_APPLIED, self.applied)
         kept = [each for each in changes if not each.applies]
-        kept += [
-            hyperparameters.Change(f"`state.{name}`", then["values"][name], value, applies=False)
-            for name, value in now["values"].items()
-            if is_new_launch and repr(then["values"].get(name, value)) != repr(value)
-        ]
+        kept += (
+            _changes(*({f"state.{k}": v for k, v in each["values"].items()} for each in (then, now))) * is_new_launch
+        )
         if kept and tells:
             self._warn(_RESTORED, hyperparameters.listed(kept), _why(is_new_launch, is_fresh, resized))
+
+    def tell_of_replay(self, changed: str) -> None:
+        """changed: the numbers that the set-up has computed differently for a training that is finished."""
+        if changed:
+            self._warn(_OTHER_NUMBERS, changed)
 
     def tell_of_variables(self, overwritten: str) -> None:
         """overwritten: the numbers that the set-up has computed differently, and that the resume has put back."""
         if overwritten:
             self._warn(_RESTORED, overwritten, "since the loop changes them")
 
-    def compare_paths(self, own: Tree) -> None:
-        """Warn of the first folder that has another name now."""
-        for name, was in own.get("set-up", {}).get("paths", {}).items():
+    def compare_paths(self, own: Tree, began: float) -> None:
+        """Warn of a folder that has another name now, and of a file that the set-up has cut since it began (s)."""
+        before = own.get("set-up", {})
+        for name, was in before.get("paths", {}).items():
             if (now := self._paths.get(name, was)) != was and (os.path.isdir(was) or _has_moved(was, now)):
                 self._warn(_OTHER_FOLDER, name, now, was)
-                return
+                break
+        for name, (path, then) in before.get("files", {}).items():
+            size, written = _size(path)
+            if size < then and written >= began - _TICK:
+                self._warn(_TRUNCATED, name, path, then, size)
+
+
+def _size(path: str) -> tuple[int, float]:
+    """With the time of its last write."""
+    try:
+        found = os.stat(path)
+    except OSError:
+        return 0, 0.0
+    return found.st_size, found.st_mtime
+
+
+def _numbers_of_layers(things: Things) -> dict[str, list[float]]:
+    """Such as the rate of a dropout: for each class and attribute, the values that it has."""
+    found = defaultdict(set)
+    for owner in (*(module for _, module in things.named_modules()), *things.loaders.values()):
+        for key, value in getattr(owner, "__dict__", {}).items():
+            if type(value) in (int, float) and math.isfinite(value) and not key.startswith(_OF_THE_PROCESS):
+                found[f"{type(owner).__name__}.{key}"].add(value)
+    return {name: sorted(values) for name, values in found.items()}
+
+
+def _changes(then: Mapping[str, Any], now: Mapping[str, Any]) -> list[hyperparameters.Change]:
+    changed = [name for name, each in now.items() if repr(then.get(name, each)) != repr(each)]
+    return [hyperparameters.Change(f"`{name}`", then[name], now[name], applies=False) for name in changed]
 
 
 def _why(is_new_launch: bool, is_fresh: bool, resized: bool) -> str:
@@ -117,6 +175,8 @@ def _named(objects: Mapping[str, Any]) -> Iterator[tuple[str, object]]:
     for frame in [each for each in frames.stack() if is_script(each.f_globals, "__main__")]:
         for name, value in frames.read(frame, variables_of(frame.f_code)).items():
             yield f"`{name}`", None if name.startswith("__") else value
+            if kind_of(type(value)) is Kind.REPORTER:  # such as a SummaryWriter
+                yield f"`{name}.log_dir`", inspect.getattr_static(value, "log_dir", None)
     for path, owner in objects.items():
         if (kind := kind_of(type(owner))) in (Kind.OBJECT, Kind.MAPPING) and len(held := fields(owner)) <= _FIELDS:
             name = path.removeprefix("__main__.")

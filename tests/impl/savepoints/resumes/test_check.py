@@ -100,6 +100,25 @@ def test_what_follows_the_update_shows_in_the_weights(verdicts):
     assert re.search(r"the weights from '0\.weight' on have .* `limit` \(was 0\.3, is 0\.31\)", verdicts[0])
 
 
+def by_hand(track, fault, drift):
+    model = parts()[0]
+    model[2].p += drift * entry()
+    for step in track(model).range(6):
+        if step == 4:
+            fault()
+        model.zero_grad()
+        loss_of(model, (torch.randn(4, 4), torch.randn(4, 1))).backward()
+        for each in model.parameters():
+            each.data -= 0.1 * each.grad
+
+
+def test_without_an_optimizer_the_weights_are_compared(verdicts):
+    for drift in (0.0, 0.25):
+        disturbed(by_hand, drift, savepoint_every=3)
+    assert verdicts[0] == "exact"
+    assert re.search(r"the weights from .* `Dropout\.p` \(was \[0\.3\], is \[0\.55\]\)", verdicts[1])
+
+
 def changed_rate(track, fault):
     model, optimizer, _ = parts()
     warm_up = 10 + 10 * entry()

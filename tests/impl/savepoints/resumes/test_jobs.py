@@ -55,6 +55,7 @@ def test_a_drill_says_that_the_resume_is_exact_and_uses_up_no_restart(tmp_path, 
 @pytest.mark.parametrize(("guard", "error"), [("refuses", "FileExistsError"), ("exits", "SystemExit")])
 def test_a_drill_finds_a_set_up_that_refuses_its_own_folder(tmp_path, caplog, guard, error):
     job = Job("folds.py", 1, tmp_path, GUARD=guard, COXLESS_DRILL=1).run()
+    assert job.told("rank_failed", "position")[0] == job.steps()[-1] + 1
     assert job.code == 1 and job.supervisor.rescued is not None
     assert caplog.messages[-2].startswith("drill: failed")
     assert re.search(rf"second time .* {error} .* fails after a restart.*job_info\(\)", caplog.messages[-1])

@@ -135,6 +135,22 @@ def test_a_folder_that_has_another_name_after_a_restart_is_named(tmp_path, warne
     assert warned()[0].startswith(f"`folder` is '{tmp_path}/run2' in this start, and was '{tmp_path}/run1' before.")
 
 
+@pytest.mark.parametrize("asks", [False, True])
+def test_a_log_that_the_set_up_empties_again_is_named(tmp_path, warned, asks):
+    def script(track, fault):
+        log = tmp_path / "log"
+        if not (asks and coxless.job_info().restarted):
+            log.write_text("")
+        for step in track().range(3):
+            if step == 2:
+                fault()
+            log.write_text(f"{log.read_text()}{step}")
+        return log.read_text()
+
+    assert disturbed(script) == ("012" if asks else "2")
+    assert [each.partition(",")[0] for each in warned()] == ([] if asks else ["The set-up has cut `log`"])
+
+
 def test_without_a_launcher_the_job_has_the_name_of_torchruns_run(monkeypatch):
     monkeypatch.delenv("COXLESS_RUN_ID")
     assert coxless.job_info() == (coxless.job_info().name, False, False)

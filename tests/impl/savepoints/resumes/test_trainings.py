@@ -99,16 +99,18 @@ def test_another_branch_of_the_script_leads_to_the_same_training(warned):
     assert (disturbed(script), next(_visits("updates")), warned()) == (expected, 9, [])
 
 
-def test_a_finished_trial_is_not_given_to_one_with_other_hyperparameters():
+@pytest.mark.parametrize("tuned", ["lr", "p"])
+def test_a_finished_trial_is_not_given_to_one_with_other_hyperparameters(tuned):
     def trial(track, fault, number):
         model, optimizer, _ = parts()
-        optimizer.param_groups[0]["lr"] = 0.1 * next(_visits("trials"))  # as an unseeded sampler would
+        owner = optimizer.param_groups[0] if tuned == "lr" else vars(model[2])
+        owner[tuned] = 0.1 * next(_visits("trials"))  # as an unseeded sampler would
         for step in track(model, optimizer).range(2):
             update(model, optimizer, (torch.randn(4, 4), torch.randn(4, 1)))
             if (number, step) == (1, 1):
                 fault()
 
-    with pytest.raises(StateMismatchError, match=r"other values to `optimizer.*lr` .* that it has finished"):
+    with pytest.raises(StateMismatchError, match=rf"other values to `.*\.{tuned}` .* that it has finished"):
         disturbed(lambda track, fault: [trial(track, fault, number) for number in range(2)], max_attempts=2)
 
 

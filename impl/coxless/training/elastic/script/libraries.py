@@ -147,7 +147,8 @@ def has_parts(owner: object) -> bool:
 
 def bookkeeping(value: object, *, tracked: bool) -> frozenset[str]:
     """The attributes that a library keeps for itself, that `track` restores, or that `not_carried` names."""
-    own = getattr(value, "__dict__", {}).get("not_carried", getattr(type(value), "not_carried", ()))
+    attributes = vars(value) if type(value).__dictoffset__ else {}  # else a `__getattr__` would be asked
+    own = attributes.get("not_carried", getattr(type(value), "not_carried", ()))
     return _of_library(value, tracked=tracked).union(own if isinstance(own, tuple | list | set | frozenset) else ())
 
 

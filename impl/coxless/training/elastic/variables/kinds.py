@@ -14,6 +14,7 @@ import threading
 import types
 import weakref
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from itertools import chain
@@ -181,10 +182,13 @@ def fields(value: Any) -> Mapping[Any, Any]:
             return {}
     if isinstance(value, ctypes._SimpleCData | Switch):
         return {"value": value.value}
-    attributes: Mapping[str, Any] = getattr(value, "__dict__", {})
-    if slots := slots_of(type(value)):
-        return {**attributes, **{name: getattr(value, name) for name in slots if hasattr(value, name)}}
-    return attributes
+    if not (slots := slots_of(type(value))):
+        return cast("Mapping[Any, Any]", getattr(value, "__dict__", {}))
+    found = dict(vars(value)) if type(value).__dictoffset__ else {}
+    for name in slots:
+        with suppress(AttributeError):  # Past a `__getattr__`, which may fill an empty slot, or raise anything.
+            found[name] = object.__getattribute__(value, name)
+    return found
 
 
 def set_field(value: Any, key: Any, item: Any) -> None:

@@ -489,3 +489,19 @@ def test_attributes_carry_the_changes_of_their_roots_and_take_back_all_others():
     assert (second.callback.losses, second.callback.average.mean()) == ([0.5], 2)
     attributes.rewind()
     assert (first.own, first.stock, first.callback.losses) == (0, 1, [])
+
+
+def test_an_empty_slot_is_read_past_the_getattr_of_its_class():
+    class Listeners:
+        __slots__ = ("count", "lazy")
+
+        def __getattr__(self, name):
+            raise TypeError(f"{name} cannot be made")
+
+    listeners = Listeners()
+    listeners.count = 1
+    attributes = Attributes({"listeners": listeners})
+    listeners.count = 2
+    saved, listeners.count = attributes.state_dict(), 3
+    attributes.load_state_dict(saved)
+    assert listeners.count == 2
