@@ -30,6 +30,7 @@ _HANDLES = frozenset(
     {"threading", "_thread", "weakref", "socket", "subprocess", "filelock", "psutil", "multiprocessing.synchronize"}
     | {"multiprocessing.pool", "multiprocessing.context", "concurrent.futures.thread", "concurrent.futures.process"}
     | {"torch.utils.hooks", "torch.cuda.streams", "torch.distributed.distributed_c10d", "torch.distributed.device_mesh"}
+    | {"sqlalchemy"}
     | {"requests", "urllib3", "httpx", "aiohttp", "grpc", "boto3", "botocore", "fsspec", "s3fs", "huggingface_hub"}
 )
 _FRAMEWORKS = frozenset(

@@ -131,7 +131,7 @@ def kind_of(cls: type) -> Kind:
             return Kind.ARRAY
         if issubclass(cls, numpy.generic):
             return Kind.CONSTANT
-        if cls.__module__.startswith("numpy.random") and cls.__name__ in ("Generator", "RandomState"):
+        if str(cls.__module__).startswith("numpy.random") and cls.__name__ in ("Generator", "RandomState"):
             return Kind.GENERATOR
     if issubclass(cls, tuple | frozenset):
         return Kind.TUPLE
