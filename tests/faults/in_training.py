@@ -107,7 +107,7 @@ FAULTS: tuple[Fault, ...] = (
         "self._expected = None", "pass",
         "after a sample that could not be read, each batch is that of the next position",
         (f"{WORKERS}test_a_sample_that_cannot_be_read_is_named_and_what_comes_next_is_in_its_place",)),
-    Fault("training.data.batches:Batches.__call__",
+    Fault("training.data.batches:Batches._load",
         "self._last is not None and self._last[0] == part", "False",
         "after a failed attempt, the batches that were loaded ahead are lost",
         (f"{DATA}test_an_attempt_that_failed_gives_the_same_batch_and_loads_nothing_again",)),

@@ -1,7 +1,9 @@
 """What both Trainers do to keep the batches of a sampler with another number of ranks."""
 
+import json
 from typing import Any, NoReturn
 
+import torch
 import torch.distributed as dist
 from torch.utils.data import SequentialSampler
 
@@ -33,9 +35,16 @@ def agree_on_order(loader: Any, cursor: Cursor) -> None:
     is_seeded = any(hasattr(each, "set_epoch") or getattr(each, "generator", None) is not None for each in samplers[1:])
     if not (is_seeded or isinstance(samplers[-1], SequentialSampler)):
         generators = Generators.of_process()
-        states = [generators.get()]
-        dist.broadcast_object_list(states)
-        generators.set(states[0])
+        generators.set(json.loads(_of_the_first(json.dumps(generators.get()).encode())))
+
+
+def _of_the_first(data: bytes) -> bytes:
+    """As `broadcast_object_list`, which would unpickle."""
+    device = torch.accelerator.current_accelerator() if dist.get_backend().startswith(("nccl", "xccl")) else "cpu"
+    dist.broadcast(length := torch.tensor(len(data), device=device), 0)
+    buffer = torch.frombuffer(bytearray(data.ljust(int(length))[: int(length)]), dtype=torch.uint8).to(device)
+    dist.broadcast(buffer, 0)
+    return bytes(buffer.tolist())
 
 
 def refuse(session: Session, then: int, cause: str) -> NoReturn:

@@ -18,6 +18,9 @@ from tests.impl.crews import SILENT, at, inside, starting, step
 IMPL = Path(coxless.__file__).parent
 
 ALLOWED = {
+    ("savepoints/messages.py", "new_name"): "a part of a job's name, for people",
+    ("savepoints/launcher/server.py", ""): "with the next: whether to warn of a file that the set-up has cut",
+    ("tracking/resumes/set_up.py", "_size"): "decides only that warning",
     ("runtime/housekeeping.py", "_beat_if_due"): "a label in the heartbeat: only people read it",
     ("events.py", "happened"): "when an event happened, for people",
     ("protocol/values.py", "__str__"): "this label is written out",

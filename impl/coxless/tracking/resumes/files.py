@@ -15,6 +15,7 @@ from typing import Any
 
 import torch
 
+from coxless.protocol.variables import variable
 from coxless.training.elastic.patching import wrapped
 
 logger = logging.getLogger(__name__)
@@ -78,7 +79,7 @@ def _is_replaceable(target: str) -> bool:
 def _hidden(target: str) -> str:
     """The same in each start, so that the repeated save takes away what a kill has left."""
     folder, name = os.path.split(target)
-    return os.path.join(folder, f".{name[:200]}.rank{os.environ.get('RANK', '0')}.part")
+    return os.path.join(folder, f".{name[:200]}.rank{variable('RANK', os.environ) or 0}.part")
 
 
 @contextmanager

@@ -90,8 +90,9 @@ def test_the_examples_are_told_apart() -> None:
 @pytest.mark.parametrize(
     ("line", "told"),
     [
-        ("-m own", None),
-        ("--store localhost:1 -m own", None),
+        ("-m own", "1"),
+        ("protection.py", None),
+        ("--store localhost:1 -m own", "1"),
         ("--store etcd://localhost/job -m own", "1"),
         ("--nnodes 2 --master-addr localhost -m own", "1"),
         ("--nnodes 2 --master-addr localhost --sharded -m own", "1"),
