@@ -45,4 +45,5 @@ def test_sigterm_to_all_processes_saves_the_next_step_and_then_calls_the_scripts
     step = int(re.search(r"checkpoint of step (\d+)", log)[1])
     assert log.index(f"step {step}\n") < log.index("handled") < (log + f"step {step + 2}\n").index(f"step {step + 2}\n")
     second = Job("handlers.py", 1, tmp_path, checkpoint=saved, **variables).run()
+    assert second.code == 0, second.errors
     assert (second.results, second.steps()[0]) == (unmodified("handlers.py", 1, **variables), step + 1)

@@ -118,7 +118,10 @@ def script_frames() -> list[FrameType]:
     """The script's functions that are running, from the innermost; within the elastic function if there is one."""
     callers = dropwhile(lambda each: package_of(each.f_globals) == "coxless", stack())
     within = takewhile(lambda each: not str(each.f_globals.get("__name__")).startswith(_OF_THE_DECORATOR), callers)
-    return [each for each in within if is_script(each.f_globals, "__main__")]
+    found = [each for each in within if is_script(each.f_globals, "__main__")]
+    # Beyond its top level lies only what has started it, such as a profiler.
+    is_top = [each.f_code.co_name == "<module>" and each.f_globals.get("__name__") == "__main__" for each in found]
+    return found[: is_top.index(True) + 1] if any(is_top) else found
 
 
 def loop_targets() -> dict[str, Any]:
