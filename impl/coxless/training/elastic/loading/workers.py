@@ -12,12 +12,12 @@ from __future__ import annotations
 
 import ctypes
 import itertools
-import pickle
 import weakref
 from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 from torch.utils.data import IterableDataset, get_worker_info
 from torch.utils.data._utils import fetch
@@ -33,6 +33,7 @@ from coxless.training.elastic.loading.sources import (
     set_numbers,
 )
 from coxless.training.elastic.variables.attributes import Attributes
+from coxless.training.state.transfer import pack, unpack
 
 MOVED = "(moved)"
 """In a stamp: the path of a number that the worker has changed in its copy of the dataset. It is not restored."""
@@ -66,7 +67,7 @@ class Stamps:
     def arrive(self, worker: int, stamp: State) -> None:
         """Note a stamp that has come in. The thread that pins memory may call this."""
         if _CONTENTS in stamp:
-            self._last[worker] = stamp | {_CONTENTS: pickle.loads(stamp[_CONTENTS])}
+            self._last[worker] = stamp | {_CONTENTS: _tree_of(*stamp[_CONTENTS])}
         else:
             self._arrived[worker].append(stamp)
 
@@ -148,12 +149,28 @@ class _Worker:
                 return original(of, indices)
             except StopIteration:
                 stamp = differing(self._generators.get(), self._unused)
-                stamp[_CONTENTS] = pickle.dumps(contents.state_dict())
+                stamp[_CONTENTS] = _without_tensors(contents.state_dict())
                 stamp |= {MOVED: lost[0][0]} if lost else {}
                 raise
 
         fetcher.fetch = fetch_or_end
         end.__reduce__ = lambda _: (_receive_end, (self._key, self._number, stamp))
+
+
+def _without_tensors(tree: State) -> tuple[str, list[tuple[Any, list[int], bytes]]]:
+    """A tensor would leave the worker through shared memory, which needs the worker until it has arrived."""
+    text, tensors = pack(tree)
+    raw = (each.cpu().contiguous().view(-1).view(torch.uint8).numpy().tobytes() for each in tensors)
+    return text, [(each.dtype, [*each.shape], data) for each, data in zip(tensors, raw, strict=True)]
+
+
+def _tree_of(text: str, raw: list[tuple[Any, list[int], bytes]]) -> Any:
+    """Undo `_without_tensors`."""
+    tensors = [
+        torch.frombuffer(bytearray(data), dtype=dtype).view(shape) if data else torch.empty(shape, dtype=dtype)
+        for dtype, shape, data in raw
+    ]
+    return unpack(text, tensors)
 
 
 def _is_the_scripts(value: object) -> bool:
