@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from types import FrameType
 
@@ -56,16 +56,24 @@ class SlotEngine:
     """The `Engine` of all front ends. Between two savepoints it only counts."""
 
     def __init__(
-        self, client: Client, things: Things, values: Values, wrappers: Wrappers, warn: Callable[..., None]
+        self,
+        client: Client,
+        things: Things,
+        values: Values,
+        wrappers: Wrappers,
+        warn: Callable[..., None],
+        installed: ExitStack,
     ) -> None:
         """Look at the objects, and load the values and the loaders that this start resumes.
+
+        installed: gets what removes its hooks. The caller closes it also if a fault ends this constructor.
 
         Raises:
             TypeError: An object has state that cannot be saved.
             StateMismatchError: The savepoint is of other objects.
         """
         self._client, self._things, self._wrappers, self._warn = client, things, wrappers, warn
-        self._signals = Signals(client.row, things.given)
+        self._installed, self._signals = installed, installed.enter_context(closing(Signals(client.row, things.given)))
         self._tensors = Tensors(things)
         self._in_place = InPlace(self._tracked_tensors, Uncarried("The training", set(map(id, things.given)), warn))
         device = next((each.device for each in self._tensors.parameters.values()), torch.device("cpu"))
@@ -104,7 +112,7 @@ class SlotEngine:
         self._saved: Saved | None = None
         with self._refusing():
             self.resumed: Tree | None = self._load() if client.resume else None
-            self._loaders = Loaders(client, things, warn)
+            self._loaders = installed.enter_context(closing(Loaders(client, things, warn)))
             if self.resumed:
                 self._loaders.load(self.resumed, self._old)
         self.feeds = self._loaders.feeds
@@ -398,8 +406,7 @@ class SlotEngine:
         """The training is over. Unless it is completed, the next call of its function finds the objects as built."""
         self.check.close()
         self._constants_now = None
-        self._signals.close()
-        self._loaders.close()
+        self._installed.close()
         if not completed:
             self._settings.as_built()
             for feed in self.feeds.values():

@@ -143,9 +143,11 @@ class Session:
                 except TypeError:  # it has no hash, or no weak reference
                     self.stale.append(weakref.ref(each) if hasattr(each, "__weakref__") else [each].copy)
         wrappers = Wrappers(things, warn_once, strict=self.reenters)
-        self.at_exit.append(lambda _: wrappers.stop())
+        installed = ExitStack()
+        installed.callback(wrappers.stop)
+        self.at_exit.append(lambda _: installed.close())
         self._installed.callback(wrappers.close)
-        engine = SlotEngine(self.client, things, values, wrappers, warn_once)
+        engine = SlotEngine(self.client, things, values, wrappers, warn_once, installed)
 
         def close(completed: bool) -> None:
             engine.close(completed=completed)

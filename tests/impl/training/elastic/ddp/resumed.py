@@ -137,6 +137,11 @@ def scripts(names, *, elastic):
     return {name: function(CASES[name], elastic=elastic) for name in names}
 
 
+def scripts_in_one_process(names):
+    print("a new process", flush=True)
+    return scripts(names, elastic=True)
+
+
 def constructed():
     """Whether the constructor leaves the bits of torch's in a re-entry, and the sizes of the tensors that it sends."""
 
