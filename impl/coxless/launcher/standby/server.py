@@ -13,11 +13,10 @@ import threading
 import time
 import traceback
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from coxless.launcher.standby import ROLE, journal
+from coxless.launcher.standby import journal
 from coxless.launcher.standby.gate import Gate
 from coxless.launcher.standby.preload import Preloader
 
@@ -73,7 +72,6 @@ def serve(
         _NAME.write_bytes(name)
         launched = journal.changed(at_start, request["variables"])
         own = {key: value for key, value in launched.items() if key in varying}
-        _show(own)
         _become_child(supervisor, *descriptors)
         journal.set_environment(journal.changed(launched, preloader.exported))
         sys.path += preloader.added_paths
@@ -127,19 +125,6 @@ def _become_child(supervisor: int, handshake: int, stdout: int, stderr: int) -> 
         connection.send(str(os.getpid()).encode())
         if not connection.recv(1):
             os._exit(1)
-
-
-def _show(variables: Mapping[str, str]) -> None:
-    """Let /proc/PID/environ tell the rank, for `ps e` and the like: overwrite the role there, which nobody needs."""
-    with suppress(OSError, ValueError), open("/proc/self/mem", "r+b", buffering=0) as memory:
-        block = Path("/proc/self/environ").read_bytes()
-        begin = block.index(role := f"{ROLE}=".encode())
-        room = block.index(b"\0", begin) - begin
-        text = b"".join(os.fsencode(f"{name}={value}\0") for name, value in variables.items()) + role
-        if len(text) <= room:
-            address = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[47])  # env_start
-            memory.seek(address + begin)
-            memory.write(text.ljust(room))
 
 
 def _renew() -> None:

@@ -10,8 +10,6 @@ from pathlib import Path
 from coxless.launcher.standby import ROLE
 from coxless.protocol.variables import path_variable
 
-_ROOM = 2048
-"""Bytes of the role, at least: a fork writes its own variables over it."""
 _HOOK = f"from {__name__} import begin\n\nbegin()\n"
 
 
@@ -23,7 +21,7 @@ def hooked(environment: Mapping[str, str], folder: Path, role: Mapping[str, obje
         hook.with_suffix(".draft").write_text(_HOOK, encoding="ascii")
         hook.with_suffix(".draft").replace(hook)
     search = path_variable("PYTHONPATH", environment)
-    told = json.dumps({"hook": str(hook.parent), "search": search, **role}).ljust(_ROOM)
+    told = json.dumps({"hook": str(hook.parent), "search": search, **role})
     return {**environment, "PYTHONPATH": os.pathsep.join(filter(None, [str(hook.parent), search])), ROLE: told}
 
 

@@ -61,7 +61,6 @@ def test_a_warm_rank_finds_what_the_cold_one_has_found(project, words):
     assert differences == {"TORCHELASTIC_RESTART_COUNT", "COXLESS_MEMBER_FILE"}
     assert warm["variables"]["PYTHONPATH"] == project.search
     assert "COXLESS_STANDBY" not in warm["variables"]
-    assert b"RANK=1" in Path(f"/proc/{warm['pid']}/environ").read_bytes().split(b"\0")
     project.until(lambda: project.lines.count((1, "stderr", "to stderr")) == 2)
 
 
