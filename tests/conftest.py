@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 import pytest
 from hypothesis import settings
 
-import coxless  # noqa: F401  (before torch, which else looks up a host name in each wait that times out)
+from coxless.launcher.torch_environment import quiet_torch  # before torch, which else logs each wait that times out
 
 # isort: split
 from torch.distributed import TCPStore
@@ -40,6 +40,7 @@ RUN = "tests"
 So a test can write keys into a store before the crew starts, and the crew takes them for its own.
 """
 os.environ["COXLESS_RUN_ID"] = RUN
+quiet_torch()  # as `coxless run` does
 
 # Under nohup, or in a background shell, these signals are ignored. The processes of the tests would inherit that.
 for number, usual in ((signal.SIGINT, signal.default_int_handler), (signal.SIGHUP, signal.SIG_DFL)):

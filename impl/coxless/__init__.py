@@ -16,10 +16,10 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 import coxless_deprecated as deprecated
-from coxless.launcher.torch_environment import quiet_torch
+from coxless.launcher.torch_environment import LOGS, quiet_torch
 from coxless.protocol.version import __version__ as __version__
 
-quiet_torch()  # before torch is imported
+quiet_torch(variables=LOGS)  # before torch is imported
 
 if TYPE_CHECKING:
     from coxless.errors import (

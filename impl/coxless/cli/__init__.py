@@ -8,6 +8,8 @@ import re
 import sys
 from typing import Any
 
+from coxless.launcher.torch_environment import quiet_torch
+
 try:
     import click
 except ModuleNotFoundError:
@@ -141,6 +143,7 @@ def main() -> None:
     The ranks agree through a key-value store on which iteration comes next and which ranks take part in it. There is
     no coordinator.
     """
+    quiet_torch()
 
 
 for _command in (run, serve, status):

@@ -17,7 +17,7 @@ from typing import IO, Protocol
 
 from coxless.launcher.events import COLD, WARM
 from coxless.launcher.output import OutputForwarder
-from coxless.launcher.torch_environment import quiet_torch
+from coxless.launcher.torch_environment import MALLOC, QUIET, quiet_torch
 from coxless.launcher.watch.exits import is_exiting
 from coxless.protocol.values import parse_member
 from coxless.protocol.variables import set_default, variable
@@ -107,7 +107,7 @@ def with_parent_death_signal(command: Sequence[str]) -> list[str]:
 def whole_environment(environment: Mapping[str, str]) -> dict[str, str]:
     """The variables of a rank that gets these in addition to those of this process."""
     full = {**os.environ, "PYTHONUNBUFFERED": "1", **environment}
-    quiet_torch(full)
+    quiet_torch(full, QUIET | MALLOC)
     store = variable(JOB_STORE, full) or variable("COXLESS_STORE", full)
     if sys.platform.startswith("linux") and is_local(store or ""):
         # All ranks are on this machine. Gloo would look for an interface by the host name, which often has no
