@@ -21,8 +21,9 @@ from typing import Any
 
 import coxless  # before torch
 from coxless import events
+from coxless._internal.trees import pieces
 from coxless.training import CollectiveError, DataParallel, EpochGroup, batch_at, shard
-from coxless.training.state.delta import base, pieces
+from coxless.training.state.delta import base
 from coxless.training.trainer import IterationLike
 
 # isort: split

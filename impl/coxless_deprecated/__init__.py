@@ -3,10 +3,12 @@
     __init__.py    where each module and name has moved, and the import hook that finds it there
     signatures.py  arguments and attributes that are gone
     removed.py     functions that have no successor
+    distributed/   `coxless.distributed`
+    checkpoints/   readers of the checkpoints that elastic functions wrote
     traces/        on the `__path__` of coxless_traces
 
-It stands outside the library's layers, and any of them may import it. So it imports the library only by name, when an
-old name is used.
+It stands outside the library's layers, and any of them may import it. So this module imports the library only by name,
+when an old name is used.
 """
 
 import sys
@@ -18,12 +20,16 @@ from types import ModuleType
 from typing import Any
 
 _REMOVED = "coxless_deprecated.removed"
+_DISTRIBUTED = "coxless.distributed"
+_ELASTIC = "coxless.training.elastic"
+_INTROSPECTION = "coxless._internal.introspection"
 _SUPERVISOR = "coxless.launcher.supervisor"
 
 MOVED_MODULES: Mapping[str, tuple[str, ...]] = {
     "coxless.address": ("coxless.stores.address", "coxless.stores.etcd.address", "coxless.stores.local_stores"),
     "coxless.crew": ("coxless.runtime.crew",),
     "coxless.dead_marks": ("coxless.launcher.dead_marks",),
+    _DISTRIBUTED: ("coxless_deprecated.distributed",),
     "coxless.iteration": ("coxless.runtime.iteration",),
     "coxless.keys": ("coxless.protocol.keys",),
     "coxless.output": ("coxless.launcher.output",),
@@ -40,6 +46,11 @@ MOVED_MODULES: Mapping[str, tuple[str, ...]] = {
     "coxless.torch_environment": ("coxless.launcher.torch_environment",),
     "coxless.training.average": ("coxless.training.group.gradients",),
     "coxless.training.background": ("coxless.training.group.pending_work",),
+    _ELASTIC: (),
+    f"{_ELASTIC}.guard": ("coxless.tracking.reentry.guard.groups",),
+    f"{_ELASTIC}.loading": ("coxless.tracking.loading.cursor",),
+    f"{_ELASTIC}.tracked": ("coxless.tracking.loops.state",),
+    f"{_ELASTIC}.variables": (f"{_INTROSPECTION}.variables.carried",),
     "coxless.training.groups": ("coxless.training.group.epoch_group", "coxless.errors"),
     "coxless.training.sharding": ("coxless.training.data.sharding",),
     "coxless.training.transfer": ("coxless.training.state.transfer", "coxless.errors"),
@@ -53,7 +64,11 @@ MOVED_NAMES: Mapping[str, str] = {
     "coxless.supervisor.never": _REMOVED,
     "coxless.training.average.average_buffers": _REMOVED,
     "coxless.training.average_buffers": _REMOVED,
-    "coxless.training.elastic.tracked.track": "coxless.tracking.track",
+    f"{_ELASTIC}.guard.check_torch": "coxless._internal.pytorch.c10d",
+    f"{_ELASTIC}.loading.counting_from": f"{_INTROSPECTION}.counting",
+    f"{_ELASTIC}.loading.is_loader": "coxless.tracking.loading.anatomy",
+    f"{_ELASTIC}.tracked.track": "coxless.tracking.track",
+    **{f"{_ELASTIC}.variables.{name}": f"{_INTROSPECTION}.frames" for name in ("can_resume", "loop_frame")},
     "coxless.training.trainer.CrewFinished": "coxless.errors",
 }
 """A name that has moved by itself, and the module that has it now."""
@@ -116,6 +131,8 @@ class _MovedModuleImporter:
     def exec_module(self, module: ModuleType) -> None:
         """Make the module forward its names."""
         warn(module.__name__, "docs/start/upgrade.md has its successor")
+        if module.__name__ == _DISTRIBUTED:  # its functions are called in each step, so it warns only here
+            sys.modules[_DISTRIBUTED] = import_module(MOVED_MODULES[_DISTRIBUTED][0])
         vars(module)["__getattr__"] = getattr_of(module.__name__)
 
 

@@ -25,7 +25,7 @@ from typing import NamedTuple
 
 from bench import command_line, provenance
 from tests.faults.catalogue import FAULTS
-from tests.faults.fault import LIBRARY, Fault
+from tests.faults.fault import DEPRECATED, LIBRARY, Fault
 from tests.faults.running import run
 
 PATIENCE = 45.0
@@ -79,7 +79,8 @@ def _run_with(path: Path, source: str, tests: Sequence[str], seconds: float) -> 
     with tempfile.TemporaryDirectory(prefix="coxless-fault-") as folder:
         copy = Path(folder) / "coxless"
         # The bytecode comes along, or each process would compile the library. "*.pyc.*" is being written just now.
-        shutil.copytree(LIBRARY, copy, ignore=shutil.ignore_patterns("*.pyc.*"))
+        for package in (LIBRARY, DEPRECATED):
+            shutil.copytree(package, Path(folder, package.name), ignore=shutil.ignore_patterns("*.pyc.*"))
         Path(cache_from_source(str(copy / path))).unlink(missing_ok=True)
         (copy / path).write_text(source)
         return run(tests, folder, seconds)

@@ -2,16 +2,16 @@
 
 from tests.faults.fault import Fault
 
-HABITS = "impl/distributed/test_habits.py::"
-ONCE = "impl/distributed/test_epochs.py::test_a_rate_that_the_script_changes_in_each_epoch_changes_once"
-EPOCHS = "impl/distributed/test_epochs.py::"
-DIFFERENTIAL = "impl/distributed/test_differential.py::"
+HABITS = "releases/distributed/test_habits.py::"
+ONCE = "releases/distributed/test_epochs.py::test_a_rate_that_the_script_changes_in_each_epoch_changes_once"
+EPOCHS = "releases/distributed/test_epochs.py::"
+DIFFERENTIAL = "releases/distributed/test_differential.py::"
 DELICATE = f"{DIFFERENTIAL}test_a_kill_at_a_delicate_place_changes_nothing"
 UNEVEN = f"{EPOCHS}test_uneven_batches_and_shards_are_accumulated_by_their_samples"
 RESUMED = f"{EPOCHS}test_a_script_that_has_loaded_its_checkpoint_makes_exactly_the_later_epochs"
-LOST = "impl/distributed/test_lost_ranks.py::"
+LOST = "releases/distributed/test_lost_ranks.py::"
 SKIPS = f"{HABITS}test_a_rank_that_skips_a_batch_alone_is_told_and_changes_no_update"
-ELASTIC = "impl/training/elastic/"
+ELASTIC = "impl/tracking/"
 DECORATOR = "impl/savepoints/front_ends/reentry/test_decorator.py::"
 REENTRY = "impl/savepoints/front_ends/reentry/test_faults.py::"
 FEWER = f"{ELASTIC}loading/test_fewer_ranks.py::"
@@ -90,19 +90,15 @@ FAULTS: tuple[Fault, ...] = (
         "self._ahead.stop()", "pass",
         "the workers never see what the script changes in the dataset",
         (f"{HABITS}test_a_change_of_the_dataset_reaches_the_workers_as_in_torch",)),
-    Fault("training.elastic.generators:_of_numpy",
-        'raw is None or raw != known or tree["has_gauss"]', "raw is None or raw != known",
-        "after a resume numpy gives the second normal of a pair twice",
-        (f"{GENERATORS}test_each_single_draw_shows_in_the_next_capture",)),
-    Fault("training.elastic.generators:restore",
-        'set_python_state(random, tree["python"])', "pass",
+    Fault("_internal.trees.generators:restore",
+        'found.keys() & states.keys()', 'found.keys() & states.keys() - {"python"}',
         "a step that is repeated draws other numbers from Python's generator",
         (f"{GENERATORS}test_generators_draw_the_same_numbers_again_even_half_way_through_a_pair_of_normals",)),
-    Fault("tracking.reentry.inputs:Inputs.restore",
+    Fault("_internal.introspection.inputs:Inputs.restore",
         "self._rewind(changed)", "pass",
         "a survivor divides its batch size by the number of ranks again in each entry",
         (f"{DECORATOR}test_each_entry_finds_the_options_and_generators_that_the_first_one_found",)),
-    Fault("tracking.reentry.inputs:Inputs.restore",
+    Fault("_internal.introspection.inputs:Inputs.restore",
         "generators.restore(self._generators)", "pass",
         "a survivor splits its data in another way than a restarted rank",
         (f"{DECORATOR}test_each_entry_finds_the_options_and_generators_that_the_first_one_found",)),
@@ -118,23 +114,23 @@ FAULTS: tuple[Fault, ...] = (
         "first_tick if number else -1", "-1",
         "a survivor waits in a second function for a rank that resumes the first",
         (f"{REENTRY}test_a_rank_that_dies_in_or_before_a_second_call_gets_the_result_of_the_first",)),
-    Fault("tracking.reentry.inputs:Inputs.restore",
+    Fault("_internal.introspection.inputs:Inputs.restore",
         "generators.reseed_accelerator()", "pass",
         "a survivor draws other numbers on its GPU than a restarted rank",
         (f"{DECORATOR}test_a_gpu_that_the_set_up_uses_first_draws_the_same_numbers_in_each_entry",)),
-    Fault("training.elastic.guard.supervisor:Supervisor.watch",
+    Fault("tracking.reentry.guard.supervisor:Supervisor.watch",
         "self._watch()", "None",
         "a rank waits for a dead one until its timeout",
         (f"{GROUPS}test_a_wait_for_a_key_ends_for_the_reason_that_the_watch_gives",)),
-    Fault("training.elastic.loading.counting:_Enumerate.__next__",
+    Fault("_internal.introspection.counting:_Enumerate.__next__",
         "number + self.offset", "number",
         "after a resume enumerate(loader) counts from 0, and a schedule that follows it begins again",
         (f"{COUNTING}test_the_resumed_pass_counts_on_and_the_next_one_from_the_start",)),
-    Fault("training.elastic.loading.resplit:share",
+    Fault("tracking.loading.resplit:share",
         "len(batch) * (rank + 1) // size", "len(batch) * rank // size + len(batch) // size",
         "with fewer ranks, samples of a batch that does not divide are lost",
         (f"{FEWER}test_a_batch_that_does_not_divide_keeps_its_samples_and_the_uneven_weights_are_said",)),
-    Fault("training.elastic.loading.resplit:Resplit._updates",
+    Fault("tracking.loading.resplit:Resplit._updates",
         "shared.set(differing(before, shared.get()))", "pass",
         "with fewer ranks, a sampler that shuffles with the global generator repeats some samples and loses others",
         (f"{FEWER}test_a_sampler_that_shuffles_with_the_global_generator_keeps_its_global_batches",)),

@@ -79,7 +79,7 @@ FAULTS: tuple[Fault, ...] = (
         "a loop that still calls scheduler.step() lowers the learning rate twice as fast",
         (f"{REQUIREMENTS}test_a_loop_that_still_has_the_step_of_the_scheduler_is_refused",)),
     Fault("training.requirements:OwnSteps.check",
-        "self._noted() is not noted", "False",
+        "notes_of(self._scaler) is not noted", "False",
         "a loop that still calls update() of the GradScaler trains with gradients that are far too small",
         (f"{REQUIREMENTS}test_a_loop_that_still_has_the_update_of_the_scaler_is_refused",)),
     Fault("training.requirements:OwnSteps.check_gradients",

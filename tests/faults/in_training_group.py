@@ -14,7 +14,7 @@ HANDOVER = "impl/training/state/test_handover.py::"
 OVERLAP = "impl/training/update/test_overlap.py::"
 PENDING_WORK = "impl/training/group/test_pending_work.py::"
 STATE_AS_NUMBERS = "impl/training/state/test_state_as_numbers.py::"
-STREAM_ORDERED = "impl/training/elastic/guard/test_stream_ordered.py::"
+STREAM_ORDERED = "impl/tracking/guard/test_stream_ordered.py::"
 STALE = f"{STREAM_ORDERED}test_ddp_only_orders_the_stream_and_stale_gradients_reach_no_savepoint_collective_or_file"
 TRAINING = "impl/training/test_training.py::"
 TRAINING_PARTS = "impl/training/test_training_parts.py::"
@@ -36,19 +36,19 @@ FAULTS: tuple[Fault, ...] = (
         "if only the first rank has frozen a layer, most of the other ranks end instead of it",
         (f"{HANDOVER}test_most_are_right_and_the_first_where_two_values_are_equally_frequent",)),
     # --- the divergence checks
-    Fault("training.divergence.digests:_sums",
+    Fault("_internal.trees.digests:_sums",
         "words += places[: len(words)]", "pass",
         "on a device, two swapped weights are not noticed",
         (f"{DIGESTS}test_differences_that_cancel_in_a_sum_do_not_cancel_in_a_digest",)),
-    Fault("training.divergence.digests:_sums",
+    Fault("_internal.trees.digests:_sums",
         "_ROUNDS", "()",
         "on a device, two flipped signs or two rounding errors cancel each other",
         (f"{DIGESTS}test_differences_that_cancel_in_a_sum_do_not_cancel_in_a_digest",)),
-    Fault("training.divergence.digests:_digest",
+    Fault("_internal.trees.digests:_digest",
         "view.clone()", "view.half()",
         "weights that are not contiguous count as equal if their difference is small",
         (f"{DIGESTS}test_the_digest_on_the_cpu_is_xxh3_of_the_sizes_and_the_bytes_in_row_major_order",)),
-    Fault("training.divergence.digests:slices_of",
+    Fault("_internal.trees.digests:slices_of",
         "count * (number + 1) // SLICES", "count * number // SLICES + count // SLICES",
         "some elements are in no slice",
         (f"{DIGESTS}test_a_flipped_bit_is_caught_within_compare_every_positions",)),
@@ -82,7 +82,7 @@ FAULTS: tuple[Fault, ...] = (
         "buckets are larger than `bucket_bytes` allows",
         (f"{TRAINING_PARTS}test_buckets_are_of_one_type_and_no_larger_than_they_may_be",)),
     Fault("training.group.bucket:_written",
-        "not torch._C._is_cow_tensor(gradient)", "False",
+        "not is_copy_on_write(gradient)", "False",
         "what the loop body does to `grad.data` is lost",
         (f"{OVERLAP}test_a_gradient_that_is_changed_behind_its_version_is_sent_as_it_is_in_the_end",)),
     Fault("training.group.bucket:Bucket.disturbed",
@@ -232,7 +232,7 @@ FAULTS: tuple[Fault, ...] = (
         "an early stop is reported as a recovery",
         (f"{RECOVERY_TIMES}test_an_undisturbed_job_reports_no_recovery_and_no_failure",)),
     Fault("training.update.bucket_pool:_is_unused",
-        "torch._C._storage_Use_Count(storage._cdata) == 1", "True",
+        "use_count(storage) == 1", "True",
         "a collective that was given up writes into the gradients of a later step",
         ("impl/training/update/test_bucket_pool.py::test_a_room_is_lent_again_only_when_no_tensor_of_it_is_left",)),
     Fault("training.group.epoch_group:EpochGroup._wait",
@@ -244,15 +244,15 @@ FAULTS: tuple[Fault, ...] = (
         "a rank gives up waiting to be admitted while the transfer to another one goes on",
         ("impl/training/health/test_keep_alive.py::test_a_rank_waits_to_be_admitted_for_as_long_as_the_transfer_of_another_goes_on",)),
     # --- collectives that only order the stream
-    Fault("training.elastic.guard.groups:Groups.settle",
+    Fault("tracking.reentry.guard.groups:Groups.settle",
         "self._supervisor.confirm()", "pass",
         "a savepoint is taken of weights that an aborted all-reduce has spoilt",
         (STALE,)),
-    Fault("training.elastic.guard.groups:Groups._confirm_for_file",
+    Fault("tracking.reentry.guard.groups:Groups._confirm_for_file",
         "self._supervisor.confirm()", "pass",
         "torch.save overwrites the best model with weights that an aborted all-reduce has spoilt",
         (STALE,)),
-    Fault("training.elastic.guard.receipts:Lane.exchange",
+    Fault("tracking.reentry.guard.receipts:Lane.exchange",
         "int(self._count)", "self._completed",
         "a collective counts as confirmed although a slower rank may still abort it",
         (f"{STREAM_ORDERED}test_one_receipt_confirms_as_many_collectives_as_the_slowest_rank_has_completed",)),

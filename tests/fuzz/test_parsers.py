@@ -15,6 +15,7 @@ import torch
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from coxless._internal.trees.packing import pack, tensors_of, unpack
 from coxless.errors import CorruptStateError, CorruptStoreError, CoxlessError
 from coxless.protocol import keys
 from coxless.protocol import values as records
@@ -28,7 +29,6 @@ from coxless.stores.address import parse, redacted
 from coxless.stores.connect import parse_address
 from coxless.stores.etcd.address import EtcdAddress
 from coxless.training.group.sealed_store import seal, unseal
-from coxless.training.state.transfer import pack, tensors_of, unpack
 from coxless_model.checker.results import Trace
 from coxless_model.checker.system import successors
 from coxless_model.runs import itf

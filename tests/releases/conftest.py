@@ -1,3 +1,3 @@
-from tests.impl.conftest import loopback
+from tests.impl.conftest import address, loopback, store
 
-__all__ = ["loopback"]
+__all__ = ["address", "loopback", "store"]

@@ -24,7 +24,7 @@ from bench import HARDWARE, machine
 ROOT = Path(__file__).resolve().parents[2]
 PYTEST = ("-m", "pytest", "-n", "3", "--dist", "worksteal", "-r", "sfE", "-m", "not long")
 """As in `make test`."""
-TRAINING = ("tests/impl/training", "tests/impl/distributed")
+TRAINING = ("tests/impl/training", "tests/releases/distributed")
 SAVEPOINTS = ("tests/impl/savepoints", "-m", "")
 HEAD = ("| torch | Python | tests | passed | failed | skipped | date |", "|---|---|---|---:|---:|---:|---|")
 _DESCRIBE = """

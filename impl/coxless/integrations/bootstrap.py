@@ -18,6 +18,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import NoReturn
 
+from coxless._internal.introspection.frames import module_of
 from coxless.errors import CoxlessError
 from coxless.integrations.import_hook import ImportHook
 from coxless.integrations.unprotected import Reminder
@@ -53,7 +54,7 @@ def main() -> None:
         raise
     except Exception as error:  # noqa: BLE001  (it is reported as Python does, without the frames of this module)
         trace = error.__traceback__
-        while trace is not None and trace.tb_frame.f_globals is globals():
+        while trace is not None and module_of(trace.tb_frame) == __name__:
             trace = trace.tb_next
         uncaught = error.with_traceback(trace)
     sys.last_type, sys.last_value, sys.last_traceback = type(uncaught), uncaught, trace

@@ -8,11 +8,11 @@ import torch.distributed as dist
 from torch.utils.data import SequentialSampler
 
 from coxless.errors import StateMismatchError
+from coxless.tracking.loading.anatomy import Anatomy
+from coxless.tracking.loading.cursor import Cursor
+from coxless.tracking.loading.resplit import layout_of
+from coxless.tracking.loading.sources import Generators
 from coxless.tracking.session import Session
-from coxless.training.elastic.loading.anatomy import Anatomy
-from coxless.training.elastic.loading.cursor import Cursor
-from coxless.training.elastic.loading.resplit import layout_of
-from coxless.training.elastic.loading.sources import Generators
 
 
 def label(loader: Any, rank: int, size: int) -> None:

@@ -7,13 +7,13 @@ heartbeats cannot share the training thread's connection.
 import logging
 import math
 import os
-import sys
 import sysconfig
 import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 
+from coxless._internal.introspection.frames import function_of, line_of, stack_of
 from coxless.errors import CorruptStoreError, CoxlessError, StoreUnreachableError
 from coxless.events import happened
 from coxless.metrics.counts import COUNTS
@@ -474,17 +474,19 @@ def place_of(thread: int) -> str:
 
     That is the innermost frame outside of this library, of Python's own modules and of installed packages.
     """
-    frame = sys._current_frames().get(thread)
-    while frame is not None:
-        code = frame.f_code
-        if not code.co_filename.startswith(_NOT_THE_USERS):
-            return f"{os.path.basename(code.co_filename)}:{frame.f_lineno} in {code.co_name}"[:200]
-        frame = frame.f_back
+    for frame in stack_of(thread):
+        if not (line := line_of(frame)).startswith(_NOT_THE_USERS):
+            return f"{os.path.basename(line)} in {function_of(frame)}"[:200]
     return ""
 
 
-_LIBRARY = os.path.dirname(os.path.dirname(os.path.abspath(__file__))) + os.sep
-_NOT_THE_USERS = (_LIBRARY, "<frozen", *{sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib")})
+_LIBRARY = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
+_NOT_THE_USERS = (
+    _LIBRARY + os.sep,
+    f"{_LIBRARY}_deprecated{os.sep}",
+    "<frozen",
+    *{sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib")},
+)
 
 
 def _is_of_the_protocol(key: str) -> bool:

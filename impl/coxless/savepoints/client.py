@@ -13,6 +13,7 @@ from typing import Any
 
 from torch import Tensor
 
+from coxless._internal.pytorch.dtensors import local
 from coxless.errors import CoxlessError
 from coxless.protocol.variables import variable
 from coxless.savepoints import messages, trainings, trees
@@ -21,7 +22,6 @@ from coxless.savepoints.resumed import Resumed
 from coxless.savepoints.slots import Reader
 from coxless.savepoints.trainings import Earlier, Record, Within
 from coxless.savepoints.writer import Layout, Mapped
-from coxless.training.elastic.dtensors import local
 
 SHARED = "shared"
 """The key of the part of a tree in which ranks may have equal tensors."""

@@ -5,7 +5,6 @@ A tensor is named by its path, so it has the same name on all ranks and in each 
 
 import functools
 import sys
-from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
@@ -13,15 +12,16 @@ import torch
 import xxhash
 from torch import Tensor, nn
 
+from coxless._internal.pytorch.dtensors import is_dtensor, local
+from coxless._internal.pytorch.private import sparse_parts
+from coxless._internal.trees.digests import weights_digest
+from coxless._internal.trees.mapping import mapped_with_paths
+from coxless._internal.trees.packing import pack, unpack
+from coxless._internal.trees.pieces import identity
 from coxless.errors import StateMismatchError
 from coxless.savepoints.slots import Stored
-from coxless.training.divergence.digests import weights_digest
-from coxless.training.elastic.dtensors import is_dtensor, local
-from coxless.training.state.delta.pieces import identity
-from coxless.training.state.transfer import pack, unpack
 
 _TENSOR, _SPARSE = "(tensor)", "(sparse)"
-_ATOMS = frozenset({type(None), bool, int, float, str})
 _CACHED = 256 << 10
 """Bytes that fit into a core's cache, with their copy."""
 
@@ -34,32 +34,16 @@ class Flattened:
         self.tensors: dict[str, Tensor] = {}
         """Each once, even if the tree has it twice."""
         self._names: dict[object, str] = {}
-        self.text = pack(self._replaced(tree, ""))[0]
+        self.text = pack(mapped_with_paths(tree, self._tensor))[0]
 
     def name_of(self, tensor: Tensor) -> str | None:
         """The name of a tensor in the tree."""
         return self._names.get(_identity(tensor))
 
-    def _replaced(self, node: Any, path: str) -> Any:
-        if type(node) in _ATOMS:
-            return node
-        if isinstance(node, Tensor):
-            return self._tensor(node, path)
-        if isinstance(node, Mapping):
-            items = {
-                key: value if type(value) in _ATOMS else self._replaced(value, f"{path}[{key!r}]")
-                for key, value in node.items()
-            }
-            return Counter(items) if isinstance(node, Counter) else items
-        if isinstance(node, list | tuple):
-            values = [self._replaced(value, f"{path}[{number}]") for number, value in enumerate(node)]
-            return values if isinstance(node, list) else tuple(values)
-        return node.item() if type(node).__module__ == "numpy" and getattr(node, "ndim", None) == 0 else node
-
-    def _tensor(self, tensor: Tensor, path: str) -> Any:
+    def _tensor(self, path: str, tensor: Tensor) -> Any:
         if tensor.layout is torch.sparse_coo:  # the gradient of an embedding, and its momentum
-            parts = [tensor._indices(), tensor._values(), [*tensor.shape], tensor.is_coalesced(), str(tensor.device)]
-            return {_SPARSE: self._replaced(parts, path)}
+            parts = [*sparse_parts(tensor), [*tensor.shape], tensor.is_coalesced(), str(tensor.device)]
+            return {_SPARSE: mapped_with_paths(parts, self._tensor, path=path)}
         own = local(tensor)
         dense = own.layout is torch.strided and not (own.is_meta or own.is_quantized or own.is_nested)
         if not dense or (type(own) not in (Tensor, nn.Parameter) and hasattr(own, "__tensor_flatten__")):

@@ -9,10 +9,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from coxless._internal.pytorch.dtensors import local
 from coxless.savepoints import slots, trees
 from coxless.savepoints.messages import PRIVATE
 from coxless.savepoints.slots import Index, Stored
-from coxless.training.elastic.dtensors import local
 
 _PIECE = 32 << 20
 

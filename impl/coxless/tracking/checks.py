@@ -7,9 +7,10 @@ from contextlib import suppress
 import torch.distributed as dist
 from torch import Tensor
 
-from coxless.training.elastic.dtensors import local
-from coxless.training.elastic.tracked.feeds import Feed
-from coxless.training.elastic.variables.snapshot import storage_of
+from coxless._internal.introspection.variables.snapshot import storage_of
+from coxless._internal.pytorch.c10d import store_of
+from coxless._internal.pytorch.dtensors import local
+from coxless.tracking.loops.feeds import Feed
 
 _OTHER_SAMPLES = (
     "The sampler of %r divides a dataset among the ranks that has other samples, or another order, on each rank. So "
@@ -29,7 +30,7 @@ def compare_datasets(feeds: Iterable[Feed], warn: Callable[..., None]) -> None:
     for feed in feeds:
         if feed.size == size and (samples := feed.cursor.divided_samples):  # stages of a pipeline may differ
             with suppress(RuntimeError):  # the store may have ended with rank 0
-                store, key = dist.distributed_c10d._get_default_store(), f"coxless/samples/{feed.name}"
+                store, key = store_of(), f"coxless/samples/{feed.name}"
                 if store.compare_set(key, "", samples) != samples.encode() and store.add(f"{key}/others", 1) == 1:
                     warn(_OTHER_SAMPLES, feed.name)
 

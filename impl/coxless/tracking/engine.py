@@ -9,37 +9,38 @@ from types import FrameType
 import torch
 from torch import Tensor
 
+from coxless._internal.introspection.constants import changes, constants
+from coxless._internal.introspection.restored import Restored
+from coxless._internal.introspection.variables.attributes import Attributes
+from coxless._internal.introspection.variables.carried import Carried
+from coxless._internal.introspection.variables.carrier import Carrier
+from coxless._internal.introspection.variables.in_place import InPlace, Reference
+from coxless._internal.introspection.variables.uncarried import Uncarried
+from coxless._internal.pytorch.private import mark_stepped
+from coxless._internal.pytorch.switches import switches
+from coxless._internal.pytorch.timeouts import Timeouts
+from coxless._internal.trees.mapping import mapped
 from coxless.errors import StateMismatchError
 from coxless.runtime.config import COLLECTIVE_TIMEOUT, Settings
 from coxless.savepoints import trees
 from coxless.savepoints.client import SHARED, Client
 from coxless.tracking import checks
-from coxless.tracking.ddp import Wrappers
-from coxless.tracking.gradients import Gradients
-from coxless.tracking.resizing.constants import changes, constants
+from coxless.tracking.loops.engine import OTHER_HOOKS, Moment, Tree, own_pass
+from coxless.tracking.loops.feeds import Feed, Opened
+from coxless.tracking.loops.gradients import Gradients
+from coxless.tracking.loops.loops import RANGE
 from coxless.tracking.resizing.loaders import Loaders
 from coxless.tracking.resizing.old_ranks import OldRanks
 from coxless.tracking.resizing.resized import Resized, lists_by_rank
 from coxless.tracking.resizing.streams import Streams
 from coxless.tracking.resumes.check import Check, Context
-from coxless.tracking.resumes.restored import Restored
 from coxless.tracking.resumes.set_up import SetUp
 from coxless.tracking.signals import Signals
-from coxless.tracking.tensors import Saved, Tensors
-from coxless.tracking.timeouts import Timeouts
-from coxless.training.elastic.script.switches import switches
-from coxless.training.elastic.tracked.engine import OTHER_HOOKS, Moment, Tree, own_pass
-from coxless.training.elastic.tracked.feeds import Feed, Opened
-from coxless.training.elastic.tracked.loops import RANGE
-from coxless.training.elastic.tracked.parts import settings
-from coxless.training.elastic.tracked.parts.objects import Objects
-from coxless.training.elastic.tracked.parts.things import Things, is_a
-from coxless.training.elastic.tracked.parts.trees import mapped
-from coxless.training.elastic.variables import Carried
-from coxless.training.elastic.variables.attributes import Attributes
-from coxless.training.elastic.variables.carrier import Carrier
-from coxless.training.elastic.variables.in_place import InPlace, Reference
-from coxless.training.elastic.variables.uncarried import Uncarried
+from coxless.tracking.state import settings
+from coxless.tracking.state.ddp import Wrappers
+from coxless.tracking.state.objects import Objects
+from coxless.tracking.state.tensors import Saved, Tensors
+from coxless.tracking.state.things import Things, is_a
 from coxless.training.state.values import Values
 
 _LAST_SAVEPOINTS = 8
@@ -156,7 +157,7 @@ class SlotEngine:
         resumed: Tree = saved.copied(saved.tree["own"])
         self._objects.load(resumed["objects"])
         for optimizer in self._things.optimizers.values():
-            optimizer._opt_called = True  # else a scheduler warns that it steps before the optimizer
+            mark_stepped(optimizer)
         self._set_up.merge(resumed, client, resized=self.resized)
         return resumed
 

@@ -7,18 +7,16 @@ from typing import Any
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
+from coxless._internal.introspection.libraries import script_variables
+from coxless._internal.introspection.variables.attributes import Attributes
 from coxless.tracking.engine import SlotEngine
+from coxless.tracking.loops.engine import Tree
+from coxless.tracking.loops.feeds import Feed, Opened
+from coxless.tracking.loops.iterators import Link
+from coxless.tracking.loops.loops import Loops
+from coxless.tracking.loops.position import with_parts, without_parts
 from coxless.tracking.session import Session
-from coxless.training.elastic.script import frames
-from coxless.training.elastic.script.flow import variables_of
-from coxless.training.elastic.script.libraries import is_script
-from coxless.training.elastic.tracked.engine import Tree
-from coxless.training.elastic.tracked.feeds import Feed, Opened
-from coxless.training.elastic.tracked.iterators import Link
-from coxless.training.elastic.tracked.loops import Loops
-from coxless.training.elastic.tracked.parts.things import Things
-from coxless.training.elastic.tracked.position import with_parts, without_parts
-from coxless.training.elastic.variables.attributes import Attributes
+from coxless.tracking.state.things import Things
 from coxless.training.state.values import Values
 
 POSITION = "marked"
@@ -152,9 +150,7 @@ class Marks:
                 "before its state is restored. Call it before each batch is fetched: with ignite, at "
                 "Events.GET_BATCH_STARTED. Give an earlier phase of the training a coxless.track() of its own"
             )
-        roots: dict[str, object] = {}
-        for frame in [each for each in frames.stack() if is_script(each.f_globals, "__main__")]:
-            roots = frames.read(frame, variables_of(frame.f_code)) | roots
+        roots = {name: each for variables in reversed(script_variables()) for name, each in variables.items()}
         engine.let_objects_run_the_loop()
         attributes = engine.attributes(roots, self._loops.left_alone)
         self._session.at_exit.append(lambda completed: None if completed else attributes.rewind())

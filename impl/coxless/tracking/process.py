@@ -12,13 +12,13 @@ from types import TracebackType
 
 import torch.distributed as dist
 
+from coxless._internal.introspection import frames
+from coxless._internal.introspection.frames import instruction
+from coxless._internal.introspection.libraries import place_in_script
 from coxless.errors import CoxlessError
 from coxless.savepoints.client import Client
 from coxless.savepoints.launcher.faults import OF_GLOO, Raised
 from coxless.savepoints.messages import RELEASED
-from coxless.training.elastic.script import frames
-from coxless.training.elastic.script.libraries import is_script
-from coxless.training.elastic.tracked.callers import instruction
 
 _LONGEST_CHAIN = 20
 _LONGEST_MESSAGE = 300
@@ -72,9 +72,7 @@ class Process:
 
 def described(error: BaseException, text: str) -> Raised:
     """An error, as the launcher hears of it. text: its traceback."""
-    lines = list(traceback.walk_tb(error.__traceback__))
-    own = [(frame, line) for frame, line in lines if is_script(frame.f_globals, "__main__")] or lines
-    place = f"{own[-1][0].f_code.co_filename}:{own[-1][1]}" if own else "its end"
+    place = place_in_script(error.__traceback__) or "its end"
     message = "".join(traceback.format_exception_only(error)).strip().partition(": ")[2].partition("\n")[0]
     in_collective = any(map(is_of_a_collective, _chain(error)))
     return Raised(type(error).__name__, message[:_LONGEST_MESSAGE], place, text, in_collective)

@@ -7,20 +7,20 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
+from coxless._internal.introspection.sites import Site
+from coxless._internal.introspection.variables.uncarried import Losses
+from coxless._internal.pytorch.switches import switches
 from coxless.errors import StateMismatchError
 from coxless.protocol.variables import variable
 from coxless.runtime.crew.launchers import be_represented, refuse_member
 from coxless.savepoints.client import Client, NotProtectedError
 from coxless.savepoints.messages import IN_TRAINING
-from coxless.tracking.ddp import Wrappers
 from coxless.tracking.engine import SlotEngine
 from coxless.tracking.process import Process
 from coxless.tracking.resumes.files import atomic_saves, repeatable_deletions
-from coxless.tracking.resumes.sites import Site, go_on_without
-from coxless.training.elastic.script.switches import switches
-from coxless.training.elastic.tracked.parts.objects import LARGE, size_of
-from coxless.training.elastic.tracked.parts.things import Things
-from coxless.training.elastic.variables.uncarried import Losses
+from coxless.tracking.state.ddp import Wrappers
+from coxless.tracking.state.objects import LARGE, size_of
+from coxless.tracking.state.things import Things
 from coxless.training.state.values import Values
 
 logger = logging.getLogger("coxless.tracking.track")
@@ -198,6 +198,21 @@ def current_session() -> Session | None:
 def is_attached() -> bool:
     """Whether this process has a training with savepoints, or is within an elastic function."""
     return bool(_current)
+
+
+def go_on_without(client: Client, saved: str, site: Site) -> str:
+    """The script has come to a training that the savepoint does not know. Returns a warning.
+
+    Raises:
+        StateMismatchError: The savepoint's progress would be lost, and the user may have changed the script.
+    """
+    facts = f"savepoint is of {Site.at(saved)}, and the script has come to another one ({site.label or 'a later call'})"
+    if client.is_new_launch and not client.record.is_over:
+        raise StateMismatchError(
+            f"the {facts}. Run the same trainings in the same order, or begin with an empty checkpoint folder"
+        )
+    client.discard()
+    return f"The {facts}, which begins anew. That is right if the script skips the trainings that it has finished."
 
 
 @contextmanager

@@ -12,12 +12,11 @@ from functools import partial
 from types import FrameType
 from typing import Any
 
-from torch.utils.data._utils import signal_handling
-
+from coxless._internal.introspection.variables.baseline import Baseline
+from coxless._internal.introspection.variables.kinds import NUMERIC, Kind, fields, remove_field, set_field
+from coxless._internal.introspection.variables.watched import MISSING, Watched
+from coxless._internal.pytorch.loaders import wrapping_worker_signals
 from coxless.savepoints.messages import RELEASED, SIGNALLED
-from coxless.training.elastic.variables.baseline import Baseline
-from coxless.training.elastic.variables.kinds import NUMERIC, Kind, fields, remove_field, set_field
-from coxless.training.elastic.variables.watched import MISSING, Watched
 
 _REQUESTS = (
     *(signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2),
@@ -49,15 +48,14 @@ class Signals:
         self._held: list[Callable[[], None]] | None = None
         """Within `undone`: the calls of handlers that have to wait."""
         self.wrap()
-        of_torch = self._of_torch = signal_handling._set_worker_signal_handlers
+        self._installed = ExitStack()
+        self._installed.enter_context(wrapping_worker_signals(self._in_worker))
 
-        def in_worker() -> None:
-            is_wrapped = isinstance(signal.getsignal(signal.SIGTERM), _Handler)
-            of_torch()
-            if is_wrapped:
-                signal.signal(signal.SIGTERM, self._end_worker)
-
-        signal_handling._set_worker_signal_handlers = in_worker
+    def _in_worker(self, of_torch: Callable[[], None]) -> None:
+        is_wrapped = isinstance(signal.getsignal(signal.SIGTERM), _Handler)
+        of_torch()
+        if is_wrapped:
+            signal.signal(signal.SIGTERM, self._end_worker)
 
     def wrap(self) -> None:
         """Stand before the handlers that the script has installed since the last call."""
@@ -69,7 +67,7 @@ class Signals:
 
     def close(self) -> None:
         """Give the script its own handlers back."""
-        signal_handling._set_worker_signal_handlers = self._of_torch
+        self._installed.close()
         for number in _REQUESTS if threading.current_thread() is threading.main_thread() else ():
             if isinstance(handler := signal.getsignal(number), _Handler):
                 signal.signal(number, handler.own)

@@ -4,13 +4,13 @@ from importlib import import_module
 from typing import Any
 
 from coxless.errors import NoProgressError
+from coxless.tracking.loops.hooks import Hooks
+from coxless.tracking.loops.iterators import Link
+from coxless.tracking.loops.loops import Loops
+from coxless.tracking.loops.state import State, sorted_out
 from coxless.tracking.marked import Marks
 from coxless.tracking.session import attach, current_session
-from coxless.training.elastic.tracked.hooks import Hooks
-from coxless.training.elastic.tracked.iterators import Link
-from coxless.training.elastic.tracked.loops import Loops
-from coxless.training.elastic.tracked.parts.things import Things
-from coxless.training.elastic.tracked.state import State, sorted_out
+from coxless.tracking.state.things import Things
 
 
 def track(*things: Any, **named: Any) -> State:

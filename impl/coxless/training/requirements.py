@@ -15,6 +15,8 @@ from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
+from coxless._internal.pytorch.private import has_scheduler, notes_of
+
 _WRAPPERS = {
     "FullyShardedDataParallel": "each rank holds only a part of its parameters, so no rank could give the whole state "
     "to another one",
@@ -71,7 +73,7 @@ def check_scheduled(optimizers: Iterable[Optimizer], schedulers: Iterable[object
     """
     known = {id(getattr(each, "optimizer", None)) for each in schedulers}
     # The mark that torch itself sets, to see whether scheduler and optimizer step in the right order.
-    if any(hasattr(each.step, "_wrapped_by_lr_sched") and id(each) not in known for each in optimizers):
+    if any(has_scheduler(each) and id(each) not in known for each in optimizers):
         raise ValueError(
             "the optimizer has a scheduler of its learning rate, which DataParallel does not know: give it as the "
             "fourth argument, and leave its step() out of the loop; or `register` it, and make its step in an observer "
@@ -113,7 +115,7 @@ class OwnSteps:
 
     def watch(self, *, first: bool = False) -> None:
         """The loop body begins. first: whether it is that of the first update."""
-        self._refusing, self._had_gradients, self._before = True, False, (self._made(), self._noted())
+        self._refusing, self._had_gradients, self._before = True, False, (self._made(), notes_of(self._scaler))
         self._hooks = [each.register_post_accumulate_grad_hook(self._look) for each in self._trained()] if first else []
 
     def release(self) -> None:
@@ -127,7 +129,7 @@ class OwnSteps:
         made, noted = self._before
         if self._made() != made:
             raise RuntimeError(_LEAVE_OUT.format("scheduler"))
-        if self._noted() is not noted:
+        if notes_of(self._scaler) is not noted:
             raise RuntimeError(
                 "the loop body called update() of the GradScaler: leave that out. DataParallel does it after the update"
             )
@@ -148,10 +150,6 @@ class OwnSteps:
 
     def _look(self, parameter: Tensor) -> None:
         self._had_gradients = self._had_gradients or _says_something(parameter)
-
-    def _noted(self) -> object:
-        """What the scaler notes of each optimizer in a step. Its `update` begins a new one."""
-        return getattr(self._scaler, "_per_optimizer_states", None)
 
     def _made(self) -> object:
         return [getattr(scheduler, "last_epoch", None) for scheduler in self._schedulers]

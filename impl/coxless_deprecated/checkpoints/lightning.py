@@ -8,14 +8,18 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
+from coxless._internal.pytorch.private import (
+    buffers_of,
+    mark_stepped,
+)
+from coxless._internal.trees import generators
+from coxless._internal.trees.mapping import copied
 from coxless.errors import StateMismatchError
 from coxless.integrations.lightning.logged import Logged
 from coxless.integrations.lightning.packages import stock
 from coxless.integrations.lightning.progress import Progress
 from coxless.savepoints.messages import STEP
-from coxless.training.elastic import generators
-from coxless.training.elastic.tracked.parts.things import is_a
-from coxless.training.elastic.tracked.parts.trees import copied
+from coxless.tracking.state.things import is_a
 from coxless.training.state.buffers import put_buffer
 from coxless.training.state.optimizer_state import load_state
 from coxless_deprecated.checkpoints.released import Released, Tree
@@ -160,7 +164,7 @@ def _load_weights(trainer: Any, shared: Tree) -> None:
         for group in groups[len(optimizer.param_groups) :]:  # a hook has added them
             optimizer.add_param_group({"params": [named[name] for name in group]})
         load_state(optimizer, copied(state), keep_dtypes=True)
-        optimizer._opt_called = True  # else a scheduler warns that it steps before the optimizer
+        mark_stepped(optimizer)
     for config, state in zip(trainer.lr_scheduler_configs, shared["schedulers"], strict=True):
         config.scheduler.load_state_dict(decode(state, device))
     if precision := decode(shared["precision"], device):
@@ -183,8 +187,8 @@ def _load_buffers(model: nn.Module, buffers: dict[str, torch.Tensor | None]) -> 
     for name, value in buffers.items():
         prefix, _, own = name.rpartition(".")
         module = model.get_submodule(prefix)
-        if value is None or module._buffers.get(own) is None:  # a forward pass may have registered it
-            module._buffers[own] = value if value is None else value.to(model.device, copy=True)
+        if value is None or buffers_of(module).get(own) is None:  # a forward pass may have registered it
+            buffers_of(module)[own] = value if value is None else value.to(model.device, copy=True)
         else:
             put_buffer(model, module, own, value)
 

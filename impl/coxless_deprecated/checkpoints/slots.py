@@ -7,10 +7,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from coxless._internal.trees import generators
 from coxless.savepoints import trees
 from coxless.savepoints.client import SHARED
 from coxless.savepoints.slots import Index, Reader
-from coxless.training.elastic import generators
 
 Tree = dict[str, Any]
 _PLACE = "coxless_place"

@@ -8,13 +8,14 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from coxless._internal.pytorch.dtensors import local
+from coxless._internal.trees.mapping import mapped
+from coxless._internal.trees.pieces import content_key
 from coxless.errors import StateMismatchError
 from coxless.savepoints import trees
 from coxless.tracking.resizing.old_ranks import moments
-from coxless.tracking.tensors import Tensors
-from coxless.training.elastic.tracked.parts.things import Things
-from coxless.training.elastic.tracked.parts.trees import mapped
-from coxless.training.state.delta.probes import content_key
+from coxless.tracking.state.tensors import Tensors
+from coxless.tracking.state.things import Things
 from coxless.training.state.placement import moved
 from coxless.training.state.transfer import digest_of
 from coxless_deprecated.checkpoints.released import Released, Tree
@@ -52,15 +53,11 @@ def _check_unsaved_buffers(digests: dict[str, str], things: Things) -> None:
     for name, digest in digests.items():
         prefix, _, own = name.rpartition(".")
         buffer = getattr(modules.get(prefix), own, None)
-        if buffer is None or digest not in (content_key(_local(buffer)), digest_of(_local(buffer))):
+        if buffer is None or digest not in (content_key(local(buffer)), digest_of(local(buffer))):
             raise StateMismatchError(
                 f"the buffer {name!r} differs between ranks, and the script has now made it with other numbers than "
                 "before: make it from a fixed seed"
             )
-
-
-def _local(tensor: Tensor) -> Tensor:
-    return getattr(tensor, "_local_tensor", tensor)
 
 
 class _Converter:
@@ -126,8 +123,8 @@ class _Converter:
             return type(value)(self._placed(name, each, layout) for each in value)
         if not isinstance(value, Tensor):
             return value
-        if like is not None and not layout and value.shape == _local(like).shape and value.stride() != like.stride():
-            value = torch.empty_like(_local(like), dtype=value.dtype, device="cpu").copy_(value)
+        if like is not None and not layout and value.shape == local(like).shape and value.stride() != like.stride():
+            value = torch.empty_like(local(like), dtype=value.dtype, device="cpu").copy_(value)
         return placed(value, device)
 
     def _division(self, name: str, shard: Tree) -> Tree:

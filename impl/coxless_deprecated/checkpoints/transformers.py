@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 from transformers.trainer_utils import has_length
 
+from coxless._internal.trees import generators
 from coxless.errors import StateMismatchError
 from coxless.integrations.transformers.progress import Progress
 from coxless.integrations.transformers.resuming import ResumedTraining
@@ -19,10 +20,9 @@ from coxless.integrations.transformers.tracked import things_of
 from coxless.integrations.transformers.training import Call
 from coxless.tracking.marked import POSITION
 from coxless.tracking.session import Session
-from coxless.tracking.tensors import Tensors
-from coxless.training.elastic import generators
-from coxless.training.elastic.tracked.parts.settings import Settings
-from coxless.training.elastic.tracked.parts.things import Things
+from coxless.tracking.state.settings import Settings
+from coxless.tracking.state.tensors import Tensors
+from coxless.tracking.state.things import Things
 from coxless_deprecated.checkpoints.released import Released, Tree
 from coxless_deprecated.checkpoints.slots import placed, resume_from, tree_of
 from coxless_deprecated.checkpoints.trees import decode
@@ -142,7 +142,7 @@ class _Converted(ResumedTraining):
         batches, progress = self._own_batches(), self._progress
         loader = batches.loop[0].loader
         for generator, state in zip(_sampling_generators(loader), start["samplers"], strict=False):
-            generator.set_state(generators.own_bytes(state))
+            generators.set_state(generator, state)
         _set_generators(start["generators"], loader)
         taken = 0 if progress.epoch_ended else progress.updates * progress.accumulation - progress.skipped
         for left in range(taken := min(taken, batches.left()), 0, -1):

@@ -11,7 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from coxless.training.elastic import generators
+from coxless._internal.trees import generators
 
 _SEQUENCES: dict[str, Any] = {each.__name__: each for each in (tuple, set, frozenset, torch.Size)}
 _MAPPINGS: dict[str, Any] = {each.__name__: each for each in (dict, OrderedDict, Counter, defaultdict)}
@@ -87,14 +87,12 @@ def _generator(tree: tuple[Any, ...], live: Any) -> Any:
     match tree:
         case ("generator", state, device):
             live = live if type(live) is torch.Generator else torch.Generator(device)
-            live.set_state(generators.own_bytes(state))
         case ("numpy generator", state):
             if type(live) is not np.random.Generator:
                 live = np.random.Generator(getattr(np.random, state["bit_generator"])())
-            live.bit_generator.state = generators.with_arrays(state)
         case ("random", state):
             live = live if type(live) is random.Random else random.Random()
-            generators.set_python_state(live, state)
         case _:
             raise ValueError(f"the state has a value of the unknown kind {tree[0]!r}")
+    generators.set_state(live, state)
     return live

@@ -10,7 +10,7 @@ from coxless.savepoints import trees
 from coxless.savepoints.messages import memory_file
 from coxless.savepoints.slots import Sealed
 from coxless.savepoints.writer import Layout, Mapped
-from coxless.tracking.tensors import Saved
+from coxless.tracking.state.tensors import Saved
 
 TENSORS = {
     "plain": torch.randn(400, 400),

@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from tests.impl.savepoints.jobs import SCRIPTS, Job, real_jobs, unmodified
-from tests.impl.training.elastic.tracked import shapes
+from tests.impl.tracking.tracked import shapes
 
 pytestmark = real_jobs
 

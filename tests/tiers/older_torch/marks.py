@@ -5,7 +5,7 @@ import torch
 from torch.distributed import TCPStore
 from torch.utils import backend_registration
 
-from coxless.training.elastic.guard.internals import missing_in_torch
+from coxless._internal.pytorch.c10d import missing_in_torch
 
 CAN_LIST_KEYS = hasattr(TCPStore, "list_keys")
 needs_list_keys = pytest.mark.skipif(not CAN_LIST_KEYS, reason=f"torch {torch.__version__} cannot list a store's keys")

@@ -11,9 +11,10 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
+from coxless._internal.trees import pieces
 from coxless.runtime.recording import Recorder, recorder_from_env
 from coxless.runtime.run_identity import wanted_run
-from coxless.training.state.delta import base, pieces
+from coxless.training.state.delta import base
 from coxless_traces.simulation.coverage import Line, Point, lines_of_this_thread, noting
 from coxless_traces.simulation.director import Director
 from coxless_traces.simulation.faults import Fault

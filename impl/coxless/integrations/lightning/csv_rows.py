@@ -8,8 +8,8 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any
 
+from coxless._internal.patching import replaced, skipped
 from coxless.integrations.lightning.packages import stock
-from coxless.training.elastic.patching import replaced, skipped
 
 _continued: weakref.WeakSet[Any] = weakref.WeakSet()
 """The writers that have the rows of an earlier training."""

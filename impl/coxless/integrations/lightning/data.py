@@ -9,18 +9,18 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import Any
 
+from coxless._internal.introspection.variables.attributes import Attributes
+from coxless._internal.patching import replaced, wrapped
+from coxless._internal.trees import generators
 from coxless.errors import StateMismatchError
 from coxless.integrations.lightning.layouts import carried_over
 from coxless.integrations.lightning.packages import stock
 from coxless.integrations.samplers import agree_on_order, label, refuse
+from coxless.tracking.loading.anatomy import Anatomy
+from coxless.tracking.loading.cursor import resumable
+from coxless.tracking.loading.resplit import data_parallel_place
 from coxless.tracking.resizing.weighting import Weighting
 from coxless.tracking.session import Session
-from coxless.training.elastic import generators
-from coxless.training.elastic.loading import resumable
-from coxless.training.elastic.loading.anatomy import Anatomy
-from coxless.training.elastic.loading.resplit import data_parallel_place
-from coxless.training.elastic.patching import replaced, wrapped
-from coxless.training.elastic.variables.attributes import Attributes
 
 Tree = dict[str, Any]
 _UNDIVIDED = "the training loader is no DataLoader with a DistributedSampler over one map-style dataset"

@@ -13,6 +13,9 @@ from typing import Any
 import torch
 from fsspec.core import url_to_fs
 
+from coxless._internal.introspection.libraries import Without
+from coxless._internal.introspection.variables.attributes import Attributes
+from coxless._internal.patching import replaced, skipped, wrapped
 from coxless.errors import StateMismatchError
 from coxless.integrations.lightning import owners
 from coxless.integrations.lightning.arguments import Arguments
@@ -25,9 +28,6 @@ from coxless.integrations.lightning.saved import KEY, Saved, Tree, decoder
 from coxless.integrations.samplers import refuse
 from coxless.tracking.marked import MarkedLoop
 from coxless.tracking.session import Session
-from coxless.training.elastic.patching import replaced, skipped, wrapped
-from coxless.training.elastic.script.libraries import Without
-from coxless.training.elastic.variables.attributes import Attributes
 
 _REBUILT = (
     "A hook has replaced an optimizer, a scheduler or a parameter, as StochasticWeightAveraging and ModelPruning do. "

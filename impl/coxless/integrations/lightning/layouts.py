@@ -4,8 +4,8 @@ from typing import Any
 
 from torch.utils.data import DistributedSampler
 
-from coxless.training.elastic.loading.anatomy import Anatomy
-from coxless.training.elastic.loading.resplit import named
+from coxless.tracking.loading.anatomy import Anatomy
+from coxless.tracking.loading.resplit import named
 
 Tree = dict[str, Any]
 

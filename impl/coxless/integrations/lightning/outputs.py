@@ -14,10 +14,10 @@ from typing import Any
 
 from fsspec.core import url_to_fs
 
+from coxless._internal.patching import replaced, wrapped
 from coxless.integrations.lightning import csv_rows
 from coxless.integrations.lightning.packages import package_of, stock
 from coxless.tracking.session import Session
-from coxless.training.elastic.patching import replaced, wrapped
 
 Tree = dict[str, Any]
 

@@ -7,7 +7,7 @@ from torch import nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
 
 from coxless.integrations.lightning.packages import stock
-from coxless.training.elastic.tracked.parts.fields import Fields
+from coxless.tracking.state.fields import Fields
 
 
 def tracked(trainer: Any) -> list[Any]:

@@ -8,13 +8,13 @@ from dataclasses import dataclass
 from importlib import import_module
 from typing import Any
 
+from coxless._internal.patching import replaced, skipped, wrapped
 from coxless.integrations.lightning import cluster
 from coxless.integrations.lightning.fit import Fit
 from coxless.integrations.lightning.outputs import Outputs
 from coxless.integrations.lightning.packages import PACKAGES, check_version, package_of, stock
 from coxless.integrations.lightning.saved import Saved
 from coxless.tracking.session import Session, attach, current_session, warn_once
-from coxless.training.elastic.patching import replaced, skipped, wrapped
 
 _OWNER = "Trainer.fit()"
 _NESTED = (

@@ -3,8 +3,9 @@
 from importlib import import_module
 from typing import Any
 
+from coxless._internal.trees.mapping import mapped
 from coxless.tracking.marked import POSITION
-from coxless.tracking.resizing.old_ranks import OldRanks, replaced
+from coxless.tracking.resizing.old_ranks import OldRanks, Unread
 from coxless.tracking.session import Session
 
 Tree = dict[str, Any]
@@ -30,7 +31,7 @@ class Saved:
             return decoder().position(self.released, rank).get(name)
         if (old := self._old) is None or not isinstance(position := old[rank]["own"].get(POSITION), dict):
             return None
-        return replaced(position.get(KEY, {}).get(name), lambda each: old.read(each).clone())
+        return mapped(position.get(KEY, {}).get(name), lambda each: old.read(each).clone(), Unread)
 
 
 def decoder() -> Any:

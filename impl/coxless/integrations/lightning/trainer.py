@@ -6,6 +6,7 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
+from coxless._internal.pytorch.private import uncompiled
 from coxless.integrations.lightning import cluster, protection
 from coxless.integrations.lightning.packages import PACKAGES, check_version, package_of
 from coxless.tracking.session import warn_once
@@ -46,7 +47,7 @@ class Trainer(_Stock):  # type: ignore[misc]  # Lightning's types are not follow
 
     def _suit(self, model: object) -> None:
         """The constructor has had to choose a package without seeing the module."""
-        package = package_of(getattr(model, "_orig_mod", model))
+        package = package_of(uncompiled(model))
         if package is not None and package != package_of(self) and self.lightning_module is None:
             warn_once(
                 "The Trainer is constructed again from its arguments, for a module of %s. What the script has set on "

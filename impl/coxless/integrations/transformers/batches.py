@@ -3,15 +3,17 @@
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager
+from itertools import islice
 from typing import Any
 
 from torch.utils.data import IterableDataset
 
+from coxless._internal.introspection.frames import stack
+from coxless._internal.patching import replaced
 from coxless.integrations.samplers import agree_on_order
 from coxless.integrations.transformers.streams import Redealt
+from coxless.tracking.loops.feeds import Feed, Opened
 from coxless.tracking.marked import MarkedLoop
-from coxless.training.elastic.patching import replaced
-from coxless.training.elastic.tracked.feeds import Feed, Opened
 
 
 class Batches:
@@ -60,6 +62,7 @@ def through(loop: MarkedLoop, feeds: Mapping[int, Feed], kind: Any) -> AbstractC
             return original(loader)
         if loop.resumed is None:
             agree_on_order(loader, feed.cursor)
-        return Batches(loop, feed, feed.open(sys._getframe(1), lazily=loop.resumed is not None))
+        _, frame = islice(stack(), 2)
+        return Batches(loop, feed, feed.open(frame, lazily=loop.resumed is not None))
 
     return replaced(kind, "__iter__", iterate)

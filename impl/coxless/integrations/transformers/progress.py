@@ -6,12 +6,13 @@ from typing import Any
 
 from transformers.trainer_callback import ExportableState, TrainerState
 
+from coxless._internal.introspection.variables.kinds import ATOMS
+from coxless._internal.trees.mapping import mapped
 from coxless.errors import StateMismatchError
 from coxless.savepoints import trees
 from coxless.savepoints.slots import Reader
 from coxless.tracking.marked import POSITION
-from coxless.tracking.resizing.old_ranks import OldRanks, replaced
-from coxless.training.elastic.variables.kinds import ATOMS
+from coxless.tracking.resizing.old_ranks import OldRanks, Unread
 
 KIND = "transformers"
 _OF_THIS_START = ("is_local_process_zero", "is_world_process_zero", "train_batch_size", "max_steps", "num_train_epochs")
@@ -132,7 +133,7 @@ def saved_stream(slots: Sequence[Reader]) -> dict[str, Any]:
     old = OldRanks(slots, 0, 1)
     own = old[0]["own"]
     state = own[POSITION][KIND].get("stream") or next(iter(own["loaders"].values()))
-    return dict(replaced(state, lambda each: old.read(each).clone()))
+    return dict(mapped(state, lambda each: old.read(each).clone(), Unread))
 
 
 def _read(slot: Reader) -> Progress:

@@ -9,8 +9,8 @@ import torch
 from accelerate.data_loader import DataLoaderDispatcher
 from torch.utils.data import IterableDataset
 
+from coxless._internal.patching import replaced
 from coxless.integrations.transformers.batches import Batches
-from coxless.training.elastic.patching import replaced
 
 _LABELS = ("labels", "shift_labels")
 _IGNORED = -100

@@ -18,6 +18,7 @@ from transformers import TrainerState
 from transformers import trainer as stock_module
 from transformers.trainer_utils import TrainOutput, has_length
 
+from coxless._internal.patching import replaced
 from coxless.errors import StateMismatchError
 from coxless.integrations.samplers import refuse
 from coxless.integrations.transformers import checkpoints
@@ -27,9 +28,8 @@ from coxless.integrations.transformers.requirements import LOADS
 from coxless.integrations.transformers.resizing import Weights, WithLength, is_dealt
 from coxless.integrations.transformers.streams import Redealt
 from coxless.integrations.transformers.training import Call, Training
+from coxless.tracking.loops.feeds import Feed
 from coxless.tracking.session import Session
-from coxless.training.elastic.patching import replaced
-from coxless.training.elastic.tracked.feeds import Feed
 
 _OTHERWISE = "Give the arguments of the first start, or use resume_from_checkpoint and an empty checkpoint folder"
 _REDEALT = (

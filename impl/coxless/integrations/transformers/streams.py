@@ -7,7 +7,7 @@ from typing import Any
 
 from accelerate.data_loader import DataLoaderDispatcher, IterableDatasetShard
 
-from coxless.training.elastic.loading.sources import Generators
+from coxless.tracking.loading.sources import Generators
 
 
 class Redealt:

@@ -5,8 +5,8 @@ from typing import Any
 
 from transformers.trainer_callback import ExportableState
 
+from coxless._internal.introspection.libraries import Without
 from coxless.integrations.transformers.progress import COUNTERS, callbacks_of
-from coxless.training.elastic.script.libraries import Without
 
 _OF_THE_LOOP = (
     *("state", "control", "callback_handler", "accelerator", "_tr_loss", *COUNTERS),

@@ -10,16 +10,16 @@ from torch import Tensor
 from transformers import trainer as stock_module
 from transformers.trainer_utils import has_length
 
+from coxless._internal.patching import replaced, wrapped
 from coxless.integrations.samplers import label
 from coxless.integrations.transformers import checkpoints
 from coxless.integrations.transformers.batches import Batches, through
 from coxless.integrations.transformers.progress import Progress, callbacks_of
 from coxless.integrations.transformers.resizing import is_dealt
 from coxless.integrations.transformers.tracked import roots_of, things_of
+from coxless.tracking.loops.feeds import Feed
 from coxless.tracking.marked import MarkedLoop
 from coxless.tracking.session import Session
-from coxless.training.elastic.patching import replaced, wrapped
-from coxless.training.elastic.tracked.feeds import Feed
 
 Call = Callable[..., Any]
 

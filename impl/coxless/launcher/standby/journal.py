@@ -8,8 +8,11 @@ import json
 import os
 import sys
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
+
+from coxless._internal.introspection.frames import function_of, stack
 
 Changes = Mapping[str, str | None]
 """Variables with their new values; None: removed."""
@@ -52,9 +55,7 @@ def set_environment(wanted: Mapping[str, str]) -> None:
 
 def is_import() -> bool:
     """Whether the calling finder is asked for an import, and not only whether a module exists."""
-    with contextlib.suppress(ValueError):  # the stack is not that deep
-        return sys._getframe(3).f_code.co_name == "_find_and_load_unlocked"
-    return False
+    return list(map(function_of, islice(stack(), 3, 4))) == ["_find_and_load_unlocked"]
 
 
 def keep_journal(file: str, at_start: Mapping[str, str], skip: Iterable[str] = ()) -> None:

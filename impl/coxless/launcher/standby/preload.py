@@ -14,10 +14,12 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from importlib import import_module
 from importlib.machinery import ModuleSpec
+from itertools import takewhile
 from pathlib import Path
-from types import FrameType, ModuleType
+from types import ModuleType
 from typing import NoReturn
 
+from coxless._internal.introspection.frames import function_of, module_of, stack
 from coxless.launcher.standby.gate import Imported
 from coxless.launcher.standby.journal import Import, changed, changes, is_import, set_environment
 from coxless.launcher.standby.resources import held_resources
@@ -128,12 +130,9 @@ class Preloader:
 
     def _refuse(self, why: str, *, begun: bool = False) -> NoReturn:
         """End the import. Unless it has `begun`, nothing is spoiled if no module is being imported."""
-        importing = []
-        frame: FrameType | None = sys._getframe()
-        while frame is not None and frame.f_code is not Preloader._import.__code__:
-            if frame.f_code.co_name == "<module>" and (name := frame.f_globals.get("__name__", "")) in sys.modules:
-                importing.append(name)
-            frame = frame.f_back
+        within = takewhile(lambda each: (module_of(each), function_of(each)) != (__name__, "_import"), stack())
+        modules = (module_of(each) for each in within if function_of(each) == "<module>")
+        importing = [name for name in modules if name in sys.modules]
         if importing or begun:
             self._leave_out([*importing, self._current], why)
         raise _Unfit

@@ -15,6 +15,7 @@ import torch
 import xxhash
 from torch import Tensor
 
+from coxless._internal.pytorch.dtensors import storage_info
 from coxless.savepoints.checkpoints.files import Files, pieces
 from coxless.savepoints.checkpoints.manifest import NonFinite, Surveyed
 from coxless.savepoints.checkpoints.shards import Block, blocks_of, is_first_replica
@@ -167,11 +168,10 @@ class Weights:
     def _write_sharded(self, name: str, stem: str, state: dict[str, _Whole]) -> None:
         """Write the format of `torch.distributed.checkpoint`, one tensor at a time.
 
-        Its FileSystemWriter reports no progress, has no checksums, renames, and initialises CUDA. `_StorageInfo` is
-        private, but each `.metadata` names it, so it is part of the format.
+        Its FileSystemWriter reports no progress, has no checksums, renames, and initialises CUDA.
         """
         from torch.distributed.checkpoint import metadata as dcp  # the import takes a second
-        from torch.distributed.checkpoint.filesystem import FileSystemWriter, _StorageInfo
+        from torch.distributed.checkpoint.filesystem import FileSystemWriter
         from torch.distributed.checkpoint.storage import WriteResult
 
         class MetadataWriter(FileSystemWriter):  # type: ignore[misc]
@@ -189,7 +189,7 @@ class Weights:
                     place = _export(self._tensor(stored.owner, stored.name)[box].clone(), self._files, name, stem)
                 elif place is None or name != "model":
                     place = _export(self._tensor(stored.owner, stored.name), self._files, name, stem)
-                info = _StorageInfo(*place)
+                info = storage_info(*place)
                 results.append(WriteResult(dcp.MetadataIndex(key, offsets), info.length, info))
                 chunks.append(dcp.ChunkStorageMetadata(torch.Size(offsets), torch.Size(sizes)))
             properties = dcp.TensorProperties(dtype=getattr(torch, whole.dtype))

@@ -13,6 +13,7 @@ from typing import Any
 
 from torch.distributed import HashStore, Store
 
+from coxless._internal.introspection.sites import Site
 from coxless.errors import AttemptsFailedError, CoxlessError, DivergedError, StateLostError
 from coxless.runtime.crew.launchers import be_represented
 from coxless.runtime.fault_injection import observers_of_training
@@ -23,9 +24,8 @@ from coxless.tracking.reentry.client import ElasticClient, park
 from coxless.tracking.reentry.devices import fault_of_device
 from coxless.tracking.reentry.entry import Entry
 from coxless.tracking.reentry.options import Options
-from coxless.tracking.resumes.sites import Site, go_on_without
-from coxless.tracking.session import warn_once
-from coxless.training.elastic.unwinding import Reenter
+from coxless.tracking.reentry.unwinding import Reenter
+from coxless.tracking.session import go_on_without, warn_once
 from coxless.training.health.verdict import backoff
 
 logger = logging.getLogger(__name__)

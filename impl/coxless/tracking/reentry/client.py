@@ -13,7 +13,7 @@ from coxless.savepoints.client import Client, NotProtectedError, connected, part
 from coxless.savepoints.messages import ABORTED, Message
 from coxless.savepoints.slots import tensor_of
 from coxless.tracking.reentry.options import Options
-from coxless.training.elastic.unwinding import Reenter
+from coxless.tracking.reentry.unwinding import Reenter
 
 _KEY = "elastic"
 

@@ -13,6 +13,8 @@ from typing import Any, ParamSpec, TypeVar, overload
 
 import torch.distributed as dist
 
+from coxless._internal.introspection.inputs import Inputs
+from coxless._internal.pytorch.c10d import check_torch
 from coxless.errors import CoxlessError
 from coxless.protocol.variables import set_within, variable
 from coxless.runtime.config import Settings
@@ -21,10 +23,8 @@ from coxless.savepoints import messages
 from coxless.savepoints.client import NotProtectedError
 from coxless.tracking.reentry.calls import Calls
 from coxless.tracking.reentry.entry import run_alone
-from coxless.tracking.reentry.inputs import Inputs
 from coxless.tracking.reentry.options import Options
 from coxless.tracking.session import current, is_attached, warn_once
-from coxless.training.elastic.guard import check_torch
 
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -20,13 +20,13 @@ from coxless.runtime.config import JOIN_TIMEOUT, duration_from_env
 from coxless.runtime.fault_injection import COLLECTIVE, VOTE, EventObserver
 from coxless.savepoints.launcher.faults import Raised
 from coxless.stores.torch_stores import close_store, fresh_clone
+from coxless.tracking.loops.hooks import warning_of_use
 from coxless.tracking.process import described
 from coxless.tracking.reentry.client import ElasticClient
+from coxless.tracking.reentry.guard.broadcasts import sparing_broadcasts
+from coxless.tracking.reentry.guard.groups import Groups
+from coxless.tracking.reentry.unwinding import Reenter
 from coxless.tracking.session import Session, current, warn_once
-from coxless.training.elastic.guard import Groups
-from coxless.training.elastic.guard.broadcasts import sparing_broadcasts
-from coxless.training.elastic.tracked.hooks import warning_of_use
-from coxless.training.elastic.unwinding import Reenter
 
 _TRACK = "call coxless.track(model, optimizer, ...) before the loop, or import Trainer from coxless.integrations"
 _LEAST_NAP, _NAP_FOR_EACH_RANK = 0.01, 0.0001

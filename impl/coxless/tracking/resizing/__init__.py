@@ -6,8 +6,6 @@ resharding.py   this rank's shard of a tensor, from the old shards that overlap 
 differences.py  state that differs between the old ranks: refused, or named in a warning
 streams.py      random streams for the ranks that are new
 loaders.py      keeps the global batches of the tracked loaders
-lengths.py      keeps what the set-up has computed from `len(loader)`
-constants.py    names the other numbers of the set-up that have changed
 weighting.py    weights the loss where a global batch does not divide among the ranks
 
 What cannot be resumed raises StateMismatchError with the cause, which the engine hands to the launcher.

@@ -10,8 +10,8 @@ from typing import Any
 
 from coxless.errors import StateMismatchError
 from coxless.savepoints.client import SHARED
+from coxless.tracking.loops.engine import Tree
 from coxless.tracking.resizing.old_ranks import OldRanks, Unread, variables
-from coxless.training.elastic.tracked.engine import Tree
 
 _WITH_ID = ("tensor", "array", "object", "module", "ddp")
 

@@ -2,16 +2,17 @@
 
 from collections.abc import Callable
 
+from coxless._internal.introspection.lengths import Lengths
 from coxless.errors import StateMismatchError
 from coxless.savepoints.client import Client
-from coxless.tracking.resizing.lengths import Lengths
+from coxless.tracking.loading.anatomy import Anatomy
+from coxless.tracking.loading.resplit import data_parallel_place
+from coxless.tracking.loops.engine import Tree, own_pass
+from coxless.tracking.loops.feeds import Feed, Opened
+from coxless.tracking.resizing.differences import listed
 from coxless.tracking.resizing.old_ranks import OldRanks
 from coxless.tracking.resizing.weighting import Weighting
-from coxless.training.elastic.loading.anatomy import Anatomy
-from coxless.training.elastic.loading.resplit import data_parallel_place
-from coxless.training.elastic.tracked.engine import Tree, own_pass
-from coxless.training.elastic.tracked.feeds import Feed, Opened
-from coxless.training.elastic.tracked.parts.things import Things
+from coxless.tracking.state.things import Things
 
 _UNSEEN = (
     "With a world size of %d in place of %d, coxless cannot see the script's batch size, since no tracked loader "
@@ -37,7 +38,7 @@ class Loaders:
             feed.cursor.weighted = True
         if client.size < client.full_size and not (client.resume or client.rank):
             warn(_BEGUN_WITH_FEWER, client.size, client.full_size)
-        self.lengths = Lengths(things)
+        self.lengths = Lengths(things.loaders, things.schedulers)
         self._unweight: Callable[[], None] = lambda: None
         self._consumed: dict[str, int] = {}
         self._resumed_at: dict[str, int] = {}
@@ -74,7 +75,7 @@ class Loaders:
             if feed.cursor.resplit is not None and (length := feed.cursor.batches()["length"]) != built:
                 changed.append(f"len({feed.name}) was {built} before track(), and is {length} again")
         if changed and "marked" not in own:  # a Trainer keeps its schedule itself
-            names = self.lengths.load_state_dict(own["lengths"])
+            names = listed(self.lengths.load_state_dict(own["lengths"]))
             self._tell(
                 "With a world size of %d, %s. Of what the script has computed from it, coxless has put back %s. "
                 "Compute anything else from len() after track().",

@@ -1,6 +1,6 @@
 """Reads and compares what the old ranks have saved. A slot may lie on another machine, so all is read on demand."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -9,7 +9,7 @@ from torch import Tensor
 
 from coxless.savepoints import trees
 from coxless.savepoints.slots import Reader, Stored, tensor_of
-from coxless.training.elastic.tracked.engine import Tree
+from coxless.tracking.loops.engine import Tree
 
 
 @dataclass(frozen=True, eq=False)
@@ -78,15 +78,6 @@ def _replica_before(dtensor: Tree, rank: int) -> int:
                 place[axis] -= 1
                 return int(mesh[tuple(place)])
     return rank - min(int(mesh.min()), mesh.size)  # a mesh without rank 0 is one of several
-
-
-def replaced(tree: Any, change: Callable[[Unread], Any]) -> Any:
-    """A tree with new containers, and each `Unread` changed."""
-    if isinstance(tree, dict):
-        return type(tree)({key: replaced(each, change) for key, each in tree.items()})
-    if isinstance(tree, list | tuple):
-        return type(tree)(replaced(each, change) for each in tree)
-    return change(tree) if isinstance(tree, Unread) else tree
 
 
 def bodies(own: Tree) -> list[Tree]:

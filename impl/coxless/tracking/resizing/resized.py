@@ -7,18 +7,19 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from coxless._internal.introspection.constants import changes
+from coxless._internal.pytorch.dtensors import is_dtensor, local
+from coxless._internal.trees.mapping import mapped
 from coxless.errors import StateMismatchError
 from coxless.savepoints import trees
 from coxless.savepoints.client import SHARED
 from coxless.savepoints.slots import Stored
+from coxless.tracking.loops.engine import Tree
 from coxless.tracking.resizing import differences
-from coxless.tracking.resizing.constants import changes
-from coxless.tracking.resizing.old_ranks import OldRanks, Unread, moments, replaced, variables
+from coxless.tracking.resizing.old_ranks import OldRanks, Unread, moments, variables
 from coxless.tracking.resizing.resharding import Resharding, whole_shape
-from coxless.training.elastic.dtensors import is_dtensor, local
-from coxless.training.elastic.tracked.engine import Tree
-from coxless.training.elastic.tracked.parts.parameters import Parameters
-from coxless.training.elastic.tracked.parts.things import Things, is_a, steps_for_each_rank
+from coxless.tracking.state.parameters import Parameters
+from coxless.tracking.state.things import Things, is_a, steps_for_each_rank
 
 _MERGES = {"dim_zero_sum": torch.add, "dim_zero_max": torch.maximum, "dim_zero_min": torch.minimum}
 """By the name of a reduction of torchmetrics."""
@@ -39,7 +40,7 @@ class Resized:
         self._old, self._rank, self._size, self._things, self._tensors = old, rank, size, things, tensors
         sizes = f"With a world size of {size} in place of {old.size}"
         self._warn: Callable[[str], None] = lambda text: warn(f"{sizes}, {text}")
-        self._tree: Tree = replaced(old[old.donor], lambda each: each)
+        self._tree: Tree = mapped(old[old.donor], lambda each: each, Unread)
         self._made: dict[str, tuple[Tensor, Stored]] = {}
         self._check_kinds()
         zero = [f"{name}.optim" for name in self._optimizers("ZeroRedundancyOptimizer")]
@@ -159,9 +160,9 @@ class Resized:
 
         for by_parameter in (shared["parameters"], shared["gradients"], *shared["optimizers"].values()):
             for name, each in by_parameter.items():
-                replaced(each, functools.partial(read, like=pairs.get(name)))
+                mapped(each, functools.partial(read, like=pairs.get(name)), Unread)
         self._in_place, shared["in place"] = shared["in place"], {}  # see `fit_variables`
-        return trees.completed(replaced(self._tree, read))
+        return trees.completed(mapped(self._tree, read, Unread))
 
     def fit_variables(
         self, own: Tree, place: tuple[int, str], objects: Mapping[str, Any], watched: Mapping[str, Tensor]

@@ -9,13 +9,13 @@ import numpy as np
 import torch
 import xxhash
 
+from coxless._internal.introspection.variables import numbers
+from coxless._internal.trees import generators
+from coxless._internal.trees.generators import is_generator, state_of
+from coxless._internal.trees.mapping import mapped
+from coxless.tracking.loading.sources import Generators
+from coxless.tracking.loops.engine import Tree
 from coxless.tracking.resizing.old_ranks import OldRanks, bodies, moments, variables
-from coxless.training.elastic import generators
-from coxless.training.elastic.loading.sources import Generators, is_generator, state_of
-from coxless.training.elastic.tracked.engine import Tree
-from coxless.training.elastic.tracked.parts.objects import generator_state
-from coxless.training.elastic.tracked.parts.trees import mapped
-from coxless.training.elastic.variables import numbers
 
 _BY_MANUAL_SEED = ("process torch", "process accelerator", "workers torch", "workers seed")
 
@@ -63,7 +63,7 @@ class Streams:
         if kind == "variable":
             return numbers.generator_tree(_seed(numbers.generator_from(state), seed))
         if kind == "generators":
-            return generator_state(_seed(copy.deepcopy(self._tracked[key]), seed)) if key in self._tracked else state
+            return state_of(_seed(copy.deepcopy(self._tracked[key]), seed)) if key in self._tracked else state
         before = generators.capture(self._device)
         for each in (torch, random, np.random):
             _seed(each, seed)

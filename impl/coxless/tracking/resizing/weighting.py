@@ -11,7 +11,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from coxless.training.elastic.loading.cursor import Cursor
+from coxless._internal.pytorch.private import saved_by
+from coxless.tracking.loading.cursor import Cursor
 
 _MEAN, _SUM = 1, 2
 """Torch's numbers for the `reduction` of a loss."""
@@ -76,7 +77,7 @@ def is_sum(loss: Tensor, samples: int) -> bool:
         if (node := nodes.pop()) is None or node in seen:
             continue
         seen.add(node)
-        name, reduction = node.name(), getattr(node, "_saved_reduction", None)
+        name, reduction = node.name(), saved_by(node, "reduction")
         if reduction == _MEAN or name.startswith("Mean") or (name.startswith("Div") and _divisor(node) == samples):
             return False
         if reduction == _SUM or name.startswith("Sum"):
@@ -88,7 +89,7 @@ def is_sum(loss: Tensor, samples: int) -> bool:
 
 def _divisor(node: Any) -> object:
     """One on a device is not waited for."""
-    other = node._saved_other
+    other = saved_by(node, "other")
     if not isinstance(other, Tensor):
         return other
     return other.item() if other.is_cpu and other.numel() == 1 else None

@@ -17,7 +17,7 @@ from coxless.savepoints.client import Client
 from coxless.savepoints.messages import STEP, Result
 from coxless.tracking.resumes import fingerprint
 from coxless.tracking.resumes.fingerprint import Entry, Finding
-from coxless.training.elastic.tracked.parts.parameters import Parameters
+from coxless.tracking.state.parameters import Parameters
 
 _BATCHES = 8
 """Of each loader in one step. Later ones show in the gradients."""

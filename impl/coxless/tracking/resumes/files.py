@@ -10,24 +10,22 @@ import stat
 import tempfile
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from typing import Any
 
-import torch
-
+from coxless._internal.patching import wrapped
+from coxless._internal.pytorch.private import wrapping_torch_save
 from coxless.protocol.variables import variable
-from coxless.training.elastic.patching import wrapped
 
 logger = logging.getLogger(__name__)
 
-_OPEN = "_open_zipfile_writer"
 _unlink = os.unlink
 """Past `repeatable_deletions`."""
 
 
 def atomic_saves() -> AbstractContextManager[None]:
     """Within it, the file is replaced when it is whole, however the script has imported `torch.save`."""
-    return wrapped(torch.serialization, _OPEN, _writer) if hasattr(torch.serialization, _OPEN) else nullcontext()
+    return wrapping_torch_save(_writer)
 
 
 @contextmanager

@@ -9,12 +9,13 @@ import xxhash
 from torch import Tensor
 from torch.optim import Optimizer
 
+from coxless._internal.introspection.libraries import loop_targets
+from coxless._internal.introspection.variables.snapshot import storage_of
+from coxless._internal.pytorch.dtensors import local
+from coxless._internal.pytorch.private import sparse_parts
+from coxless._internal.trees.checksum import checksum
 from coxless.savepoints.messages import Result
-from coxless.training.data.checksum import checksum
-from coxless.training.elastic.dtensors import local
-from coxless.training.elastic.script.libraries import loop_targets
-from coxless.training.elastic.tracked.parts.parameters import parameters_of
-from coxless.training.elastic.variables.snapshot import storage_of
+from coxless.tracking.state.parameters import parameters_of
 
 Entry = dict[str, Any]
 
@@ -113,7 +114,7 @@ def _buckets(gradients: Sequence[tuple[str, Tensor]]) -> Iterator[tuple[str, int
 def _sums(gradient: Tensor) -> tuple[Tensor, ...]:
     """That of the squares, and the plain one, which shows a sign. It makes no collective."""
     own = local(gradient).detach()
-    own = own._values() if own.is_sparse else own
+    own = sparse_parts(own)[1] if own.is_sparse else own
     if not storage_of(own) or own.element_size() == 1:  # 8-bit floats have no sum
         return ()
     own = torch.view_as_real(own.resolve_conj()) if own.is_complex() else own

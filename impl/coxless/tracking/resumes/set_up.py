@@ -9,14 +9,12 @@ from itertools import islice
 from pathlib import PurePath
 from typing import Any
 
+from coxless._internal.introspection.libraries import script_variables
+from coxless._internal.introspection.variables.kinds import Kind, fields, kind_of
 from coxless.errors import StateMismatchError
 from coxless.savepoints.client import Client
-from coxless.training.elastic.script import frames
-from coxless.training.elastic.script.flow import variables_of
-from coxless.training.elastic.script.libraries import is_script
-from coxless.training.elastic.tracked.engine import Tree
-from coxless.training.elastic.tracked.parts.things import Things
-from coxless.training.elastic.variables.kinds import Kind, fields, kind_of
+from coxless.tracking.loops.engine import Tree
+from coxless.tracking.state.things import Things
 from coxless.training.restart import hyperparameters
 
 _PATHS, _FILES, _FIELDS, _LONGEST = 64, 16, 512, 1024
@@ -172,8 +170,8 @@ def _why(is_new_launch: bool, is_fresh: bool, resized: bool) -> str:
 def _named(objects: Mapping[str, Any]) -> Iterator[tuple[str, object]]:
     """The variables of the script's running functions, and the fields of these objects."""
     yield "The working directory", os.getcwd()
-    for frame in [each for each in frames.stack() if is_script(each.f_globals, "__main__")]:
-        for name, value in frames.read(frame, variables_of(frame.f_code)).items():
+    for variables in script_variables():
+        for name, value in variables.items():
             yield f"`{name}`", None if name.startswith("__") else value
             if kind_of(type(value)) is Kind.REPORTER:  # such as a SummaryWriter
                 yield f"`{name}.log_dir`", inspect.getattr_static(value, "log_dir", None)

@@ -54,12 +54,6 @@ def seed_generators(seed: int) -> None:
         numpy.random.seed(seed % 2**32)
 
 
-def state_of_generators() -> object:
-    """Something that differs after a draw from those that `seed_generators` has seeded."""
-    of_numpy = "numpy" in sys.modules and _for_samples().state["state"]
-    return torch.get_rng_state().tolist(), random.getstate(), of_numpy and (of_numpy["pos"], of_numpy["key"].tolist())
-
-
 @contextmanager
 def generators_kept() -> Iterator[None]:
     """Puts the generators back afterwards: in a rank without workers, the model uses them as well.

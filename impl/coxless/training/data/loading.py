@@ -7,9 +7,9 @@ from multiprocessing.sharedctypes import RawValue
 from typing import Any, NamedTuple
 
 import torch
-from torch._utils import ExceptionWrapper
 from torch.utils.data import Dataset, TensorDataset, default_collate, get_worker_info
 
+from coxless._internal.pytorch.loaders import ExceptionWrapper
 from coxless.training.data.generators import generators_kept, seed_generators
 from coxless.training.data.sharding import seed_of
 from coxless.training.data.streams import NumberedStream

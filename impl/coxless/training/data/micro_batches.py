@@ -11,7 +11,8 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_map
+
+from coxless._internal.pytorch.private import tree_map
 
 
 def micro_batch_count(batch: Any, max_samples: int) -> int:

@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from torch import Tensor
-from torch.utils._pytree import tree_flatten, tree_unflatten
+
+from coxless._internal.pytorch.private import tree_flatten, tree_unflatten, write_count
 
 _CONSTANT = (str, bytes, int, float, type(None))
 
@@ -35,4 +36,4 @@ class Repeatable:
 
     def _count(self) -> list[int]:
         """How often each tensor was written to."""
-        return [leaf._version for leaf in self._leaves if isinstance(leaf, Tensor)]
+        return [write_count(leaf) for leaf in self._leaves if isinstance(leaf, Tensor)]

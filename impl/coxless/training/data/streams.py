@@ -7,8 +7,9 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from typing import Any
 
-from coxless.training.data.checksum import checksum
-from coxless.training.data.generators import seed_generators, state_of_generators
+from coxless._internal.trees.checksum import checksum
+from coxless._internal.trees.generators import of_process, state_of
+from coxless.training.data.generators import seed_generators
 from coxless.training.data.sharding import seed_of
 
 
@@ -52,9 +53,9 @@ class NumberedStream:
     def _draws(self) -> bool:
         """Read a batch, and tell whether that takes random numbers."""
         seed_generators(seed_of(self._seed, "read", self._next))
-        before = state_of_generators()
+        before = list(map(state_of, of_process().values()))
         self._read()
-        return before != state_of_generators()
+        return before != list(map(state_of, of_process().values()))
 
     def _read(self) -> None:
         seed_generators(seed_of(self._seed, "read", self._next))

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import NamedTuple
 
-from coxless.training.divergence.digests import SLICES, WHOLE, is_by_torch, kind_of
+from coxless._internal.trees.digests import SLICES, WHOLE, is_by_torch, kind_of
 
 
 class Schedule(NamedTuple):

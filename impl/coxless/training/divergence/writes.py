@@ -10,7 +10,8 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from coxless.training.divergence.digests import weights_digest
+from coxless._internal.pytorch.private import version_of
+from coxless._internal.trees.digests import weights_digest
 
 
 class WatchedTensor:
@@ -21,11 +22,11 @@ class WatchedTensor:
         self.tensor = tensor
         self.was_changed = was_changed
         """Whether it had just been written between two steps."""
-        self._version, self._digest = _version(tensor), weights_digest(_plain(tensor))
+        self._version, self._digest = version_of(tensor), weights_digest(_plain(tensor))
 
     def has_new_version(self) -> bool:
         """Whether torch has counted a write. It costs nothing."""
-        return _version(self.tensor) != self._version
+        return version_of(self.tensor) != self._version
 
     def is_written(self) -> bool:
         """Whether it was written in any way. It may read the whole tensor."""
@@ -47,7 +48,3 @@ def _plain(tensor: Tensor) -> list[Tensor]:
     if not hasattr(tensor, "__tensor_flatten__"):
         return [tensor]
     return [each for name in tensor.__tensor_flatten__()[0] for each in _plain(getattr(tensor, name))]
-
-
-def _version(tensor: Tensor) -> int:
-    return 0 if tensor.is_inference() else int(tensor._version)  # such as a copy that an evaluation has made

@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Generator
 from typing import Any
 
+from coxless._internal.introspection.frames import is_unwinding
 from coxless.errors import (
     CollectiveError,
     CoxlessError,
@@ -23,7 +24,6 @@ from coxless.training.driver import crew_effects, recovery, step_effects
 from coxless.training.driver.attempt import Attempt
 from coxless.training.driver.context import CALLS, FLUSH, Context
 from coxless.training.driver.journal import scalars
-from coxless.training.driver.loop import is_unwinding
 from coxless.training.driver.recorded_events import RecordedEvents
 from coxless.training.machine import state as machine
 from coxless.training.machine.state import Ballot, Event, Kind, Need, Phase, Waiting

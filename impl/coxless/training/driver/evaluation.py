@@ -5,9 +5,9 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.utils._pytree import tree_flatten, tree_unflatten
 from torch.utils.data import DataLoader
 
+from coxless._internal.pytorch.private import tree_flatten, tree_unflatten
 from coxless.training.group.epoch_group import EpochGroup
 
 

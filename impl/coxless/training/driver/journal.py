@@ -9,8 +9,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+from coxless._internal.pytorch.private import version_of
+from coxless._internal.trees.packing import pack, unpack
 from coxless.training.machine.state import Kind
-from coxless.training.state.transfer import pack, unpack
 
 COPIED_BYTES = 256 << 20
 """A final state up to this size is copied. A larger one serves only while the script does not write into it."""
@@ -43,7 +44,7 @@ class FinalState:
         self._versions = self._versions_now()
 
     def _versions_now(self) -> list[int]:
-        return [tensor._version for tensor in self._tensors if not tensor.is_inference()]
+        return list(map(version_of, self._tensors))
 
     def state_dict(self) -> dict[str, Any] | None:
         """The state; None if the script has changed it."""

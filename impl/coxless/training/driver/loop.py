@@ -1,12 +1,10 @@
 """An iterator that tells when a `for` loop leaves it, and whether an exception did that."""
 
-import dis
-import gc
-import inspect
 import sys
 from collections.abc import Callable, Generator, Iterator
-from types import TracebackType
 from typing import TypeVar
+
+from coxless._internal.introspection.frames import is_unwinding
 
 T = TypeVar("T")
 
@@ -34,20 +32,3 @@ class Loop(Iterator[T]):
         if self._items.gi_suspended:  # type: ignore[attr-defined]
             self._left(sys.exception() is not None)
         self._items.close()
-
-
-def is_unwinding() -> bool:
-    """Whether an exception is passing through the function that has dropped the calling generator.
-
-    Python hides that exception from a finalizer. But its traceback exists already, and points at that function.
-    """
-    frame = inspect.currentframe()
-    frame = frame and frame.f_back
-    while frame is not None and frame.f_code.co_flags & inspect.CO_GENERATOR:
-        frame = frame.f_back
-    if frame is None:
-        return False
-    operation = dis.opname[frame.f_code.co_code[frame.f_lasti]]
-    if operation in ("POP_TOP", "RERAISE", "RAISE_VARARGS"):
-        return operation != "POP_TOP"
-    return any(isinstance(each, TracebackType) and each.tb_lasti == frame.f_lasti for each in gc.get_referrers(frame))

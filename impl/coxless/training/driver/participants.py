@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 
 import torch
 
+from coxless._internal.trees.digests import is_small
 from coxless.errors import CollectiveError, CorruptStateError, StateTransferError
-from coxless.training.divergence.digests import is_small
 from coxless.training.group.agreement import exchange_rows, halves, odd_ones
 from coxless.training.group.crew_interface import CrewLike, IterationLike
 from coxless.training.group.current_group import CurrentGroup

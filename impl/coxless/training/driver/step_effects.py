@@ -6,12 +6,12 @@ import logging
 import os
 import time
 
+from coxless._internal.trees.digests import WHOLE, kind_of
 from coxless.errors import (
     CollectiveError,
     NoProgressError,
 )
 from coxless.protocol.variables import variable
-from coxless.training.divergence.digests import WHOLE, kind_of
 from coxless.training.driver.attempt import Attempt
 from coxless.training.driver.context import FLUSH, Context
 from coxless.training.driver.journal import Entry, scalars

@@ -15,6 +15,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from coxless._internal.trees.packing import pack, unpack
 from coxless.errors import CheckpointError
 from coxless.protocol.text import printable
 from coxless.protocol.variables import path_variable
@@ -28,7 +29,6 @@ from coxless.training.restart.places import OutageError
 from coxless.training.restart.saver import GRACE, Saver
 from coxless.training.restart.set_up import SetUp
 from coxless.training.state.training_state import TrainingState
-from coxless.training.state.transfer import pack, unpack
 
 logger = logging.getLogger(__name__)
 

@@ -11,7 +11,6 @@ from collections import Counter
 from collections.abc import Hashable, Sequence
 
 import torch
-from torch import Tensor
 
 from coxless.training.group.epoch_group import EpochGroup
 
@@ -57,10 +56,3 @@ def odd_ones(values: Sequence[Hashable], indices: Sequence[int]) -> tuple[int, l
     most = max(counts.values())
     reference = next(index for index in indices if counts[values[index]] == most)
     return reference, [index for index in indices if values[index] != values[reference]]
-
-
-def bytes_of(tensor: Tensor) -> Tensor:
-    """The elements of a tensor as bytes, in row-major order; a view if it is contiguous."""
-    dense = tensor.detach().resolve_conj().resolve_neg().contiguous()
-    # Not `reshape`: a tensor of one element or none counts as contiguous with any stride, and keeps it.
-    return dense.as_strided((dense.numel(),), (1,)).view(torch.uint8)

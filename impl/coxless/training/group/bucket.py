@@ -10,6 +10,7 @@ from itertools import compress
 import torch
 from torch import Tensor
 
+from coxless._internal.pytorch.private import copy_each, is_copy_on_write, mark_copy_on_write, write_count
 from coxless.training.group.direct_sum import DirectSum
 from coxless.training.group.epoch_group import EpochGroup
 
@@ -80,7 +81,7 @@ class Bucket:
         """Begins to sum the gradients that `look` has found, each times `scale`, over the participants."""
         # Scaled before the sum, which keeps half precision from overflowing.
         if self._small and all(self._present):
-            torch._foreach_copy_(self._views, [parameter.grad for parameter in self.parameters])
+            copy_each(self._views, [parameter.grad for parameter in self.parameters])
             torch.mul(self._sums, scale, out=self._sums)
         else:
             for parameter, view, present in zip(self.parameters, self._views, self._present, strict=True):
@@ -141,7 +142,7 @@ class Bucket:
                 parameter.grad = torch.empty_like(parameter)
         if any(flags):
             gradients = [parameter.grad for parameter in compress(self.parameters, flags)]
-            torch._foreach_copy_(gradients, list(compress(self._views, flags)))
+            copy_each(gradients, list(compress(self._views, flags)))
 
     def sums(self) -> list[Tensor]:
         """The sum for each parameter, in its type and strides. A view of the room where that is possible."""
@@ -176,17 +177,16 @@ def room_dtype(like: Tensor, dtype: torch.dtype | None) -> torch.dtype:
 def _watched(gradient: Tensor) -> int:
     """Return the version of a gradient, and make its storage copy-on-write.
 
-    A write through `.data` or numpy leaves the version as it is, but ends that state. The clone is dropped at once, so
-    nothing is ever copied.
+    A write through `.data` or numpy leaves the version as it is, but ends that state.
     """
     with suppress(RuntimeError):  # such as shared memory, which then counts as written
-        gradient._lazy_clone()
-    return int(gradient._version)
+        mark_copy_on_write(gradient)
+    return write_count(gradient)
 
 
 def _written(gradient: Tensor, version: int) -> bool:
     """Whether a gradient may have changed since `_watched` returned this version."""
-    return gradient._version != version or not torch._C._is_cow_tensor(gradient)
+    return write_count(gradient) != version or not is_copy_on_write(gradient)
 
 
 def with_strides_of(parameter: Tensor, tensor: Tensor) -> Tensor:

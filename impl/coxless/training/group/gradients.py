@@ -10,6 +10,7 @@ from itertools import compress
 import torch
 from torch import Tensor
 
+from coxless._internal.pytorch.private import flattened, sparse_parts
 from coxless.training.group.agreement import exchange_rows, halves
 from coxless.training.group.bucket import BUCKET_BYTES, Bucket, buckets, has_gradient
 from coxless.training.group.epoch_group import EpochGroup
@@ -75,11 +76,11 @@ def checked_weight(weight: float) -> float:
 
 def all_finite(gradients: Iterable[Tensor | None]) -> bool:
     """Whether no value is NaN or infinite. Waits for the device once."""
-    dense = [each._values() if each.is_sparse else each for each in gradients if each is not None]
+    dense = [sparse_parts(each)[1] if each.is_sparse else each for each in gradients if each is not None]
     extremes: list[Tensor] = []
     # Small tensors are joined, which saves calls. Unlike a sum, minimum and maximum cannot overflow; both keep a NaN.
     for part in buckets(dense, _JOINED_BYTES):
-        flat = part[0] if len(part) == 1 else torch._utils._flatten_dense_tensors(part)
+        flat = part[0] if len(part) == 1 else flattened(part)
         if flat.numel():
             extremes += torch.aminmax(torch.view_as_real(flat.resolve_conj()) if flat.is_complex() else flat)
     return not extremes or all(map(math.isfinite, torch.stack([x.to(extremes[0].device) for x in extremes]).tolist()))

@@ -12,6 +12,8 @@ import torch
 import torch.distributed as dist
 from torch.distributed.distributed_c10d import Store
 
+from coxless._internal.pytorch.c10d import set_timeout
+from coxless._internal.pytorch.private import custom_device_type
 from coxless.protocol.variables import set_default, variable
 
 ALIASES = {"nccl-legacy": "nccl"}
@@ -53,14 +55,14 @@ def make_nccl(store: Store, rank: int, size: int, timeout: timedelta) -> Any:
             'take "gloo"'
         )
     options = dist.ProcessGroupNCCL.Options()
-    options._timeout = timeout
+    set_timeout(options, timeout)
     options.config.blocking = int(variable(_NONBLOCKING, os.environ) == "0")
     return dist.ProcessGroupNCCL(store, rank, size, options)
 
 
 def current_accelerator() -> torch.device | None:
     """The GPU, or other device, that this thread computes on; None if it uses none."""
-    for kind in ("cuda", "xpu", torch._C._get_privateuse1_backend_name()):
+    for kind in ("cuda", "xpu", custom_device_type()):
         module = getattr(torch, kind, None)
         if getattr(module, "is_initialized", bool)():
             return torch.device(kind, getattr(module, "current_device", int)())

@@ -14,6 +14,7 @@ from typing import Any
 import torch
 from torch.distributed import Work
 
+from coxless._internal.pytorch.c10d import interfaces_of
 from coxless.errors import CoxlessError
 from coxless.stores.blocking_calls import start_in_torch
 
@@ -138,7 +139,7 @@ def drop_gloo(owned: list[Any], background: Background, *, abort: bool) -> None:
 def disconnect(backend: Any) -> None:
     """Fails what is pending, here and on the peers: Gloo closes all connections when a receive times out."""
     if backend.size() > 1:
-        for interface in range(min(len(backend.options._devices), _MOST_INTERFACES)):  # the tag chooses it
+        for interface in range(min(interfaces_of(backend), _MOST_INTERFACES)):  # the tag chooses it
             with suppress(RuntimeError):
                 backend.recv_anysource([torch.empty(1, device="cpu")], _UNUSED_TAG + interface).wait(
                     timedelta(milliseconds=1)

@@ -17,8 +17,8 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_leaves
 
+from coxless._internal.pytorch.private import tree_leaves
 from coxless.errors import CheckpointError, StateMismatchError
 from coxless.protocol.text import printable
 from coxless.stores.objects import Url, locate

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from coxless.training.state.transfer import pack, unpack
+from coxless._internal.trees.packing import pack, unpack
 
 
 def copy_to_host(state: Mapping[str, Any], spare: list[Tensor]) -> tuple[Mapping[str, Any], list[Tensor]]:

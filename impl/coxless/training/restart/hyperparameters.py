@@ -11,13 +11,15 @@ from typing import Any, NamedTuple
 
 from torch import Tensor
 
+from coxless._internal.pytorch.private import LAST_RATES, STEP_COUNT
+
 Tree = Mapping[str, Any]
 Path = tuple[Any, ...]
 
 _SHOWN = 6
-_DERIVED = ("params", "param_names", "_last_lr", "base_lrs", "initial_lr")
+_DERIVED = ("params", "param_names", LAST_RATES, "base_lrs", "initial_lr")
 """These follow from others, so no message names them."""
-_POSITIONS = ("last_epoch", "_step_count")
+_POSITIONS = ("last_epoch", STEP_COUNT)
 
 
 class Change(NamedTuple):
@@ -51,7 +53,7 @@ def merged(then: Tree, saved: Tree, now: Tree, *, applies: bool = True) -> tuple
     for old_rate, new_rate in _rescheduled(saved["schedulers"], assigned(saved, values, ())["schedulers"]):
         rates[old_rate] = new_rate
         values |= {path: new_rate for path, each in trained.items() if path[3:] == ("lr",) and each == old_rate}
-    values |= {path: rates[each] for path, each in trained.items() if "_last_lr" in path and each in rates}
+    values |= {path: rates[each] for path, each in trained.items() if LAST_RATES in path and each in rates}
     named = [path for path in changed if not set(path[2:]).intersection(_DERIVED + _POSITIONS)]
     changes = [Change(name_of(path), old[path], new[path], path in values) for path in sorted(named, key=repr)]
     return assigned(saved, values, ()), changes
@@ -66,8 +68,8 @@ def _rescheduled(saved: Any, new: Any) -> Iterator[tuple[float, float]]:
         return
     for key in saved if isinstance(saved, Mapping) else range(len(saved)):
         yield from _rescheduled(saved[key], new[key])
-    if isinstance(saved, Mapping) and saved.get("last_epoch", 0) > 0 and {"_last_lr", "base_lrs"} <= saved.keys():
-        for rate, old_base, base in zip(saved["_last_lr"], saved["base_lrs"], new["base_lrs"], strict=False):
+    if isinstance(saved, Mapping) and saved.get("last_epoch", 0) > 0 and {LAST_RATES, "base_lrs"} <= saved.keys():
+        for rate, old_base, base in zip(saved[LAST_RATES], saved["base_lrs"], new["base_lrs"], strict=False):
             then, now = _shape(saved, float(old_base)), _shape(new, float(base))
             if then is not None and now is not None:  # another scheduler may have scaled it too
                 yield float(rate), now * (float(rate) / then if then > 1e-12 * abs(base) else 1.0)

@@ -11,6 +11,7 @@ from typing import Any
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
+from coxless._internal.pytorch.private import LAST_RATES, STEP_COUNT
 from coxless.protocol.text import printable
 from coxless.protocol.variables import variable
 from coxless.training.restart.hyperparameters import Change, Path, Tree, assigned, leaves, listed, merged, name_of
@@ -21,7 +22,7 @@ logger = logging.getLogger(__name__)
 
 _KEY = "set_up"
 """Only in checkpoints: a rank of an earlier release would refuse a transfer with a part that it does not know."""
-_PROGRESS = {"last_epoch", "_step_count", "_last_lr", "best", "num_bad_epochs", "cooldown_counter", "T_cur", "T_i"}
+_PROGRESS = {"last_epoch", STEP_COUNT, LAST_RATES, "best", "num_bad_epochs", "cooldown_counter", "T_cur", "T_i"}
 """What the steps of torch's schedulers change in these."""
 _APPLIED = "the script has changed %s since the checkpoint of position %d. The training goes on with the change"
 _IGNORED = (

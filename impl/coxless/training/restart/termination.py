@@ -8,10 +8,11 @@ import signal
 import sys
 import threading
 import time
-import traceback
 from collections.abc import Callable
 from contextlib import suppress
 from types import FrameType, TracebackType
+
+from coxless._internal.introspection.frames import caller_of, callers_from
 
 EXIT_CODE = 128 + signal.SIGTERM
 PATIENCE = 3.0
@@ -81,7 +82,7 @@ class Termination:
         return reason
 
     def __enter__(self) -> None:
-        self._waiter = sys._getframe(1)
+        self._waiter = caller_of()
         if self.asked:
             self._waiter = None
             raise Terminated
@@ -102,7 +103,7 @@ class Termination:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
             os.kill(os.getpid(), signal.SIGTERM)
         # The stack tells whether it still waits: `Terminated` may have struck before `__exit__` could say so.
-        if second or not any(caller is self._waiter for caller, _ in traceback.walk_stack(frame)):
+        if second or not any(caller is self._waiter for caller in callers_from(frame)):
             return
         with suppress(RuntimeError):  # no thread starts while the interpreter ends
             _thread.start_new_thread(self._retry, (threading.get_ident(),))  # `threading` would take locks

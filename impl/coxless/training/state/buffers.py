@@ -15,16 +15,17 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from coxless._internal.pytorch.private import buffers_of, non_persistent_buffers_of
+from coxless._internal.trees.pieces import same_bits
 from coxless.training.state.contents import Contents
 from coxless.training.state.copies import Copies
-from coxless.training.state.delta.probes import same_bits
 
 
 def named_owners(model: nn.Module) -> Iterator[tuple[str, nn.Module, str]]:
     """Each buffer once: its name, the module that has it, and its name there. Those that are None are left out."""
     seen: set[int] = set()
     for prefix, module in model.named_modules():
-        for name, buffer in module._buffers.items():
+        for name, buffer in buffers_of(module).items():
             if buffer is not None and id(buffer) not in seen:
                 seen.add(id(buffer))
                 yield f"{prefix}.{name}" if prefix else name, module, name
@@ -35,16 +36,16 @@ def all_owners(model: nn.Module) -> list[tuple[str, nn.Module, str]]:
     return [
         (f"{prefix}.{name}" if prefix else name, module, name)
         for prefix, module in model.named_modules()
-        for name in module._buffers
+        for name in buffers_of(module)
     ]
 
 
 def not_persistent(model: nn.Module) -> dict[str, Tensor]:
     """The buffers that `state_dict` leaves out."""
     return {
-        name: module._buffers[own]
+        name: buffers_of(module)[own]
         for name, module, own in named_owners(model)
-        if own in module._non_persistent_buffers_set
+        if own in non_persistent_buffers_of(module)
     }
 
 
@@ -54,13 +55,13 @@ def put_buffer(model: nn.Module, module: nn.Module, name: str, value: Tensor) ->
     A constant is so never written to. Where the buffer has to be another tensor, it is so for every module that
     shares it.
     """
-    buffer = module._buffers[name]
+    buffer = buffers_of(module)[name]
     if buffer is None:
-        module._buffers[name] = value.clone()
+        buffers_of(module)[name] = value.clone()
     elif buffer.shape != value.shape or buffer.dtype != value.dtype or not _writable(buffer):
         new = value.to(buffer.device, copy=True)
         for sharing in list(model.modules()):
-            sharing._buffers.update({own: new for own, held in sharing._buffers.items() if held is buffer})
+            buffers_of(sharing).update({own: new for own, held in buffers_of(sharing).items() if held is buffer})
     elif not same_bits(buffer, value):
         with torch.no_grad():
             buffer.copy_(value)

@@ -11,6 +11,8 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from coxless._internal.pytorch.private import BUFFERS, CHILDREN, PARAMETERS
+
 
 class Contents:
     """The modules of a model, with their parameters and buffers."""
@@ -25,11 +27,11 @@ class Contents:
 
     def parameters(self) -> dict[str, nn.Parameter]:
         """Returns the parameters, each under all its names."""
-        return self._held("_parameters")
+        return self._held(PARAMETERS)
 
     def buffers(self) -> dict[str, Tensor]:
         """Returns the buffers, each under all its names."""
-        return self._held("_buffers")
+        return self._held(BUFFERS)
 
     def _held(self, kind: str) -> dict[str, Any]:
         """Returns what the modules have in their dictionaries `kind`, without what is None."""
@@ -46,12 +48,12 @@ class Contents:
 
     def _find_modules(self) -> None:
         """Looks for the modules again if one has come, gone or moved."""
-        if self._modules and _dictionaries(self._modules, "_modules") == self._children:
+        if self._modules and _dictionaries(self._modules, CHILDREN) == self._children:
             return
         named = list(self.model.named_modules(remove_duplicate=False))
         self._modules = [module for _, module in named]
         self._prefixes = [f"{name}." if name else "" for name, _ in named]
-        self._children = list(map(dict.copy, _dictionaries(self._modules, "_modules")))
+        self._children = list(map(dict.copy, _dictionaries(self._modules, CHILDREN)))
         self._names = {}
 
 

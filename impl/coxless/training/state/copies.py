@@ -11,6 +11,8 @@ from itertools import accumulate, pairwise
 import torch
 from torch import Tensor
 
+from coxless._internal.pytorch.private import copy_each
+
 _ALIGNED = 16
 """Bytes: a view of another type has to begin at a multiple of its size."""
 _WORD = torch.int64
@@ -36,7 +38,7 @@ class Copies:
     def fill(self, tensors: Sequence[Tensor]) -> None:
         """Copies these tensors. They have the types and shapes that were given."""
         if self.each:
-            torch._foreach_copy_(self.each, list(tensors))
+            copy_each(self.each, list(tensors))
 
     def other_than(self, others: Copies) -> list[bool]:
         """Says for each copy whether it differs in any bit from the one in the same place of `others`."""

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
+from coxless._internal.pytorch.private import copy_each
 from coxless.training.group.epoch_group import EpochGroup
 from coxless.training.state.buffers import put_buffers
 from coxless.training.state.contents import Contents
@@ -42,7 +43,7 @@ class Delivery:
             self._copies.memory.copy_(self._sent)
         try:
             with torch.no_grad():
-                torch._foreach_copy_(self._buffers(), self._copies.each)
+                copy_each(self._buffers(), self._copies.each)
         except RuntimeError:  # one of them cannot be written to, and has to be another tensor
             put_buffers(self._contents.model, dict(zip(self._names, self._copies.each, strict=True)))
 

@@ -12,6 +12,7 @@ from typing import Any
 
 import torch
 
+from coxless._internal.trees.digests import alike
 from coxless.errors import (
     CollectiveError,
     CorruptStateError,
@@ -19,7 +20,6 @@ from coxless.errors import (
     StateMismatchError,
     StateTransferError,
 )
-from coxless.training.divergence.digests import alike
 from coxless.training.group.agreement import exchange_rows, odd_ones
 from coxless.training.group.crew_interface import IterationLike
 from coxless.training.group.epoch_group import EpochGroup

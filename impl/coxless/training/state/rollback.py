@@ -10,10 +10,10 @@ from typing import Any, Protocol
 
 from torch import Tensor
 
+from coxless._internal.trees.packing import pack
 from coxless.training.divergence.writes import WatchedTensor, can_be_watched, key_of
 from coxless.training.state.several import Optimizers, optimizers_of
 from coxless.training.state.training_state import Stateful, TrainingState
-from coxless.training.state.transfer import pack
 
 logger = logging.getLogger(__name__)
 

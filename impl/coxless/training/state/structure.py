@@ -12,11 +12,10 @@ from itertools import chain, islice
 from operator import attrgetter
 from typing import Any, NamedTuple
 
-import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
-from torch.utils._python_dispatch import TorchDispatchMode
 
+from coxless._internal.pytorch.private import buffers_of
 from coxless.training.state.buffers import named_owners
 
 _MOST_TOLD = 4
@@ -65,7 +64,7 @@ def structure_of(
     for number, group in enumerate(optimizer.param_groups):
         carried[f"parameter group {number}"] = ", ".join(repr(names[id(p)]) for p in group["params"])
     for name, module, own in named_owners(model):
-        buffer: Any = module._buffers[own]
+        buffer: Any = buffers_of(module)[own]
         carried[f"buffer {name!r}"] = f"{_dtype(buffer)} {tuple(buffer.shape)}"
     return Structure(fixed, carried, {name: str(value) for name, value in settings.items()})
 
@@ -145,17 +144,3 @@ def _classes(thing: object) -> str:
 
 def _class(thing: object) -> str:
     return f"{type(thing).__module__}.{type(thing).__qualname__}"
-
-
-def bucketed_parameters(ddp: nn.parallel.DistributedDataParallel) -> list[list[Tensor]]:
-    """The parameters of each of the reducer's buckets. Nothing is allocated on their device."""
-    with _WithoutZeros():
-        buckets = ddp.reducer._get_zeros_like_grad_buckets()
-    return [bucket.parameters() for bucket in buckets]
-
-
-class _WithoutZeros(TorchDispatchMode):  # type: ignore[misc]
-    """The reducer shows its buckets only with a tensor of zeros for each, which together are as large as the model."""
-
-    def __torch_dispatch__(self, func: Any, types: object, args: Any = (), kwargs: Any = None) -> Any:
-        return torch.empty(0) if func is torch.ops.aten.zeros_like.default else func(*args, **(kwargs or {}))

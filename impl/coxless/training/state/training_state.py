@@ -14,8 +14,13 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+from coxless._internal.pytorch.private import (
+    buffers_of,
+    write_count,
+)
+from coxless._internal.trees.digests import WHOLE, is_small, sampled_digest, slices_of, weights_digest
+from coxless._internal.trees.packing import pack
 from coxless.errors import StateMismatchError
-from coxless.training.divergence.digests import WHOLE, is_small, sampled_digest, slices_of, weights_digest
 from coxless.training.divergence.schedule import Schedule
 from coxless.training.state.buffers import Snapshot, all_owners, named_owners, not_persistent, put_buffers
 from coxless.training.state.contents import Contents
@@ -23,7 +28,6 @@ from coxless.training.state.optimizer_state import load_state, state_of
 from coxless.training.state.placement import ON_DEVICE, moved, paths_on_device
 from coxless.training.state.several import Optimizers, Scaler, Schedulers, optimizers_of, step_schedulers
 from coxless.training.state.structure import Structure, cheap_key, loose_parameters, parameter_names, structure_of
-from coxless.training.state.transfer import pack
 from coxless.training.state.values import Values
 
 logger = logging.getLogger(__name__)
@@ -85,7 +89,7 @@ class TrainingState:
 
     def versions(self) -> list[int]:
         """Changes when something writes into a parameter, unless it goes through `.data`."""
-        return [parameter._version for parameter in self.parameters()]
+        return list(map(write_count, self.parameters()))
 
     def buffers_now(self) -> Snapshot:
         """Returns the buffers of the model as they are now. The next call takes the memory of this one."""
@@ -266,7 +270,7 @@ class TrainingState:
     def weights(self) -> list[Tensor]:
         """What the ranks compare: parameters and buffers."""
         loose = loose_parameters(self.model, self.optimizer).values()
-        buffers = [module._buffers[own] for _, module, own in named_owners(self.model)]
+        buffers = [buffers_of(module)[own] for _, module, own in named_owners(self.model)]
         return [*self.model.parameters(), *buffers, *loose]
 
     def weights_digest(self) -> int:

@@ -4,7 +4,7 @@ from collections import Counter, OrderedDict
 from collections.abc import Mapping
 from typing import Any
 
-from coxless.training.state.transfer import pack, unpack
+from coxless._internal.trees.packing import pack, unpack
 
 
 class Values:

@@ -8,8 +8,8 @@ from collections.abc import Iterable
 import torch
 from torch import Tensor
 
+from coxless._internal.pytorch.private import use_count
 from coxless.training.group.bucket import buckets, room_dtype
-from coxless.training.state.delta.memory import allocate
 
 SMALLEST = 1 << 20
 """Bytes. A smaller room is left to the allocator, as is one on a device."""
@@ -50,8 +50,7 @@ class BucketPool:
         fitting = (at for at, each in enumerate(self._idle) if 0 <= each.nbytes() - size <= 2 * HEADROOM)
         place = next((at for at in fitting if _is_unused(self._idle[at])), None)
         if place is None:
-            self._lent.append(allocate((size + HEADROOM,), torch.uint8, device).untyped_storage())
-            _raise_trim_threshold(size)
+            self._lent.append(_allocate(size + HEADROOM))
         else:
             self._lent.append(self._idle.pop(place))
         return torch.empty(0, dtype=dtype, device=device).set_(self._lent[-1], 0, (length,))
@@ -65,14 +64,9 @@ class BucketPool:
         self._idle = []
 
 
-def _raise_trim_threshold(size: int) -> None:
-    """Have glibc keep the gradients that each step frees, or the next backward pass faults their pages in again.
-
-    It trims its heap beyond twice the largest block of up to 32 MiB that was freed (mallopt(3)). This block is
-    never touched.
-    """
-    torch.empty(size, dtype=torch.uint8, device="cpu")
+def _allocate(size: int) -> torch.UntypedStorage:
+    return torch.empty(size, dtype=torch.uint8, device="cpu").untyped_storage()
 
 
 def _is_unused(storage: torch.UntypedStorage) -> bool:
-    return torch._C._storage_Use_Count(storage._cdata) == 1 and not storage.is_shared()
+    return use_count(storage) == 1 and not storage.is_shared()

@@ -10,8 +10,8 @@ from typing import NamedTuple
 
 import torch
 
+from coxless._internal.trees.digests import alike
 from coxless.errors import StateMismatchError
-from coxless.training.divergence.digests import alike
 from coxless.training.group.agreement import halves, odd_ones
 from coxless.training.group.crew_interface import IterationLike
 from coxless.training.group.epoch_group import EpochGroup

@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 import coxless
 from coxless_traces.testkit import CrewFailed, kill_at, reached
 from tests.impl.savepoints.front_ends.programs import ddp
-from tests.impl.training.elastic.tracked.kit import network, outcome, samples, seed, untracked, update
+from tests.impl.tracking.tracked.kit import network, outcome, samples, seed, untracked, update
 from tests.tiers.older_torch.marks import needs_elastic
 
 pytestmark = [pytest.mark.processes, pytest.mark.long, pytest.mark.usefixtures("loopback"), needs_elastic]

@@ -4,8 +4,8 @@ import sys
 
 import pytest
 
-from coxless.tracking.resizing.constants import changes, constants
-from coxless.training.elastic.variables import Carried
+from coxless._internal.introspection.constants import changes, constants
+from coxless._internal.introspection.variables.carried import Carried
 
 SCRIPT = """
 import argparse, time

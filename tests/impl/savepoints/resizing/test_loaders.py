@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 from coxless.errors import StateMismatchError
 from coxless.tracking.resizing.loaders import Loaders
-from coxless.training.elastic.tracked.parts.things import Things
+from coxless.tracking.state.things import Things
 
 
 @pytest.mark.parametrize(

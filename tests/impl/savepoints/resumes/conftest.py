@@ -1,8 +1,8 @@
 import pytest
 
 from coxless import events
-from tests.impl.training.elastic.conftest import _frozen_heap  # noqa: F401
-from tests.impl.training.elastic.tracked.conftest import warned  # noqa: F401
+from tests.impl.tracking.conftest import _frozen_heap  # noqa: F401
+from tests.impl.tracking.tracked.conftest import warned  # noqa: F401
 
 
 @pytest.fixture

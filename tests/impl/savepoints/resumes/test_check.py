@@ -14,7 +14,7 @@ from coxless.errors import CoxlessError
 from coxless.savepoints.launcher.fingerprints import Fingerprints
 from coxless.savepoints.messages import Result
 from coxless.tracking.resumes import fingerprint
-from tests.impl.training.elastic.tracked.kit import _visits, calm, disturbed, loss_of, outcome, parts, untracked, update
+from tests.impl.tracking.tracked.kit import _visits, calm, disturbed, loss_of, outcome, parts, untracked, update
 from tests.tiers.older_torch.marks import needs_elastic
 
 pytestmark = [needs_elastic, pytest.mark.usefixtures("warned")]

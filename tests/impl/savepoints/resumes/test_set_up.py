@@ -14,10 +14,10 @@ from torch.optim import lr_scheduler
 
 import coxless
 from coxless.tracking.reentry import decorator
+from coxless.tracking.reentry.unwinding import Reenter
 from coxless.tracking.resumes.files import atomic_saves
-from coxless.training.elastic.unwinding import Reenter
 from coxless.training.restart.hyperparameters import listed, merged
-from tests.impl.training.elastic.tracked.kit import _visits, calm, disturbed, network, outcome, seed, untracked, update
+from tests.impl.tracking.tracked.kit import _visits, calm, disturbed, network, outcome, seed, untracked, update
 from tests.tiers.older_torch.marks import needs_elastic
 
 pytestmark = [needs_elastic, pytest.mark.usefixtures("warned")]

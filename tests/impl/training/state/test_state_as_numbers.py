@@ -8,10 +8,11 @@ from typing import Any
 import pytest
 import torch
 
+from coxless._internal.trees.packing import tensors_of
 from coxless.training import CorruptStateError, EpochGroup, broadcast_state, pack, unpack
 from coxless.training.state.contents import Contents
 from coxless.training.state.delivery import Delivery
-from coxless.training.state.transfer import LONGEST_SHAPE, digest_of, tensors_of
+from coxless.training.state.transfer import LONGEST_SHAPE, digest_of
 from tests.impl.training.ranks import with_groups
 
 pytestmark = pytest.mark.usefixtures("loopback")

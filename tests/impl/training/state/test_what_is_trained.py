@@ -10,8 +10,8 @@ import pytest
 import torch
 from torch import nn
 
+from coxless._internal.trees.digests import weights_digest
 from coxless.training import DataParallel, DivergedError, StateMismatchError, StateTransferError, Step
-from coxless.training.divergence.digests import weights_digest
 from tests.impl.training.joining import TOTAL, Trained, learn, refused, same, train, with_a_joiner
 from tests.impl.training.ranks import OVERHEAD, Harbour, build, seeding, together
 

@@ -9,7 +9,7 @@ from torch import nn
 from coxless.training import Background, CollectiveError
 from coxless.training.update import bucket_pool
 from coxless.training.update.bucket_pool import BucketPool
-from tests.impl.training.elastic.guard.entries import eventually
+from tests.impl.tracking.guard.entries import eventually
 from tests.impl.training.ranks import Harbour, Killed, assert_same_weights, together, train, with_groups
 
 CPU = torch.device("cpu")
@@ -22,12 +22,12 @@ def allocated(monkeypatch):
     """The thread of each allocation. Every room counts as large, and holds NaN at first."""
     threads = []
 
-    def allocate(shape, dtype, device):
+    def allocate(size):
         threads.append(threading.current_thread())
-        return torch.full(shape, 255, dtype=dtype, device=device)
+        return torch.full((size,), 255, dtype=torch.uint8).untyped_storage()
 
     monkeypatch.setattr(bucket_pool, "SMALLEST", 1)
-    monkeypatch.setattr(bucket_pool, "allocate", allocate)
+    monkeypatch.setattr(bucket_pool, "_allocate", allocate)
     return threads
 
 

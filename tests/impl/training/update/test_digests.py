@@ -15,8 +15,8 @@ from torch import nn
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
-from coxless.training.divergence import digests
-from coxless.training.divergence.digests import SLICES, WHOLE, kind_of, sampled_digest, weights_digest
+from coxless._internal.trees import digests
+from coxless._internal.trees.digests import SLICES, WHOLE, kind_of, sampled_digest, weights_digest
 from coxless.training.divergence.schedule import Schedule
 from coxless.training.state.training_state import TrainingState
 from tests.fuzz.reach import reached, reaches

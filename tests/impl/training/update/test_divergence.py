@@ -7,9 +7,9 @@ import torch
 from torch import nn
 
 import coxless
+from coxless._internal.trees import digests
+from coxless._internal.trees.digests import weights_digest
 from coxless.training import DataParallel, DivergedError
-from coxless.training.divergence import digests
-from coxless.training.divergence.digests import weights_digest
 from coxless_traces.testkit import kill_at
 from coxless_traces.testkit.gpu import blocking_copies, gpu
 from tests.impl.training.joining import learn, same, train, with_a_joiner

@@ -1,7 +1,4 @@
-"""Brings ranks to a state that others hold, and sends only the pieces in which theirs differs.
-
-Start at `transfer`. `pieces`, `memory`, `probes` and `rooms` hash, allocate and copy large tensors, also for others.
-"""
+"""Brings ranks to a state that others hold, and sends only the pieces in which theirs differs. Start at `transfer`."""
 
 from coxless.training.state.delta.base import Base
 from coxless.training.state.delta.transfer import synchronize

@@ -8,12 +8,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from coxless._internal.trees import pieces
+from coxless._internal.trees.packing import unpack
+from coxless._internal.trees.pieces import Piece, checksum, cut, identity
 from coxless.errors import DamagedStateError
-from coxless.training.state.delta import pieces
 from coxless.training.state.delta.manifest import Manifest, Path, tensors_by_path
 from coxless.training.state.delta.memory import Reserve
-from coxless.training.state.delta.pieces import Piece, checksum, cut, identity
-from coxless.training.state.transfer import unpack
 
 STAGED_BYTES = 32 << 20
 """A state up to this size is never written in place, so a transfer that fails leaves the receiver as it was."""

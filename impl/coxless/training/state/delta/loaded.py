@@ -8,10 +8,10 @@ from typing import Any
 
 from torch import Tensor
 
-from coxless.training.state.delta import pieces
+from coxless._internal.trees import pieces
+from coxless._internal.trees.packing import pack
+from coxless._internal.trees.pieces import checksum, cut, identity
 from coxless.training.state.delta.manifest import Path, outline
-from coxless.training.state.delta.pieces import checksum, cut, identity
-from coxless.training.state.transfer import pack
 
 _HEAD_BYTES = 4 << 10
 

@@ -10,11 +10,11 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from coxless._internal.trees import pieces
+from coxless._internal.trees.packing import pack, tensors_of
+from coxless._internal.trees.pieces import Piece, cut, identity
 from coxless.errors import CorruptStateError
-from coxless.training.state.delta import pieces
-from coxless.training.state.delta.pieces import Piece, cut, identity
 from coxless.training.state.delta.schedule import LARGEST_QUANTUM, SMALLEST_QUANTUM
-from coxless.training.state.transfer import pack, tensors_of
 
 Path = tuple[Any, ...]
 """The keys and indices that lead to a leaf."""

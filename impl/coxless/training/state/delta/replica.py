@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 
 from torch import Tensor, nn
-from torch.utils._pytree import tree_leaves
 
+from coxless._internal.pytorch.private import tree_leaves
 from coxless.errors import CoxlessError
 from coxless.protocol.notes import OPTIMIZER_SIZES
 from coxless.training.group.crew_interface import CrewLike

@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
-from coxless.training.state.delta.pieces import Piece
+from coxless._internal.trees.pieces import Piece
 
 EVERYBODY = -1
 """As a receiver: the message is broadcast."""

@@ -15,14 +15,15 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from coxless._internal.trees import pieces
+from coxless._internal.trees.pieces import Piece, checksum
 from coxless.errors import CollectiveError, StateTransferError
 from coxless.training.group.epoch_group import EpochGroup
 from coxless.training.state.delta import base as bases
-from coxless.training.state.delta import pieces, schedule
+from coxless.training.state.delta import schedule
 from coxless.training.state.delta.base import Assembly, Base
 from coxless.training.state.delta.manifest import Manifest, Path, announcement, read, tensors_by_path
 from coxless.training.state.delta.memory import Reserve
-from coxless.training.state.delta.pieces import Piece, checksum
 from coxless.training.state.delta.schedule import EVERYBODY, Message, aligned
 from coxless.training.state.delta.wire import BUFFERS, Wire
 from coxless.training.state.transfer import broadcast_header, refuse_state

@@ -13,7 +13,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 import torch
 from torch import Tensor
 
-from coxless.training.group.agreement import bytes_of, exchange_rows
+from coxless._internal.trees.bits import bytes_of
+from coxless.training.group.agreement import exchange_rows
 from coxless.training.group.epoch_group import EpochGroup
 from coxless.training.state.delta import schedule
 from coxless.training.state.delta.memory import Reserve

@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 import coxless
 from coxless_traces.testkit import reached
-from tests.impl.training.elastic.tracked.kit import loss_of, network, outcome, samples, seed, untracked
+from tests.impl.tracking.tracked.kit import loss_of, network, outcome, samples, seed, untracked
 
 SCORES = [10.0, 90.0, 70.0, 60.0, 50.0]
 

@@ -12,10 +12,10 @@ import torch
 import torch.distributed as dist
 
 import coxless
+from coxless._internal.introspection.inputs import Inputs
+from coxless._internal.trees import generators
 from coxless.tracking.reentry import decorator, devices
-from coxless.tracking.reentry.inputs import Inputs
-from coxless.training.elastic import generators
-from coxless.training.elastic.unwinding import Reenter
+from coxless.tracking.reentry.unwinding import Reenter
 from tests.impl.savepoints.front_ends.reentry import counter
 
 pytestmark = pytest.mark.usefixtures("loopback")

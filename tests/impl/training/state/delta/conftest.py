@@ -3,8 +3,9 @@ from collections import Counter
 
 import pytest
 
+from coxless._internal.trees import pieces
 from coxless.training import EpochGroup
-from coxless.training.state.delta import base, pieces, schedule
+from coxless.training.state.delta import base, schedule
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ from torch import nn
 from coxless.errors import CollectiveError
 from coxless.protocol.notes import OPTIMIZER_SIZES
 from coxless.training import DataParallel, EpochGroup
-from coxless.training.state.delta import base, memory, replica
+from coxless.training.state.delta import base, replica
 from coxless.training.state.delta.replica import SizeHints
 from tests.impl.training.joining import TOTAL, Trained, same, with_a_joiner
 from tests.impl.training.ranks import Crew, Harbour, build
@@ -107,8 +107,9 @@ def test_before_it_is_admitted_a_rank_hashes_its_state_and_touches_the_memory_fo
     joiner = DataParallel(Crew(Harbour(store, 1), 0), *build(0))
     prepared = replica.prepared(joiner._driver.state, SizeHints(crew))
     monkeypatch.setattr(base, "checksum", None)
-    monkeypatch.setattr(memory, "allocate", None)
-    assert [prepared.reserve.take((8, 6), torch.float32, "cpu").shape for _ in range(2)] == [(8, 6)] * 2
+    touched = {room.data_ptr() for room in prepared.reserve._rooms[192]}
+    taken = [prepared.reserve.take((8, 6), torch.float32, "cpu") for _ in range(2)]
+    assert {(each.data_ptr(), each.shape) for each in taken} == {(address, (8, 6)) for address in touched}
     weight = ("model", "0.weight")
     assert len({prepared.checksum(weight, piece) for piece in base.cut(0, torch.float32, (8, 6), 64)}) == 4
 

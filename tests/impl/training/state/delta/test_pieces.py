@@ -9,12 +9,12 @@ import torch
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from coxless._internal.trees.pieces import Piece, cut
 from coxless.errors import CorruptStateError
 from coxless.training.state.delta import schedule
 from coxless.training.state.delta.loaded import Received
 from coxless.training.state.delta.manifest import announcement, read, tensors_by_path
 from coxless.training.state.delta.memory import HUGE_PAGE, Reserve
-from coxless.training.state.delta.pieces import Piece, cut
 from tests.fuzz.reach import reached, reaches
 
 QUICK = settings(max_examples=60, deadline=None, derandomize=True)

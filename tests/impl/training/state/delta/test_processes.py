@@ -9,8 +9,9 @@ import torch
 from torch import nn
 
 import coxless
+from coxless._internal.trees import pieces
 from coxless.training import DataParallel, EpochGroup, batch_at
-from coxless.training.state.delta import base, pieces
+from coxless.training.state.delta import base
 from coxless_traces.testkit import kill_at
 
 pytestmark = pytest.mark.processes

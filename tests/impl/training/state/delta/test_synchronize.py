@@ -6,10 +6,11 @@ from datetime import timedelta
 import pytest
 import torch
 
+from coxless._internal.trees import pieces
 from coxless.errors import CollectiveError
 from coxless.training import EpochGroup
 from coxless.training.group import epoch_group
-from coxless.training.state.delta import Base, base, memory, pieces, schedule, synchronize
+from coxless.training.state.delta import Base, base, memory, schedule, synchronize
 from coxless.training.state.delta.transfer import UnreceivedStateError
 from tests.impl.training.ranks import with_groups
 
@@ -108,10 +109,10 @@ def test_a_base_that_is_not_written_in_place_stays_as_it_was_and_saves_the_same_
 
 
 def test_in_place_both_sides_allocate_two_buffers_however_large_the_state(store, monkeypatch):
-    sizes, allocate = [], memory.allocate
+    sizes, take = [], memory.Reserve.take
     monkeypatch.setattr(pieces, "PIECE_BYTES", 4 << 20)
     monkeypatch.setattr(schedule, "WINDOW_BYTES", 24 << 20)
-    monkeypatch.setattr(memory, "allocate", lambda *like: sizes.append((made := allocate(*like)).nbytes) or made)
+    monkeypatch.setattr(memory.Reserve, "take", lambda *like: sizes.append((made := take(*like)).nbytes) or made)
     theirs, own = torch.arange(10 << 20, dtype=torch.int32), torch.zeros(10 << 20, dtype=torch.int32)
     sent(store, {0: [theirs], 1: [theirs]}, {2: in_place([own])})
     assert torch.equal(own, theirs)

@@ -1,0 +1,7 @@
+"""What the front ends share. Nothing in here is public, and nothing imports a front end.
+
+pytorch/        every private name of torch
+introspection/  all that reads frames or bytecode, and the loop variables that are carried by that
+trees/          encodes, copies and hashes trees of values, tensors and RNG states
+patching.py     replaces an attribute for a while
+"""

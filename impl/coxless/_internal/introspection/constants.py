@@ -1,0 +1,54 @@
+"""The numbers that the set-up leaves for the loops. Only the script knows whether they may follow the world size."""
+
+from collections.abc import Iterable, Iterator, Mapping
+from types import CodeType, FrameType, FunctionType
+from typing import Any
+
+from coxless._internal.introspection import frames
+from coxless._internal.introspection.flow import globals_read, is_module
+from coxless._internal.introspection.libraries import is_script
+from coxless._internal.introspection.liveness import place_of
+from coxless._internal.introspection.variables.kinds import Kind, fields, kind_of
+
+_SHOWN = 10
+_LARGEST = 1e100
+"""Python refuses to print an integer of thousands of digits."""
+
+
+def constants(frame: FrameType, objects: Mapping[str, Any], tracked: Iterable[object]) -> dict[str, str]:
+    """The numbers that a script can read from the head of a loop on, by name, as a message prints them.
+
+    Args:
+        frame: That of the loop.
+        objects: What the loop reaches, by path. Its functions read globals, and its configs have fields.
+        tracked: The objects that a resume has restored already.
+    """
+    code, home = frame.f_code, frames.package_of(frame.f_globals)
+    functions = [each for each in objects.values() if type(each) is FunctionType and is_script(each.__globals__, home)]
+    readers = [(each.__code__, each.__globals__) for each in functions]
+    readers += [] if is_module(code) else [(code, frame.f_globals)]
+    found: dict[str, Any] = {name: namespace.get(name) for each, namespace in readers for name in globals_read(each)}
+    found |= frames.read(frame, place_of(code, frame.f_lasti).live)
+    named = {word for each in (code, *(each.__code__ for each in functions)) for word in _words(each)}
+    seen = set(map(id, tracked))
+    for path, owner in objects.items():
+        if (kind := kind_of(type(owner))) in (Kind.OBJECT, Kind.MAPPING) and id(owner) not in seen:
+            seen.add(id(owner))
+            name = path.removeprefix("__main__.")
+            for key in named.intersection(held := fields(owner)):
+                found[f"{name}.{key}" if kind is Kind.OBJECT else f"{name}[{key!r}]"] = held[key]
+    numbers = {name: value for name, value in found.items() if type(value) in (int, float) and abs(value) < _LARGEST}
+    return {name: f"{value:.4g}" if type(value) is float else str(value) for name, value in numbers.items()}
+
+
+def changes(before: Mapping[str, str], now: Mapping[str, str]) -> str:
+    """Those of two results of `constants` that differ, for a message; "" if none does."""
+    names = sorted(name for name, value in now.items() if before.get(name, value) != value)
+    told = ", ".join(f"`{name}` (was {before[name]}, is {now[name]})" for name in names[:_SHOWN])
+    return told + f" and {len(names) - _SHOWN} more" * (len(names) > _SHOWN)
+
+
+def _words(code: CodeType) -> Iterator[str]:
+    yield from code.co_names
+    for each in code.co_consts:
+        yield from _words(each) if isinstance(each, CodeType) else [each] * isinstance(each, str)

@@ -1,0 +1,146 @@
+"""Finding the frame of a loop, and reading and writing its variables."""
+
+from __future__ import annotations
+
+import ctypes
+import dis
+import gc
+import inspect
+import sys
+from collections.abc import Iterable, Iterator, Mapping
+from types import CodeType, FrameType, TracebackType
+from typing import Any
+
+from coxless._internal.introspection.liveness import place_of
+
+_ITERATION = ("__next__", "__iter__")
+
+
+def package_of(namespace: Mapping[str, Any]) -> str:
+    """The top-level package of the module with these globals."""
+    return str(namespace.get("__name__", "")).partition(".")[0]
+
+
+def stack() -> Iterator[FrameType]:
+    """The frames of this thread, from the innermost."""
+    frame = sys._getframe().f_back
+    while frame is not None:
+        yield frame
+        frame = frame.f_back
+
+
+def caller_of() -> FrameType | None:
+    """The frame that has called the function which calls this; None if C has."""
+    return sys._getframe(1).f_back
+
+
+def stack_of(thread: int) -> Iterator[FrameType]:
+    """The frames of another thread, from the innermost."""
+    return callers_from(sys._current_frames().get(thread))
+
+
+def callers_from(frame: FrameType | None) -> Iterator[FrameType]:
+    """A frame, and those around it."""
+    while frame is not None:
+        yield frame
+        frame = frame.f_back
+
+
+def module_of(frame: FrameType) -> str:
+    """The name of the module whose code it runs."""
+    return str(frame.f_globals.get("__name__", ""))
+
+
+def function_of(frame: FrameType) -> str:
+    """The name of its function, or "<module>"."""
+    return frame.f_code.co_name
+
+
+def line_of(frame: FrameType) -> str:
+    """Its file and line, as in "train.py:42"."""
+    return f"{frame.f_code.co_filename}:{frame.f_lineno}"
+
+
+def statement_of(frame: FrameType) -> tuple[int, int]:
+    """Equal while the frame is at the same instruction."""
+    return id(frame), frame.f_lasti
+
+
+def code_of(frame: FrameType) -> CodeType:
+    """What it runs."""
+    return frame.f_code
+
+
+def instruction(frame: FrameType) -> str:
+    """The name of the instruction that the frame is at."""
+    code, at = frame.f_code.co_code, frame.f_lasti
+    while dis.opname[code[at]] in ("CACHE", "EXTENDED_ARG"):
+        at += -2 if dis.opname[code[at]] == "CACHE" else 2
+    return dis.opname[code[at]]
+
+
+def is_generator(frame: FrameType) -> bool:
+    """Whether the frame can yield."""
+    return bool(frame.f_code.co_flags & inspect.CO_GENERATOR)
+
+
+def loop_frame() -> FrameType:
+    """Returns the frame that asks for the next item, past generators and iterators that hand it on, such as tqdm."""
+    for frame in stack():
+        hands_on = is_generator(frame) or frame.f_code.co_name in _ITERATION
+        if frame.f_back is None or not (hands_on or package_of(frame.f_globals) == "coxless"):
+            return frame
+    raise AssertionError("a stack has an outermost frame")
+
+
+def can_resume(frame: FrameType) -> bool:
+    """Whether all that the frame has made of the items so far is in variables.
+
+    That holds for a `for` statement, and for `next()` in a `while` statement. It does not for a comprehension, for
+    `list(loader)`, or for `next()` in a `for` statement over something else.
+    """
+    place = place_of(frame.f_code, frame.f_lasti)
+    return place.resumable and place.calls_next
+
+
+def read(frame: FrameType, names: Iterable[str]) -> dict[str, Any]:
+    """The values of those of these locals and cells that are bound."""
+    variables = frame.f_locals
+    values = {name: variables[name] for name in names if name in variables}
+    _forget(frame, variables)
+    return values
+
+
+def write(frame: FrameType, values: Mapping[str, Any]) -> None:
+    """Assigns to locals and cells."""
+    variables = frame.f_locals
+    for name, value in values.items():
+        variables[name] = value
+    if sys.version_info < (3, 13):
+        ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
+    _forget(frame, variables)
+
+
+def _forget(frame: FrameType, variables: dict[str, Any]) -> None:
+    # Before 3.13 `f_locals` is a copy that stays with the frame, and would keep the activations of a step alive
+    # during the next. The interpreter fills it again before it calls a trace function. `locals()` is the same copy.
+    code = frame.f_code
+    if sys.version_info < (3, 13) and code.co_flags & inspect.CO_OPTIMIZED and "locals" not in code.co_names:
+        variables.clear()
+
+
+def is_unwinding() -> bool:
+    """Whether an exception is passing through the function that has dropped the calling generator.
+
+    Python hides that exception from a finalizer. But its traceback exists already, and points at that function.
+    """
+    frame = inspect.currentframe()
+    frame = frame and frame.f_back
+    while frame is not None and frame.f_code.co_flags & inspect.CO_GENERATOR:
+        frame = frame.f_back
+    if frame is None:
+        return False
+    operation = dis.opname[frame.f_code.co_code[frame.f_lasti]]
+    if operation in ("POP_TOP", "RERAISE", "RAISE_VARARGS"):
+        return operation != "POP_TOP"
+    return any(isinstance(each, TracebackType) and each.tb_lasti == frame.f_lasti for each in gc.get_referrers(frame))

@@ -1,0 +1,116 @@
+"""Tells the trainings of a script apart, since after a restart it may skip those that it has finished.
+
+A training is known by the variables of the `for` statements around it, and by the calls that lead to it. A call that
+the user has edited, or one in another branch of an `if`, still leads to the same training.
+"""
+
+import dataclasses
+import json
+import linecache
+import sys
+from argparse import Namespace
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from pathlib import PurePath
+from types import CodeType, FrameType, FunctionType, SimpleNamespace
+from typing import Any, NamedTuple, Self
+
+import xxhash
+from torch import Tensor
+
+from coxless._internal.introspection.flow import flow_of
+from coxless._internal.introspection.libraries import is_script, loop_targets, script_frames
+from coxless._internal.trees.checksum import checksum
+
+_SHOWN = 60
+_DEEPEST = 6
+
+
+class Site(NamedTuple):
+    """Where the script has begun a training, or called an elastic function."""
+
+    label: str
+    """The variables of the loops, as a message prints them."""
+    calls: Sequence[tuple[str, str]]
+    """From the outermost: the function, and a name for its call that other edits leave alone."""
+    function: int = 0
+    """The number of the elastic function around it."""
+    number: int = 0
+    """Among the trainings there, so that each address is unique."""
+
+    @classmethod
+    def here(cls, function: int = 0, number: int = 0) -> Self:
+        """That of the caller."""
+        label = ", ".join(f"{name}={_shown(value)}" for name, value in loop_targets().items())
+        calls = [(each.f_code.co_qualname, _calls(each.f_code).get(_index(each), "")) for each in script_frames()]
+        return cls(label, calls[::-1], function, number)
+
+    @classmethod
+    def at(cls, address: str) -> Self:
+        """Undo `address`."""
+        return cls(*json.loads(address))
+
+    @property
+    def address(self) -> str:
+        """As a savepoint has it."""
+        return json.dumps(self)
+
+    def __str__(self) -> str:
+        return f"the training with {self.label}" if self.label else f"training {self.function + self.number + 1}"
+
+    def is_at(self, address: str) -> bool:
+        """Whether a savepoint's training is this one. Call it from where this was made."""
+        saved = self.at(address)
+        if (saved.label, saved.function) != (self.label, self.function):
+            return False
+        for (function, call), own, frame in zip(saved.calls, self.calls, script_frames()[::-1], strict=False):
+            if (function, call) != own:
+                return function != own[0] or not _runs_beside(frame, call)
+        return True
+
+
+def _index(frame: FrameType) -> int:
+    return flow_of(frame.f_code).index(frame.f_lasti)
+
+
+def _calls(code: CodeType) -> dict[int, str]:
+    """By instruction: a digest of the call's lines, and its number among the calls that read alike."""
+    lines, nodes = linecache.getlines(code.co_filename), flow_of(code).nodes
+    spans = {index: node.span for index, node in enumerate(nodes) if "CALL" in node.opname and node.span}
+    names, seen = {}, Counter[str]()
+    for span in sorted(set(spans.values())):
+        text = "".join("".join(lines[span[0][0] - 1 : span[1][0]]).split())
+        seen[text] += 1
+        names[span] = f"{xxhash.xxh32_hexdigest(ascii(text).encode())} {seen[text]}"
+    return {index: names[span] for index, span in spans.items()}
+
+
+def _runs_beside(frame: FrameType, call: str) -> bool:
+    """Whether the frame's code still has that call, and can make both it and the present one."""
+    flow, index = flow_of(frame.f_code), _index(frame)
+    others = [each for each, name in _calls(frame.f_code).items() if name == call]
+    return any(each in flow.leading_to(index) or index in flow.leading_to(each) for each in others)
+
+
+def _shown(value: object) -> str:
+    text = ascii(_plain(value, 0))
+    return text if len(text) <= _SHOWN else f"{text[:_SHOWN]}... {xxhash.xxh32_hexdigest(text.encode())}"
+
+
+def _plain(value: Any, depth: int) -> object:
+    """Of a config or a split all values count. Of any other object only its class does: it may hold the time."""
+    kind = type(value)
+    if value is None or kind in (int, float, str, bool, range):
+        return value
+    if isinstance(value, PurePath | type | FunctionType):
+        return str(value) if isinstance(value, PurePath) else value.__qualname__
+    if isinstance(value, Tensor) or (kind.__module__ == "numpy" and hasattr(value, "shape")):
+        return f"{checksum(value, thorough=True)[0]:x}" if value.shape else value.item()
+    is_own = dataclasses.is_dataclass(kind) and is_script(vars(sys.modules.get(kind.__module__, sys)), "__main__")
+    if isinstance(value, Namespace | SimpleNamespace) or is_own:
+        value = getattr(value, "__dict__", {})
+    if depth < _DEEPEST and isinstance(value, Mapping):
+        return {str(key): _plain(each, depth + 1) for key, each in value.items()}
+    if depth < _DEEPEST and isinstance(value, list | tuple):
+        return [_plain(each, depth + 1) for each in value]
+    return kind.__name__

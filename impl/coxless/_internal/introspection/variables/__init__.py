@@ -1,0 +1,10 @@
+"""The variables that a tracked loop carries from one iteration to the next, saved and restored without being named.
+
+A variable is carried if the loop changes it and it is live afterwards, which the function's bytecode tells. That
+includes `global` and `nonlocal` names, also in the script's functions that the loop calls, and the variables of a
+generator that hands the batches on. An object is restored in place, and of `args.step += 1` only that field. A plain
+DDP wrapper that the loop has made is made again with the same options. Nothing is pickled.
+
+All that the variables reach is compared, also within modules, datasets and the objects of libraries. What changes and
+cannot be carried is named in a warning. `Attributes` does the same for objects, without a frame.
+"""

@@ -1,0 +1,298 @@
+"""State that only a savepoint can afford to compare: tensors, large arrays, the items of bulk data, native objects.
+
+A write through `.data`, numpy or a collective leaves no trace but the numbers. So each is known by a checksum, from
+the first loop that could reach it. Nothing is copied when a loop begins.
+"""
+
+from __future__ import annotations
+
+import io
+import itertools
+import sys
+import weakref
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from coxless._internal.introspection.variables import checksums
+from coxless._internal.introspection.variables.baseline import Baseline
+from coxless._internal.introspection.variables.decoding import Decoder
+from coxless._internal.introspection.variables.encoding import Encoder
+from coxless._internal.introspection.variables.kinds import SETS, Kind, NotCarriedError, kind_of
+from coxless._internal.introspection.variables.snapshot import same, storage_of
+from coxless._internal.introspection.variables.uncarried import Uncarried, has_position
+from coxless._internal.introspection.variables.watched import overwrite
+from coxless._internal.pytorch.dtensors import local
+from coxless._internal.pytorch.private import version_of
+
+Key = tuple[int, str, str]
+"""The depth and the name of a loop, and a path in it."""
+_GONE = "changed in place before the fault, and not there this time"
+_TOO_LARGE = f"a writable mapping of a file above {checksums.MAPPED_BYTES >> 30} GiB: open it read-only"
+
+
+class Reference:
+    """A weak reference, also to an object that has none, such as a list."""
+
+    def __init__(self, value: Any) -> None:
+        try:
+            self._held, self._reference = None, weakref.ref(value)
+        except TypeError:
+            self._held = value
+
+    def get(self) -> Any:
+        """None once the script has let go of it."""
+        if self._held is None:
+            return self._reference()
+        return self._held if sys.getrefcount(self._held) > 2 else None  # the attribute, and the argument
+
+
+class _Seen(Reference, ABC):
+    def __init__(self, value: Any, *, outlives: bool) -> None:
+        super().__init__(value)
+        self.outlives, self.identity = outlives, id(value)
+
+    @abstractmethod
+    def differs(self, value: Any) -> bool:
+        """Whether it is not as it was, or does not show that."""
+
+
+class _Numbers(_Seen):
+    def __init__(self, value: Any, tensor: Tensor, *, outlives: bool) -> None:
+        super().__init__(value, outlives=outlives)
+        self.first, self._version = checksums.of_tensor(tensor), version_of(tensor)
+        self.changed = False
+        self.had_gradient = self._began_with_gradient = _gradient_of(value) is not None
+
+    def has_changed(self, tensor: Tensor) -> bool:
+        """Whether it has at any time: the head of an iteration may write it again before a resume."""
+        self.changed = self.changed or version_of(tensor) != self._version or checksums.of_tensor(tensor) != self.first
+        return self.changed
+
+    def differs(self, value: Any) -> bool:
+        now = None if (tensor := _as_tensor(value)) is None else checksums.of_tensor(tensor)
+        return now is None or now != self.first or (_gradient_of(value) is not None and not self._began_with_gradient)
+
+
+class _Items(_Seen):
+    def __init__(self, container: Any, items: list[Any], known: Baseline, *, outlives: bool) -> None:
+        super().__init__(container, outlives=outlives)
+        self.items, self.known, self.changed = items, known, set[int]()
+        self.first = checksums.of_items(items, known.paths)
+
+    def differing(self) -> list[int]:
+        now = checksums.of_items(self.items, self.known.paths)
+        return [] if now == self.first else [number for number, each in enumerate(now) if each != self.first[number]]
+
+    def differs(self, value: Any) -> bool:
+        return bool(self.differing())
+
+
+class _Native(_Seen):
+    def __init__(self, value: Any, *, outlives: bool) -> None:
+        super().__init__(value, outlives=outlives)
+        self.first = checksums.of_native(value)
+
+    def differs(self, value: Any) -> bool:
+        return self.first is None or self.first != checksums.of_native(value)
+
+
+class InPlace:
+    """Those that each loop could reach when it began, and no loop around or before it.
+
+    Args:
+        saved_otherwise: Gives the tensors that need no look.
+        uncarried: Is told of what changes and cannot be saved, and of what cannot be compared.
+    """
+
+    def __init__(self, saved_otherwise: Callable[[], Iterable[Tensor]], uncarried: Uncarried) -> None:
+        self._saved_otherwise, self._uncarried = saved_otherwise, uncarried
+        self._seen: dict[Key, _Seen] = {}
+
+    def watch(self, depth: int, name: str, baseline: Baseline) -> None:
+        """A loop begins, which can reach these objects. name: tells it from the other loops of its body."""
+        lasting = ((key, each) for key, each in self._seen.items() if key[0] < max(depth, 1))
+        self._seen = {key: each for key, each in lasting if each.get() is not None}
+        known = {each.identity: each for each in self._seen.values()}
+        others: set[int] | None = None
+        for identity, path in baseline.paths.items():
+            value, outlives = baseline.objects[path], not depth and identity in baseline.outliving
+            if identity in known or identity in baseline.left_alone:
+                continue
+            if (tensor := _as_tensor(value, baseline)) is not None:
+                others = set(map(storage_of, self._saved_otherwise())) if others is None else others
+                if storage_of(tensor) not in others:
+                    self._seen[depth, name, path] = _Numbers(value, tensor, outlives=outlives)
+            elif _is_native(value, baseline) and not self._uncarried.resumes(value):
+                self._seen[depth, name, path] = _Native(value, outlives=outlives)
+        if bulk := baseline.bulk | baseline.unordered:
+            around = Baseline("", ())
+            around.paths = {key: path for key, path in baseline.paths.items() if not _is_class(baseline.objects[path])}
+            around.paths |= {id(each): f"{path}.{own}" for path, own, each in baseline.weights.values()}
+            for path, items in bulk.items():
+                container = baseline.objects[path]
+                if new := _beyond(items, [each for each in self._seen.values() if each.identity == id(container)]):
+                    outlives = not depth and id(container) in baseline.outliving
+                    self._seen[depth, name, path] = _Items(container, new, around, outlives=outlives)
+
+    def _alive(self, loops: int) -> Iterator[tuple[Key, _Seen, Any]]:
+        for key, each in list(self._seen.items()):
+            if (value := each.get()) is None:
+                del self._seen[key]
+            elif key[0] < max(loops, 1):
+                yield key, each, value
+
+    def watched(self, depth: int, name: str) -> dict[str, Tensor]:
+        """The tensors of one loop, by path. An empty shard is not among them."""
+        own = ((key[2], value) for key, each, value in self._alive(depth + 1) if key[:2] == (depth, name))
+        return {path: tensor for path, value in own if (tensor := _as_tensor(value)) is not None}
+
+    def state_dict(self, loops: int) -> tuple[dict[Key, Tensor], dict[Key, Any]]:
+        """The tensors that have changed, which are not copied, and a tree of the rest. loops: how many are active."""
+        tensors, rest = {}, {}
+        for key, each, value in self._alive(loops):
+            try:
+                if isinstance(each, _Numbers) and (tensor := _as_tensor(value)) is not None:
+                    if each.has_changed(tensor):
+                        tensors[key] = tensor
+                    if (gradient := _gradient_of(value)) is not None or each.had_gradient:
+                        rest[key] = self._encoded({0: gradient}, Baseline("", ()))
+                    if each.first is None:
+                        raise NotCarriedError(_TOO_LARGE)
+                elif isinstance(each, _Items):
+                    each.changed.update(each.differing())
+                    if each.changed and isinstance(value, SETS):
+                        raise NotCarriedError("a set whose items change")
+                    if each.changed:
+                        rest[key] = self._encoded({at: each.items[at] for at in sorted(each.changed)}, each.known)
+                elif isinstance(each, _Native) and each.differs(value):
+                    how = "does not show whether it changes" if each.first is None else "changes"
+                    raise NotCarriedError(f"a {type(value).__name__} that {how}")
+            except NotCarriedError as error:
+                self._uncarried.add(key[2], error, value)
+        self._uncarried.tell()
+        return tensors, rest
+
+    def _encoded(self, values: Mapping[int, Any], known: Baseline) -> list[Any]:
+        encoder = Encoder(known, self._uncarried.resumes)
+        return [{number: encoder.value(each) for number, each in values.items()}, encoder.finish()]
+
+    def load(
+        self,
+        tensors: Mapping[Key, Tensor],
+        rest: Mapping[Key, Any],
+        fits: Callable[[Tensor, Tensor], bool] = lambda own, saved: _form(local(own)) == _form(saved),
+        *,
+        strict: bool,
+    ) -> None:
+        """Undo `state_dict`, for the loops that have begun. strict: all have, so warn of what is missing."""
+        for key in (*tensors, *(each for each in rest if each not in tensors)):
+            each = self._seen.get(key)
+            try:
+                if each is not None and (value := each.get()) is not None:
+                    if key in tensors:
+                        self._load_numbers(each, value, tensors[key], fits)
+                    if key in rest:
+                        self._load_rest(each, value, *rest[key])
+                elif strict:
+                    raise NotCarriedError(_GONE)
+            except NotCarriedError as error:
+                self._uncarried.add(key[2], error)
+        self._uncarried.tell()
+
+    def _load_numbers(self, each: _Seen, value: Any, saved: Tensor, fits: Callable[[Tensor, Tensor], bool]) -> None:
+        if not isinstance(each, _Numbers) or (tensor := _as_tensor(value)) is None:
+            raise NotCarriedError(_GONE)
+        each.changed = True
+        if fits(tensor, saved):
+            with torch.inference_mode(tensor.is_inference()):
+                local(tensor).data.copy_(saved)  # with a new version each loop would keep a copy of its own
+        elif type(value) in (Tensor, nn.Parameter):  # after `tensor.data = ...`
+            overwrite(tensor, saved)
+        else:
+            raise NotCarriedError(_GONE)
+
+    def _load_rest(self, each: _Seen, value: Any, trees: Mapping[int, Any], parts: Mapping[str, Any]) -> None:
+        if isinstance(each, _Numbers):
+            gradient = Decoder(Baseline("", ()), parts, reuse=False).value(trees[0])
+            value.grad, each.had_gradient = None if gradient is None else gradient.to(value.device), True
+            return
+        if not isinstance(each, _Items) or max(trees) >= len(each.items):
+            raise NotCarriedError(_GONE)
+        each.changed.update(trees)
+        decoder = Decoder(each.known, parts, reuse=True)
+        for number, tree in trees.items():
+            if not _is_filled(each.items[number], decoder.value(tree, each.items[number])):
+                raise NotCarriedError(f"its item {number} is of another type or shape this time")
+
+    def stale(self) -> list[Callable[[], object]]:
+        """What may outlive the function and differs from what it was, or does not show that: as weak references."""
+        return [each.get for _, each, value in self._alive(1) if each.outlives and each.differs(value)]
+
+
+def _as_tensor(value: Any, baseline: Baseline | None = None) -> Tensor | None:
+    """The value as a tensor that shares its memory; None if it has no plain numbers of its own that can change."""
+    if _is_array(value) and value.flags.writeable and not (baseline and id(value) in baseline.watched):
+        numpy = sys.modules["numpy"]
+        if type(value) not in (numpy.ndarray, numpy.memmap) or value.dtype.hasobject:
+            return None
+        try:
+            value = torch.from_numpy(numpy.asarray(value))
+        except (TypeError, ValueError):  # of a dtype or with strides that torch lacks
+            value = torch.from_numpy(value.reshape(-1).view("uint8")) if value.flags.c_contiguous else None
+    if not issubclass(type(value), Tensor) or not storage_of(value):
+        return None
+    own = local(value)
+    expanded = any(stride == 0 and size > 1 for stride, size in zip(own.stride(), own.shape, strict=True))
+    return None if expanded else value
+
+
+def _is_array(value: Any) -> bool:
+    return issubclass(type(value), getattr(sys.modules.get("numpy"), "ndarray", ()))
+
+
+def _is_class(value: Any) -> bool:
+    return issubclass(type(value), type)
+
+
+def _is_native(value: Any, baseline: Baseline) -> bool:
+    if issubclass(type(value), Tensor):
+        own = local(value)
+        plain = type(own) in (Tensor, nn.Parameter) and own.layout is torch.strided and not own.is_quantized
+        return not (plain or own.is_meta or nn.parameter.is_lazy(value))
+    if _is_array(value):
+        return bool(value.flags.writeable and value.size) and id(value) not in baseline.watched
+    return kind_of(type(value)) is Kind.NATIVE or shows_position(value)
+
+
+def shows_position(value: Any) -> bool:
+    """Whether it is an iterator of which a savepoint can tell that it has moved."""
+    return has_position(value) and issubclass(type(value), io.IOBase | itertools.count)
+
+
+def _beyond(items: list[Any], earlier: list[_Seen]) -> list[Any]:
+    """The items of a container that no loop around this one watches."""
+    old = [item for each in earlier if isinstance(each, _Items) for item in each.items]
+    if same(items[: len(old)], old):
+        return items[len(old) :] if old else items
+    known = set(map(id, old))
+    return [each for each in items if id(each) not in known]
+
+
+def _is_filled(item: Any, decoded: Any) -> bool:
+    """Whether the decoder has written into the item, or into all that a tuple holds."""
+    kind = kind_of(type(item))
+    if kind is Kind.TUPLE and type(decoded) is type(item) and len(decoded) == len(item):
+        return all(map(_is_filled, item, decoded))
+    return decoded is item or kind in (Kind.ATOM, Kind.CONSTANT)
+
+
+def _gradient_of(value: Any) -> Tensor | None:
+    return value.grad if issubclass(type(value), Tensor) and value.is_leaf else None
+
+
+def _form(tensor: Tensor) -> object:
+    return tensor.shape, tensor.dtype

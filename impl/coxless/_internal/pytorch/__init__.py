@@ -1,0 +1,9 @@
+"""Every private name of torch that the library uses. A new version of torch can break only this package.
+
+private.py      accessors for tensors, modules, optimizers and autograd
+loaders.py      the insides of the DataLoader
+c10d.py         the state of `torch.distributed`, and the check that this torch has what `@coxless.elastic` needs
+compiled.py     what `torch.compile` needs of a process group in Python
+ddp_buckets.py  the layout of DDP's gradient buckets
+dtensors.py, script_hooks.py, switches.py, timeouts.py   local shards, hook counts, global switches, group timeouts
+"""

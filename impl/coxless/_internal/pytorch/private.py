@@ -1,0 +1,150 @@
+"""Accessors for the private parts of tensors, modules, optimizers and autograd."""
+
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from operator import attrgetter
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.utils._pytree import tree_flatten as tree_flatten
+from torch.utils._pytree import tree_leaves as tree_leaves
+from torch.utils._pytree import tree_map as tree_map
+from torch.utils._pytree import tree_unflatten as tree_unflatten
+
+from coxless._internal.patching import wrapped
+
+# --- Tensors
+
+write_count: Callable[[Tensor], int] = attrgetter("_version")
+"""As `version_of`, at less cost. It raises for an inference tensor."""
+
+
+def version_of(tensor: Tensor) -> int:
+    """How many writes torch has counted. It counts none through `.data`, and none for an inference tensor."""
+    return 0 if tensor.is_inference() else write_count(tensor)
+
+
+def is_view(tensor: Tensor) -> bool:
+    """Whether autograd knows it as a view of another tensor."""
+    return tensor._base is not None
+
+
+def copy_each(targets: Sequence[Tensor], sources: Sequence[Tensor | None]) -> None:
+    """Copy many tensors in one call."""
+    torch._foreach_copy_(targets, sources)
+
+
+def flattened(tensors: Sequence[Tensor]) -> Tensor:
+    """The elements of dense tensors in one, in one call."""
+    return torch._utils._flatten_dense_tensors(tensors)
+
+
+def sparse_parts(tensor: Tensor) -> tuple[Tensor, Tensor]:
+    """The indices and the values, also of a tensor that is not coalesced."""
+    return tensor._indices(), tensor._values()
+
+
+def mark_copy_on_write(tensor: Tensor) -> None:
+    """Any write ends that state. The clone is dropped at once, so nothing is ever copied."""
+    tensor._lazy_clone()
+
+
+def is_copy_on_write(tensor: Tensor) -> bool:
+    """Whether nothing can have written to it since `mark_copy_on_write`."""
+    return bool(torch._C._is_cow_tensor(tensor))
+
+
+def use_count(storage: torch.UntypedStorage) -> int:
+    """How many tensors and storages refer to this memory."""
+    return int(torch._C._storage_Use_Count(storage._cdata))
+
+
+def custom_device_type() -> str:
+    """The name of the accelerator that an extension of torch has added."""
+    return str(torch._C._get_privateuse1_backend_name())
+
+
+def wrapping_torch_save(wrapper: Callable[..., Any]) -> AbstractContextManager[None]:
+    """As `wrapped`, for the function with which `torch.save` opens its file, however the script has imported it."""
+    name = "_open_zipfile_writer"
+    return wrapped(torch.serialization, name, wrapper) if hasattr(torch.serialization, name) else nullcontext()
+
+
+# --- Modules
+
+CHILDREN, PARAMETERS, BUFFERS = "_modules", "_parameters", "_buffers"
+"""The attributes of a module that hold its own, by name. An entry may be None."""
+MODULE_HOOKS = ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
+MODULE_CACHES = ("_compiled_call_impl", "_flat_weights", "_flat_weight_refs", "_initialize_hook", "_load_hook")
+DDP_EXTRAS = ("_comm_hooks", "mixed_precision", "_delay_all_reduce_params", "bucket_bytes_cap_list")
+"""A plain DDP has none of these."""
+
+children_of: Callable[[nn.Module], dict[str, Any]] = attrgetter(CHILDREN)
+own_parameters_of: Callable[[nn.Module], dict[str, Any]] = attrgetter(PARAMETERS)
+buffers_of: Callable[[nn.Module], dict[str, Any]] = attrgetter(BUFFERS)
+non_persistent_buffers_of: Callable[[nn.Module], set[str]] = attrgetter("_non_persistent_buffers_set")
+
+
+def uncompiled(module: Any) -> Any:
+    """The module that `torch.compile` was given; any other as it is."""
+    return dict(children_of(module).items()).get("_orig_mod", module) if isinstance(module, nn.Module) else module
+
+
+def communication_hooks_of(ddp: nn.Module) -> Sequence[tuple[Any, Any]]:
+    """Each with its state."""
+    return getattr(ddp, "_comm_hooks", ())
+
+
+def allows_uneven_inputs(ddp: Any) -> bool:
+    """Whether it is within `join()`."""
+    return bool(ddp._join_config.enable)
+
+
+# --- Optimizers and schedulers
+
+LAST_RATES, STEP_COUNT, INNER_SCHEDULERS = "_last_lr", "_step_count", "_schedulers"
+"""Attributes of a scheduler, and keys of its `state_dict`."""
+OPTIMIZER_CACHES = ("_opt_called", "_numel_cache")
+
+
+def has_scheduler(optimizer: Optimizer) -> bool:
+    """Whether one was made for it."""
+    return hasattr(optimizer.step, "_wrapped_by_lr_sched")
+
+
+def mark_stepped(optimizer: Optimizer) -> None:
+    """Else a scheduler warns that it steps before the optimizer."""
+    optimizer._opt_called = True
+
+
+def notes_of(scaler: object) -> object:
+    """What a GradScaler notes of each optimizer in a step. Its `update` begins a new object."""
+    return getattr(scaler, "_per_optimizer_states", None)
+
+
+# --- Autograd
+
+RUNS_BACKWARD = "_engine_run_backward"
+"""The innermost function of Python during a backward pass."""
+
+
+def is_in_backward() -> bool:
+    """Whether this thread runs a backward pass."""
+    return bool(torch._C._current_graph_task_id() != -1)
+
+
+def is_in_autograd_node() -> bool:
+    """Whether this thread runs a node of the graph, or one of its hooks."""
+    return torch._C._current_autograd_node() is not None
+
+
+def after_backward(callback: Callable[[], object]) -> None:
+    """Call it at the end of the backward pass that is running."""
+    torch.autograd.Variable._execution_engine.queue_callback(callback)
+
+
+def saved_by(node: Any, name: str) -> Any:
+    """An argument that a node of the graph keeps for its backward pass, or None."""
+    return getattr(node, f"_saved_{name}", None)

@@ -1,0 +1,8 @@
+"""Trees of containers, numbers and tensors, as `state_dict` methods return them.
+
+mapping.py      maps and copies a tree
+packing.py      takes a tree apart into JSON and tensors
+bits.py         the bytes of a tensor, and pieces.py how they are cut, hashed and compared
+digests.py      a digest of weights on any device, and checksum.py one of a batch
+generators.py   RNG states as text
+"""

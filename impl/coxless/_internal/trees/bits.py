@@ -1,0 +1,29 @@
+"""The bytes of a tensor."""
+
+import ctypes
+from typing import Any
+
+import torch
+from torch import Tensor
+
+
+def bytes_of(tensor: Tensor) -> Tensor:
+    """The elements of a tensor as bytes, in row-major order; a view if it is contiguous."""
+    dense = tensor.detach().resolve_conj().resolve_neg().contiguous()
+    # Not `reshape`: a tensor of one element or none counts as contiguous with any stride, and keeps it.
+    return dense.as_strided((dense.numel(),), (1,)).view(torch.uint8)
+
+
+def memory_of(tensor: Tensor) -> Any:
+    """Those bytes on the CPU, as a buffer. `Tensor.numpy` would forbid FSDP to resize the storage."""
+    flat = bytes_of(tensor).cpu()
+    if not flat.numel():
+        return b""
+    memory = (ctypes.c_ubyte * flat.numel()).from_address(flat.data_ptr())
+    memory.owner = flat
+    return memory
+
+
+def tensor_from(data: bytes) -> Tensor:
+    """A copy of some bytes, in memory of its own."""
+    return torch.frombuffer(bytearray(data), dtype=torch.uint8)

@@ -1,0 +1,53 @@
+"""What the samplers, the dataset and the collate function of a loader hold, as far as the order of a pass needs it.
+
+A pass is resumed by running it again, from what they held when it began: a list that `__iter__` shuffles in place,
+the weights of a sampler, or the attributes with which the workers were forked.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+from torch import Tensor
+
+from coxless._internal.introspection.variables.attributes import Attributes
+from coxless._internal.introspection.variables.kinds import Kind
+from coxless.tracking.loading.anatomy import Anatomy
+
+
+class Contents:
+    """It gives no warnings: the loop around the loader watches the same objects."""
+
+    def __init__(self, parts: Anatomy, left_alone: list[object]) -> None:
+        """left_alone: what the cursor restores."""
+        roots: dict[str, object] = {}
+        if parts.workers or parts.stream:
+            roots = {"dataset": parts.dataset, "collate_fn": getattr(parts.base, "collate_fn", None)}
+        elif parts.is_sampled_by_torch:  # A dataset that caches its samples would be copied once more.
+            left_alone = [*left_alone, parts.dataset]
+        roots["sampler"] = parts.samplers[0]
+        watch = partial(Attributes, roots, warn=lambda *_: None, alone=False, lasting=True)
+        self._attributes = watch(left_alone=left_alone)
+        modules = self._attributes.carrier.baseline.modules.values()
+        if models := [each for each in modules if next(each.parameters(), None) is not None]:
+            self._attributes = watch(left_alone=[*left_alone, *models])
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return what has changed since this was made."""
+        return self._attributes.state_dict()
+
+    def load_state_dict(self, state: dict[str, Any] | None) -> None:
+        """Undo `state_dict`. None changes nothing."""
+        if state is not None:
+            self._attributes.load_state_dict(state)
+
+    def changed_for_workers(self) -> str:
+        """Return the paths of what has changed and is not shared with running workers, for a message."""
+        changes = self._attributes.carrier.baseline.changes()
+        private = [
+            each.path
+            for each in changes
+            if each.kind is not Kind.CELL and not (isinstance(each.value, Tensor) and each.value.is_shared())
+        ]
+        return ", ".join(f"`{path}`" for path in private if path.startswith(("dataset", "collate_fn")))

@@ -1,0 +1,259 @@
+"""What the script's `for` statements get: ranges, and passes over tracked loaders."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import threading
+from collections.abc import Callable, Iterable, Iterator, Sized
+from typing import Any, Generic, TypeVar, cast
+
+from coxless._internal.introspection.callers import (
+    caller,
+    counting_wrapper,
+    enumerates_around,
+    frames_between,
+    is_for_statement,
+    loops_at_once,
+)
+from coxless._internal.introspection.counting import count_of, count_on, resumed_batch
+from coxless._internal.introspection.frames import code_of, line_of, loop_frame, module_of
+from coxless.tracking.loops.feeds import Feed
+from coxless.tracking.loops.loops import RANGE, Loop, Loops
+from coxless.tracking.loops.position import Replay
+
+T = TypeVar("T")
+OTHER_THREAD = (
+    "A tracked loader is read by another thread, so its place after a fault is not that of the training. Give "
+    "coxless.track() the object that starts the thread, or use the DataLoader's own workers to load ahead."
+)
+
+
+class Link:
+    """The way from an iterator to its entry. The script may keep the iterator, which must not keep the model."""
+
+    def __init__(self, loops: Loops) -> None:
+        self._loops: Loops | None = loops
+        self._owner = os.getpid(), threading.get_ident()
+        self.wrappers: dict[str, str | None] = {}
+        """What `counting_wrapper` has found, by site."""
+        self.counts_batches: set[tuple[object, ...]] = set()
+        """The sites, with the code between each and its loader, at which `enumerate` counts the loader's batches."""
+
+    def get(self) -> Loops | None:
+        """None after the entry, and in another thread or a loader's worker."""
+        return self._loops if self._owner == (os.getpid(), threading.get_ident()) else None
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the entry lasts, and this is its process."""
+        return self._loops is not None and self._owner[0] == os.getpid()
+
+    def cut(self) -> None:
+        """The entry is over."""
+        self._loops = None
+
+
+class Counted(Generic[T]):
+    """What `State.range`, `count` and `iterate` return. Each `for` statement over it is a tracked loop."""
+
+    def __init__(self, link: Link | None, items: Iterable[T], start: int = 0, step: int = 1) -> None:
+        """start, step: of the numbers by which a later entry finds an iteration. Without a link nothing is tracked."""
+        self._link, self._items, self._start, self._step = link, items, start, step
+
+    def __iter__(self) -> Iterator[T]:
+        return iter(self._items) if self._link is None else _Counting(self._link, self._items, self._start, self._step)
+
+    def __len__(self) -> int:
+        if not isinstance(self._items, Sized):
+            raise TypeError("this loop has no length")
+        return len(self._items)
+
+
+class Endless:
+    """As `itertools.count`, but it can be run more than once."""
+
+    def __init__(self, start: int, step: int) -> None:
+        self._start, self._step = start, step
+
+    def __iter__(self) -> Iterator[int]:
+        return itertools.count(self._start, self._step)
+
+
+class _Counting:
+    def __init__(self, link: Link, items: Iterable[Any], start: int, step: int) -> None:
+        self._link, self._items, self._place, self._step = link, items, start, step
+        self._loop: Loop | None = None
+        self._begun = False
+        self._within: tuple[Loop, int] | None = None
+        """The pass in whose iteration it runs, without savepoints."""
+        self._iterator: Iterator[Any] = iter(items)
+        self._end = start + step * len(items) if isinstance(items, range | list | tuple) else None
+
+    def __iter__(self) -> Iterator[Any]:
+        return self
+
+    def __next__(self) -> Any:
+        if (loops := self._link.get()) is None:
+            raise RuntimeError(
+                "a loop of coxless.track's state runs outside of the call or the thread that has made it: call track() "
+                "and run the loop inside of the elastic function"
+            )
+        if not self._begun:
+            self._begin(loops)
+        elif self._loop is not None and self._loop in loops.stack:
+            loops.advance(self._loop, self._place, last=self._place == self._end)
+        elif self._loop is not None or (self._within and self._within[0].iterations != self._within[1]):
+            raise _spanning()
+        self._place += self._step
+        try:
+            return next(self._iterator)
+        except StopIteration:
+            loop, self._loop, self._within = self._loop, None, None
+            if loop is not None:
+                loops.end(loop, exhausted=True)
+            raise
+
+    def _begin(self, loops: Loops) -> None:
+        self._begun, frame = True, loop_frame()
+        if not loops.can_begin(frame):
+            if not loops.stack[-1].is_pass:
+                raise _spanning()
+            self._within = loops.stack[-1], loops.stack[-1].iterations
+            return
+        if not is_for_statement(frame):
+            raise RuntimeError(
+                f"{line_of(frame)} takes from a tracked loop in a comprehension, or with "
+                "next() or list(), which cannot resume: write a for statement"
+            )
+        loop = loops.begin(frame, RANGE)
+        if loop.replay is Replay.SKIP:
+            self._iterator = iter(())
+            return
+        self._loop = loop
+        if loop.replay is Replay.RESUME:
+            self._skip_to(loops.place_to_resume(), loops)
+            loop.place = self._place
+            loops.resume(loop, None)
+        else:
+            loops.advance(loop, self._place)
+
+    def _skip_to(self, place: int, loops: Loops) -> None:
+        """By number, not by count: the script may take the start from a file that it has saved since."""
+        skipped, self._place = (place - self._place) // self._step, place
+        if isinstance(self._items, range):
+            self._iterator = iter(range(place, self._items.stop, self._step))
+        elif isinstance(self._items, Endless):
+            self._iterator = itertools.count(place, self._step)
+        else:
+            next(itertools.islice(self._iterator, skipped, skipped), None)
+        resumed_batch(self, skipped, loops.warn)
+
+    def __del__(self) -> None:
+        if self._loop is not None and (loops := self._link.get()) is not None:
+            loops.end(self._loop, exhausted=False)
+
+
+def _spanning() -> RuntimeError:
+    return RuntimeError(
+        "a loop of coxless.track's state goes on after the script has left it, or after the loop around it has gone "
+        "on, and so cannot resume. Use one for statement for each, and make it the first member of a zip()"
+    )
+
+
+class Pass:
+    """The iterator of a tracked loader."""
+
+    def __init__(self, link: Link, loops: Loops, feed: Feed) -> None:
+        self._link, self._feed = link, feed
+        self._loop: Loop | None = None
+        frame = caller()
+        # A pass draws from the generators when it begins. If a `for` statement follows at once, nothing comes between.
+        self._opened = feed.open(frame, lazily=loops.replays and loops_at_once(frame))
+        self._handed_on = self._opened.by_generator and module_of(frame).partition(".")[0] != "tqdm"
+        self._from_start = True
+        self._savepoints: int | None = None
+        self._warn: Callable[..., None] = loops.warn
+
+    def __iter__(self) -> Iterator[Any]:
+        return self
+
+    def __len__(self) -> int:
+        return len(cast(Sized, self._feed.loader))
+
+    def __next__(self) -> Any:
+        if (loops := self._link.get()) is None:
+            if self._link.is_open:
+                self._warn(OTHER_THREAD)
+            return self._feed.next(self._opened)
+        if self._loop is not None and self._loop in loops.stack:
+            self._feed.counts = self._counts
+            try:
+                loops.advance_pass(self._loop, (self._feed, self._opened), lambda: self._can_resume(loops))
+            finally:
+                self._feed.counts = list  # A `break` must drop the last reference to this.
+        else:
+            self._begin(loops)
+        try:
+            return self._feed.next(self._opened)
+        except StopIteration:
+            if self._loop is not None:
+                loops.end(self._loop, exhausted=True)
+            raise
+
+    def _begin(self, loops: Loops) -> None:
+        frame, feed, opened, self._loop = loop_frame(), self._feed, self._opened, None
+        if not (loops.can_begin(frame) and is_for_statement(frame)):
+            self._stream(loops)
+            return
+        self._from_start = opened.consumed == 0
+        loop = loops.begin(frame, feed.kind, goes_on=self._handed_on)
+        if loop.replay is Replay.SKIP:
+            raise StopIteration
+        self._loop = loop
+        if loop.replay is Replay.RESUME:
+            loops.resume(loop, (feed, opened))
+            if opened.counts:
+                count_on(opened.counts, self)
+            elif opened.before:  # an `enumerate` around a generator has counted its earlier passes, too
+                resumed_batch(self, opened.before + opened.consumed, loops.warn)
+
+    def _counts(self) -> list[int]:
+        """A wrapper may hold batches back, drop them or join them. To keep an `enumerate` would keep the pass open."""
+        assert self._loop is not None
+        site = self._loop.where, *map(code_of, frames_between())
+        if site in self._link.counts_batches:
+            return []
+        found = enumerates_around(self)
+        if all(is_plain for _, is_plain in found):
+            self._link.counts_batches.add(site)
+        return [count_of(counter) for counter, _ in found]
+
+    def _stream(self, loops: Loops) -> None:
+        count, before, self._savepoints = loops.savepoints.count, self._savepoints, loops.savepoints.count
+        if before is None or before == count:
+            return
+        if not self._feed.streams and counting_wrapper(self) == "cycle":
+            raise TypeError(
+                "itertools.cycle keeps the batches of a loader where no savepoint can hold them. Use a generator: "
+                "`while True: yield from loader`"
+            )
+        self._opened.spans = self._feed.streams = True
+
+    def _can_resume(self, loops: Loops) -> bool:
+        """Whether the `for` statement would go on in the right place if this pass did."""
+        assert self._loop is not None
+        where, wrappers = self._loop.where, self._link.wrappers
+        if where not in wrappers:
+            wrappers[where] = counting_wrapper(self)
+        if wrappers[where] is not None:
+            loops.warn(
+                "The loop at %s takes its batches through %s(), which would count from 0 after a fault. So it has no "
+                "savepoints, and is made again from its start. Use enumerate() and break.",
+                *(where, wrappers[where]),
+            )
+        return self._from_start and wrappers[where] is None
+
+    def __del__(self) -> None:
+        if self._loop is not None and (loops := self._link.get()) is not None:
+            loops.end(self._loop, exhausted=False)

@@ -1,0 +1,96 @@
+"""The object that `coxless.track` returns."""
+
+from __future__ import annotations
+
+import builtins
+import operator
+from collections.abc import Iterable
+from typing import Any, TypeVar
+
+from torch.utils.data import DataLoader
+
+from coxless.tracking.loops.iterators import Counted, Endless, Link
+from coxless.tracking.state.things import Things, is_thing
+from coxless.training.state.values import Values
+
+T = TypeVar("T")
+
+
+class State:
+    """Makes the loops that can resume, and holds the values that were named in `track`, such as `state.best`.
+
+    Each rank has values of its own. A value is a number, a string, None, a tensor, or a list, tuple or dictionary of
+    these. Anything else raises TypeError when it is assigned.
+    """
+
+    __slots__ = ("__weakref__", "_link", "_things", "_values")
+    _link: Link | None
+    _things: dict[str, Any]
+    _values: Values
+
+    def __init__(self, link: Link | None, things: dict[str, Any], values: Values) -> None:
+        """Use `track`. Without a link the loops are plain ones."""
+        for name, value in (("_link", link), ("_things", things), ("_values", values)):
+            object.__setattr__(self, name, value)
+
+    def range(self, *arguments: int) -> Counted[int]:
+        """As the builtin, for a `for` statement. After a fault it goes on with the iteration that was interrupted.
+
+        It resumes by number, so its start may come from the script's own checkpoint.
+        """
+        numbers = builtins.range(*arguments)
+        return Counted(self._link, numbers, numbers.start, numbers.step)
+
+    def count(self, start: int = 0, step: int = 1) -> Counted[int]:
+        """As `range`, without an end: `for step in state.count():` stands for `while True:`."""
+        numbers = builtins.range(operator.index(start), start + 1, step)
+        return Counted(self._link, Endless(numbers.start, numbers.step), numbers.start, numbers.step)
+
+    def iterate(self, items: Iterable[T]) -> Counted[T]:
+        """As `range`, over anything that gives the same items in each call of the function.
+
+        After a fault the items before the interrupted one are taken again, and dropped.
+
+        Raises:
+            TypeError: It is a DataLoader.
+        """
+        if isinstance(items, DataLoader):
+            raise TypeError(
+                "state.iterate is given a DataLoader: name it in coxless.track(), and loop over it as it is"
+            )
+        return Counted(self._link, items)
+
+    def __getattr__(self, name: str) -> Any:
+        if not hasattr(State, name):
+            for kept in (vars(self._values), self._things):
+                if name in kept:
+                    return kept[name]
+        raise AttributeError(f"no value {name!r} is tracked: give it to coxless.track(), as in track(model, {name}=0)")
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        _check_name(name)
+        if name in self._things:
+            raise AttributeError(f"{name!r} is a tracked object, and cannot be replaced: change it in place")
+        setattr(self._values, name, value)
+
+    def __repr__(self) -> str:
+        return f"State({', '.join(f'{name}={value!r}' for name, value in vars(self._values).items())})"
+
+
+def sorted_out(things: Iterable[Any], named: dict[str, Any], tracked: Things) -> tuple[dict[str, Any], Values]:
+    """Add the arguments of `track` to `tracked`. Returns the named objects, and the plain values."""
+    values = Values()
+    objects = {name: each for name, each in named.items() if is_thing(each)}
+    for name in named:
+        _check_name(name)
+    tracked.add(things)
+    for name, each in objects.items():
+        tracked.add(each, name)
+    tracked.drop_parts_of_loaders()
+    values._declare({name: each for name, each in named.items() if name not in objects})
+    return objects, values
+
+
+def _check_name(name: str) -> None:
+    if hasattr(State, name) or hasattr(Values, name):
+        raise ValueError(f"{name!r} cannot be the name of a tracked value: choose another one")

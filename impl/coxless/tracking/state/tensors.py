@@ -1,0 +1,189 @@
+"""The parameters, buffers and optimizer state of one rank: as a tree, and back from a savepoint."""
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Any, Self
+
+import torch
+from torch import Tensor, nn
+
+from coxless._internal.pytorch.dtensors import is_dtensor, local
+from coxless._internal.pytorch.private import buffers_of, non_persistent_buffers_of, own_parameters_of
+from coxless._internal.trees.mapping import mapped
+from coxless.errors import StateMismatchError
+from coxless.savepoints import trees
+from coxless.savepoints.slots import Reader, Stored, tensor_of
+from coxless.tracking.state.parameters import Parameters, parameters_of
+from coxless.tracking.state.things import Things, is_a
+from coxless.training.state.buffers import put_buffer
+
+_ADVICE = "Build the same model in each start, or begin with an empty checkpoint folder"
+
+
+class Saved:
+    """A rank's savepoint. The tensors of `tree` are views of the slots: the script must get only copies."""
+
+    def __init__(self, tree: dict[str, Any], stored: Mapping[int, Stored], *, foreign: bool = False) -> None:
+        """stored: by the id of each view. foreign: other ranks have saved it."""
+        self.tree, self._stored, self._foreign = tree, stored, foreign
+        self._devices: set[str] = set()
+        self._meshes = trees.Meshes(())
+        self._made: dict[str, Tensor] = {}
+        """By name, so that a second load takes no more memory, and what was one tensor is one again."""
+        self._filled: set[str] = set()
+
+    @classmethod
+    def of_rank(cls, slots: Sequence[Reader], rank: int) -> Self:
+        """What a rank has saved."""
+        index = slots[rank].index
+        views = {name: tensor_of(slots, stored) for name, stored in index.tensors.items()}
+        entries = {id(views[name]): stored for name, stored in index.tensors.items()}
+        return cls(trees.rebuilt(index.tree, views.__getitem__), entries)
+
+    def stored(self, view: Tensor) -> Stored:
+        """What the index says of a tensor of the tree."""
+        return self._stored[id(view)]
+
+    def use_meshes_of(self, parameters: Collection[Tensor]) -> None:
+        """Say where saved tensors can lie."""
+        self._meshes = trees.Meshes(parameters)
+        self._devices = {str(each.device) for each in parameters}
+
+    def begin_load(self) -> None:
+        """The script may have written the tensors that it has got so far."""
+        self._filled = set()
+
+    def fill(self, tensor: Tensor, view: Tensor) -> None:
+        """Restore a tensor of the script in place."""
+        local(tensor).detach().copy_(view)
+        self._made[name := self.stored(view).name] = tensor.detach()
+        self._filled.add(name)
+
+    def copied(self, tree: Any) -> Any:
+        """A part of the tree, with tensors of the script's own: each on its device, and in its layout."""
+        return mapped(tree, self._copy)
+
+    def _copy(self, view: Tensor) -> Tensor:
+        if view.is_sparse:
+            return view.clone()
+        stored = self.stored(view)
+        if stored.name not in self._filled:
+            made = self._made.get(stored.name)
+            if made is None or not trees.fits(made, stored):
+                made = self._made[stored.name] = self._meshes.whole(
+                    torch.empty_like(view, device=self._device(stored)), stored
+                )
+            local(made).detach().copy_(view)
+            self._filled.add(stored.name)
+        return self._made[stored.name]
+
+    def _device(self, stored: Stored) -> str:
+        """The rank that has saved it may have had another GPU of its machine."""
+        kind = stored.device.partition(":")[0]
+        if stored.device in self._devices or not self._foreign:
+            return stored.device
+        return min((each for each in self._devices if each.startswith(kind)), default=kind)
+
+
+class Tensors(Parameters):
+    """The large state of the tracked modules and optimizers. It is this rank's own, whatever the other ranks have."""
+
+    def __init__(self, things: Things) -> None:
+        _reshard(things)
+        super().__init__(things)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Nothing is copied."""
+        states = {name: getattr(each, "state", {}) for name, each in self._things.optimizers.items()}
+        return {
+            "parameters": {name: each for name, each in self.parameters.items() if not each.is_meta},
+            "buffers": {name: each for name, _, _, each in self._buffers() if each is None or _has_numbers(each)},
+            "optimizers": {name: dict(self._named(state)) for name, state in states.items()},
+        }
+
+    def _named(self, state: Mapping[Any, Any]) -> Iterator[tuple[Any, Any]]:
+        for key, entries in state.items():
+            if not isinstance(key, Tensor):
+                yield (key,), entries
+            elif id(key) in self.names:
+                yield self.names[id(key)], entries
+
+    def _buffers(self) -> Iterator[tuple[str, nn.Module, str, Tensor | None]]:
+        for prefix, module in self._things.named_modules():
+            for own, buffer in buffers_of(module).items():
+                yield f"{prefix}.{own}" if prefix else own, module, own, buffer
+
+    def weights(self) -> dict[str, Tensor]:
+        """What the modules' `state_dict` has, without a call of that, which may be a collective."""
+        found = {}
+        for root_name, root in self._things.modules.items():
+            for prefix, module in root.named_modules(prefix=root_name, remove_duplicate=False):
+                for own, tensor in (*own_parameters_of(module).items(), *buffers_of(module).items()):
+                    if tensor is not None and own not in non_persistent_buffers_of(module) and _has_numbers(tensor):
+                        name = f"{prefix}.{own}" if prefix else own
+                        found[name.replace("_checkpoint_wrapped_module.", "")] = self.parameters.get(name, tensor)
+        return found
+
+    def load_parameters(self, saved: Saved, state: Mapping[str, Any], *, strict: bool) -> None:
+        """Restore the parameters and buffers. Unless strict, leave out what does not fit: the script may yet make it.
+
+        Raises:
+            StateMismatchError: Something does not fit.
+        """
+        _reshard(self._things)
+        self.find()
+        saved.use_meshes_of(self.parameters.values())
+        views, own = state["parameters"], {name: each for name, each in self.parameters.items() if not each.is_meta}
+        fitting = [name for name in own if name in views and trees.fits(own[name], saved.stored(views[name]))]
+        if strict and (unfit := sorted((own.keys() | views.keys()).difference(fitting))):
+            name = unfit[0]
+            there = _look(saved.stored(views[name])) if name in views else "missing"
+            here = _look(trees.described(name, own[name], 0, None)) if name in own else "missing"
+            raise StateMismatchError(
+                f"the state does not fit the tracked objects: the parameter {name!r} is {there} there and {here} here. "
+                f"{_ADVICE}"
+            )
+        for name in fitting:
+            saved.fill(own[name], views[name])
+        self._load_buffers(saved, state["buffers"], strict=strict)
+
+    def _load_buffers(self, saved: Saved, views: Mapping[str, Tensor | None], *, strict: bool) -> None:
+        modules, roots = dict(self._things.named_modules()), nn.ModuleList(self._things.modules.values())
+        for name, view in views.items():
+            prefix, _, own = name.rpartition(".")
+            if (module := modules.get(prefix)) is None:
+                if strict:
+                    raise StateMismatchError(f"the state has the buffer {name!r}, and no module has it here. {_ADVICE}")
+                continue
+            buffer = buffers_of(module).get(own)  # a forward pass may have registered it
+            if view is None or view.is_sparse or buffer is None or not _has_numbers(buffer):
+                buffers_of(module)[own] = saved.copied(view)
+            elif is_dtensor(buffer):
+                saved.fill(buffer, view)
+            else:
+                put_buffer(roots, module, own, view)
+
+    def load_optimizers(self, saved: Saved, state: Mapping[str, Any]) -> None:
+        """Restore the optimizers' state for the parameters that are in their groups now."""
+        for name, optimizer in self._things.optimizers.items():
+            if hasattr(optimizer, "state"):
+                own = {self.names.get(id(each)): each for each in parameters_of(optimizer)}
+                optimizer.state.clear()
+                for key, entries in state["optimizers"][name].items():
+                    if isinstance(key, tuple) or key in own:
+                        optimizer.state[key[0] if isinstance(key, tuple) else own[key]] = saved.copied(entries)
+
+
+def _reshard(things: Things) -> None:
+    """After a forward pass FSDP2 may keep unsharded weights, which a load of the shards would not reach."""
+    for _, module in things.named_modules():
+        if is_a(module, "torch.distributed.fsdp", "FSDPModule"):
+            module.reshard()
+
+
+def _has_numbers(tensor: Tensor) -> bool:
+    return not (nn.parameter.is_lazy(tensor) or tensor.is_meta) and tensor.layout in (torch.strided, torch.sparse_coo)
+
+
+def _look(stored: Stored) -> str:
+    division = stored.dtensor and f" of {stored.dtensor['shape']} by {stored.dtensor['placements']}"
+    return f"{stored.dtype} {stored.shape}{division or ''}"

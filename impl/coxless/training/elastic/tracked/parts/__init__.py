@@ -1,7 +1,0 @@
-"""The tracked objects by kind, and how each is copied and restored.
-
-things.py       sorts what the script names
-parameters.py   names the parameters
-settings.py     parameter groups, schedulers, scalers, modes
-objects.py      values, metrics, generators, and whatever has a `state_dict`; fields.py gives helpers of torch one
-"""
