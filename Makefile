@@ -1,8 +1,10 @@
-# make demo   trains through crashes and shows it (make demo-etcd: on an etcd whose members are killed, too)
+# make demo   an ordinary FSDP2 script survives a kill, and then a loop on DataParallel survives three
+# make demo-etcd   that loop on an etcd whose members are killed, too
 # make demo-text   a larger model learns to write: ranks die, and then the whole job, which is started again
 # make demo-finetune   distilgpt2 is fine-tuned with LoRA through the Trainer of transformers, while ranks are killed
 # make test   lints, type-checks, and tests every module and each mechanism: about twelve minutes
 # make test-long   the campaigns: the proof, Spin, large covers, mutant searches, the soak, matrices of faults, clusters
+# make test-gpu    the tests that train on real GPUs; it fails where there is none
 # make check  `make test` without the tests that are slow or start processes
 # Each makes .venv itself; a second run starts at once. Besides:
 # make verify       the model at its large bounds, the proof, every transition on a real store
@@ -25,12 +27,16 @@ DLROVER ?= .venv-dlrover/bin/python
 # Many tests only wait, so there is one more worker than cores.
 PYTEST := $(BIN)/python -m pytest -n 3 --dist worksteal -r sfE
 
+GPU_TESTS := tests/impl/training/gpu/test_training_on_a_gpu.py \
+	'tests/docs/test_savepoint_examples.py::test_an_example_learns_and_survives_a_kill_with_an_equal_result[fsdp2.py]'
+
 # The tests start about a thousand processes. Without the bytecode cache each would compile coxless anew.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo demo-etcd demo-text demo-finetune test test-long check lint docs verify soak bench bench-goodput bench-model clean
+.PHONY: demo demo-etcd demo-text demo-finetune test test-long test-gpu check lint docs verify soak bench bench-goodput bench-model clean
 
 demo: $(STAMP)
+	$(BIN)/python -m examples.savepoints.demo
 	$(BIN)/python -m examples.digits
 
 demo-etcd: $(STAMP)
@@ -47,6 +53,11 @@ test: $(STAMP) lint
 
 test-long: $(STAMP)
 	$(PYTEST) -m long
+
+# pytest would skip these tests without a GPU, and exit with 0. They share the devices, so they run one by one.
+test-gpu: $(STAMP)
+	@$(BIN)/python -c 'import sys, torch; torch.cuda.is_available() or sys.exit(f"The GPU tests need a CUDA device, and torch {torch.__version__} finds none.")'
+	$(BIN)/python -m pytest -r sfE $(GPU_TESTS)
 
 check: $(STAMP) lint
 	$(PYTEST) -m "not long and not slow and not processes"

@@ -21,6 +21,8 @@ on_gpus = torch.cuda.device_count() >= int(os.environ["LOCAL_WORLD_SIZE"])
 device = torch.device(f"cuda:{os.environ['LOCAL_RANK']}" if on_gpus else "cpu")
 if on_gpus:
     torch.cuda.set_device(device)
+    os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
+    torch.use_deterministic_algorithms(True)  # else two undisturbed runs may differ, too
 dist.init_process_group("nccl" if on_gpus else "gloo")
 rank = dist.get_rank()
 

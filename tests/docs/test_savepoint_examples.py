@@ -10,20 +10,6 @@ import pytest
 pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.usefixtures("quick_processes")]
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples" / "savepoints"
-KILLING = """
-import itertools, os, pathlib, runpy, signal, sys
-from torch.optim.optimizer import register_optimizer_step_post_hook
-
-steps, marker = itertools.count(1), pathlib.Path(__file__).with_name("killed")
-
-def kill_once(*_):
-    if next(steps) == 45 and os.environ["RANK"] == "1" and not marker.exists():
-        marker.touch()
-        os.kill(os.getpid(), signal.SIGKILL)
-
-register_optimizer_step_post_hook(kill_once)
-runpy.run_path(sys.argv[1], run_name="__main__")
-"""
 
 
 def run(*script):
@@ -39,9 +25,8 @@ def results(output):
 
 
 @pytest.mark.parametrize("name", ["fsdp2.py", "diloco.py"])
-def test_an_example_learns_and_survives_a_kill_with_an_equal_result(name, tmp_path):
-    (tmp_path / "killing.py").write_text(KILLING)
-    calm, killed = run(EXAMPLES / name), run(tmp_path / "killing.py", EXAMPLES / name)
+def test_an_example_learns_and_survives_a_kill_with_an_equal_result(name):
+    calm, killed = run(EXAMPLES / name), run(EXAMPLES / "watched.py", EXAMPLES / name, "45")
     first = float(re.findall(r"step 0: loss (\S+)", calm)[0])
     assert len(results(calm)) == 2 and max(results(calm).values()) < first / 4
     assert re.search(r"resumed at step [1-9]", killed)

@@ -1,0 +1,74 @@
+"""The part of `make demo` with savepoints, and `make test-gpu`."""
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from examples.savepoints import demo
+
+ROOT = Path(__file__).parents[2]
+CALM = "".join(f"[rank {rank}] holds 2 of 4 weights, with the digest a{rank}\n" for rank in (0, 1))
+KILLED = f"after step 45, rank 1 was ended by SIGKILL\nall ranks have resumed at step 42\n{CALM}"
+
+
+def make(*words):
+    """With the Python of the tests, in which nothing is installed anew, and without a GPU."""
+    command = ["make", "--no-print-directory", "-o", ".venv/installed", f"BIN={Path(sys.executable).parent}", *words]
+    environment = os.environ | {"CUDA_VISIBLE_DEVICES": "", "MAKEFLAGS": ""}
+    return subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=120, check=False)
+
+
+@pytest.mark.long
+@pytest.mark.processes
+@pytest.mark.usefixtures("quick_processes")
+def test_the_demo_kills_a_rank_of_a_sharded_model_and_gets_the_same_weights(capsys, monkeypatch):
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")  # the demo sets it, and this undoes that
+    with pytest.raises(SystemExit) as ended:
+        demo.main()
+    told = capsys.readouterr().out
+    assert ended.value.code == 0, told
+    assert told.count("rank 1 was ended by SIGKILL") == 1
+    assert "the resume at step 42 is exact" in told
+
+
+@pytest.mark.parametrize(
+    ("calm", "killed", "holding"),
+    [
+        (CALM, KILLED, [True, True, True]),
+        (CALM, KILLED.replace("a1", "b1"), [True, True, False]),
+        (CALM, CALM, [True, False, True]),
+        (CALM, KILLED.replace("step 42", "step 0"), [True, False, True]),
+        (CALM.replace("2 of", "4 of"), KILLED.replace("2 of", "4 of"), [False, True, True]),
+        ("", "", [False, False, False]),
+    ],
+    ids=["all hold", "other weights", "no kill", "from the start", "not sharded", "no output"],
+)
+def test_each_claim_of_the_demo_can_fail(calm, killed, holding):
+    assert [check.holds for check in demo.checks(calm, killed)] == holding
+
+
+@pytest.mark.processes
+def test_make_demo_begins_with_the_ordinary_script():
+    assert make("-n", "demo").stdout.splitlines()[0].endswith(f"-m {demo.__name__}")
+
+
+@pytest.mark.long
+@pytest.mark.processes
+def test_without_a_gpu_the_gpu_tests_fail_with_one_line():
+    done = make("test-gpu")
+    assert done.returncode != 0
+    (line,) = (line for line in (done.stdout + done.stderr).splitlines() if not line.startswith("make"))
+    assert line.startswith("The GPU tests need a CUDA device")
+
+
+@pytest.mark.processes
+def test_make_test_gpu_names_tests_that_there_are_and_all_that_need_a_gpu():
+    named = dict(re.findall(r"(tests/\S+?\.py)(?:::(\w+))?", make("-n", "test-gpu").stdout))
+    for file, test in named.items():
+        assert f"def {test}" in (ROOT / file).read_text(encoding="utf-8")
+    skips = re.compile(r"skipif\(\s*not torch\.cuda\.is_available")
+    needing = {str(each.relative_to(ROOT)) for each in ROOT.glob("tests/**/*.py") if skips.search(each.read_text())}
+    assert needing and needing <= set(named)
