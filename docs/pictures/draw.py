@@ -61,7 +61,7 @@ def _arrow(x1: float, x2: float, y: float, words: str) -> list[str]:
 
 
 def sequence(title: str, lines: list[str]) -> str:
-    """A sequence diagram. Lines: 'lanes: a | b', 'a > b: message', 'note a: text'."""
+    """A sequence diagram. Lines: 'lanes: a | b', 'a > b: message', 'a <> b: what both do', 'note a: text'."""
     lanes = [each.strip() for each in lines[0].removeprefix("lanes:").split("|")]
     place = {name: MARGIN + LANE * index for index, name in enumerate(lanes)}
     width, y, parts = 2 * MARGIN + LANE * (len(lanes) - 1), 70.0, []
@@ -72,13 +72,20 @@ def sequence(title: str, lines: list[str]) -> str:
             parts.append(_box(x - 86, y - 14, 172, 17 * len(wrapped) + 8, "#f8fafc"))
             parts += [_text(x, y + 2 + 17 * index, each, size=12) for index, each in enumerate(wrapped)]
             y += 17 * len(wrapped) + 31
+        elif " <> " in left:
+            first, last = (place[each] for each in left.split(" <> "))
+            parts += [
+                _box(first - 62, y - 20, last - first + 124, 28, FILLS["rank"]),
+                _text((first + last) / 2, y - 1, words),
+            ]
+            y += ROW + 4
         else:
             start, _, end = left.partition(" > ")
             parts += _arrow(place[start], place[end], y, words)
             y += ROW
     below = []
     for name, x in place.items():
-        fill = FILLS["rank" if name.startswith("rank") else "store" if name == "store" else "other"]
+        fill = FILLS["rank" if name.startswith("rank") else "store" if name in ("store", "launcher") else "other"]
         below.append(f'<line x1="{x}" y1="40" x2="{x}" y2="{y - 10:g}" stroke="{GREY}" stroke-dasharray="4 4"/>')
         below += [_box(x - 62, 12, 124, 28, fill), _text(x, 31, name, size=14)]
     return _svg(title, width, y, below + parts)
