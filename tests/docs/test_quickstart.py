@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
+LOSS = re.compile(r"epoch (\d): loss (\S+)")
 
 
 def test_the_tutorial_shows_the_script_as_it_is():
@@ -17,23 +18,36 @@ def test_the_tutorial_shows_the_script_as_it_is():
     assert f"```python\n{script}```" in (ROOT / "docs/start/tutorial.md").read_text(encoding="utf-8")
 
 
+def test_the_readme_shows_the_lines_that_the_script_has_for_coxless():
+    script = (ROOT / "examples/quickstart.py").read_text(encoding="utf-8")
+    added = re.findall(r"^(.*)  # (?:added|was: .*)$", script, re.MULTILINE)
+    assert re.findall(r"^\+(.*)", (ROOT / "README.md").read_text(encoding="utf-8"), re.MULTILINE) == added
+
+
 @pytest.mark.long
 @pytest.mark.processes
-def test_the_quickstart_survives_the_kill_of_a_rank() -> None:
-    command = [sys.executable, "-m", "coxless", "run", "--ranks", "3", "examples/quickstart.py"]
+def test_the_quickstart_survives_the_kill_of_a_rank_with_the_losses_that_the_manual_shows(tmp_path) -> None:
+    script = (ROOT / "examples/quickstart.py").read_text(encoding="utf-8")
+    (tmp_path / "train.py").write_text(script.replace("sleep(0.2)", "sleep(0.05)"), encoding="utf-8")
+    command = [sys.executable, "-m", "coxless", "run", "--ranks", "2", "--savepoint-every", "25", "train.py"]
     environment = {**os.environ, "PYTHONUNBUFFERED": "1"}
-    killed, told = None, ""
-    with subprocess.Popen(command, cwd=ROOT, env=environment, stdout=subprocess.PIPE, text=True) as run:
+    processes, told = [], ""
+    with subprocess.Popen(
+        command, cwd=tmp_path, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+    ) as run:
         assert run.stdout is not None
         for line in run.stdout:
             told += line
-            found = re.match(r"\[rank 1\] update 50 .* process (\d+)", line)
-            if found and killed is None:
-                killed = int(found[1])
-                os.kill(killed, signal.SIGKILL)
+            processes += re.findall(r"\[rank 1\] this is process (\d+)", line)
+            if "epoch 3:" in line and len(processes) == 1:
+                os.kill(int(processes[0]), signal.SIGKILL)
     assert run.returncode == 0, told
-    assert "by ranks [0, 2]" in told, "the others went on meanwhile"
-    assert told.count("trained 600 updates") == 3
-    assert {int(each) for each in re.findall(r"\[rank 1\] update .* process (\d+)", told)} - {killed}, (
-        "rank 1 came back"
-    )
+    assert len(set(processes)) == 2, "rank 1 came back"
+    assert re.search(r"the resume at step [1-9]\d is exact", told), told
+    losses = dict(LOSS.findall(told))
+    assert len(losses) == 10
+    for page in ("docs/start/tutorial.md", "docs/start/failure.md"):
+        shown = LOSS.findall((ROOT / page).read_text(encoding="utf-8"))
+        assert shown, page
+        for epoch, loss in shown:  # another processor may round differently
+            assert float(losses[epoch]) == pytest.approx(float(loss), rel=1e-4), page

@@ -15,7 +15,7 @@ from packaging.requirements import Requirement
 from tests.docs.test_property_tests import write_examples
 
 ROOT = Path(__file__).parents[2]
-USES = (ROOT / "README.md").read_text(encoding="utf-8").partition("\n## Use it\n")[2].partition("\n## ")[0]
+USES = (ROOT / "README.md").read_text(encoding="utf-8").partition("\n## Figures\n")[0]
 
 
 def run(*command, **options):
@@ -59,7 +59,8 @@ def test_the_command_lines_of_the_four_uses_run_from_a_wheel(tmp_path):
     (extra,) = re.findall(r"^    pip install '.*\[(\w+)\]'$", USES, re.MULTILINE)
     programs = install(tmp_path, extra)
     (empty := tmp_path / "empty").mkdir()
-    (empty / "train.py").write_text(re.search(r"```python\n(.*?)```", USES, re.DOTALL)[1], encoding="utf-8")
+    script = (ROOT / "examples/quickstart.py").read_text(encoding="utf-8")
+    (empty / "train.py").write_text(script.replace("sleep(0.2)", "sleep(0)"), encoding="utf-8")
     environment = {name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "COXLESS"))}
     environment["PATH"] = f"{programs}{os.pathsep}{os.defpath}"
     where = run(["python", "-c", "import coxless; print(coxless.__file__)"], cwd=empty, env=environment)
@@ -70,6 +71,7 @@ def test_the_command_lines_of_the_four_uses_run_from_a_wheel(tmp_path):
         told[command] = told.get(command, "") + run(line, shell=True, cwd=empty, env=environment)
 
     assert list(told) == ["run", "hypothesis", "fuzz", "check", "trace", "picture", "replay", "validate"]
+    assert "epoch 9: loss" in told["run"]
     assert told["hypothesis"].count("no run failed") == 2 and "with the library on the store tcp" in told["hypothesis"]
     assert "no run failed" in told["fuzz"]
     assert "hardened: holds" in told["check"]

@@ -171,7 +171,7 @@ def test_average_buffers_gives_the_mean_of_floats_and_the_first_of_the_rest():
 @pytest.mark.slow
 @pytest.mark.usefixtures("loopback")
 def test_the_loop_of_the_upgrade_page_averages_the_statistics_of_batch_norm():
-    (recipe,) = (block.code for block in blocks() if block.place.startswith("docs/start/upgrade.md"))
+    (recipe,) = (block.code for block in blocks() if block.reason == "tests/releases/test_interface.py")
     batches, harbour = torch.arange(48.0).sin().view(3, 2, 4, 2), Harbour(HashStore(), 2)  # position, rank, samples
 
     def train(rank):

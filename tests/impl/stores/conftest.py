@@ -38,7 +38,7 @@ def sqlite_folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The store of docs/reference/stores.md as pip would install it: a folder with a module and an entry point."""
     folder = tmp_path_factory.mktemp("site-packages")
     page = PAGE.read_text()
-    (module,) = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
+    module = (PAGE.parents[2] / re.findall(r"`(examples/\w+\.py)`", page)[0]).read_text()
     (project,) = re.findall(r"```toml\n(.*?)```", page, re.DOTALL)
     ((group, names),) = tomllib.loads(project)["project"]["entry-points"].items()
     (folder / "sqlite_store.py").write_text(module)

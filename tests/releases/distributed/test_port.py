@@ -16,7 +16,7 @@ import torch
 
 ROOT = Path(__file__).parents[3]
 DDP, PORTED = ROOT / "examples/port/ddp.py", ROOT / "examples/port/with_coxless.py"
-PAGE = ROOT / "docs/how-to/training.md"
+PAGE = ROOT / "docs/start/upgrade.md"
 UPDATES = 132
 
 
@@ -43,12 +43,13 @@ def test_the_port_changes_four_lines_beside_imports() -> None:
 
 
 def test_the_page_shows_the_whole_difference() -> None:
+    """It shows the way back, to the script on torch's own classes."""
     (shown,) = re.findall(r"```diff\n(.*?)```", PAGE.read_text(), re.DOTALL)
     imports, _, code = shown.partition("\n\n")
     assert code.splitlines() == [
-        f"{sign}{line}" for old, new in changes() for sign, lines in (("-", old), ("+", new)) for line in lines
+        f"{sign}{line}" for old, new in changes() for sign, lines in (("-", new), ("+", old)) for line in lines
     ]
-    for sign, script, other in (("-", DDP, PORTED), ("+", PORTED, DDP)):
+    for sign, script, other in (("+", DDP, PORTED), ("-", PORTED, DDP)):
         only = set(imports_of(script)) - set(imports_of(other))
         assert {line[1:] for line in imports.splitlines() if line[0] == sign} == only
 

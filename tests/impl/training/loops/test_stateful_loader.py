@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
+from examples.stateful_stream import Stream
 from torch.utils.data import IterableDataset
 
 from coxless.training import DataParallel, Step
@@ -18,7 +17,6 @@ from tests.impl.training.ranks import build
 stateful = pytest.importorskip("torchdata.stateful_dataloader", reason="torchdata is not installed")
 pytestmark = pytest.mark.usefixtures("loopback")
 
-PAGE = Path(__file__).parents[4] / "docs" / "how-to" / "data.md"
 BATCH = 6
 
 
@@ -42,15 +40,12 @@ class Sums(IterableDataset[Any]):  # type: ignore[misc]  # torch's types are not
 
 
 def test_every_rank_goes_on_with_the_next_batch_after_failed_steps_and_a_join(store: Any) -> None:
-    names: dict[str, Any] = {}
-    (recipe,) = re.findall(r"```python\n(class Stream:.*?)```", PAGE.read_text(), re.DOTALL)
-    exec(recipe, names)
     taken: dict[int, set[tuple[float, ...]]] = {}
     streams: dict[DataParallel, Any] = {}
     failed: list[int] = []
 
     def prepare(trainer: DataParallel) -> None:
-        streams[trainer] = names["Stream"](stateful.StatefulDataLoader(Sums(), batch_size=BATCH))
+        streams[trainer] = Stream(stateful.StatefulDataLoader(Sums(), batch_size=BATCH))
         trainer.register("stream", streams[trainer])
 
     def body(trainer: DataParallel, step: Step, rank: int) -> None:
