@@ -21,7 +21,7 @@ from coxless.runtime.abandoned_ranks import mark_abandoned, unmark_abandoned
 from coxless.runtime.run_identity import parse_run, prefix_of, without_run
 from coxless.stores.address import redacted
 from coxless.stores.connect import connect
-from coxless.stores.connection import Connection
+from coxless.stores.connection import Connection, LazyConnection
 from coxless.stores.outage import Outage
 from coxless.stores.torch_stores import close_store
 
@@ -153,7 +153,7 @@ class DeadMarker:
         self._early: dict[tuple[str, ...], tuple[str, ...]] = {}  # of each exiting process, those that were marked
         self._changed = threading.Condition()
         self._closing = False
-        self._connection: Connection | None = None
+        self._connection = LazyConnection(partial(connection_to, address, timedelta(seconds=5)), 1.0)
         self._thread = threading.Thread(target=self._run, name="coxless-dead-marks", daemon=True)
         self._thread.start()
 
@@ -216,16 +216,14 @@ class DeadMarker:
                 self._push(RETRY_AFTER, pending.failure, pending.write, pending.until)
             elif pending.failure:
                 logger.warning("%s: the store at %s did not answer", pending.failure, redacted(self._address))
-        if self._connection is not None:
-            self._connection.close()
+        self._connection.close()
 
     def _written(self, pending: _PendingWrite) -> bool:
         for _ in range(2):  # a broken connection is noticed only when it is used
-            if not self._connected():
+            if (connection := self._connected()) is None:
                 return False
-            assert self._connection is not None
             try:
-                return pending.write(self._connection)
+                return pending.write(connection)
             except CorruptStoreError as error:  # another attempt would not help
                 if pending.failure:
                     logger.warning("%s: %s", pending.failure, printable(str(error)))
@@ -254,13 +252,9 @@ class DeadMarker:
             mark_abandoned(connection, prefix, rank)
         return bool(prefix)
 
-    def _connected(self) -> bool:
+    def _connected(self) -> Connection | None:
         try:
-            if self._connection is None:
-                self._connection = connection_to(self._address, timedelta(seconds=5))
-            elif self._connection.broken:
-                self._connection.reconnect(time.monotonic() + 1.0)
+            return self._connection.get()
         except (CoxlessError, RuntimeError, ValueError) as error:
             logger.debug("no connection for the marks: %s", error)
-            return False
-        return True
+            return None

@@ -294,8 +294,7 @@ class _Node:
             return self._wait_as_a_spare(connection, watch, sight)
         finally:
             with contextlib.suppress(*_STORE_ERRORS):
-                if connection.broken:  # by a signal
-                    connection.reconnect(time.monotonic() + nodes.BEAT)
+                connection.mend(nodes.BEAT)  # a signal may have broken it
                 nodes.write_spare(connection, size, nodes.Left(self._me.token, 0))
 
     def _take_one(self, connection: Connection, sight: spares.Sight, free: Sequence[int]) -> int | None:
@@ -360,8 +359,7 @@ class _Node:
                 self._me = self._me._replace(beat=self._me.beat + 1).flagged(nodes.STOPPING, stopping)
                 # The ranks tell what is wrong with the store. The next beat tries again.
                 with contextlib.suppress(*_STORE_ERRORS):
-                    if connection.broken:
-                        connection.reconnect(time.monotonic() + nodes.BEAT)
+                    connection.mend(nodes.BEAT)
                     if nodes.MET not in self._me.flags:
                         of_the_next.add(text := connection.read(next_key))
                         self._me = self._me.flagged(

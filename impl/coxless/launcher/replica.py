@@ -28,7 +28,7 @@ from coxless.protocol.operations import ConnectionBroken
 from coxless.runtime.crew.launchers import JOB_RUN_ID, JOB_STORE
 from coxless.runtime.run_identity import prefix_of, wanted_run
 from coxless.stores.address import normalized, parse
-from coxless.stores.connection import Connection
+from coxless.stores.connection import Connection, LazyConnection
 from coxless.stores.outage import Outage
 
 logger = logging.getLogger(__name__)
@@ -178,7 +178,7 @@ class _Delegate:
         self._marker.close()
 
     def _run(self) -> None:
-        connection: Connection | None = None
+        connection = LazyConnection(lambda: connection_to(self._address, outage=Outage(logging.DEBUG)), _INTERVAL)
         looked, last = time.monotonic(), False
         while not last:
             self._wake.wait(_INTERVAL)
@@ -186,15 +186,11 @@ class _Delegate:
             last = self._closing
             before, looked = looked, time.monotonic()
             try:
-                connection = connection or connection_to(self._address, outage=Outage(logging.DEBUG))
-                if connection.broken:
-                    connection.reconnect(time.monotonic() + _INTERVAL)
-                self._look(connection, min(looked - before, 2 * _INTERVAL))
+                self._look(connection.get(), min(looked - before, 2 * _INTERVAL))
             except (ConnectionBroken, CoxlessError, RuntimeError, ValueError) as error:
                 logger.debug("the job's store cannot be watched: %s", error)
-        if connection is not None:
-            with contextlib.suppress(CoxlessError):
-                connection.close()
+        with contextlib.suppress(CoxlessError):
+            connection.close()
 
     def _look(self, connection: Connection, seconds: float) -> None:
         ended, self._leader_ended = self._leader_ended, False  # a mark that comes later could hit the successor

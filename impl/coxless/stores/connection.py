@@ -8,6 +8,7 @@ itself. The rest is the same.)
 """
 
 import contextlib
+import logging
 import math
 import random
 import socket
@@ -15,7 +16,7 @@ import time
 from collections.abc import Callable, Iterator
 from datetime import timedelta
 from functools import partial
-from typing import Any
+from typing import Any, Self
 
 from torch import __version__ as torch_version
 from torch.distributed import DistNetworkError, DistStoreError, Store
@@ -380,6 +381,12 @@ class Connection:
             if self._attempt is None:
                 time.sleep(min(0.05, max(0.0, deadline - time.monotonic())))
 
+    def mend(self, patience: float) -> Self:
+        """Reconnect if it is broken, within so many seconds. Raises as `reconnect`."""
+        if self.broken:
+            self.reconnect(time.monotonic() + patience)
+        return self
+
     def _hold_off(self) -> None:
         self._not_before = time.monotonic() + _random.uniform(0.0, self._spread / 2)
 
@@ -410,6 +417,32 @@ class Connection:
         if self._socket is not None:
             self._socket.close()
             self._socket = None
+
+
+class LazyConnection:
+    """A connection that is made at its first use, and mended before each later one."""
+
+    def __init__(self, make: Callable[[], Connection], patience: float) -> None:
+        """patience: for each attempt to mend it, in seconds."""
+        self._make, self._patience = make, patience
+        self._connection: Connection | None = None
+
+    def get(self) -> Connection:
+        """Raises what `make` or `Connection.reconnect` raises, and may be called again after that."""
+        self._connection = self._connection or self._make()
+        return self._connection.mend(self._patience)
+
+    def close(self) -> None:
+        """Close the connection, if there is one."""
+        if self._connection is not None:
+            self._connection.close()
+
+
+def quiet_connection(store: Store, prefix: str = "") -> Connection:
+    """One that does not log an outage, since the connections of the crew do."""
+    connection = Connection(store, outage=Outage(logging.DEBUG))
+    connection.prefix = prefix
+    return connection
 
 
 def text_of(key: str, value: bytes) -> str:

@@ -5,7 +5,6 @@ counts as present only once its counter was seen to grow: what a killed one has 
 """
 
 import json
-import logging
 import threading
 import time
 from collections.abc import Callable, Iterable
@@ -18,8 +17,7 @@ from coxless.cli.doctor.findings import Host, all_here
 from coxless.errors import CoxlessError, StoreUnreachableError
 from coxless.protocol.operations import ConnectionBroken
 from coxless.runtime.run_identity import digest_of
-from coxless.stores.connection import Connection
-from coxless.stores.outage import Outage
+from coxless.stores.connection import Connection, LazyConnection, quiet_connection
 from coxless.stores.torch_stores import address
 
 T = TypeVar("T")
@@ -46,7 +44,7 @@ class Board:
         """Those that were, and have not answered since."""
         self._prefix = f"{PREFIX}{digest_of(meeting)}/"
         self._store = store
-        self._connection = self._connect()
+        self._connection = quiet_connection(store, self._prefix)
         self._patience = SILENCE
         self._topics = [_HELLO]
         self._counters: dict[str, tuple[str | None, float]] = {}
@@ -178,21 +176,13 @@ class Board:
             self.hosts = [each for each in self.hosts if each != host]
             self.lost.append(host)
 
-    def _connect(self) -> Connection:
-        connection = Connection(self._store, outage=Outage(logging.DEBUG))
-        connection.prefix = self._prefix
-        return connection
-
     def _beat(self) -> None:
-        connection, count = None, 0
+        lazy, count = LazyConnection(lambda: quiet_connection(self._store, self._prefix), 1.0), 0
         while not self._closed.is_set():
             with suppress(ConnectionBroken, CoxlessError, RuntimeError):  # the other connection reports it
-                connection = connection or self._connect()
-                if connection.broken:
-                    connection.reconnect(time.monotonic() + 1.0)
+                connection = lazy.get()
                 count += 1
                 connection.set(f"{self.me.nonce}/{_COUNTER}", str(count))
                 connection.ping()
             self._closed.wait(_BEAT)
-        if connection is not None:
-            connection.close()
+        lazy.close()

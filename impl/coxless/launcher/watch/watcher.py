@@ -140,6 +140,4 @@ class Watcher:
             except _STORE_ERRORS as error:
                 logger.debug("the store cannot be watched: %s", error)
         with contextlib.closing(connection), contextlib.suppress(*_STORE_ERRORS):
-            if connection.broken:
-                connection.reconnect(time.monotonic() + 0.5)
-            self._farewell(connection)
+            self._farewell(connection.mend(0.5))

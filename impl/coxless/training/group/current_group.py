@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import logging
-import time
 import weakref
 from collections.abc import Iterable
 from datetime import timedelta
+from functools import partial
 
 import torch
 from torch.distributed.distributed_c10d import Store
 
 from coxless.protocol.operations import ConnectionBroken
-from coxless.stores.connection import Connection
-from coxless.stores.outage import Outage
+from coxless.stores.connection import LazyConnection, quiet_connection
 from coxless.training.group.crew_interface import CrewLike, IterationLike
 from coxless.training.group.epoch_group import EpochGroup, MakeBackend, Watch, open_group, prefix_of_meeting
 from coxless.training.group.pending_work import Background
@@ -110,7 +108,7 @@ class Cleaner:
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._connection: Connection | None = None
+        self._connection = LazyConnection(partial(quiet_connection, store), RECONNECT_LIMIT)
 
     def delete(self, epoch: str, indices: Iterable[int], *, backend: str | MakeBackend = "gloo") -> None:
         """Delete what these participants of `epoch` have left. Raises CoxlessError or ConnectionBroken; it may be left.
@@ -127,19 +125,14 @@ class Cleaner:
 
     def close(self) -> None:
         """Close the connection, if there is one."""
-        if self._connection is not None:
-            self._connection.close()
+        self._connection.close()
 
     def _delete(self, epoch: str, indices: list[int], backend: str | MakeBackend) -> None:
-        if self._connection is None:
-            self._connection = Connection(self._store, outage=Outage(logging.DEBUG))  # the crew's own say it
-        elif self._connection.broken:
-            self._connection.reconnect(time.monotonic() + RECONNECT_LIMIT)
-        prefix = f"{prefix_of_meeting(epoch)}/"
+        connection, prefix = self._connection.get(), f"{prefix_of_meeting(epoch)}/"
         names = [f"{prefix}0/{index}" for index in indices]
-        for key in names if backend == "gloo" else self._connection.list_keys():
+        for key in names if backend == "gloo" else connection.list_keys():
             if key.startswith(prefix):
-                self._connection.delete(key)
+                connection.delete(key)
 
 
 def _meeting(iteration: IterationLike) -> str:

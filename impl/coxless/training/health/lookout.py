@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import threading
 import time
 import weakref
@@ -14,8 +13,7 @@ from coxless.protocol.operations import ConnectionBroken
 from coxless.runtime.failure_detector import FailureDetector
 from coxless.runtime.progress_check import moved_on
 from coxless.runtime.run_identity import prefix_of
-from coxless.stores.connection import REPLY_LIMIT, Connection
-from coxless.stores.outage import Outage
+from coxless.stores.connection import REPLY_LIMIT, Connection, LazyConnection, quiet_connection
 
 
 class Lookout:
@@ -23,8 +21,8 @@ class Lookout:
 
     def __init__(self, crew: Any) -> None:
         """The connection is made at first use."""
-        self._crew = weakref.proxy(crew)  # finalizers refer to this object
-        self._connection: Connection | None = None
+        self._crew = proxy = weakref.proxy(crew)  # finalizers refer to this object
+        self._connection = LazyConnection(lambda: quiet_connection(proxy.store, prefix_of(proxy.run_id)), REPLY_LIMIT)
         self._detector = FailureDetector(timeout=crew.timing.heartbeat_timeout.total_seconds(), longest_gap=REPLY_LIMIT)
         self._lock = threading.Lock()  # the sentinel of the group before may still be asking
 
@@ -32,23 +30,14 @@ class Lookout:
         """Why the present iteration cannot complete, or None; also when the store does not answer."""
         with self._lock:
             try:
-                return self._ask(self._connected(), self._crew.iteration)
+                return self._ask(self._connection.get(), self._crew.iteration)
             except (CoxlessError, ConnectionBroken, ReferenceError):
                 self._detector.pause()
                 return None
 
     def close(self) -> None:
         """Close the connection, if there is one."""
-        if self._connection is not None:
-            self._connection.close()
-
-    def _connected(self) -> Connection:
-        if self._connection is None:
-            self._connection = Connection(self._crew.store, outage=Outage(logging.DEBUG))  # the crew's own say it
-            self._connection.prefix = prefix_of(self._crew.run_id)
-        elif self._connection.broken:
-            self._connection.reconnect(time.monotonic() + REPLY_LIMIT)
-        return self._connection
+        self._connection.close()
 
     def _ask(self, connection: Connection, iteration: Any) -> str | None:
         if reason := moved_on(connection, iteration):
