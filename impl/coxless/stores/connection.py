@@ -21,6 +21,7 @@ from typing import Any, Self
 from torch import __version__ as torch_version
 from torch.distributed import DistNetworkError, DistStoreError, Store
 
+from coxless._internal.pytorch.error_texts import is_timeout
 from coxless.errors import CorruptStoreError, CoxlessError, StoreUnreachableError, UnfitStoreError
 from coxless.protocol import keys
 from coxless.protocol.operations import ConnectionBroken
@@ -225,7 +226,7 @@ class Connection:
         if isinstance(error, CoxlessError):
             raise error
         # Where a store has its own class for it, a plain RuntimeError is somebody else's: a signal handler raised it.
-        if isinstance(error, DistStoreError) or (self._kind.plain_timeouts and "imeout" in str(error)):
+        if isinstance(error, DistStoreError) or (self._kind.plain_timeouts and is_timeout(str(error))):
             return False
         raise error
 

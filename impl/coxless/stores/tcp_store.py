@@ -14,6 +14,7 @@ from typing import TypeVar
 from torch import __version__ as torch_version
 from torch.distributed import DistNetworkError, Store, TCPStore
 
+from coxless._internal.pytorch.error_texts import is_no_store, is_silent_server
 from coxless.errors import CoxlessError, StoreUnreachableError, UnfitStoreError
 from coxless.protocol import keys
 from coxless.stores.address import TcpAddress, host_and_port, not_an_address
@@ -30,8 +31,6 @@ LOCKED_LIMIT = timedelta(seconds=1)
 REFUSALS = 6
 """So many times in a row a server has to hang up on a question before it counts as one that does not know it."""
 _FIRST_PAUSE, _LONGEST_PAUSE = 0.02, 0.5
-_TIMED_OUT = "Socket Timeout"
-_NOT_A_STORE = "Ping failed"
 _NO_LIBUV = (
     "was started with use_libuv=False, where compare_set wakes no waiter; "
     "start it with use_libuv=True, or with 'coxless serve'"
@@ -198,7 +197,7 @@ def _refuse_unfit_server(client: TCPStore) -> TCPStore:
             except RuntimeError as error:
                 # This raises if the server has died. If it lives, the question was what failed.
                 client = fresh_clone(client)
-                refusals += _TIMED_OUT not in str(error)  # else the server hung, which says nothing about what it knows
+                refusals += not is_silent_server(str(error))  # a hang says nothing about what the server knows
             if refusals == REFUSALS:
                 raise UnfitStoreError(
                     f"the TCPStore at {client.host}:{client.port} {problem}. Or else something between here and there "
@@ -238,7 +237,7 @@ def _within(
             raise
         except (RuntimeError, OSError) as error:  # DistNetworkError and the like
             reason = str(error).partition("\n")[0]
-            cut = isinstance(error, DistNetworkError | OSError) and _NOT_A_STORE not in reason
+            cut = isinstance(error, DistNetworkError | OSError) and not is_no_store(reason)
             if not cut or time.monotonic() + pause >= deadline:
                 raise StoreUnreachableError(f"the store at {address} does not answer as one: {reason}") from error
         time.sleep(pause)

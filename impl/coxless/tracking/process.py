@@ -15,9 +15,10 @@ import torch.distributed as dist
 from coxless._internal.introspection import frames
 from coxless._internal.introspection.frames import instruction
 from coxless._internal.introspection.libraries import place_in_script
+from coxless._internal.pytorch.error_texts import is_of_gloo
 from coxless.errors import CoxlessError
 from coxless.savepoints.client import Client
-from coxless.savepoints.launcher.faults import OF_GLOO, Raised
+from coxless.savepoints.launcher.faults import Raised
 from coxless.savepoints.messages import RELEASED
 
 _LONGEST_CHAIN = 20
@@ -87,4 +88,4 @@ def _chain(error: BaseException | None) -> Iterator[BaseException]:
 
 def is_of_a_collective(error: BaseException) -> bool:
     """Whether another rank may be its cause."""
-    return isinstance(error, dist.DistError) or (type(error) is RuntimeError and bool(OF_GLOO.search(str(error))))
+    return isinstance(error, dist.DistError) or (type(error) is RuntimeError and is_of_gloo(str(error)))

@@ -3,6 +3,7 @@
 private.py      accessors for tensors, modules, optimizers and autograd
 loaders.py      the insides of the DataLoader
 c10d.py         the state of `torch.distributed`, and the check that this torch has what `@coxless.elastic` needs
+error_texts.py  what an error says only in words
 compiled.py     what `torch.compile` needs of a process group in Python
 ddp_buckets.py  the layout of DDP's gradient buckets
 dtensors.py, script_hooks.py, switches.py, timeouts.py   local shards, hook counts, global switches, group timeouts

@@ -5,6 +5,7 @@ from collections.abc import Callable, Sequence
 
 import xxhash
 
+from coxless._internal.pytorch.error_texts import is_timeout
 from coxless.launcher.events import Kind
 from coxless.launcher.rank import Rank
 from coxless.launcher.watch.starts import Phase, Starts
@@ -93,7 +94,7 @@ class ClusterStarts(Starts):
         if fault is None or plan is None:
             return Halt()
         if fault.lateness == faults.OF_A_COLLECTIVE:
-            raised = fault.raised if fault.raised and faults.is_timeout(fault.raised) else None
+            raised = fault.raised if fault.raised and is_timeout(fault.raised.message) else None
             return Halt(rank=self._keeper.start.ranks[fault.rank], timeout=raised)
         repeated = plan.past.trial is not None or _identity(fault) in plan.past.errors
         return Halt(linger=min(max(now - self._began, _LINGER[0]), _LINGER[1]) * (repeated and not fault.hung))

@@ -5,6 +5,8 @@ import signal
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from coxless._internal.pytorch.error_texts import NCCL_WATCHDOG, is_of_gloo, is_timeout
+
 _AFTER_A_TIMEOUT = 0.5
 """Seconds in which the other ranks that have waited get their timeouts, too."""
 _AFTER_A_CLOSE = 30.0
@@ -13,8 +15,6 @@ OF_A_COLLECTIVE = 5
 """The lateness of an error that another rank may have caused."""
 WITH_LAST_WORDS = (1, -signal.SIGABRT)
 """The exit codes after a traceback of Python, and after an exception in a thread of torch."""
-OF_GLOO = re.compile(r"gloo/|pair closure|Timed out waiting")
-"""Its errors have no class of their own. Most name one of its source files."""
 _OF_THE_SET_UP = (
     "That is in the set-up, which has passed before and fails after a restart. If it refuses or reads its own "
     "output, let it ask coxless.job_info().restarted or .resuming first"
@@ -26,7 +26,6 @@ _OF_A_REPEAT = (
 _PREFIX = re.compile(r"^\[rank\d+\]: ?")
 _FRAME = re.compile(r'  File "(.*)", line (\d+)')
 _ERROR = re.compile(r"([\w.]+)(?:: (.*))?")
-_WATCHDOG = "Watchdog caught collective operation timeout"
 
 
 class Raised(NamedTuple):
@@ -90,20 +89,15 @@ def raised_in(lines: Sequence[str], code: int) -> Raised | None:
     """The error of a process that has not told the launcher, from the last lines of its stderr."""
     found, place = None, ""
     for line in (_PREFIX.sub("", each) for each in lines):
-        if code == -signal.SIGABRT and _WATCHDOG in line:
-            return Raised("DistBackendError", _WATCHDOG, "NCCL's watchdog", "", in_collective=True)
+        if code == -signal.SIGABRT and NCCL_WATCHDOG in line:
+            return Raised("DistBackendError", NCCL_WATCHDOG, "NCCL's watchdog", "", in_collective=True)
         if frame := _FRAME.match(line):
             place = f"{frame[1]}:{frame[2]}"
         elif place and code == 1 and (error := _ERROR.fullmatch(line)):
             kind, message = error[1].rpartition(".")[2], (error[2] or "")[:300]
-            in_collective = error[1].startswith("torch.distributed.Dist") or bool(OF_GLOO.search(message))
+            in_collective = error[1].startswith("torch.distributed.Dist") or is_of_gloo(message)
             found, place = Raised(kind, message, place, "", in_collective), ""
     return found
-
-
-def is_timeout(raised: Raised) -> bool:
-    """Whether a collective has waited in vain, rather than lost its connection."""
-    return bool(re.search("timed? ?out", raised.message, re.IGNORECASE))
 
 
 def first_cause(ranks: Sequence[Evidence], waited: float, first_rank: int = 0) -> Fault | None:
@@ -119,7 +113,7 @@ def first_cause(ranks: Sequence[Evidence], waited: float, first_rank: int = 0) -
         return _own_fault(seen)._replace(lateness=_lateness(seen))
     first = failed[0]
     assert first.raised is not None
-    patience = _AFTER_A_TIMEOUT if is_timeout(first.raised) else _AFTER_A_CLOSE
+    patience = _AFTER_A_TIMEOUT if is_timeout(first.raised.message) else _AFTER_A_CLOSE
     if waited < patience and any(each.code is None and not has_failed(each) for each in ranks):
         return None
     error = f"{first.raised.kind} at {first.raised.place}: {first.raised.message}"

@@ -177,7 +177,7 @@ class Entry:
             raised = raised._replace(in_collective=False)  # a guarded group raises Reenter for that
         else:
             reason = failure or str(error)
-            message = reason.replace("has not completed within", "has timed out after")  # see `faults.is_timeout`
+            message = reason.replace("has not completed within", "has timed out after")  # see `is_timeout`
             raised = Raised("CollectiveError", message, described(error, "").place, "", not self._is_injected)
         with suppress(Reenter):
             if isinstance(error, DivergedError):  # the savepoint has the different weights, so no attempt can help

@@ -22,11 +22,9 @@ from coxless.tracking.state.parameters import Parameters
 _BATCHES = 8
 """Of each loader in one step. Later ones show in the gradients."""
 _BATCH, _UPDATE, _WEIGHTS = "batch ", "update of ", "weights"
-_OF_DRAWS = (
-    "Likely cause: the step draws other random numbers, since code that does not run again has changed what it does."
-)
+_OF_DRAWS = "the step draws other random numbers, since code that does not run again has changed what it does."
 _OF_GRADIENTS = (
-    "Likely cause: the step depends on something that no savepoint holds, such as an untracked module, a file, the "
+    "the step depends on something that no savepoint holds, such as an untracked module, a file, the "
     "clock, or a function or a hook that an earlier iteration has put in place."
 )
 
@@ -151,15 +149,13 @@ class Check:
             os.kill(os.getpid(), signal.SIGKILL)
 
     def _compare(self, comparison: _Comparison, key: str, then: Entry, now: Entry) -> None:
-        result, reason = fingerprint.compared(then, now, resized=comparison.context.resized)
+        result, reason, cause = fingerprint.compared(then, now, resized=comparison.context.resized)
         if result is not Result.DIFFERS:
             comparison.results[key] = result
             self._conclude()
             return
-        if "Likely cause" not in reason:
-            other = _OF_DRAWS if then.get("draws") != now.get("draws") else _OF_GRADIENTS
-            reason += f" Likely cause: {comparison.context.suspicion}" if comparison.context.suspicion else f" {other}"
-        self._tell(Finding(result, reason))
+        other = _OF_DRAWS if then.get("draws") != now.get("draws") else _OF_GRADIENTS
+        self._tell(Finding(result, f"{reason} Likely cause: {cause or comparison.context.suspicion or other}"))
 
     def _conclude(self) -> None:
         if (comparison := self._comparison) is None or comparison.expected:

@@ -29,14 +29,14 @@ _NOISE = 1e-2
 """A group's tolerance is at least that of this share of the whole norm: its gradient may be pure rounding error."""
 
 _OF_A_BATCH = (
-    "Likely cause: the data, its order or its augmentation depends on something that no savepoint holds, such as an "
+    "the data, its order or its augmentation depends on something that no savepoint holds, such as an "
     "unseeded generator, a shuffle buffer, or files that have changed."
 )
 _OF_A_NUMBER = (
-    "Likely cause: something between the loader and the loop counts from 0 again. Use enumerate(), or count in a "
+    "something between the loader and the loop counts from 0 again. Use enumerate(), or count in a "
     "variable of the loop."
 )
-_OF_A_SETTING = "Likely cause: the script computes it from a config or a counter that has another value now."
+_OF_A_SETTING = "the script computes it from a config or a counter that has another value now."
 
 
 class Finding(NamedTuple):
@@ -44,6 +44,8 @@ class Finding(NamedTuple):
 
     result: Result
     reason: str = ""
+    cause: str = ""
+    """The likely one, where the difference itself tells it."""
 
 
 def of_batch(loader: str, number: int, batch: object) -> Entry:
@@ -134,23 +136,23 @@ def compared(then: Entry, now: Entry, *, resized: bool = False) -> Finding:
     for name, value in now["counters"].items():
         if then["counters"].get(name, value) != value:
             return Finding(
-                Result.DIFFERS, f"{name} is {value} at the update, and was {then['counters'][name]}. {_OF_A_NUMBER}"
+                Result.DIFFERS, f"{name} is {value} at the update, and was {then['counters'][name]}.", _OF_A_NUMBER
             )
     for name, value in now["settings"].items():
         if then["settings"].get(name, value) != value:
-            return Finding(Result.DIFFERS, f"`{name}` is {value}, and was {then['settings'][name]}. {_OF_A_SETTING}")
+            return Finding(Result.DIFFERS, f"`{name}` is {value}, and was {then['settings'][name]}.", _OF_A_SETTING)
     return Finding(Result.UNCHECKED) if resized else _sums_of("gradients", then, now)
 
 
 def _batches(then: Entry, now: Entry) -> Finding:
     if then["number"] != now["number"]:
-        reason = f"{now['loader']!r} gives its batch {now['number']}, and gave batch {then['number']}. {_OF_A_NUMBER}"
-        return Finding(Result.DIFFERS, reason)
+        reason = f"{now['loader']!r} gives its batch {now['number']}, and gave batch {then['number']}."
+        return Finding(Result.DIFFERS, reason, _OF_A_NUMBER)
     old, new = then["checksums"], now["checksums"]
     if other := [name for name in old | new if old.get(name) != new.get(name)]:
         where = other[0] * (len(other) < len(new) or len(new) == 1)
         return Finding(
-            Result.DIFFERS, f"batch {now['number']} of {now['loader']!r} has other contents{where}. {_OF_A_BATCH}"
+            Result.DIFFERS, f"batch {now['number']} of {now['loader']!r} has other contents{where}.", _OF_A_BATCH
         )
     return Finding(Result.UNCHECKED if any(each is False for each in new.values()) else Result.EXACT)
 

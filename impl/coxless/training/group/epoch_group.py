@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import hashlib
 import logging
-import re
 import threading
 import time
 import weakref
@@ -28,6 +27,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed.distributed_c10d import Store
 
+from coxless._internal.pytorch.error_texts import reason_of
 from coxless.errors import CollectiveError, CoxlessError
 from coxless.protocol.notes import is_death
 from coxless.stores.blocking_calls import leak_in_forks, start_in_torch
@@ -508,14 +508,6 @@ def _await_meeting(met: threading.Event, failures: list[BaseException], watch: W
 def prefix_of_meeting(epoch: str) -> str:
     """Under this prefix a meeting has its keys in the store."""
     return f"process_group:{epoch}"
-
-
-def reason_of(error: BaseException) -> str:
-    """What the backend says, without the place in its source and its advice."""
-    line = str(error).partition("\n")[0].partition(" This is typically")[0]
-    if cause := str(error).partition("\nLast error:\n")[2].partition("\n")[0]:  # NCCL names it last
-        line = f"{line}: {cause}"
-    return re.sub(r"^\[[^\]]*:\d+\] ", "", line) or type(error).__name__
 
 
 def _as_real(tensor: torch.Tensor) -> torch.Tensor:

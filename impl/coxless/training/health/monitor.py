@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import NamedTuple
 
+from coxless._internal.pytorch.error_texts import is_own_error
 from coxless.errors import AttemptsFailedError, CollectiveError, IterationTimeoutError, StoreUnreachableError
 from coxless.protocol.notes import CUT_OFF, FAILING, HUNG, Eviction, HealthReport
 from coxless.protocol.text import printable
@@ -17,14 +18,7 @@ from coxless.runtime.peers.evictions import WARN_AFTER, EvictionPolicy
 from coxless.training.health.evidence import Evidence
 from coxless.training.health.link_watch import LinkWatch
 from coxless.training.health.quarantine import Quarantine, cannot_connect
-from coxless.training.health.verdict import (
-    FailedAttempt,
-    Verdict,
-    is_own_error,
-    patience_with_links,
-    probe_interval,
-    verdict,
-)
+from coxless.training.health.verdict import FailedAttempt, Verdict, patience_with_links, probe_interval, verdict
 
 BODY_ERROR = "the loop body raised an error on "
 _LONGEST_REASON = 600

@@ -1,6 +1,5 @@
 """What a rank does after a failed attempt, before it votes: pure functions."""
 
-import re
 from collections.abc import Mapping
 from enum import Enum
 from typing import NamedTuple
@@ -11,11 +10,6 @@ from coxless.runtime.peers.culprits import culprits, cut_links
 SUSPICIOUS = 3
 """From this failed attempt on, a rank without the state steps aside even if nothing tells who is at fault."""
 _FIRST_BACKOFF = 0.1
-_SECONDARY = re.compile(
-    r"is gone|has left this|another rank|by peer|closed|broken pipe|timed? ?out|"
-    r"not all have met|within \S+ s|remote|abort",
-    re.IGNORECASE,
-)
 
 
 class Verdict(Enum):
@@ -42,11 +36,6 @@ class FailedAttempt(NamedTuple):
     """The next attempt would end the training."""
     in_body: bool
     """This rank's loop body has raised an error."""
-
-
-def is_own_error(message: str) -> bool:
-    """Whether a backend's error arose on this rank, and is not what a peer's failure or absence looks like."""
-    return _SECONDARY.search(message) is None
 
 
 def backoff(failed: int, longest: float) -> float:

@@ -7,12 +7,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from coxless._internal.pytorch.error_texts import is_own_error
 from coxless.protocol.notes import HealthReport, ProcessNote
 from coxless.runtime.config import Timing
 from coxless.runtime.peers.culprits import culprits, unreached
 from coxless.runtime.peers.evictions import is_hung
 from coxless.training.health import quarantine
-from coxless.training.health.verdict import FailedAttempt, Verdict, backoff, is_own_error, probe_interval, verdict
+from coxless.training.health.verdict import FailedAttempt, Verdict, backoff, probe_interval, verdict
 from tests.fuzz.reach import reached, reaches
 
 HEARTBEAT_TIMEOUT = 30.0

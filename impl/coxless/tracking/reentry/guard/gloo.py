@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
@@ -15,18 +14,12 @@ import torch
 import torch.distributed as dist
 
 from coxless._internal.pytorch.c10d import dispatching
+from coxless._internal.pytorch.error_texts import is_of_the_network, reason_of
 from coxless.stores.blocking_calls import start_in_torch
 from coxless.tracking.reentry.guard.channel import POINT_TO_POINT, BrokenTransferError, Transfer, outputs_of
-from coxless.training.group.epoch_group import reason_of
 from coxless.training.group.pending_work import Background, disconnect
 
 T = TypeVar("T")
-
-_OF_THE_NETWORK = re.compile(
-    r"gloo/transport/\w+/\w+\.(cc|h):\d+\] (?!.*\bvs\b)|Connection (closed|reset)|Timed out waiting|pair closure"
-    r"|monitoredBarrier"
-)
-"""Gloo raises RuntimeError for everything. A failed check of two numbers ("4 vs 2") is about the script's arguments."""
 
 
 class GlooChannel:
@@ -84,7 +77,7 @@ class GlooChannel:
 
 
 def _classified(error: RuntimeError) -> RuntimeError:
-    return BrokenTransferError(reason_of(error)) if _OF_THE_NETWORK.search(str(error)) else error
+    return BrokenTransferError(reason_of(error)) if is_of_the_network(str(error)) else error
 
 
 def _classifying(call: Callable[[], T]) -> T:

@@ -16,6 +16,7 @@ import torch
 import torch.distributed as dist
 
 from coxless._internal.pytorch import c10d, compiled
+from coxless._internal.pytorch.error_texts import reason_of
 from coxless.errors import CollectiveError
 from coxless.protocol.variables import set_within, variable
 from coxless.stores.blocking_calls import Attempt, leak_in_forks
@@ -37,7 +38,6 @@ from coxless.training.group.epoch_group import (
     make_gloo,
     open_group,
     prefix_of_meeting,
-    reason_of,
 )
 from coxless.training.group.nccl import ALIASES, current_accelerator, make_current, prepare_environment
 

@@ -11,6 +11,7 @@ import torch
 import torch.distributed as dist
 
 from coxless._internal.pytorch.c10d import dispatching, is_backend
+from coxless._internal.pytorch.error_texts import is_bad_argument, reason_of
 from coxless.protocol.variables import variable
 from coxless.stores.blocking_calls import start_in_torch
 from coxless.tracking.reentry.guard.channel import (
@@ -22,7 +23,7 @@ from coxless.tracking.reentry.guard.channel import (
     outputs_of,
 )
 from coxless.tracking.reentry.guard.receipts import Lane, Operation
-from coxless.training.group.epoch_group import EpochGroup, reason_of
+from coxless.training.group.epoch_group import EpochGroup
 from coxless.training.group.nccl import current_accelerator, make_current
 from coxless.training.group.pending_work import LONGEST_NAP
 
@@ -168,7 +169,7 @@ class NcclChannel:
         try:
             return getattr(group, name)(*arguments, **named)
         except RuntimeError as error:
-            of_nccl = isinstance(error, dist.DistError) and "invalid argument" not in str(error).lower()
+            of_nccl = isinstance(error, dist.DistError) and not is_bad_argument(str(error))
             if of_nccl or self._group is None:
                 raise BrokenTransferError(reason_of(error)) from None
             raise

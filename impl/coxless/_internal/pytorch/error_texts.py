@@ -1,0 +1,58 @@
+"""What torch, Gloo and NCCL say only in the text of an error. It imports no torch, so that the launcher can use it."""
+
+import re
+
+NCCL_WATCHDOG = "Watchdog caught collective operation timeout"
+_OF_GLOO = re.compile(r"gloo/|pair closure|Timed out waiting")
+_OF_THE_NETWORK = re.compile(
+    r"gloo/transport/\w+/\w+\.(cc|h):\d+\] (?!.*\bvs\b)|Connection (closed|reset)|Timed out waiting|pair closure"
+    r"|monitoredBarrier"
+)
+_OF_A_PEER = re.compile(
+    r"is gone|has left this|another rank|by peer|closed|broken pipe|timed? ?out|"
+    r"not all have met|within \S+ s|remote|abort",
+    re.IGNORECASE,
+)
+
+
+def is_of_gloo(message: str) -> bool:
+    """Its errors have no class of their own. Most name one of its source files."""
+    return _OF_GLOO.search(message) is not None
+
+
+def is_of_the_network(message: str) -> bool:
+    """Whether Gloo has lost a peer. A failed check of two numbers ("4 vs 2") is about the script's arguments."""
+    return _OF_THE_NETWORK.search(message) is not None
+
+
+def is_bad_argument(message: str) -> bool:
+    """Whether NCCL has refused the script's arguments."""
+    return "invalid argument" in message.lower()
+
+
+def is_own_error(message: str) -> bool:
+    """Whether a backend's error arose on this rank, and is not what a peer's failure or absence looks like."""
+    return _OF_A_PEER.search(message) is None
+
+
+def is_timeout(message: str) -> bool:
+    """Whether a wait was in vain, rather than its connection lost."""
+    return re.search("timed? ?out", message, re.IGNORECASE) is not None
+
+
+def is_silent_server(message: str) -> bool:
+    """Whether a TCPStore has given up on an answer, rather than been refused."""
+    return "Socket Timeout" in message
+
+
+def is_no_store(message: str) -> bool:
+    """Whether something else than a TCPStore has answered."""
+    return "Ping failed" in message
+
+
+def reason_of(error: BaseException) -> str:
+    """What the backend says, without the place in its source and its advice."""
+    line = str(error).partition("\n")[0].partition(" This is typically")[0]
+    if cause := str(error).partition("\nLast error:\n")[2].partition("\n")[0]:  # NCCL names it last
+        line = f"{line}: {cause}"
+    return re.sub(r"^\[[^\]]*:\d+\] ", "", line) or type(error).__name__
