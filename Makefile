@@ -25,7 +25,7 @@ TORCHFT ?= .venv-torchft/bin/python
 DLROVER ?= .venv-dlrover/bin/python
 
 # Many tests only wait, so there is one more worker than cores.
-PYTEST := $(BIN)/python -m pytest -n 3 --dist worksteal -r sfE
+PYTEST := $(BIN)/python -m pytest -n 3 --dist worksteal -r fE
 
 GPU_TESTS := tests/impl/training/gpu/test_training_on_a_gpu.py \
 	'tests/docs/test_savepoint_examples.py::test_an_example_learns_and_survives_a_kill_with_an_equal_result[fsdp2.py]'
@@ -57,7 +57,7 @@ test-long: $(STAMP)
 # pytest would skip these tests without a GPU, and exit with 0. They share the devices, so they run one by one.
 test-gpu: $(STAMP)
 	@$(BIN)/python -c 'import sys, torch; torch.cuda.is_available() or sys.exit(f"The GPU tests need a CUDA device, and torch {torch.__version__} finds none.")'
-	$(BIN)/python -m pytest -r sfE $(GPU_TESTS)
+	$(BIN)/python -m pytest -r fE $(GPU_TESTS)
 
 check: $(STAMP) lint
 	$(PYTEST) -m "not long and not slow and not processes"

@@ -2,6 +2,7 @@
 
 import os
 import time
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -45,6 +46,10 @@ def pytest_make_collect_report():
 
 
 def pytest_terminal_summary(terminalreporter, config):
+    skipped = terminalreporter.stats.get("skipped", ())
+    reasons = Counter(each.longrepr[-1].removeprefix("Skipped: ") for each in skipped if type(each.longrepr) is tuple)
+    for reason, count in sorted(reasons.items()):  # pytest's own list has a line for each test
+        terminalreporter.write_line(f"{count} skipped: {reason}", yellow=True)
     if config.option.markexpr == "not long":
         seconds = time.monotonic() - _BEGAN
         over = seconds > BUDGET

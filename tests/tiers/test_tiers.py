@@ -46,3 +46,13 @@ def test_what_is_not_installed_is_an_error_in_ci_alone(pytester, monkeypatch, ci
         SKIPS, test_module='import pytest; pytest.importorskip("nothing", reason="it is not installed")'
     )
     assert run(pytester, "--continue-on-collection-errors") == outcomes
+
+
+def test_a_missing_program_gets_one_line_however_many_tests_need_it(pytester, monkeypatch):
+    monkeypatch.delenv("CI", raising=False)
+    pytester.makepyfile(SKIPS + "def test_another(etcd): pass")
+    lines = pytester.runpytest_inprocess("-p", "tests.tiers", "-W", "ignore", "-r", "fE").outlines
+    assert [line for line in lines if "is not installed" in line] == [
+        "2 skipped: etcd is not installed",
+        "1 skipped: spin is not installed",
+    ]
