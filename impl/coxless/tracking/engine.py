@@ -180,9 +180,9 @@ class SlotEngine:
         others, roots, undone = self._saved_otherwise(left_alone), self._roots(), self._signals.undone
         carried = Carried(frame, left_alone=others, warn=warn, roots=roots, alone=False, around=undone)
         if self._constants is None:
-            self._constants = constants(frame, carried.objects, left_alone)
+            self._constants = constants(frame, carried.objects, others)
             if self.resumed:
-                self._constants_now = partial(constants, frame, carried.objects, left_alone)
+                self._constants_now = partial(constants, frame, carried.objects, others)
         self._watch(place, carried.carrier)
         return carried
 

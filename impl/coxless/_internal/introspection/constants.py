@@ -6,7 +6,7 @@ from typing import Any
 
 from coxless._internal.introspection import frames
 from coxless._internal.introspection.flow import globals_read, is_module
-from coxless._internal.introspection.libraries import is_script
+from coxless._internal.introspection.libraries import Without, is_script
 from coxless._internal.introspection.liveness import place_of
 from coxless._internal.introspection.variables.kinds import Kind, fields, kind_of
 
@@ -21,7 +21,7 @@ def constants(frame: FrameType, objects: Mapping[str, Any], tracked: Iterable[ob
     Args:
         frame: That of the loop.
         objects: What the loop reaches, by path. Its functions read globals, and its configs have fields.
-        tracked: The objects that a resume has restored already.
+        tracked: The objects, or the attributes of one, that a resume has restored already.
     """
     code, home = frame.f_code, frames.package_of(frame.f_globals)
     functions = [each for each in objects.values() if type(each) is FunctionType and is_script(each.__globals__, home)]
@@ -30,13 +30,16 @@ def constants(frame: FrameType, objects: Mapping[str, Any], tracked: Iterable[ob
     found: dict[str, Any] = {name: namespace.get(name) for each, namespace in readers for name in globals_read(each)}
     found |= frames.read(frame, place_of(code, frame.f_lasti).live)
     named = {word for each in (code, *(each.__code__ for each in functions)) for word in _words(each)}
+    tracked = list(tracked)
     seen = set(map(id, tracked))
+    restored = {(id(each.owner), key) for each in tracked if isinstance(each, Without) for key in each.names}
     for path, owner in objects.items():
         if (kind := kind_of(type(owner))) in (Kind.OBJECT, Kind.MAPPING) and id(owner) not in seen:
             seen.add(id(owner))
             name = path.removeprefix("__main__.")
             for key in named.intersection(held := fields(owner)):
-                found[f"{name}.{key}" if kind is Kind.OBJECT else f"{name}[{key!r}]"] = held[key]
+                if (id(owner), key) not in restored:
+                    found[f"{name}.{key}" if kind is Kind.OBJECT else f"{name}[{key!r}]"] = held[key]
     numbers = {name: value for name, value in found.items() if type(value) in (int, float) and abs(value) < _LARGEST}
     return {name: f"{value:.4g}" if type(value) is float else str(value) for name, value in numbers.items()}
 

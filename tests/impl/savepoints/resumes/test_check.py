@@ -8,7 +8,7 @@ import re
 
 import pytest
 import torch
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 from coxless.errors import CoxlessError
 from coxless.savepoints.launcher.fingerprints import Fingerprints
@@ -170,6 +170,24 @@ def test_a_difference_is_named_at_once_and_again_at_the_end(verdicts, caplog, sc
     assert len(verdicts) == 1 and re.search(told, verdicts[0])
     lines = [each.getMessage() for each in caplog.records]
     assert verdicts[0] in lines[-1] and sum(verdicts[0] in each for each in lines) == 2
+
+
+def test_the_epoch_of_a_sampler_is_not_taken_for_a_number_of_the_set_up(caplog):
+    def script(track, fault):
+        model, optimizer, shuffled = parts()
+        sampler = DistributedSampler(shuffled.dataset, 1, 0)
+        loader = DataLoader(shuffled.dataset, 8, sampler=sampler)
+        for epoch in track(model, optimizer, loader).range(3):
+            sampler.set_epoch(epoch)
+            assert sampler.epoch == epoch
+            for number, batch in enumerate(loader):
+                update(model, optimizer, batch)
+                if (epoch, number) == (2, 1):
+                    fault(epoch, number)
+
+    with caplog.at_level("INFO", "coxless"):
+        disturbed(script)
+    assert "its first step has the same" in caplog.text and "sampler.epoch" not in caplog.text
 
 
 def test_with_exact_a_difference_ends_the_job_and_the_savepoint_before_it_is_saved(monkeypatch, tmp_path):
