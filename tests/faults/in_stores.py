@@ -98,7 +98,7 @@ FAULTS: tuple[Fault, ...] = (
         "the patience",
         (f"{CONNECTION}test_the_last_to_come_opens_the_barrier_and_nobody_before",)),
     Fault("stores.connection:Connection.timed_out",
-        "isinstance(error, DistStoreError) or (self._kind.plain_timeouts and 'imeout' in str(error))", "True",
+        "isinstance(error, DistStoreError) or (self._kind.plain_timeouts and is_timeout(str(error)))", "True",
         "an error that a signal handler raises is swallowed",
         (f"{CONNECTION}test_the_end_of_a_wait_is_an_answer_and_no_other_error_is",)),
     Fault("stores.connection:Connection.read_surely",
@@ -345,7 +345,7 @@ FAULTS: tuple[Fault, ...] = (
         "if a connection breaks while a rank joins, the error blames an older torch",
         (f"{STORE}test_a_server_is_refused_when_it_always_hangs_up_on_a_question",)),
     Fault("stores.tcp_store:_refuse_unfit_server",
-        "_TIMED_OUT not in str(error)", "True",
+        "not is_silent_server(str(error))", "True",
         "a store that hangs for a moment while a rank joins is refused as unfit",
         (f"{STORE}test_a_server_that_hangs_is_not_refused",)),
     # --- stores.torch_stores

@@ -178,7 +178,7 @@ class Check:
     def _tell(self, finding: Finding) -> None:
         comparison, self._comparison = self._comparison, None
         if comparison is not None:
-            result, reason = finding
+            result, reason, _ = finding
             if comparison.context.changed:
                 reason = f"{reason.rstrip('.')}. The set-up has computed other values for {comparison.context.changed}"
             self._client.call("checked", result=result, reason=reason[:1500])
