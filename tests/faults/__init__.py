@@ -1,6 +1,6 @@
 """Faults in the library, each with the tests that notice it.
 
-A test suite that passes says little until it is known which faults it would notice. So the files `in_*.py` list faults
+A test suite that passes says little until it is known which faults it would notice. So `catalogue/` lists faults
 for each folder of the library: a place in the source, the code that replaces it, and the tests that fail with it.
 `fault.py` defines a fault. `python -m tests.faults` puts each fault into a copy of the library, runs its tests there,
 and prints by package how many were noticed. CI tries a fixed sample of them.

@@ -22,7 +22,7 @@ from xml.etree import ElementTree
 from bench import HARDWARE, machine
 
 ROOT = Path(__file__).resolve().parents[2]
-PYTEST = ("-m", "pytest", "-n", "3", "--dist", "worksteal", "-r", "sfE", "-m", "not long")
+PYTEST = ("-m", "pytest", "-n", "3", "--dist", "worksteal", "-r", "fE", "-m", "not long")
 """As in `make test`."""
 TRAINING = ("tests/impl/training", "tests/releases/distributed")
 SAVEPOINTS = ("tests/impl/savepoints", "-m", "")

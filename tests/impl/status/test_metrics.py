@@ -74,6 +74,9 @@ def test_a_step_is_measured_from_decision_to_decision() -> None:
     assert totals[Key("coxless_updates", 3, "committed")] == 4
     assert totals[Key("coxless_waiting_seconds", 3)] == pytest.approx(5 * 0.5)
     assert states == {Key("coxless_iteration", 3): 5.0}
+    pace.note((now, now + 0.3, pace.in_collectives + 0.2, 6, True))
+    assert pace.look(3)
+    assert COUNTS.copy()[0][Key("coxless_waiting_seconds", 3)] == pytest.approx(6 * 0.5), "each wait counts once"
 
 
 def test_the_first_step_of_an_epoch_does_not_count_as_a_slow_one() -> None:

@@ -1,11 +1,13 @@
 """The RNG states of a process."""
 
 import random
+from array import array
 
 import numpy as np
 import pytest
 import torch
 
+from coxless._internal.introspection.variables.numbers import generator_from
 from coxless._internal.trees import generators
 from coxless._internal.trees.packing import pack, unpack
 from coxless.training.state.transfer import digest_of
@@ -37,3 +39,48 @@ def test_each_single_draw_shows_in_the_next_capture(draw):
     generators.restore(tree)
     assert draw() == expected
     assert len({digest_of(generators.capture()) for _ in range(4) if draw() is not None}) == 4
+
+
+def as_tensor(data):
+    return torch.frombuffer(bytearray(data), dtype=torch.uint8)
+
+
+def with_arrays_as(state, convert):
+    if isinstance(state, dict):
+        return {key: with_arrays_as(each, convert) for key, each in state.items()}
+    return convert(state) if isinstance(state, np.ndarray) else state
+
+
+def released_states(generator):
+    """As 0.3.0 wrote it: of a tracked generator, and of one among the variables of a loop."""
+    if isinstance(generator, torch.Generator):
+        return generator.get_state(), ("torch", "cpu", generator.get_state())
+    if isinstance(generator, random.Random):
+        version, words, gauss = generator.getstate()
+        fields = [version, as_tensor(array("I", words).tobytes()), gauss]
+        return fields, ("python", *fields)
+    modern = isinstance(generator, np.random.Generator)
+    state = generator.bit_generator.state if modern else generator.get_state(legacy=False)
+    tracked = with_arrays_as(state, lambda words: (words.dtype.str, as_tensor(words.tobytes())))
+    variable = with_arrays_as(state, lambda words: [words.dtype.str, [*words.shape], words.tobytes().hex()])
+    return tracked, ("numpy" if modern else "legacy", variable)
+
+
+@pytest.mark.parametrize(
+    ("make", "draw"),
+    [
+        (lambda seed: torch.Generator().manual_seed(seed), lambda each: torch.randn(3, generator=each).tolist()),
+        (random.Random, lambda each: each.gauss(0, 1)),
+        (np.random.RandomState, lambda each: each.randn()),
+        (np.random.default_rng, lambda each: each.normal()),
+        (lambda seed: np.random.Generator(np.random.Philox(seed)), lambda each: each.normal()),
+    ],
+)
+def test_the_states_in_the_checkpoints_of_a_release_give_the_same_draws(make, draw):
+    generator, other = make(1), make(2)
+    draw(generator)
+    tracked, variable = sent(released_states(generator))
+    expected = [draw(generator), draw(generator)]
+    generators.set_state(other, tracked)
+    made = generator_from(variable)
+    assert [draw(other), draw(other)] == [draw(made), draw(made)] == expected

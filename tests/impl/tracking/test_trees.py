@@ -1,5 +1,8 @@
 """Copies hold what torch's own hold, and tensors are compared by their bits."""
 
+from collections import Counter, OrderedDict
+
+import numpy as np
 import torch
 
 from coxless._internal.trees import mapping, pieces
@@ -38,3 +41,10 @@ def test_bits_count_and_the_layout_does_not():
     for other, same in [(transposed, True), (signed, False), (tensor.view(30, 7), False)]:
         assert pieces.same_bits(tensor, other) == same
         assert (pieces.content_key(tensor) == pieces.content_key(other)) == same
+
+
+def test_a_map_names_each_tensor_by_its_path_and_keeps_the_kinds_that_a_state_can_hold():
+    tree = OrderedDict(a=[torch.ones(1), (np.float32(2), torch.ones(1))], milestones=Counter({3: 1}))
+    found = mapping.mapped_with_paths(tree, lambda path, _: path)
+    assert found == {"a": ["['a'][0]", (2.0, "['a'][1][1]")], "milestones": {3: 1}}
+    assert (type(found), type(found["milestones"]), type(found["a"][1][0])) == (dict, Counter, float)

@@ -84,7 +84,8 @@ def test_a_module_is_found_as_python_finds_it() -> None:
 
 def test_the_examples_are_told_apart() -> None:
     for script in (*EXAMPLES.glob("savepoints/*.py"), *EXAMPLES.glob("elastic/*.py")):
-        assert keeps_savepoints(str(script), module=False) == (script.parent.name == "savepoints"), script
+        trains = script.parent.name == "savepoints" and script.stem != "demo"  # which starts jobs
+        assert keeps_savepoints(str(script), module=False) == trains, script
 
 
 @pytest.mark.parametrize(

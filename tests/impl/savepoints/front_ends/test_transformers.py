@@ -19,7 +19,7 @@ pytest.importorskip("peft", reason="peft is not installed")
 import transformers
 
 from coxless.integrations.transformers import Seq2SeqTrainer, Trainer, elastic
-from coxless.integrations.transformers.checkpoints import Rotation
+from coxless.integrations.transformers.checkpoints import Rotation, last_whole
 from coxless.integrations.transformers.requirements import check
 from coxless_traces.testkit import CrewFailed, kill_at
 from tests.impl.savepoints.front_ends import finetuning as scripts
@@ -403,3 +403,11 @@ def test_a_missing_package_and_a_version_outside_the_range_are_named(module, tol
         f"sys.modules.update({module}); import coxless.integrations.transformers"
     )
     assert told in subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False).stderr
+
+
+def test_a_checkpoint_that_a_kill_has_torn_is_passed_over(tmp_path):
+    for step, text in {2: "{}", 9: "{}", 10: '{"global_step', 11: None}.items():
+        (folder := tmp_path / f"checkpoint-{step}").mkdir()
+        if text is not None:
+            (folder / "trainer_state.json").write_text(text)
+    assert last_whole(str(tmp_path)) == str(tmp_path / "checkpoint-9")

@@ -161,3 +161,11 @@ def test_a_rank_that_loses_its_peers_when_the_job_restarts_for_a_new_machine_is_
     grown = planned(OF_A_COLLECTIVE, machines=3)
     assert (grown.action, grown.cause, grown.past.size) == (Action.START, None, 3)
     assert planned(OF_A_COLLECTIVE, machines=2).cause.rank == planned(1, machines=3).cause.rank == 1
+
+
+def test_an_error_of_all_ranks_ends_the_job_at_its_second_time_whatever_restarts_are_left():
+    job = Job(4, restarts=9)
+    job.fail(dict.fromkeys(job.order, "ValueError"))
+    assert job.ending is None
+    job.fail(dict.fromkeys(job.order, "ValueError"))
+    assert job.ending.outcome is Outcome.FAILED

@@ -174,14 +174,14 @@ def test_clean_up_goes_on_over_a_new_connection_when_the_old_one_has_broken(
     for number in range(2):
         store.set(f"process_group:e{number}/0/0", "x")
     cleaner.delete("e0", [0])
-    assert cleaner._connection is not None
-    delete = cleaner._connection.delete
+    connection = cleaner._connection.get()
+    delete = connection.delete
 
     def broken(key: str) -> None:
-        monkeypatch.setattr(cleaner._connection, "delete", delete)
+        monkeypatch.setattr(connection, "delete", delete)
         raise ConnectionBroken("the connection was reset")
 
-    monkeypatch.setattr(cleaner._connection, "delete", broken)
+    monkeypatch.setattr(connection, "delete", broken)
     cleaner.delete("e1", [0])
     assert not [key for key in store.list_keys() if key.startswith("process_group")]
 

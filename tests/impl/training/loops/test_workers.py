@@ -80,11 +80,12 @@ def test_a_damaged_sample_that_another_rank_would_get_now_is_no_error_here(tmp_p
 
 
 @WORKERS
-def test_random_numbers_in_the_dataset_depend_on_the_position_alone(workers: int) -> None:
+def test_random_numbers_in_the_dataset_depend_on_the_position_and_the_rank(workers: int) -> None:
     batches = Batches(Images(), batch_size=BATCH, num_workers=workers)
     first, other, again = (batches(step_at(*place))["random"] for place in [(0, 0, 2), (1, 0, 2), (0, 0, 2)])
     assert torch.equal(first, again)
     assert not (first == other).any()
+    assert not (first == batches(step_at(0, 1, 2))["random"]).any(), "another rank draws other numbers"
     assert torch.equal(first, Batches(Images(), batch_size=BATCH)(step_at(0, 0, 2))["random"])
     assert not (first == Batches(Images(), batch_size=BATCH, seed=1)(step_at(0, 0, 2))["random"]).any()
 

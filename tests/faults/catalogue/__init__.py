@@ -1,11 +1,12 @@
 """All faults."""
 
-from tests.faults import (
+from tests.faults.catalogue import (
     in_distributed,
     in_launcher,
     in_protocol,
     in_runtime,
     in_runtime_support,
+    in_savepoints,
     in_stores,
     in_training,
     in_training_group,
@@ -23,4 +24,5 @@ FAULTS: tuple[Fault, ...] = (
     *in_training_group.FAULTS,
     *in_training_state.FAULTS,
     *in_distributed.FAULTS,
+    *in_savepoints.FAULTS,
 )

@@ -118,7 +118,7 @@ FAULTS: tuple[Fault, ...] = (
     Fault("training.data.loading:Loading._load",
         'seed_generators(seed_of(self._seed, "load", task.part.position, task.part.participant))', "pass",
         "a repeated step gets another augmentation",
-        (f"{WORKERS}test_random_numbers_in_the_dataset_depend_on_the_position_alone",)),
+        (f"{WORKERS}test_random_numbers_in_the_dataset_depend_on_the_position_and_the_rank",)),
     Fault("training.data.workers:begin_worker",
         "send_small_tensors_as_bytes()", "pass",
         "each small tensor of a batch costs a millisecond",
@@ -314,4 +314,9 @@ FAULTS: tuple[Fault, ...] = (
         "self._must_end()", "None",
         "a rank that has to end goes on with a long transfer",
         (f"{KEEP_ALIVE}test_it_gives_a_sign_each_second_publishes_only_a_long_transfer_and_ends_on_demand",)),
+    Fault("training.data.loading:Loading._load",
+        'seed_of(self._seed, "load", task.part.position, task.part.participant)',
+        'seed_of(self._seed, "load", task.part.position)',
+        "all ranks draw the same augmentation",
+        (f"{WORKERS}test_random_numbers_in_the_dataset_depend_on_the_position_and_the_rank",)),
 )

@@ -281,4 +281,8 @@ FAULTS: tuple[Fault, ...] = (
         "theirs != str(self._size)", "False",
         "hosts of different sizes count the ranks differently",
         (f"{HOSTS}test_each_rank_of_a_host_of_another_size_is_told",)),
+    Fault("metrics.pace:Pace.look",
+        "sum(waits) + collectives[-1] - self._counted", "sum(waits) + collectives[-1]",
+        "the time in collectives is counted as waiting again at each look",
+        ("impl/status/test_metrics.py::test_a_step_is_measured_from_decision_to_decision",)),
 )
