@@ -56,7 +56,7 @@ def test_a_run_is_taken_undone_found_and_saved(page: Any, own: str, explorer: Ex
     page.select_option("#target", "S1")
     page.click("#reach")
     page.wait_for_selector("#broken >> text=iteration 1 has two winners")
-    page.wait_for_function("document.querySelector('#picture img').naturalHeight > 400")
+    page.wait_for_function("() => document.querySelector('#picture img').naturalHeight > 400")
     check(page, own)
 
     with page.expect_download() as download:

@@ -30,7 +30,7 @@ def test_the_picture_of_a_trace_can_be_read_on_a_phone_and_moved_with_the_keyboa
     page.set_viewport_size(PHONE)
     page.keyboard.press("Tab")
     page.keyboard.press("ArrowRight")
-    page.wait_for_function("document.querySelector('.picture').scrollLeft > 0")
+    page.wait_for_function("() => document.querySelector('.picture').scrollLeft > 0")
 
 
 @pytest.mark.parametrize("ranks", [8, MOST_RANKS])

@@ -109,7 +109,7 @@ def test_the_lanes_of_128_ranks_fit_a_screen_and_what_all_do_is_said_once(page: 
     assert CliRunner().invoke(report, [str(tmp_path / "run"), "--quick", "-o", str(file)]).exit_code == 0
     page.set_viewport_size(LAPTOP)
     page.goto(file.as_uri())
-    page.wait_for_function("canvas.style.height")
+    page.wait_for_function("() => canvas.style.height")
     assert page.evaluate("canvas.getBoundingClientRect().top + below()") < LAPTOP["height"]
     assert page.locator("#marks tbody tr").all_text_contents()[1:] == [
         "0:00.2Rank 0 left the crew. The same for ranks 1-127."

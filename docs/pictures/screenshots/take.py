@@ -66,7 +66,7 @@ def tour(page: Page, address: str, steps: int) -> None:
     for step in range(1, steps + 1):
         page.click("#next")
         page.wait_for_selector(f"#tour >> text=Step {step} of")
-    page.wait_for_function("document.querySelector('#picture img').complete")
+    page.wait_for_function("() => document.querySelector('#picture img').complete")
 
 
 def main() -> None:
