@@ -8,6 +8,7 @@ Each method has processes of its own. In a shared process, the method that began
 """
 
 import contextlib
+import sys
 import functools
 import importlib.util
 import multiprocessing
@@ -31,6 +32,7 @@ from bench import command_line, provenance
 from bench.advance import numbers
 from bench.barriers.methods import manager_of
 from bench.barriers.report import spread
+from coxless.launcher.torch_environment import MALLOC
 from coxless.stores.server import start_server
 from coxless.training import DataParallel
 
@@ -262,4 +264,6 @@ def main(ranks: str, models: str, batch_norm: str, blocks: int, seconds: float, 
 
 
 if __name__ == "__main__":
+    if not MALLOC.keys() <= os.environ.keys():  # as `coxless run` does. glibc reads them once, and the ranks are forks
+        os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], MALLOC | os.environ)
     main()
