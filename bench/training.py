@@ -8,13 +8,13 @@ Each method has processes of its own. In a shared process, the method that began
 """
 
 import contextlib
-import sys
 import functools
 import importlib.util
 import multiprocessing
 import os
 import re
 import statistics
+import sys
 import time
 from collections.abc import Callable, Iterator
 from multiprocessing.connection import Connection

@@ -18,9 +18,9 @@ from coxless.errors import CoxlessError
 from coxless.protocol.variables import variable
 from coxless.savepoints import messages, trainings, trees
 from coxless.savepoints.messages import BOUNDARY, DUE, IN_LOOP, PRIVATE, READY, RELEASED, SEGMENT, STEP, TICK, Message
-from coxless.savepoints.resumed import Resumed
+from coxless.savepoints.resumed import resumed
 from coxless.savepoints.slots import Reader
-from coxless.savepoints.trainings import Earlier, Record, Within
+from coxless.savepoints.trainings import Earlier, Record, within
 from coxless.savepoints.writer import Layout, Mapped
 
 SHARED = "shared"
@@ -88,7 +88,7 @@ class Client:
         """The number of ranks when the job has all its machines."""
         self.tick: int = self.row[TICK]
         self.step: int = self.row[STEP]
-        self._latest: Sequence[Reader] = Resumed(self.call, *welcome["resume"]) if "resume" in welcome else ()
+        self._latest: Sequence[Reader] = resumed(self.call, *welcome["resume"]) if "resume" in welcome else ()
         self.resume: Sequence[Reader] = self._latest
         """The slots of all ranks, while this training has a savepoint to resume."""
         self.resumed_number: int | None = welcome["resume"][0] if self.resume else None
@@ -154,12 +154,12 @@ class Client:
         if self.training is not None and self.training not in self.earlier.sizes:
             last = self.call("last")[0]
             is_its = last["tick"] >= self._first_tick
-            self.earlier.keep(self.training, Resumed(self.call, *last["savepoint"]) if is_its else ())
+            self.earlier.keep(self.training, resumed(self.call, *last["savepoint"]) if is_its else ())
             self._prepared, self._prepare_at = False, self.step + _SETTLED
         self.training, self.replays, self.is_over = address, saved in record.earlier, False
         self.resume, self._first_tick = self._latest, self.tick + (not self._latest)
         if saved is not None and self.replays:
-            self.resume = Within(self._latest, saved, record.earlier[saved])
+            self.resume = within(self._latest, saved, record.earlier[saved])
             self.earlier.keep(address, self.resume)
 
     def forget_trainings(self, addresses: Container[str]) -> None:

@@ -10,8 +10,8 @@ import mmap
 import os
 import struct
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
-from functools import cached_property
+from collections.abc import Callable, Mapping, Sequence
+from functools import cache, cached_property
 from typing import Any, NamedTuple
 
 import torch
@@ -148,6 +148,20 @@ class Sealed(Reader):
     def read(self, offset: int, length: int) -> memoryview:
         """The slot's next savepoint shows in these bytes."""
         return self._mapped[offset : offset + length]
+
+
+class Readers(Sequence[Reader]):
+    """The slots of a savepoint by rank. Each is opened when it is first needed."""
+
+    def __init__(self, open_slot: Callable[[int], Reader], ranks: int) -> None:
+        self._slot, self._ranks = cache(open_slot), range(ranks)
+
+    def __len__(self) -> int:
+        return len(self._ranks)
+
+    def __getitem__(self, index: Any) -> Any:
+        ranks = self._ranks[index]
+        return list(map(self._slot, ranks)) if isinstance(ranks, range) else self._slot(ranks)
 
 
 def tensor_of(slots: Sequence[Reader] | Mapping[int, Reader], stored: Stored) -> Tensor:

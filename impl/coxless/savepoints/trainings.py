@@ -9,14 +9,14 @@ import os
 import tempfile
 from collections.abc import Container, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, NamedTuple, Self
+from typing import NamedTuple, Self
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from coxless.savepoints import slots, trees
-from coxless.savepoints.slots import Reader
+from coxless.savepoints.slots import Reader, Readers
 
 KEY = "job"
 """Of a `Record` in a savepoint's tree."""
@@ -69,22 +69,9 @@ class Earlier:
         self._slots = {key: each for key, each in self._slots.items() if key[0] in self.sizes}
 
 
-class Within(Sequence[Reader]):
+def within(later: Sequence[Reader], address: str, ranks: int) -> Readers:
     """The last savepoint of an earlier training, as it lies in a later one."""
-
-    def __init__(self, later: Sequence[Reader], address: str, ranks: int) -> None:
-        self._later, self._address, self._ranks = later, address, range(ranks)
-        self._opened: dict[int, Reader] = {}
-
-    def __len__(self) -> int:
-        return len(self._ranks)
-
-    def __getitem__(self, index: Any) -> Any:
-        if isinstance(index, slice):
-            return [self[rank] for rank in self._ranks[index]]
-        if (rank := self._ranks[index]) not in self._opened:
-            self._opened[rank] = _Part(self._later[rank % len(self._later)], _name(self._address, rank))
-        return self._opened[rank]
+    return Readers(lambda rank: _Part(later[rank % len(later)], _name(address, rank)), ranks)
 
 
 class _Part(Reader):

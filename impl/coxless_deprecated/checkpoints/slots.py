@@ -1,6 +1,5 @@
 """Presents converted trees to the engine as the slots of a savepoint. No tensor is copied."""
 
-import functools
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -10,7 +9,7 @@ from torch import Tensor
 from coxless._internal.trees import generators
 from coxless.savepoints import trees
 from coxless.savepoints.client import SHARED
-from coxless.savepoints.slots import Index, Reader
+from coxless.savepoints.slots import Index, Reader, Readers
 
 Tree = dict[str, Any]
 _PLACE = "coxless_place"
@@ -68,24 +67,11 @@ def resume_from(session: Any, trees_by_rank: Sequence[Tree] | Callable[[int], Tr
         step: From which the steps are counted on; by default the checkpoint's position.
     """
     client, released = session.client, session.released
-    if callable(trees_by_rank):
-        client.resume = _Slots(trees_by_rank, released.size)
-    else:
-        client.resume = _Slots(trees_by_rank.__getitem__, len(trees_by_rank))
+    tree, size = (
+        (trees_by_rank, released.size) if callable(trees_by_rank) else (trees_by_rank.__getitem__, len(trees_by_rank))
+    )
+    client.resume = Readers(lambda rank: _Slot(tree(rank), rank), size)
     client.step = max(client.step, released.position if step is None else step)
-
-
-class _Slots(Sequence[Reader]):
-    def __init__(self, tree_of_rank: Callable[[int], Tree], size: int) -> None:
-        self._ranks = range(size)
-        self._slot = functools.cache(lambda rank: _Slot(tree_of_rank(rank), rank))
-
-    def __len__(self) -> int:
-        return len(self._ranks)
-
-    def __getitem__(self, index: Any) -> Any:
-        ranks = self._ranks[index]
-        return list(map(self._slot, ranks)) if isinstance(ranks, range) else self._slot(ranks)
 
 
 class _Slot(Reader):

@@ -54,14 +54,6 @@ class CurrentGroup:
         self._tried = False  # the backend
         self._lookout = lookout
 
-    def covers(self, iteration: IterationLike) -> bool:
-        """Whether the group of this iteration's epoch is there. Raises RuntimeError for one that has failed."""
-        if self.met is None or self.met.epoch != iteration.epoch:
-            return False
-        if self.group is None or self.group.closed:
-            raise RuntimeError(f"the group of epoch {iteration.epoch} failed, and yet the crew kept the epoch")
-        return True
-
     def meet(self, iteration: IterationLike, device: torch.device | None = None) -> EpochGroup:
         """Makes the group of an iteration's participants. device: see `open_group`. Raises CollectiveError."""
         self.met = iteration
