@@ -13,7 +13,7 @@ _PIECE = 64 << 20
 
 
 def resumed(call: Callable[..., tuple[Message, list[int]]], number: int, ranks: int) -> Readers:
-    """Its slots, by the rank that has written them. Reading one raises OSError if its machine is lost."""
+    """The slots of a savepoint, by the rank that wrote them. Reading one raises OSError if its machine is lost."""
 
     def open_slot(rank: int) -> Reader:
         answer, descriptors = call("open", rank=rank)

@@ -440,7 +440,7 @@ class LazyConnection:
 
 
 def quiet_connection(store: Store, prefix: str = "") -> Connection:
-    """One that does not log an outage, since the connections of the crew do."""
+    """A connection that does not log an outage, since the connections of the crew do."""
     connection = Connection(store, outage=Outage(logging.DEBUG))
     connection.prefix = prefix
     return connection

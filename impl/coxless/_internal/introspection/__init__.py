@@ -1,4 +1,4 @@
-"""What the frames, the bytecode and the modules of a script tell. A new version of Python can break only this package.
+"""What the frames, the bytecode and the modules of a script tell. Check it first for a new version of Python.
 
 frames.py       the stack, and the variables of a frame
 flow.py         the control flow graph of a code object, and liveness.py which variables it can still read

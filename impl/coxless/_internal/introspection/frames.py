@@ -47,27 +47,27 @@ def callers_from(frame: FrameType | None) -> Iterator[FrameType]:
 
 
 def module_of(frame: FrameType) -> str:
-    """The name of the module whose code it runs."""
+    """The name of the module whose code a frame runs."""
     return str(frame.f_globals.get("__name__", ""))
 
 
 def function_of(frame: FrameType) -> str:
-    """The name of its function, or "<module>"."""
+    """The name of a frame's function, or "<module>"."""
     return frame.f_code.co_name
 
 
 def line_of(frame: FrameType) -> str:
-    """Its file and line, as in "train.py:42"."""
+    """A frame's file and line, as in "train.py:42"."""
     return f"{frame.f_code.co_filename}:{frame.f_lineno}"
 
 
 def statement_of(frame: FrameType) -> tuple[int, int]:
-    """Equal while the frame is at the same instruction."""
+    """A key that stays equal while the frame is at the same instruction."""
     return id(frame), frame.f_lasti
 
 
 def code_of(frame: FrameType) -> CodeType:
-    """What it runs."""
+    """The code object that a frame runs."""
     return frame.f_code
 
 

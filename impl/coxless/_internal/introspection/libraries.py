@@ -136,7 +136,7 @@ def loop_targets() -> dict[str, Any]:
 
 
 def script_variables() -> list[dict[str, Any]]:
-    """Those of each function of the script that is running, from the innermost."""
+    """The variables of each function of the script that is running, from the innermost."""
     return [read(each, variables_of(each.f_code)) for each in stack() if is_script(each.f_globals, "__main__")]
 
 

@@ -1,4 +1,4 @@
-"""Every private name of torch that the library uses. A new version of torch can break only this package.
+"""Every private name of torch that the library uses. Check it first for a new version of torch.
 
 private.py      accessors for tensors, modules, optimizers and autograd
 loaders.py      the insides of the DataLoader

@@ -164,12 +164,12 @@ def replaced_factories(
 
 
 def default_timeout(backend: str) -> timedelta:
-    """What torch passes on if the script names none."""
+    """The timeout that torch gives a group if the script names none."""
     return cast(timedelta, c10d._get_default_timeout(backend))
 
 
 def store_of(group: Any = None) -> dist.Store:
-    """That of a process group, or of the default one."""
+    """The store of a process group, or of the default one."""
     return c10d._get_default_store() if group is None else c10d._get_process_group_store(group)
 
 
@@ -179,7 +179,7 @@ def serves_cpu(group: Any) -> bool:
 
 
 def is_backend(value: object) -> bool:
-    """Whether it is a backend in torch's C++, and no imitation."""
+    """Whether a value is a backend in torch's C++, and no imitation."""
     return isinstance(value, torch._C._distributed_c10d.Backend)
 
 
@@ -189,7 +189,7 @@ def interfaces_of(gloo: Any) -> int:
 
 
 def set_timeout(options: Any, timeout: timedelta) -> None:
-    """Give it to the options of a backend."""
+    """Set the timeout in the options of a backend."""
     options._timeout = timeout
 
 

@@ -16,7 +16,7 @@ _OF_A_PEER = re.compile(
 
 
 def is_of_gloo(message: str) -> bool:
-    """Its errors have no class of their own. Most name one of its source files."""
+    """Whether Gloo has raised the error. It has no class of its own, and mostly names one of its source files."""
     return _OF_GLOO.search(message) is not None
 
 

@@ -19,7 +19,7 @@ StreamFetcher, EndOfStream = fetch._IterableDatasetFetcher, worker._IterableData
 
 
 def check_loader(loader: DataLoader[Any]) -> None:
-    """Raises RuntimeError if it lacks a private attribute that is needed to resume a pass."""
+    """Raises RuntimeError if a loader lacks a private attribute that is needed to resume a pass."""
     if missing := [name for name in (ITERATOR, "_index_sampler") if not hasattr(loader, name)]:
         raise RuntimeError(
             f"the DataLoader of torch {torch.__version__} has no {missing[0]}, which coxless needs to resume a "
@@ -28,17 +28,17 @@ def check_loader(loader: DataLoader[Any]) -> None:
 
 
 def batches_given(iterator: object) -> int | None:
-    """How many an iterator has given; None if it is not one of torch's."""
+    """How many batches an iterator has given; None if it is not one of torch's."""
     return getattr(iterator, "_num_yielded", None)
 
 
 def replace_indices(iterator: Any, indices: Iterator[Any]) -> None:
-    """The workers get these from now on, in place of the sampler's."""
+    """Give the workers these indices from now on, in place of the sampler's."""
     iterator._sampler_iter = indices
 
 
 def end_workers(iterator: object) -> None:
-    """End those of a DataLoader's iterator, or close a generator around one."""
+    """End the workers of a DataLoader's iterator, or close a generator around one."""
     if end := getattr(iterator, "_shutdown_workers", None) or getattr(iterator, "close", None):
         end()
 

@@ -27,7 +27,7 @@ def version_of(tensor: Tensor) -> int:
 
 
 def is_view(tensor: Tensor) -> bool:
-    """Whether autograd knows it as a view of another tensor."""
+    """Whether autograd knows a tensor as a view of another."""
     return tensor._base is not None
 
 
@@ -42,17 +42,17 @@ def flattened(tensors: Sequence[Tensor]) -> Tensor:
 
 
 def sparse_parts(tensor: Tensor) -> tuple[Tensor, Tensor]:
-    """The indices and the values, also of a tensor that is not coalesced."""
+    """The indices and the values of a sparse tensor, also of one that is not coalesced."""
     return tensor._indices(), tensor._values()
 
 
 def mark_copy_on_write(tensor: Tensor) -> None:
-    """Any write ends that state. The clone is dropped at once, so nothing is ever copied."""
+    """Make a tensor's storage copy-on-write, until any write. The clone is dropped at once, so nothing is copied."""
     tensor._lazy_clone()
 
 
 def is_copy_on_write(tensor: Tensor) -> bool:
-    """Whether nothing can have written to it since `mark_copy_on_write`."""
+    """Whether nothing can have written to a tensor since `mark_copy_on_write`."""
     return bool(torch._C._is_cow_tensor(tensor))
 
 
@@ -93,12 +93,12 @@ def uncompiled(module: Any) -> Any:
 
 
 def communication_hooks_of(ddp: nn.Module) -> Sequence[tuple[Any, Any]]:
-    """Each with its state."""
+    """The communication hooks of a DDP, each with its state."""
     return getattr(ddp, "_comm_hooks", ())
 
 
 def allows_uneven_inputs(ddp: Any) -> bool:
-    """Whether it is within `join()`."""
+    """Whether a DDP is within `join()`."""
     return bool(ddp._join_config.enable)
 
 
@@ -110,12 +110,12 @@ OPTIMIZER_CACHES = ("_opt_called", "_numel_cache")
 
 
 def has_scheduler(optimizer: Optimizer) -> bool:
-    """Whether one was made for it."""
+    """Whether a scheduler was made for an optimizer."""
     return hasattr(optimizer.step, "_wrapped_by_lr_sched")
 
 
 def mark_stepped(optimizer: Optimizer) -> None:
-    """Else a scheduler warns that it steps before the optimizer."""
+    """Mark a restored optimizer as stepped. Else its scheduler warns that it steps first."""
     optimizer._opt_called = True
 
 
@@ -141,7 +141,7 @@ def is_in_autograd_node() -> bool:
 
 
 def after_backward(callback: Callable[[], object]) -> None:
-    """Call it at the end of the backward pass that is running."""
+    """Queue a callback for the end of the backward pass that is running."""
     torch.autograd.Variable._execution_engine.queue_callback(callback)
 
 

@@ -15,7 +15,7 @@ def bytes_of(tensor: Tensor) -> Tensor:
 
 
 def memory_of(tensor: Tensor) -> Any:
-    """Those bytes on the CPU, as a buffer. `Tensor.numpy` would forbid FSDP to resize the storage."""
+    """A tensor's bytes on the CPU, as a buffer. `Tensor.numpy` would forbid FSDP to resize the storage."""
     flat = bytes_of(tensor).cpu()
     if not flat.numel():
         return b""
