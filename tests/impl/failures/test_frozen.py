@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from coxless import Iteration
+from coxless.protocol import keys
 from coxless.runtime.driver import Observer
 from coxless.stores import torch_stores
 from tests.impl.crews import crew_of, in_threads
@@ -45,12 +46,20 @@ def view_of(iteration: Iteration) -> View:
     )
 
 
+def await_the_others(connection: Any) -> None:
+    """They stand still after their arrival, and never sign. So only a barrier that is full can be closed."""
+    while connection.peek(connection.parts_of(keys.count(2))[0]) != str(SIZE - 1):
+        time.sleep(0.001)
+
+
 def frozen_rank(pipe: Pipe, address: str, case: "Case") -> None:
     """The process that will be frozen. It ends when it has rejoined."""
     os.environ["COXLESS_FAULT"] = f"stop@{case.fault}"
     with crew_of(address, FROZEN_RANK, SIZE, patience=PATIENCE, join_timeout=case.join_timeout) as crew:
         number, told = 0, []
         while True:
+            if number == 2 and case.others == "close":
+                await_the_others(crew._driver.connection)
             iteration = crew.advance(not (case.fails and number == 2), holds=True)
             number = iteration.number
             told.append((view_of(iteration), iteration.rejoined, iteration.holds))
