@@ -226,10 +226,10 @@ def ends(files):
 
 @pytest.mark.long
 @pytest.mark.processes
-@pytest.mark.parametrize("script", ["distributed/scripts/by_crew.py", "training/job/scripts/phases.py"])
+@pytest.mark.parametrize("script", ["releases/distributed/scripts/by_crew.py", "impl/training/job/scripts/phases.py"])
 def test_processes_that_are_killed_apply_each_update_once(differential, tmp_path, monkeypatch, script):
     monkeypatch.setenv("COXLESS_TRACE", str(tmp_path / "trace"))
-    differential(2, ROOT / "tests/impl" / script, points=3, logs=["*.log"], ignore=["checkpoints"])
+    differential(2, ROOT / "tests" / script, points=3, logs=["*.log"], ignore=["checkpoints"])
     files, _ = read_folder(tmp_path / "trace")
     runs = {line["record"].split()[1] for file in files for _, line in file.lines if line["t"] == "decision"}
     assert sum(file.kind == "training" for file in files) > 2 * len(runs)
