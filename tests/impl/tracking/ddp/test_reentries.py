@@ -75,7 +75,8 @@ def test_threads_descriptors_models_and_memory_stay_level_over_100_reentries(cre
 def test_a_failure_at_each_step_leaves_the_bits_of_plain_ddp_in_each_configuration(crew, torchrun):
     names = ["accumulation", "static graph", "views that stay", "evaluation", "wrapped after the restore"]
     usual = torchrun(3, partial(resumed.scripts, names, elastic=False)).results
-    ended = crew(3, partial(resumed.scripts_in_one_process, names), fail_every_collective(positions=range(2, 100)))
+    failures = fail_every_collective(positions=range(2, 100))
+    ended = crew(3, partial(resumed.scripts_in_one_process, names), failures, timeout=timedelta(minutes=4))
     assert [name for name in names if [each[name] for each in ended.results] != [each[name] for each in usual]] == []
     assert ended.output == ("a new process",) * 3
     assert len(ended.failed) > 2 * len(names) * (resumed.STEPS - 1)
