@@ -31,9 +31,8 @@ from coxless.runtime.run_identity import prefix_of, wanted_run
 from coxless.stores.address import is_loopback, redacted
 from coxless.stores.blocking_calls import start_in_torch
 from coxless.stores.connect import connect
-from coxless.stores.connection import Connection
+from coxless.stores.connection import Connection, quiet_connection
 from coxless.stores.listening import resolve
-from coxless.stores.outage import Outage
 from coxless.stores.torch_stores import CONNECT_TIMEOUT, close_store
 
 logger = logging.getLogger(__name__)
@@ -252,9 +251,8 @@ class _Node:
     def _connect(self, limit: timedelta) -> Connection:
         store = connect(self.store, timeout=limit)
         self._closing.callback(close_store, store)
-        connection = Connection(store, outage=Outage(logging.DEBUG))  # the ranks tell of an outage
+        connection = quiet_connection(store, self._prefix)
         self._closing.callback(connection.close)
-        connection.prefix = self._prefix
         return connection
 
     def _take(self, connection: Connection) -> int:

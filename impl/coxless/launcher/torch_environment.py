@@ -8,7 +8,7 @@ slow resolver each lookup takes seconds.
 import os
 from collections.abc import Mapping, MutableMapping
 
-from coxless.protocol.variables import set_default
+from coxless.protocol.variables import SHORT_DNS_TIMEOUT, set_default
 
 LOGS = {
     # Without log lines there are no lookups. Otherwise wait(10 ms) took 5 s now and then.
@@ -17,8 +17,7 @@ LOGS = {
     "GRPC_VERBOSITY": "ERROR",
 }
 """All that `import coxless` sets."""
-QUIET = LOGS | {"RES_OPTIONS": "timeout:1 attempts:1"}
-"""For the processes that coxless starts. The remaining lookups take one second at most."""
+QUIET = LOGS | SHORT_DNS_TIMEOUT
 MALLOC = {"MALLOC_MMAP_THRESHOLD_": str(32 << 20), "MALLOC_TRIM_THRESHOLD_": str(64 << 20)}
 """Where glibc's own thresholds end up after a large block is freed (mallopt(3)). Below them it gives back the gradients
 that each step frees, and the next backward pass faults their pages in again."""

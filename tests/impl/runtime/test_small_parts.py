@@ -2,12 +2,16 @@
 
 import os
 import signal
+import subprocess
+import sys
 from datetime import timedelta
 from itertools import product
+from unittest.mock import Mock
 
 import pytest
 
 from coxless.launcher.events import Event, Kind
+from coxless.launcher.rank_process import whole_environment
 from coxless.launcher.torch_environment import quiet_torch
 from coxless.protocol import RankState
 from coxless.protocol.operations import CompareSet, Read
@@ -15,6 +19,7 @@ from coxless.protocol.values import Member, Record
 from coxless.runtime import fault_injection as fault
 from coxless.runtime.config import Timing, World, world_from
 from coxless.runtime.failure_detector import FailureDetector
+from coxless.stores import server
 
 TIMES = {
     "heartbeat_interval": timedelta(seconds=5),
@@ -64,6 +69,25 @@ def test_what_the_user_has_set_for_torch_stays() -> None:
         "RES_OPTIONS": "timeout:1 attempts:1",
         "GRPC_VERBOSITY": "ERROR",
     }
+
+
+@pytest.mark.processes
+def test_an_import_leaves_the_resolver_and_the_allocator_alone_and_the_launcher_sets_them(monkeypatch) -> None:
+    names = ["RES_OPTIONS", "MALLOC_MMAP_THRESHOLD_", "MALLOC_TRIM_THRESHOLD_"]
+    for name in names:
+        monkeypatch.delenv(name, raising=False)
+    code = "import os, coxless; print(*os.environ)"
+    after_import = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout
+    assert "TORCH_CPP_LOG_LEVEL" in after_import.split() and set(names).isdisjoint(after_import.split())
+    assert set(names) <= whole_environment({}).keys()
+
+
+def test_a_store_server_gets_the_short_dns_timeout_whoever_starts_it(monkeypatch) -> None:
+    monkeypatch.delenv("RES_OPTIONS")
+    monkeypatch.setattr(server.subprocess, "Popen", popen := Mock(side_effect=InterruptedError))
+    with pytest.raises(InterruptedError):
+        server.start_server()
+    assert popen.call_args.kwargs["env"]["RES_OPTIONS"] == "timeout:1 attempts:1"
 
 
 # --- dying on purpose
