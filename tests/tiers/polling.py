@@ -1,0 +1,20 @@
+"""The one way in which a test waits for something that sends no notification."""
+
+import time
+
+PATIENCE = 120
+"""Seconds. Only a test that fails waits so long, so an overloaded machine fails none."""
+
+
+def until(condition, failure="", *, seconds=PATIENCE, meanwhile=lambda: None):
+    """Return the first true value of `condition()`, or fail after `seconds`.
+
+    failure: what to report then, or a function that returns it. meanwhile: is called between two looks.
+    """
+    began = time.monotonic()
+    while not (found := condition()):
+        waited = time.monotonic() - began
+        assert waited < seconds, f"not within {seconds:g} s: {failure() if callable(failure) else failure}"
+        meanwhile()
+        time.sleep(min(0.001 + waited / 20, 0.02))
+    return found
