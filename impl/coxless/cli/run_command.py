@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from coxless.cli.checkpoint_folder import hint_about
 from coxless.cli.parameters import VariableOption, as_time
 from coxless.cli.placement_options import placed, placement_options
 from coxless.cli.script_source import has_savepoints, keeps_savepoints
@@ -291,6 +292,8 @@ def _variables(settings: dict[str, str | None], world_size: int) -> dict[str, st
         raise click.UsageError(str(error)) from None
     if folder is None:
         return flags
+    if isinstance(folder, Path) and (hint := hint_about(folder)):
+        click.echo(f"[coxless] {hint}", err=True)
     return flags | {config.CHECKPOINT: str(folder) if isinstance(folder, Path) else folder.with_credentials()}
 
 

@@ -120,6 +120,7 @@ def test_a_command_without_its_extra_gives_no_verdict(line: str, module: str, ex
     assert ended.stderr.endswith(f"pip install 'coxless[{extra}]'\n")
 
 
+@pytest.mark.long_after_first
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "message"),
@@ -164,6 +165,7 @@ def test_a_script_that_is_no_python_is_one_error_and_no_rank_is_started(tmp_path
     assert ended.stderr.endswith("SyntaxError: '(' was never closed\n")
 
 
+@pytest.mark.long
 @pytest.mark.processes
 def test_run(tmp_path: Path) -> None:
     program = tmp_path / "train.py"

@@ -1,0 +1,38 @@
+"""Notices a `--checkpoint` folder that is one level above or below the checkpoints."""
+
+import shlex
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+from coxless.protocol.text import printable
+from coxless.stores.blocking_calls import Attempt
+
+_LIMIT = 1.0
+"""Seconds for the look: a mount that hangs must not delay the start."""
+_NAMES = ("savepoint-[0-9]*", "position-[0-9]*")
+
+
+def hint_about(folder: Path) -> str | None:
+    """A warning if the folder has no checkpoints, and one next to it has."""
+    look = Attempt(partial(_meant_for, folder))
+    if not look.ended(_LIMIT) or (meant := look.result()) is None:
+        return None
+    return printable(
+        f"{folder} has no checkpoints, so the job does not resume from disk. To resume from those in {meant}, "
+        f"stop it and give --checkpoint {shlex.quote(str(meant))}"
+    )
+
+
+def _meant_for(folder: Path) -> Path | None:
+    with suppress(OSError):  # whoever writes the checkpoints reports it
+        if not _has_checkpoints(folder):
+            if any(folder.match(name) for name in _NAMES) and folder.is_dir():
+                return folder.parent
+            # In a rescue folder, each crew of DataParallel has a folder of its own.
+            return next(filter(_has_checkpoints, sorted([*folder.glob("*/"), *folder.glob("rescue/*/")])), None)
+    return None
+
+
+def _has_checkpoints(folder: Path) -> bool:
+    return any(any(folder.glob(name)) for name in _NAMES)
