@@ -2,6 +2,9 @@
 
 import json
 import re
+import socketserver
+import subprocess
+import sys
 import threading
 from datetime import timedelta
 from pathlib import Path
@@ -22,6 +25,7 @@ def status(*words: str) -> Result:
     return CliRunner().invoke(main, ["status", *words])
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_it_says_what_a_hanging_crew_waits_for(address: str) -> None:
     with coxless.join(address, rank=0, world_size=1, heartbeat_interval=timedelta(seconds=0.2)) as crew:
@@ -49,6 +53,27 @@ def test_what_cannot_be_looked_at_is_one_clear_error(
         assert said.exit_code == code
         assert message in said.stderr
         assert said.exception is None or isinstance(said.exception, SystemExit)
+
+
+class AnswersAsHttp(socketserver.BaseRequestHandler):
+    def handle(self):
+        self.request.sendall(b"HTTP/1.1 400 Bad Request\r\n\r\n")
+
+
+@pytest.mark.long
+@pytest.mark.processes
+@pytest.mark.parametrize("words", ["status {}", "doctor --store {}", "run --store {} -n 1 --no-python true"])
+def test_another_kind_of_server_gets_one_error_and_no_backtrace(words):
+    with socketserver.TCPServer(("127.0.0.1", 0), AnswersAsHttp) as server:
+        threading.Thread(target=server.serve_forever).start()
+        command = [sys.executable, "-m", "coxless", *words.format(f"127.0.0.1:{server.server_address[1]}").split()]
+        try:
+            ended = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+        finally:
+            server.shutdown()
+    said = ended.stdout + ended.stderr
+    assert ended.returncode in (1, 2)
+    assert (said.count("does not answer as"), said.count("frame #")) == (1, 0), said
 
 
 def test_watching_goes_on_while_the_store_is_away(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -85,6 +110,7 @@ def test_a_process_says_where_it_runs_and_how_many_updates_have_failed(address: 
     assert (note.member, note.world_size, note.first, note.failed) == (str(crew.member), 1, 1, 1)
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_a_loop_that_hangs_is_found_at_its_line(address: str) -> None:
     """Two ranks: one has arrived, and the loop of the other hangs, while its process sends heartbeats."""

@@ -1,5 +1,6 @@
 """What is said about a crew, from looks that are made up here. No store and no clock is needed."""
 
+import io
 from typing import Any
 
 import pytest
@@ -125,6 +126,9 @@ def test_updates_are_counted_up_to_the_heartbeat_that_tells_of_them() -> None:
     beats = {MEMBERS[rank].member: str(Beat(1, 30, 0.0)) for rank in range(3)}
     said = report((0.0, look(37, heartbeats=beats, notes={rank: note(rank, failed=2) for rank in range(3)})))
     assert (said.committed, said.failed) == (27, 2)
+    console = Console(file=io.StringIO())
+    console.print(screen_of(said))
+    assert "at least 27 committed, 2 failed" in console.file.getvalue()
 
 
 def test_the_rank_for_which_the_others_wait_in_each_step_is_named() -> None:

@@ -16,13 +16,15 @@ from coxless.launcher.status import source as source_module
 from coxless.launcher.status.diagnosis import report_on
 from coxless.launcher.status.look import Look, look_at
 from coxless.launcher.status.observation import observe
-from coxless.launcher.status.source import Source
+from coxless.launcher.status.source import Reading, Source
 from coxless.protocol import keys
+from coxless.protocol.notes import ProcessNote, encode_note, parse_note
 from coxless.stores.etcd.kind import EtcdStoreKind
 from coxless.stores.server import StoreServer, start_server
 from coxless_traces.testkit.proxy import Proxy
 from tests.conftest import RUN, NewRun
 from tests.impl.crews import crew_of, in_threads, inside, stopped
+from tests.tiers.polling import PATIENCE, until
 
 
 @pytest.fixture(params=["tcp", "file", "etcd"])
@@ -73,6 +75,45 @@ def test_a_look_tells_who_takes_part(any_address: str) -> None:
     )
 
 
+def test_a_look_begins_again_if_a_rank_joins_between_the_register_and_the_notes(address, monkeypatch):
+    """Else the rank is not in the list, and its note voids the eviction that would say why."""
+    monkeypatch.setattr(source_module, "LOOK_LIMIT", timedelta(seconds=PATIENCE))
+    values, joined_at = Reading.values, []
+
+    def advance_until_both_take_part(rank):
+        while len(crews[rank].advance().participants) < 2:
+            pass
+
+    def first_of_rank_1():
+        return parse_note(inside(address).get(keys.process_note(1)).decode()).first
+
+    def join_before_the_notes(reading, wanted):
+        if not joined_at and any(key.endswith(keys.process_note(1)) for key in wanted):
+            in_threads(2, advance_until_both_take_part)
+            joined_at.append(crews[1].iteration.number)
+            until(lambda: first_of_rank_1() == joined_at[0])
+        return values(reading, wanted)
+
+    crews = [crew_of(address, rank, 2) for rank in range(2)]
+    in_threads(2, advance_until_both_take_part)
+    until(first_of_rank_1)
+    crews[1].leave()
+    assert len(crews[0].advance().participants) == 1
+    with crews[0], crew_of(address, 1, 2) as crews[1]:
+        monkeypatch.setattr(Reading, "values", join_before_the_notes)
+        found = look(address)
+    assert [found.record.iteration] == joined_at
+    assert [member.rank for member, _ in found.members] == [0, 1]
+
+
+def test_a_note_that_stays_ahead_of_the_register_does_not_keep_a_look_from_ending(address):
+    """As after a loss of the store, if a rank that lags has restored the register."""
+    with crew_of(address, 0, 1) as crew:
+        crew.advance()
+    inside(address).set(keys.process_note(0), encode_note(ProcessNote(str(crew.member), first=99)))
+    assert look(address).notes[0].first == 99
+
+
 def test_a_look_at_an_empty_store_says_so_and_leaves_it_empty(any_address: str) -> None:
     if any_address.startswith("file"):
         with pytest.raises(StoreUnreachableError, match=r"there is no file .*: has the job begun"):
@@ -83,6 +124,7 @@ def test_a_look_at_an_empty_store_says_so_and_leaves_it_empty(any_address: str) 
         assert (report.state, report.keys) == ("empty", 0)
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_a_look_sends_no_write_and_lets_nobody_pass(address: str) -> None:
     """A rank waits at the barrier, and another one has not arrived, while somebody looks."""

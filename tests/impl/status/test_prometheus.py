@@ -7,22 +7,19 @@ import re
 import shutil
 import subprocess
 import sys
-import time
 import urllib.error
 import urllib.parse
 import urllib.request
-from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 
 from coxless.metrics.catalogue import METRICS
 from coxless.stores.listening import bind
+from tests.tiers.polling import until
 
 pytest.importorskip("prometheus_client", reason="prometheus-client is not installed")
 
-T = TypeVar("T")
 EXAMPLES = Path(__file__).parents[3] / "examples" / "prometheus"
 DASHBOARD = json.loads((EXAMPLES / "dashboard.json").read_text(encoding="utf-8"))
 QUERIES = [target["expr"] for panel in DASHBOARD["panels"] for target in panel.get("targets", [])]
@@ -64,15 +61,6 @@ def test_each_metric_of_the_dashboard_and_of_the_alerts_exists() -> None:
     asked = [*QUERIES, (EXAMPLES / "alerts.yml").read_text(encoding="utf-8")]
     names = {name for text in asked for name in re.findall(r"(?<![\w:])coxless_[\w:]+", text)}
     assert names and names <= known
-
-
-def until(found: Callable[[], T | None]) -> T:
-    """Ask again until there is an answer."""
-    deadline = time.monotonic() + 300
-    while (answer := found()) is None:
-        assert time.monotonic() < deadline
-        time.sleep(0.1)
-    return answer
 
 
 def ends(process: subprocess.Popen[bytes]) -> None:
@@ -151,11 +139,11 @@ def test_the_numbers_are_right_while_ranks_and_a_supervisor_are_killed(address: 
         counted = of_both("increase(coxless_iterations_total[1h])")
         made = of_both("coxless_iteration")["0"]
         assert all(0 < number < 1.1 * made for number in counted.values()), "Prometheus estimates; none counts twice"
-        until(lambda: ask("count by (run) (coxless_run_info)").get(None) == 2 or None)
+        until(lambda: ask("count by (run) (coxless_run_info)").get(None) == 2)
         for query in QUERIES:
             # Only DataParallel measures a recovery, and only a job with savepoints has their age.
             none_yet = " or vector(0)" if "recovery" in query or "savepoint_age" in query else ""
-            until(lambda: ask(query.replace("$run", "j.b") + none_yet) or None)  # noqa: B023  (called at once)
+            until(lambda: ask(query.replace("$run", "j.b") + none_yet))  # noqa: B023  (called at once)
 
         (tmp_path / "over").touch()
         assert [machine.process.wait(120) for machine in (machines[0], again)] == [0, 0]

@@ -47,8 +47,8 @@ SAVEPOINTS = "savepoints"
 _TOLD = (REACHED, FINISHED, RAISED, SAVEPOINTS)
 """What `coxless.training` and such a launcher publish."""
 _ATTEMPTS = 5
-"""A crew may move on between two questions, and delete what the first answer named. So many times a look begins
-again."""
+"""A crew may move on between two questions, and delete or outdate what the first answer named. So many times a look
+begins again."""
 
 
 class Look(NamedTuple):
@@ -124,6 +124,7 @@ def _look_at(reading: Reading, names: list[str] | None) -> Look:
         found = reading.values([prefix + key for key in wanted])
         return {key[len(prefix) :]: value for key, value in found.items()}
 
+    look = None
     for _ in range(_ATTEMPTS):
         text = read([keys.REGISTER]).get(keys.REGISTER)
         if text is None:
@@ -141,7 +142,7 @@ def _look_at(reading: Reading, names: list[str] | None) -> Look:
         members = parse_members(record.epoch, found[lists]) if k else ()
         signatures = parse_signatures(k, found.get(signed, ""))
         people = {member for member, _ in members} | {signature.member for signature in signatures}
-        return Look(
+        look = Look(
             count,
             run,
             record,
@@ -151,7 +152,12 @@ def _look_at(reading: Reading, names: list[str] | None) -> Look:
             told={name: found[keys.published(name)] for name in _TOLD if keys.published(name) in found},
             **_processes(read, people, inside),
         )
-    raise CoxlessError(f"run {run!r} moves on faster than its store can be read from here: try again")
+        # A later note is of a rank that has joined since the register was read, and is missing in `members`.
+        if all(note.first <= k for note in look.notes.values()):
+            break
+    if look is None:
+        raise CoxlessError(f"run {run!r} moves on faster than its store can be read from here: try again")
+    return look
 
 
 def _root(names: Iterable[str]) -> str:

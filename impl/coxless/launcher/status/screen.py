@@ -76,7 +76,8 @@ def _progress(report: Report) -> Iterator[Text]:
     has = []
     if report.committed is not None:
         since = "" if report.counted_from == 1 else f" since iteration {report.counted_from}"
-        has.append(f"updates{since}: {report.committed} committed, {report.failed} failed")
+        # The counts are those of the last heartbeat.
+        has.append(f"updates{since}: at least {report.committed} committed, {report.failed} failed")
     if report.position is not None:
         has.append(f"position {report.position} or more")  # it is told every five seconds
     if report.keys is not None:
