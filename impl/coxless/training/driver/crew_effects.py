@@ -18,7 +18,7 @@ from coxless.training.health.monitor import Standing
 from coxless.training.machine import rendezvous
 from coxless.training.machine import state as machine
 from coxless.training.machine.state import Ballot, Event, Kind, Replica
-from coxless.training.machine.steps import counts
+from coxless.training.machine.steps import counts, may_checkpoint
 from coxless.training.state.delta.replica import prepared
 
 logger = logging.getLogger(__name__)
@@ -69,7 +69,8 @@ def _advance(rank: Context) -> IterationLike:
     now, saver = rank.machine, rank.storage.saver
     if now.holds and now.first:
         rank.size_hints.publish(rank.state)
-    with rank.termination:
+    # A vote that was cast stands, so the others may make an update that the checkpoint of this rank would lack.
+    with rank.termination.waiting(patient=now.ballot is Ballot.UPDATE and saver is not None and may_checkpoint(now)):
         if now.ballot is Ballot.UPDATE and saver is not None:
             assert rank.update is not None
             saver.keep_up(rank.state.position + rank.update.positions)

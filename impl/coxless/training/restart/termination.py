@@ -16,7 +16,7 @@ from coxless._internal.introspection.frames import caller_of, callers_from
 
 EXIT_CODE = 128 + signal.SIGTERM
 PATIENCE = 3.0
-"""Seconds after SIGTERM in which a rank still waits for the others in a collective."""
+"""Seconds after SIGTERM in which a rank still waits for the others: in a collective, or to decide on its update."""
 REPEATED = 1.0
 """Seconds after SIGTERM in which another one is ignored: some launchers send two at once."""
 RETRY = 0.5
@@ -33,7 +33,7 @@ class Terminated(SystemExit):
 class Termination:
     """Notes a SIGTERM, and ends the process where nothing is lost by it.
 
-    In a `with` block of this, the rank waits for others. Then SIGTERM ends it at once; and it does not begin to wait
+    In a `with` block of this, the rank waits for others. SIGTERM then ends it (see `waiting`), and it begins no wait
     when it was asked to end before.
     """
 
@@ -43,6 +43,7 @@ class Termination:
         self._process = 0
         self._waiter: FrameType | None = None
         """The frame of the `with` block."""
+        self._patient = False
         self._retrying = False
 
     @property
@@ -81,6 +82,11 @@ class Termination:
 
         return reason
 
+    def waiting(self, *, patient: bool) -> Termination:
+        """For one `with` block. patient: a SIGTERM that comes within it ends it only after `PATIENCE`."""
+        self._patient = patient
+        return self
+
     def __enter__(self) -> None:
         self._waiter = caller_of()
         if self.asked:
@@ -90,7 +96,7 @@ class Termination:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        self._waiter = None
+        self._waiter, self._patient = None, False
 
     def _note(self, _: int, frame: FrameType | None) -> None:
         now = time.monotonic()
@@ -107,7 +113,7 @@ class Termination:
             return
         with suppress(RuntimeError):  # no thread starts while the interpreter ends
             _thread.start_new_thread(self._retry, (threading.get_ident(),))  # `threading` would take locks
-        if not isinstance(sys.exception(), Terminated):
+        if not isinstance(sys.exception(), Terminated) and not (self._patient and now - self._asked < PATIENCE):
             raise Terminated
 
     def _retry(self, thread: int) -> None:

@@ -29,6 +29,7 @@ from tests.impl.training.ranks import Crew, Harbour, Killed, build
 from tests.impl.training.restart.test_checkpoints import TRAINS, positions, state_at
 from tests.impl.training.restart.test_restart import TOTAL, die, job, written
 from tests.impl.training.restart.test_whole_job import ENDLESS, await_checkpoint, start
+from tests.tiers.polling import until
 
 pytestmark = pytest.mark.usefixtures("loopback")
 
@@ -58,13 +59,6 @@ def hang(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hang]:
 
 def errands() -> set[threading.Thread]:
     return {thread for thread in threading.enumerate() if thread.name == mount.THREAD}
-
-
-def until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 120
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
 
 
 @pytest.mark.slow

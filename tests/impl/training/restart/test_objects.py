@@ -42,6 +42,7 @@ def test_what_is_written_is_listed_read_and_deleted(s3):
         (folder / "ab").read_bytes()
 
 
+@pytest.mark.long_after_first
 @pytest.mark.parametrize("size", [1, PART + 1])
 def test_a_write_that_fails_leaves_nothing(s3, size):
     def write():
@@ -55,6 +56,7 @@ def test_a_write_that_fails_leaves_nothing(s3, size):
     assert s3.keys() == s3.uploads() == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("how", [503, 404, 403])
 def test_an_outage_is_no_missing_file_and_shows_no_credentials(s3, how, caplog):
     caplog.set_level(logging.DEBUG)
@@ -141,6 +143,7 @@ threading.Thread(target=last).start()
 """
 
 
+@pytest.mark.long
 def test_a_forked_child_and_a_thread_that_outlives_the_script_can_upload(s3):
     command = [sys.executable, "-Wignore", "-c", FORKS_AND_ENDS, s3.url, s3.endpoint.replace("127.0.0.1", "localhost")]
     assert subprocess.run(command, capture_output=True, text=True, timeout=120, check=True).stderr == ""
@@ -151,6 +154,7 @@ def keeping_two(folder):
     return Checkpoints(folder, keep=2)
 
 
+@pytest.mark.long
 def test_damage_leads_to_an_earlier_checkpoint_and_an_outage_does_not(s3):
     folder = keeping_two(s3.url)
     for position in (1, 2, 3):
@@ -167,6 +171,7 @@ def test_damage_leads_to_an_earlier_checkpoint_and_an_outage_does_not(s3):
         folder.furthest(TRAINS)
 
 
+@pytest.mark.long
 def test_a_checkpoint_from_a_disk_counts_in_a_bucket_and_outlasts_diverged_ones(s3, tmp_path):
     keeping_two(tmp_path).write(state_at(1), TRAINS)
     for file in filter(os.path.isfile, tmp_path.rglob("*")):

@@ -61,6 +61,38 @@ def test_a_rank_that_gets_sigterm_finishes_its_loop_body_and_saves_a_checkpoint(
     assert positions(tmp_path) == [3]
 
 
+def saved_after_sigterm_in_the_vote_on_update_4(store, folder, then):
+    crew = Crew(Harbour(store, 1), 0)
+    trainer, advance = DataParallel(crew, *build(0), checkpoint=folder), crew.advance
+
+    def interrupted(*vote, **options):
+        decided = advance(*vote, **options)
+        if trainer.position == 3:
+            ask()
+            then()
+        return decided
+
+    def run():
+        for step in trainer.steps(TOTAL):
+            learn(trainer, step, 0)
+
+    crew.advance = interrupted
+    with pytest.raises(Terminated):
+        run()
+    written()
+    return positions(folder)
+
+
+def test_the_checkpoint_has_an_update_that_was_decided_while_sigterm_came(store, tmp_path):
+    assert saved_after_sigterm_in_the_vote_on_update_4(store, tmp_path, lambda: None) == [4]
+
+
+def test_a_rank_saves_without_a_decision_that_takes_too_long(store, tmp_path, monkeypatch):
+    monkeypatch.setattr(termination, "PATIENCE", 0.05)
+    monkeypatch.setattr(termination, "RETRY", 0.01)
+    assert saved_after_sigterm_in_the_vote_on_update_4(store, tmp_path, lambda: time.sleep(20)) == [3]
+
+
 def test_a_rank_that_waits_for_others_ends_at_once(store: Any) -> None:
     with coxless.join(store, rank=0, world_size=2, join_timeout=timedelta(seconds=15)) as crew:
         trainer = DataParallel(crew, *build(0))
@@ -228,7 +260,7 @@ def from_a_fork() -> None:
 
 @pytest.mark.processes
 @pytest.mark.parametrize(("act", "code"), [(twice_at_once, 0), (twice, -signal.SIGTERM), (from_a_fork, 0)])
-@pytest.mark.long_after_first
+@pytest.mark.long
 def test_a_second_sigterm_or_one_to_a_forked_process_ends_it_at_once(act: Callable[[], None], code: int) -> None:
     # No fork of this process: it may use gRPC, which can abort a fork that forks again (docs/reference/stores.md).
     script = f"import os, {__name__} as tests; tests.watching(); tests.{act.__name__}(); os._exit(0)"

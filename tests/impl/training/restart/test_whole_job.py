@@ -101,6 +101,7 @@ def test_a_job_that_is_killed_as_a_whole_goes_on_to_the_bits_of_one_that_was_not
     assert all(map(torch.equal, names["model"].parameters(), expected.parameters()))
 
 
+@pytest.mark.long
 def test_the_script_of_the_page_survives_a_kill_and_saves_its_state_when_the_job_is_stopped(tmp_path: Path) -> None:
     stopped = start(tmp_path, ENDLESS, **{"\n        rows =": KILL})
     await_checkpoint(tmp_path, stopped, 200)
