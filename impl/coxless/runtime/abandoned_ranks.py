@@ -72,7 +72,7 @@ def nobody_will_come(connection: Connection, state: RankState) -> bool:
 def still_away(connection: Connection, iteration: int, ranks: frozenset[int]) -> tuple[frozenset[int], bool]:
     """Which of these ranks have not signed at this iteration's barrier, and whether one of them may still come.
 
-    None is away once the crew is beyond the iteration.
+    None is away once the crew is beyond the iteration, or the store has lost it: only an advance restores that.
 
     Raises:
         ConnectionBroken: Nothing is known.
@@ -83,7 +83,7 @@ def still_away(connection: Connection, iteration: int, ranks: frozenset[int]) ->
     away = ranks - {member.rank for member in signed if connection.read(keys.heartbeat(member)) not in (DEAD, LEFT)}
     expected = not all(_is_abandoned(connection, rank) for rank in away)
     register = connection.read(keys.REGISTER)  # last: the signatures are deleted when the crew has moved on
-    if register is not None and parse_record(register).iteration > iteration:
+    if register is None or parse_record(register).iteration != iteration:
         return frozenset(), False
     return away, expected
 

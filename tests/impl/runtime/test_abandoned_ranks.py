@@ -122,6 +122,13 @@ def test_await_return_ends_when_the_crew_has_moved_on(address: str) -> None:
         assert crew.await_return([1], LONG) == frozenset()
 
 
+def test_await_return_ends_when_the_store_has_lost_the_iteration(address):
+    with crew_of(address, 0, 1) as crew:
+        crew.advance()
+        inside(address).delete_key(keys.REGISTER)
+        assert crew.await_return([1], timedelta(seconds=1)) == frozenset()
+
+
 @pytest.mark.slow
 def test_await_return_waits_through_an_outage_of_the_store(address: str, server: StoreServer) -> None:
     with crew_of(address, 0, 1) as crew:

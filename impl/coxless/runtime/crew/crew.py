@@ -459,7 +459,8 @@ class Crew:
             timeout: How long to wait at most. With zero it looks once.
 
         Returns:
-            The ranks that have not come. Empty if the crew has gone beyond the present iteration.
+            The ranks that have not come. Empty if the crew has gone beyond the present iteration, or the store has
+            lost it.
 
         Raises:
             ValueError: `timeout` is negative, or no timedelta.
