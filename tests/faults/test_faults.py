@@ -112,6 +112,7 @@ def test_the_report_has_a_row_for_each_package_and_names_each_survivor() -> None
     ]
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_tests_that_do_not_begin_have_noticed_nothing(tmp_path: Path) -> None:
     with pytest.raises(RuntimeError, match="the tests did not run"):

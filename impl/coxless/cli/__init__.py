@@ -8,7 +8,7 @@ import re
 import sys
 from typing import Any
 
-from coxless.launcher.torch_environment import quiet_torch
+from coxless.launcher.torch_environment import hide_torch_backtraces, quiet_torch
 
 try:
     import click
@@ -144,6 +144,8 @@ def main() -> None:
     no coordinator.
     """
     quiet_torch()
+    if click.get_current_context().invoked_subcommand in ("run", "status", "doctor"):
+        hide_torch_backtraces()
 
 
 for _command in (run, serve, status):

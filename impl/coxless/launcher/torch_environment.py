@@ -8,7 +8,7 @@ slow resolver each lookup takes seconds.
 import os
 from collections.abc import Mapping, MutableMapping
 
-from coxless.protocol.variables import SHORT_DNS_TIMEOUT, set_default
+from coxless.protocol.variables import SHORT_DNS_TIMEOUT, set_default, variable
 
 LOGS = {
     # Without log lines there are no lookups. Otherwise wait(10 ms) took 5 s now and then.
@@ -27,3 +27,12 @@ def quiet_torch(environment: MutableMapping[str, str] = os.environ, variables: M
     """Set the variables in `environment`, unless the user has set them already."""
     for name, value in variables.items():
         set_default(environment, name, value)
+
+
+def hide_torch_backtraces() -> None:
+    """For a command that reports each failed connection itself. A TCPStore would add a C++ backtrace to that.
+
+    `putenv` leaves `os.environ` as it is, so the ranks keep their level.
+    """
+    if variable("TORCH_CPP_LOG_LEVEL", os.environ) == LOGS["TORCH_CPP_LOG_LEVEL"]:
+        os.putenv("TORCH_CPP_LOG_LEVEL", "FATAL")

@@ -5,9 +5,6 @@ from typing import Any, NamedTuple, TypeVar
 
 from coxless.protocol.values import LONGEST_PUBLISHED, parse_member
 
-GONE = "is gone"
-"""What `Crew.trouble` says of a participant that is dead or has left."""
-
 FINISHED = "training_finished"
 """`coxless.training` publishes under this name at which position a crew ended its training."""
 LOOP_ENDED = "training_loop_ended"
@@ -108,11 +105,6 @@ class HealthReport(NamedTuple):
     """The last of these errors, or why a probe failed. For people: show it with `printable`."""
     stake: int = 0
     """What is lost without it: the position of the state that it brings, and 1 more if the end of the job needs it."""
-
-
-def is_death(reason: str) -> bool:
-    """Whether this answer of `Crew.trouble` says that a participant is gone."""
-    return reason.endswith(GONE)
 
 
 def health_of(rank: int) -> str:

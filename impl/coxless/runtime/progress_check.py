@@ -1,7 +1,7 @@
 """Checks whether an iteration can still complete, while this rank waits for the others in a collective."""
 
+from coxless._internal.reasons import Elsewhere, FailedVote, death_of
 from coxless.protocol import keys
-from coxless.protocol.notes import GONE
 from coxless.protocol.values import parse_record, parse_signatures
 from coxless.runtime.driver import Driver
 from coxless.runtime.iteration import Iteration
@@ -10,7 +10,6 @@ from coxless.stores.connection import Connection
 _AT_ONCE = 8
 """One check reads the heartbeats of at most this many participants, so that it does not take longer in a larger
 crew."""
-_FAILED = "the step failed on rank"
 
 
 class ProgressCheck:
@@ -26,7 +25,7 @@ class ProgressCheck:
 
     def _reason(self, connection: Connection, iteration: Iteration) -> str | None:
         reason = moved_on(connection, iteration)
-        if reason is None or reason.startswith(_FAILED):  # a death says more than the vote that it has caused
+        if reason is None or isinstance(reason, FailedVote):  # a death says more than the vote that it has caused
             return self._gone(iteration) or reason
         return reason
 
@@ -37,7 +36,7 @@ class ProgressCheck:
             member = others[self._next_to_ask]
             if self._driver.peers.suspects(member):
                 evicted = self._driver.peers.evictions.has_marked(member)
-                return f"rank {member.rank} {'has stepped aside' if evicted else GONE}"
+                return Elsewhere(f"rank {member.rank} has stepped aside") if evicted else death_of(member.rank)
         return None
 
 
@@ -48,11 +47,11 @@ def moved_on(connection: Connection, iteration: Iteration) -> str | None:
         return None
     record = parse_record(text)
     if record.iteration > iteration.number:
-        return f"the crew is at iteration {record.iteration}"
+        return Elsewhere(f"the crew is at iteration {record.iteration}")
     if record.iteration < iteration.number or record.epoch != iteration.epoch:
         # Whoever restored this record never learned of our iteration. It waits at the barrier before, not in the
         # collective, until somebody who knows better advances and restores the newer record.
-        return f"the store was lost and is back at iteration {record.iteration}"
+        return Elsewhere(f"the store was lost and is back at iteration {record.iteration}")
     if not record.attention:
         return None
     arrived = connection.read(keys.arrived(iteration.number))
@@ -62,7 +61,7 @@ def moved_on(connection: Connection, iteration: Iteration) -> str | None:
         if participant is None:
             continue
         if member == participant and flag != "o":
-            return f"{_FAILED} {member.rank}"
+            return FailedVote(f"the step failed on rank {member.rank}")
         if member.replaces(participant):
-            return f"rank {member.rank} was restarted"
+            return Elsewhere(f"rank {member.rank} was restarted")
     return None

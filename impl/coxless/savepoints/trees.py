@@ -14,6 +14,7 @@ from torch import Tensor, nn
 
 from coxless._internal.pytorch.dtensors import is_dtensor, local
 from coxless._internal.pytorch.private import sparse_parts
+from coxless._internal.trees.bits import memory_of
 from coxless._internal.trees.digests import weights_digest
 from coxless._internal.trees.mapping import mapped_with_paths
 from coxless._internal.trees.packing import pack, unpack
@@ -143,7 +144,8 @@ def digest(tensor: Tensor, stored: Stored, copy_to: Tensor | None = None) -> str
 
 
 def _memory(dense: Tensor) -> memoryview:
-    return memoryview(dense.as_strided((dense.numel(),), (1,)).view(torch.uint8).numpy())
+    """Its bytes in the order of memory, whatever its strides."""
+    return memoryview(memory_of(dense.as_strided((dense.numel(),), (1,)))).cast("B")
 
 
 class Meshes:

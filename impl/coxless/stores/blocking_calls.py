@@ -7,28 +7,29 @@ and its caller waits only until the deadline. Afterwards the blocked thread is a
 At the end of the process no thread of the library may be inside torch. CPython (before 3.14) ends a daemon thread that
 returns from a call without the interpreter's lock while the interpreter shuts down. Inside torch's C++ frames that is
 std::terminate ("terminate called without an active exception"): a rank that had finished well would end with SIGABRT.
-So at exit the library frees the calls in flight, and waits for those that it cannot free, such as a connection that is
-being made, for up to `EXIT_LIMIT`. One that is still blocked then may return at any moment, as an abandoned rendezvous
-does at its timeout. Its thread is then suspended for good, as CPython 3.14 does by itself.
+So at exit the library frees the calls in flight, and joins the threads that it cannot free, such as one that connects:
+for up to `EXIT_LIMIT`, or until their own timeout if that would fall into the shutdown.
 """
 
 import atexit
 import ctypes
+import math
 import os
-import sys
 import threading
 import time
 import weakref
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Generic, TypeVar
 
 T = TypeVar("T")
 
 EXIT_LIMIT = 2.0
-"""How long (s) the end of the process may be delayed."""
+"""How long (s) the end of the process waits for a call that shows no sign of ending."""
+SHUTDOWN = 5.0
+"""Seconds that are allowed for the shutdown of the interpreter."""
 
-_threads: "weakref.WeakSet[threading.Thread]" = weakref.WeakSet()
+_threads: "weakref.WeakKeyDictionary[threading.Thread, float]" = weakref.WeakKeyDictionary()
+"""When the call of each times out, on `time.monotonic()`."""
 _lock = threading.Lock()
 _with_threads: "weakref.WeakValueDictionary[int, object]" = weakref.WeakValueDictionary()
 
@@ -36,14 +37,15 @@ _with_threads: "weakref.WeakValueDictionary[int, object]" = weakref.WeakValueDic
 class Attempt(Generic[T]):
     """A call of `action` in a thread of its own, which starts at once."""
 
-    def __init__(self, action: Callable[[], T]) -> None:
+    def __init__(self, action: Callable[[], T], timeout: float | None = None) -> None:
+        """timeout: the seconds after which the action gives up by itself, if it does."""
         self.began = time.monotonic()
         self._action = action
         self._result: T
         self._error: BaseException | None = None
         self._ended = threading.Event()
         self._close: list[Callable[[T], object]] = []
-        start_in_torch(self._run, "coxless-connect")
+        start_in_torch(self._run, "coxless-connect", timeout)
 
     def _run(self) -> None:
         try:
@@ -79,11 +81,12 @@ class Attempt(Generic[T]):
         return self._result
 
 
-def start_in_torch(target: Callable[[], object], name: str) -> None:
-    """Start a daemon thread that may be blocked inside torch when the process ends."""
+def start_in_torch(target: Callable[[], object], name: str, timeout: float | None = None) -> None:
+    """Start a daemon thread that may be blocked inside torch when the process ends. timeout: of its call (s)."""
     thread = threading.Thread(target=target, name=name, daemon=True)
+    timeout_at = math.inf if timeout is None else time.monotonic() + timeout
     with _lock:
-        _threads.add(thread)
+        _threads[thread] = timeout_at
     thread.start()
 
 
@@ -98,10 +101,8 @@ def at_end(free: Callable[[], object], in_flight: Callable[[], bool]) -> None:
     def end() -> None:
         deadline = time.monotonic() + EXIT_LIMIT
         free()
-        while (blocked := in_flight()) and time.monotonic() < deadline:
+        while in_flight() and time.monotonic() < deadline:
             time.sleep(0.005)
-        if blocked:
-            _suspend_late_threads()
 
     atexit.register(end)
 
@@ -129,15 +130,9 @@ os.register_at_fork(after_in_child=_after_fork)
 def _wait_for_threads() -> None:
     deadline = time.monotonic() + EXIT_LIMIT
     with _lock:
-        threads = list(_threads)
-    for thread in threads:
+        threads = sorted(_threads.items(), key=lambda each: each[1])
+    for thread, _ in threads:
         thread.join(max(0.0, deadline - time.monotonic()))
-    if any(thread.is_alive() for thread in threads):
-        _suspend_late_threads()
-
-
-def _suspend_late_threads() -> None:
-    """std::set_terminate(pause). Only at exit, and only if needed: any other std::terminate would hang as well."""
-    if sys.platform == "linux" and sys.version_info < (3, 14):
-        with suppress(OSError, AttributeError):
-            ctypes.CDLL("libstdc++.so.6", os.RTLD_NOLOAD)["_ZSt13set_terminatePFvvE"](ctypes.CDLL(None).pause)
+    for thread, timeout_at in threads:
+        if timeout_at < time.monotonic() + SHUTDOWN:
+            thread.join(max(0.0, timeout_at + SHUTDOWN - time.monotonic()))

@@ -30,6 +30,8 @@ LOCKED_LIMIT = timedelta(seconds=1)
 """How long a call may take that keeps the interpreter lock."""
 REFUSALS = 6
 """So many times in a row a server has to hang up on a question before it counts as one that does not know it."""
+_TORCH_RETRIES = timedelta(seconds=2)
+"""How long TCPStore's constructor retries by itself. Its pauses grow, and the exit has to wait until it returns."""
 _FIRST_PAUSE, _LONGEST_PAUSE = 0.02, 0.5
 _NO_LIBUV = (
     "was started with use_libuv=False, where compare_set wakes no waiter; "
@@ -165,15 +167,18 @@ def _connected(where: TcpAddress, timeout: timedelta, checked: Callable[[TCPStor
     # TCPStore applies its own time limit to each phase of connecting (3 s took 7.9 s), and not at all if the server is
     # stopped. So a plain socket finds out first whether anything listens, and the client is made under a deadline.
     _wait_for_listener(where, deadline, timeout)
-    limit = max(timedelta(seconds=1), timeout)  # it is also the limit of later calls of this client
-    host, port = where.host, where.port
-    return _within(
-        deadline,
-        timeout,
-        lambda: checked(TCPStore(host, port, is_master=False, wait_for_workers=False, timeout=limit, use_libuv=True)),
-        str(where),
-        before_another=partial(_wait_for_listener, where, deadline, timeout),
-    )
+    limit = max(timedelta(seconds=1), timeout)  # of later calls of this client
+
+    def connect() -> TCPStore:
+        first = min(limit, _TORCH_RETRIES)
+        client = TCPStore(
+            where.host, where.port, is_master=False, wait_for_workers=False, timeout=first, use_libuv=True
+        )
+        client.set_timeout(limit)
+        return checked(client)
+
+    listens = partial(_wait_for_listener, where, deadline, timeout)
+    return _within(deadline, timeout, connect, str(where), before_another=listens)
 
 
 def _refuse_unfit_server(client: TCPStore) -> TCPStore:
@@ -230,7 +235,7 @@ def _within(
     Raises StoreUnreachableError at the deadline, or if something else than a store answers.
     """
     pause, reason = _FIRST_PAUSE, ""
-    while (attempt := Attempt(action)).ended(deadline - time.monotonic()):
+    while (attempt := Attempt(action, _TORCH_RETRIES.total_seconds())).ended(deadline - time.monotonic()):
         try:
             return attempt.result()
         except CoxlessError:

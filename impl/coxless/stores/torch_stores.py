@@ -1,6 +1,7 @@
 """What the library asks of any `torch.distributed.Store`, whatever its kind, and also under a PrefixStore."""
 
 import socket
+from contextlib import closing, suppress
 from datetime import timedelta
 
 from torch.distributed import PrefixStore, Store
@@ -55,8 +56,12 @@ def close_store(store: Store) -> None:
 
 
 def interrupt_waits(store: Store) -> None:
-    """End the waits of a store that another thread is blocked in, if the store can do that."""
+    """End the waits of a store that another thread is blocked in, if that can be done. It is of no use afterwards."""
     getattr(base_of(store), "interrupt_waits", lambda: None)()
+    with suppress(OSError):  # it is cut already
+        if (own_socket := socket_of(store)) is not None:
+            with closing(own_socket):
+                own_socket.shutdown(socket.SHUT_RDWR)
 
 
 def address(store: Store) -> str:

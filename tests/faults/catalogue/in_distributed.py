@@ -113,7 +113,7 @@ FAULTS: tuple[Fault, ...] = (
     Fault("tracking.reentry.calls:Calls._call",
         "first_tick if number else -1", "-1",
         "a survivor waits in a second function for a rank that resumes the first",
-        (f"{REENTRY}test_a_rank_that_dies_in_or_before_a_second_call_gets_the_result_of_the_first",)),
+        (f"{REENTRY}test_a_survivor_in_a_second_call_restarts_with_a_rank_that_resumes_the_first",)),
     Fault("_internal.introspection.inputs:Inputs.restore",
         "generators.reseed_accelerator()", "pass",
         "a survivor draws other numbers on its GPU than a restarted rank",

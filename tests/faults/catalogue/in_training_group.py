@@ -236,7 +236,7 @@ FAULTS: tuple[Fault, ...] = (
         "a collective that was given up writes into the gradients of a later step",
         ("impl/training/update/test_bucket_pool.py::test_a_room_is_lent_again_only_when_no_tensor_of_it_is_left",)),
     Fault("training.group.epoch_group:EpochGroup._wait",
-        "not is_death(trouble)", "False",
+        "not isinstance(trouble, Death)", "False",
         "a peer's vote ends a collective that is about to complete",
         ("impl/training/group/test_watch_schedule.py::test_only_a_death_ends_a_wait_before_50_ms",)),
     Fault("training.health.monitor:Monitor.advance",

@@ -398,6 +398,10 @@ FAULTS: tuple[Fault, ...] = (
         "not isinstance(sys.exception(), Terminated)", "True",
         "the cleanup of a wait that SIGTERM has ended is interrupted",
         (f"{TERMINATION}test_the_cleanup_of_an_interrupted_wait_and_what_follows_it_are_not_interrupted",)),
+    Fault("training.restart.termination:Termination.waiting",
+        "self._patient = patient", "pass",
+        "the checkpoint of a stopped job lacks an update that the other ranks have made",
+        (f"{TERMINATION}test_the_checkpoint_has_an_update_that_was_decided_while_sigterm_came",)),
     # --- training.state
     Fault("training.state.training_state:TrainingState.load_state_dict",
         'self._check_groups(state.get("groups"))', "pass",

@@ -348,6 +348,7 @@ def test_a_heartbeat_timeout_that_an_advance_does_not_live_to_see_is_told(caplog
     assert "heartbeat_timeout (0:01:00) is not shorter than timeout (0:01:00)" in caplog.text
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_founding_without_the_absent_may_take_several_calls(address: str) -> None:
     """The join timeout continues over calls that timed out."""

@@ -27,6 +27,7 @@ from tests.conftest import NewRun
 from tests.forked import Forked
 from tests.impl.crews import in_threads, inside
 from tests.impl.virtual import Clock, VirtualStore, driver_on
+from tests.tiers.polling import until
 
 
 def test_a_store_of_an_unknown_kind_is_refused_before_anything_is_written_to_it() -> None:
@@ -142,6 +143,7 @@ FAILURES = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("failure", FAILURES)
 def test_a_crew_that_cannot_be_joined_leaves_nothing_open(server: StoreServer, tmp_path: Path, failure: str) -> None:
@@ -177,10 +179,10 @@ def test_a_crew_that_cannot_be_joined_keeps_no_lease_in_etcd(
     address, before = new_run(), set(threading.enumerate())
     with pytest.raises(error):
         coxless.join(address, rank=0, world_size=1)
-    deadline = time.monotonic() + 30
-    while any(each.name == "coxless-etcd-lease" for each in set(threading.enumerate()) - before):
-        assert time.monotonic() < deadline, "the thread that renews the lease goes on"
-        time.sleep(0.01)
+    until(
+        lambda: not any(each.name == "coxless-etcd-lease" for each in set(threading.enumerate()) - before),
+        "the thread that renews the lease goes on",
+    )
 
 
 def test_a_store_that_is_back_at_the_deadline_may_have_lost_what_was_said(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -221,10 +223,7 @@ def test_heartbeats_go_on_after_whatever_a_store_has_raised(monkeypatch: pytest.
         assert failed.wait(30)
         connection.store = store
         beats = crew._housekeeper._beats
-        deadline = time.monotonic() + 30
-        while crew._housekeeper._beats < beats + 3:
-            assert time.monotonic() < deadline, "no more heartbeats"
-            time.sleep(0.005)
+        until(lambda: crew._housekeeper._beats >= beats + 3, "no more heartbeats")
 
 
 def test_a_rank_that_chooses_nothing_is_suspected_after_half_a_minute_and_waited_for_at_founding_for_five() -> None:

@@ -146,6 +146,7 @@ def test_at_every_line_of_founding() -> None:
     assert len(struck) > 50
 
 
+@pytest.mark.long
 @pytest.mark.processes
 def test_an_exception_of_a_signal_handler_is_not_taken_for_a_timeout(server: StoreServer) -> None:
     program = """
@@ -169,6 +170,7 @@ with coxless.join(sys.argv[1], rank=0, world_size=2, **options) as crew:
     assert done.stdout == "timeout of the job\n", done.stderr
 
 
+@pytest.mark.long
 @pytest.mark.processes
 def test_by_ctrl_c_while_it_waits_in_the_barrier(server: StoreServer) -> None:
     """Rank 0 waits, is interrupted, and waits again.

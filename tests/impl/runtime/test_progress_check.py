@@ -2,8 +2,8 @@
 
 import pytest
 
+from coxless._internal.reasons import Death
 from coxless.protocol import keys
-from coxless.protocol.notes import is_death
 from coxless.protocol.values import DEAD, Beat, Member, Record, Signature
 from coxless.runtime.iteration import Iteration
 from coxless.runtime.progress_check import ProgressCheck
@@ -83,6 +83,7 @@ def test_a_dead_participant_is_found_in_a_few_checks_whoever_it_is(scene: Scene)
 def test_a_death_is_named_in_place_of_the_vote_that_it_has_caused(scene: Scene) -> None:
     scene.say(RECORD._replace(attention=True))
     scene.store.data[keys.arrived(5)] = str(Signature(MEMBERS[3], "f"))
-    assert not is_death(scene.trouble())
+    assert not isinstance(scene.trouble(), Death)
     scene.store.data[keys.heartbeat(MEMBERS[2])] = DEAD
-    assert scene.trouble() == "rank 2 is gone" and is_death("rank 2 is gone")
+    reason = scene.trouble()
+    assert reason == "rank 2 is gone" and isinstance(reason, Death)

@@ -9,10 +9,15 @@ from typing import Any
 
 import pytest
 
+from coxless.errors import CollectiveError
 from coxless.stores import blocking_calls
 from coxless.stores.blocking_calls import Attempt
+from coxless.stores.connect import connect
 from coxless.stores.server import StoreServer
+from coxless.training.group.epoch_group import open_group
+from coxless.training.group.pending_work import Background
 from tests.impl.virtual import Clock
+from tests.tiers.polling import until
 
 
 def test_an_attempt_ends_with_what_the_action_did_and_nobody_waits_longer_than_he_wants() -> None:
@@ -33,15 +38,7 @@ def test_an_attempt_ends_with_what_the_action_did_and_nobody_waits_longer_than_h
         failed.result()
 
 
-@pytest.fixture
-def suspended(monkeypatch):
-    """The real function would change how the test's own process ends."""
-    calls = []
-    monkeypatch.setattr(blocking_calls, "_suspend_late_threads", lambda: calls.append(True))
-    return calls
-
-
-def test_the_end_of_the_process_waits_for_what_is_in_flight_but_not_for_ever(monkeypatch, suspended) -> None:
+def test_the_end_of_the_process_waits_for_what_is_in_flight_but_not_for_ever(monkeypatch) -> None:
     ends: list[Any] = []
     monkeypatch.setattr("atexit.register", ends.append)
     clock = Clock().installed(monkeypatch, "stores.blocking_calls")
@@ -58,24 +55,38 @@ def test_the_end_of_the_process_waits_for_what_is_in_flight_but_not_for_ever(mon
     ends[0]()
     assert order == ["free", "look", "look", "look"]
     assert clock.now - began < 0.1
-    assert not suspended
     ends[0]()
     assert clock.now - began == pytest.approx(2, abs=0.1)
-    assert suspended
 
 
-def test_the_end_of_the_process_waits_for_threads_that_are_inside_torch(monkeypatch, suspended) -> None:
+def test_the_end_of_the_process_waits_for_threads_that_are_inside_torch(monkeypatch) -> None:
     monkeypatch.setattr(blocking_calls, "EXIT_LIMIT", 0.2)
     go = threading.Event()
     blocking_calls.start_in_torch(lambda: go.wait(30), "slow")
     began = time.monotonic()
     blocking_calls._wait_for_threads()
     assert time.monotonic() - began >= 0.2
-    assert suspended
     go.set()
     monkeypatch.setattr(blocking_calls, "EXIT_LIMIT", 30.0)
     blocking_calls._wait_for_threads()
     assert "slow" not in [thread.name for thread in threading.enumerate()]
+
+
+def test_the_end_of_the_process_waits_for_a_timeout_that_would_fall_into_the_shutdown(monkeypatch):
+    monkeypatch.setattr(blocking_calls, "EXIT_LIMIT", 0.0)
+    go = threading.Event()
+    blocking_calls.start_in_torch(lambda: go.wait(0.3), "times out soon", 0.3)
+    blocking_calls.start_in_torch(lambda: go.wait(300), "times out later", 300)
+    blocking_calls._wait_for_threads()
+    names = {thread.name for thread in threading.enumerate()}
+    go.set()
+    assert names & {"times out soon", "times out later"} == {"times out later"}
+
+
+def test_an_abandoned_rendezvous_does_not_stay_in_the_store_until_its_timeout(server):
+    with pytest.raises(CollectiveError):
+        open_group(connect(server.address), "left", 0, 2, watch=lambda: "gone", background=Background())
+    until(lambda: "coxless-group-left" not in [thread.name for thread in threading.enumerate()])
 
 
 # --- real processes
@@ -143,7 +154,7 @@ def test_a_thread_that_comes_back_from_torch_too_late_aborts_the_process(server:
     assert end_of(server, PLAIN) == -6
 
 
-@pytest.mark.long_after_first
+@pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.parametrize(
     "how",

@@ -21,6 +21,7 @@ from coxless.stores.connection import Connection
 from coxless.stores.outage import Outage
 from coxless.stores.watchdog import Watchdog
 from tests.impl.virtual import Clock, VirtualStore
+from tests.tiers.polling import until
 
 SHORT, LONG = timedelta(milliseconds=20), timedelta(seconds=30)
 
@@ -315,8 +316,7 @@ def test_the_watchdog_ends_what_is_overdue_and_nothing_else(monkeypatch: pytest.
     assert late.silent == pytest.approx(0.008), "after so many ticks"
     assert hopeless.freed.wait(10)
     assert hopeless.silent == pytest.approx(0.002), "a store that answers gets to"
-    while min(one.looks for one in every) < 50:
-        time.sleep(0.001)
+    until(lambda: min(one.looks for one in every) >= 50)
     assert not any(one.freed.is_set() for one in (patient, busy, idle))
     for one in every:
         watchdog.forget(one)
@@ -336,8 +336,7 @@ def test_a_wait_that_ends_at_the_deadline_gets_its_reply(monkeypatch: pytest.Mon
     monkeypatch.setattr(watching, "_TICK", 0.001)
     watchdog, waiting = Watchdog(), Waiting()
     watchdog.watch(waiting)
-    while waiting.looks < 10:
-        time.sleep(0.001)
+    until(lambda: waiting.looks >= 10)
     watchdog.forget(waiting)
     assert not waiting.freed.is_set()
 

@@ -74,7 +74,7 @@ def test_the_store_of_the_environment(address: str) -> None:
     assert store_from_env(environment={"COXLESS_STORE": address}).get("mine") == b"yes"
 
 
-@pytest.mark.long_after_first
+@pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.usefixtures("quick_processes")
 def test_the_supervisor_and_its_marks(address: str, tmp_path: Path) -> None:
@@ -134,6 +134,7 @@ def test_coxless_run(new_run: NewRun, tmp_path: Path, by: str) -> None:
     assert sorted(ended.stdout.splitlines()) == [f"[rank {rank}] end EtcdStore('{etcd.etcd}')" for rank in range(2)]
 
 
+@pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.usefixtures("quick_processes")
 def test_two_launchers_make_one_crew(new_run: NewRun, tmp_path: Path) -> None:
@@ -166,6 +167,7 @@ def test_two_launchers_make_one_crew(new_run: NewRun, tmp_path: Path) -> None:
     assert sorted("".join(told).splitlines()) == [f"[rank {rank}] world 4 of 4" for rank in range(4)]
 
 
+@pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.usefixtures("quick_processes")
 def test_under_torchrun_the_address_in_the_environment_counts(new_run: NewRun, tmp_path: Path) -> None:

@@ -42,7 +42,7 @@ def ready_line(process: subprocess.Popen[str]) -> dict[str, object]:
     return line
 
 
-@pytest.mark.long_after_first
+@pytest.mark.long
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_serve_says_where_it_serves_and_stops_cleanly(number: signal.Signals) -> None:
     with serve("--port", "0") as process:
@@ -94,6 +94,7 @@ def test_a_log_file_that_cannot_be_written_is_one_clear_error(tmp_path: Path) ->
     assert err == f"Error: cannot write the log file {tmp_path / 'none' / 'log'}: No such file or directory\n"
 
 
+@pytest.mark.long
 def test_odd_clients_do_not_freeze_it_through_its_stderr() -> None:
     """Each makes it write a stack trace of some kilobytes; this parent drains no pipe."""
     with serve("--port", "0") as process:
@@ -113,6 +114,7 @@ def test_odd_clients_do_not_freeze_it_through_its_stderr() -> None:
     assert process.returncode == 0
 
 
+@pytest.mark.long
 def test_it_can_be_killed_and_started_again_on_its_port() -> None:
     with start_server() as server:
         port, pid = server.port, server.pid
@@ -125,6 +127,7 @@ def test_it_can_be_killed_and_started_again_on_its_port() -> None:
         assert not connect(server.address).check(["k"])  # empty
 
 
+@pytest.mark.long
 def test_the_port_of_a_dead_server_stays_reserved() -> None:
     with start_server() as server:
         server.kill()
@@ -141,12 +144,14 @@ def test_it_ends_with_its_block() -> None:
         os.kill(pid, 0)
 
 
+@pytest.mark.long
 def test_a_stopped_server_can_be_stopped() -> None:
     with start_server() as server:
         os.kill(server.pid, signal.SIGSTOP)
     assert not server.running
 
 
+@pytest.mark.long
 def test_it_dies_with_its_parent() -> None:
     code = (
         "from coxless.stores.server import start_server; s = start_server(); print(s.pid, s.port, flush=True); input()"

@@ -156,6 +156,7 @@ def test_an_embedded_store_ends_with_rank_0(free_port: int) -> None:
             guest.check(["k"])
 
 
+@pytest.mark.long
 @pytest.mark.processes
 def test_rank_0_does_not_take_an_embedded_store_away_from_those_who_are_not_done(free_port: int) -> None:
     code = (
@@ -204,6 +205,7 @@ def test_an_embedded_store_cannot_be_at_an_address_of_another_machine() -> None:
         embedded_store(0, "192.0.2.1", 29400)
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_init_process_group_shares_an_embedded_store(free_port: int) -> None:
     code = (
@@ -259,6 +261,7 @@ def test_fit_stores_are_accepted(server: StoreServer, tmp_path: Path) -> None:
         refuse_unfit(PrefixStore("a", PrefixStore("b", store)))
 
 
+@pytest.mark.long_after_first
 @pytest.mark.slow
 @pytest.mark.parametrize("client_says", [False, True])
 @needs_server_without_libuv

@@ -268,6 +268,7 @@ def test_only_shutting_its_socket_down_frees_a_client_of_a_stopped_server() -> N
             os.kill(server.pid, signal.SIGCONT)
 
 
+@pytest.mark.long
 @pytest.mark.processes
 def test_what_a_killed_client_had_sent_stays(server: StoreServer) -> None:
     """Keys, counts and signatures of the dead stay, and nobody is told."""
@@ -363,6 +364,7 @@ def listening_addresses(port: int) -> set[str]:
     return found
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @needs_server_without_libuv
 def test_a_server_without_libuv_wakes_no_waiter_by_compare_set() -> None:

@@ -96,6 +96,7 @@ def test_a_key_that_was_seen_counts_even_if_it_is_deleted_before_the_last_comes(
         waiter.wait(["a", "b"], LONG)
 
 
+@pytest.mark.long_after_first
 @pytest.mark.slow
 @pytest.mark.parametrize("milliseconds", [1, 20, 250])
 def test_a_wait_ends_on_time_and_says_that_it_timed_out(store: Store, milliseconds: int) -> None:
@@ -127,6 +128,7 @@ def test_without_a_time_of_its_own_an_operation_has_that_of_the_store(
     assert 0.08 < time.monotonic() - began < 0.6
 
 
+@pytest.mark.long_after_first
 @pytest.mark.slow
 def test_a_timeout_leaves_the_store_usable(store: Store) -> None:
     for _ in range(3):
@@ -144,6 +146,7 @@ def test_the_two_kinds_of_error_are_told_apart() -> None:
 # -- the barrier: of the crew's connection on every store, whether it is one operation there or several
 
 
+@pytest.mark.long_after_first
 @pytest.mark.slow
 def test_the_crews_barrier_lets_all_through_and_counts_who_ran_out_of_time(store: Store) -> None:
     first, second = Connection(store), Connection(store)

@@ -10,10 +10,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
+from weakref import WeakKeyDictionary
 
 from coxless._internal.trees import pieces
 from coxless.runtime.recording import Recorder, recorder_from_env
 from coxless.runtime.run_identity import wanted_run
+from coxless.stores import blocking_calls
 from coxless.training.state.delta import base
 from coxless_traces.simulation.coverage import Line, Point, lines_of_this_thread, noting
 from coxless_traces.simulation.director import Director
@@ -112,6 +114,7 @@ def run(
     instead = [
         (recorder_from_env, record),
         (wanted_run, lambda given, environment=None: wanted_run(given, scheduler.running().environment)),
+        (blocking_calls._threads, WeakKeyDictionary()),  # the real exit must not join simulated threads
         *(cluster.standins if cluster else ()),
     ]
     with (

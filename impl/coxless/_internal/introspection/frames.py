@@ -23,10 +23,8 @@ def package_of(namespace: Mapping[str, Any]) -> str:
 
 def stack() -> Iterator[FrameType]:
     """The frames of this thread, from the innermost."""
-    frame = sys._getframe().f_back
-    while frame is not None:
-        yield frame
-        frame = frame.f_back
+    # Lazily: kept in a variable and not begun, it would tie its frame into a cycle, and keep the script's loops open.
+    yield from callers_from(sys._getframe().f_back)
 
 
 def caller_of() -> FrameType | None:

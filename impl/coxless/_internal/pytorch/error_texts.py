@@ -8,11 +8,7 @@ _OF_THE_NETWORK = re.compile(
     r"gloo/transport/\w+/\w+\.(cc|h):\d+\] (?!.*\bvs\b)|Connection (closed|reset)|Timed out waiting|pair closure"
     r"|monitoredBarrier"
 )
-_OF_A_PEER = re.compile(
-    r"is gone|has left this|another rank|by peer|closed|broken pipe|timed? ?out|"
-    r"not all have met|within \S+ s|remote|abort",
-    re.IGNORECASE,
-)
+_OF_A_PEER = re.compile(r"by peer|closed|broken pipe|timed? ?out|remote|abort", re.IGNORECASE)
 
 
 def is_of_gloo(message: str) -> bool:
@@ -30,9 +26,9 @@ def is_bad_argument(message: str) -> bool:
     return "invalid argument" in message.lower()
 
 
-def is_own_error(message: str) -> bool:
-    """Whether a backend's error arose on this rank, and is not what a peer's failure or absence looks like."""
-    return _OF_A_PEER.search(message) is None
+def is_of_a_peer(message: str) -> bool:
+    """Whether a backend's error is what a peer's failure or absence looks like."""
+    return _OF_A_PEER.search(message) is not None
 
 
 def is_timeout(message: str) -> bool:

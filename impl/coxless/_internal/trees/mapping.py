@@ -7,7 +7,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-_ATOMS = frozenset({type(None), bool, int, float, str})
+ATOMS = frozenset({type(None), bool, int, float, str})
 
 
 def mapped_with_paths(tree: Any, change: Callable[[str, Any], Any], leaf: type = Tensor, path: str = "") -> Any:
@@ -20,7 +20,7 @@ def mapped_with_paths(tree: Any, change: Callable[[str, Any], Any], leaf: type =
     if not isinstance(tree, Mapping | list | tuple):
         return tree.item() if type(tree).__module__ == "numpy" and getattr(tree, "ndim", None) == 0 else tree
     items = {
-        key: each if type(each) in _ATOMS else mapped_with_paths(each, change, leaf, f"{path}[{key!r}]")
+        key: each if type(each) in ATOMS else mapped_with_paths(each, change, leaf, f"{path}[{key!r}]")
         for key, each in (tree.items() if isinstance(tree, Mapping) else enumerate(tree))
     }
     if isinstance(tree, Mapping):

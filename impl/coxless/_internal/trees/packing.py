@@ -13,11 +13,11 @@ import torch
 from torch import Tensor
 
 from coxless._internal.trees.bits import memory_of
+from coxless._internal.trees.mapping import ATOMS
 from coxless.errors import CorruptStateError
 
 LARGEST_STATE = 1 << 42
 """Bytes of tensors."""
-_ATOMS = frozenset({type(None), bool, int, float, str})
 _Place = tuple[Any, object] | None
 """In a tree: the place of the container, and the key there."""
 _DTYPES = {
@@ -57,15 +57,15 @@ def _describe(tensors: list[Tensor], node: object, place: _Place) -> object:
         case {}:  # any mapping
             entries = [
                 [
-                    key if type(key) in _ATOMS else _describe(tensors, key, place),
-                    value if type(value) in _ATOMS else _describe(tensors, value, (place, key)),
+                    key if type(key) in ATOMS else _describe(tensors, key, place),
+                    value if type(value) in ATOMS else _describe(tensors, value, (place, key)),
                 ]
                 for key, value in node.items()
             ]
             return {"counter" if isinstance(node, Counter) else "dict": entries}
         case list() | tuple():
             items = [
-                item if type(item) in _ATOMS else _describe(tensors, item, (place, number))
+                item if type(item) in ATOMS else _describe(tensors, item, (place, number))
                 for number, item in enumerate(node)
             ]
             return items if isinstance(node, list) else {"tuple": items}

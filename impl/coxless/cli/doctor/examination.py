@@ -168,7 +168,8 @@ class Examination:
         self._board = None
         full = [each for each in room_at(self._address) if each.level == Level.FAILED] if self._address else []
         fix = "Check that the store runs, its address, and that this host may connect to its port"
-        self._say("store", full or [Finding(Level.FAILED, f"{str(error).rstrip('.')}. {fix}")])
+        said = str(error) if str(error).endswith((".", "?")) else f"{error}."
+        self._say("store", full or [Finding(Level.FAILED, f"{said} {fix}")])
         if "hosts" not in self._told:
             self._skip("it needs the store", "hosts")
 

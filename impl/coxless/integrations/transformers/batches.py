@@ -62,7 +62,7 @@ def through(loop: MarkedLoop, feeds: Mapping[int, Feed], kind: Any) -> AbstractC
             return original(loader)
         if loop.resumed is None:
             agree_on_order(loader, feed.cursor)
-        _, frame = islice(stack(), 2)
+        frame = next(islice(stack(), 1, None))
         return Batches(loop, feed, feed.open(frame, lazily=loop.resumed is not None))
 
     return replaced(kind, "__iter__", iterate)

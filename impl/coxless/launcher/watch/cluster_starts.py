@@ -123,7 +123,8 @@ class ClusterStarts(Starts):
         if (result := self._node.result) is not None:
             if (fault := self._last_fault) is not None and f"rank {fault.rank} {fault.reason[:1000]}" in result.reason:
                 self._write(fault.rank, "stderr", fault.traceback)
-            self._close(Kind.FINISHED if result.outcome is Outcome.FINISHED else Kind.GAVE_UP, result.reason)
+            outcome = Kind.FINISHED if result.outcome is Outcome.FINISHED else Kind.GAVE_UP
+            self._close(outcome, result.reason, state_lost=result.state_lost)
             return
         with self._keeper.holdings.lock:
             if context.ranks is not Ranks.DUE or plan is not context.start or plan is None:

@@ -282,11 +282,10 @@ class Starts:
             self._write(self._ranks[self._fault.rank].number, "stderr", self._fault.traceback)
         self._close(Kind.GAVE_UP, reason)
 
-    def _close(self, outcome: Kind, reason: str) -> None:
+    def _close(self, outcome: Kind, reason: str, *, state_lost: bool = False) -> None:
         self._phase, self._outcome, self.reason = Phase.CLOSING, outcome, reason
-        self._keeper.answer_parked(
-            {"over": reason or "it has ended without this rank", "failed": self._fault is not None}
-        )
+        over = reason or "it has ended without this rank"
+        self._keeper.answer_parked({"over": over, "failed": self._fault is not None, "state_lost": state_lost})
 
     def _wait(self, now: float, *, held: bool) -> None:
         if now >= self._restart_at and not held and self._parked_can_resume():

@@ -189,7 +189,7 @@ def _fall_back(draft: Plan, reports: Sequence[Report], limits: Limits, fallback:
             f"{lost}, and there is no checkpoint. Give --checkpoint with a folder that has one: a job that was "
             "stopped or has failed names it in the log of its first machine. Or begin at step 0 with another --run-id"
         )
-        return _end(draft, reports, Ending(Outcome.FAILED, reason))
+        return _end(draft, reports, Ending(Outcome.FAILED, reason, state_lost=not fallback.error))
     return _start(draft._replace(saved=whole, note=lost), reports, limits)
 
 

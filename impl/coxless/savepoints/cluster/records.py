@@ -79,6 +79,8 @@ class Ending(NamedTuple):
 
     outcome: Outcome
     reason: str = ""
+    state_lost: bool = False
+    """Whether it ends because no savepoint or checkpoint is left."""
 
 
 class Trial(NamedTuple):

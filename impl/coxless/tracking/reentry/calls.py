@@ -191,7 +191,7 @@ class Calls:
             if self.options.max_attempts > 1:
                 error.add_note(f"coxless: the job ends: {reason}")
             raise error
-        kind = StateLostError if " was lost with " in reason else AttemptsFailedError if answer.get("failed") else None
+        kind = StateLostError if answer.get("state_lost") else AttemptsFailedError if answer.get("failed") else None
         raise (kind or CoxlessError)(f"the job ends: {reason}")
 
     def _disconnect(self, *, leaves: bool = True) -> None:

@@ -16,6 +16,7 @@ from typing import Any, Literal, Protocol
 import torch
 from torch import Tensor
 
+from coxless._internal.reasons import Elsewhere, InLoopBody, death_of
 from coxless.errors import CollectiveError, CoxlessError, IncompleteSumError
 from coxless.protocol.notes import RAISED
 from coxless.protocol.text import encode_text
@@ -25,7 +26,6 @@ from coxless.training.driver.retry_budget import first_line
 from coxless.training.group.agreement import exchange_rows
 from coxless.training.group.bucket import with_strides_of
 from coxless.training.group.crew_interface import CrewLike
-from coxless.training.health.monitor import BODY_ERROR
 from coxless.training.health.quarantine import SumCadence
 from coxless.training.machine.state import Need, Plan, Verdict
 from coxless.training.state.buffers import put_buffers
@@ -136,7 +136,7 @@ class Attempt:
         self._parcel, self._connected, self.step.iteration = parcel, True, self._host.crew.iteration
         self._waited_before = self._host.participants.waited
         if missing := self._missing():
-            self.failure = CollectiveError(f"rank {missing[0]} is gone")
+            self.failure = CollectiveError(death_of(missing[0]))
 
     def _missing(self) -> list[int]:
         return sorted({*self.roster} - {row.rank for row in self._host.participants.rows})
@@ -146,7 +146,7 @@ class Attempt:
         while len(self._log) >= len(self._parcel["log"]):
             try:
                 if not self._connected or (need is Need.ROSTER and self.failure and self._missing()):
-                    raise self.failure or CollectiveError("the process group is gone")
+                    raise self.failure or CollectiveError(Elsewhere("the process group is gone"))
                 result = perform()
             except CollectiveError as error:
                 self._connected, self._pending = False, name
@@ -175,7 +175,7 @@ class Attempt:
         if name == AVERAGE:  # the others have compared their weights there
             self._digest = self._begun = None
         if result is None:
-            self.failure = CollectiveError(f"{name} has failed on another rank")
+            self.failure = CollectiveError(Elsewhere(f"{name} has failed on another rank"))
         elif name == AVERAGE and all(later != AVERAGE for later, _ in self._parcel["log"][len(self._log) :]):
             self._means = self._parcel["means"]
             for parameter, mean in zip(self._host.state.parameters(), self._means, strict=True):
@@ -306,7 +306,7 @@ class Attempt:
             "an error in the loop body, and the attempt fails: %s", "".join(traceback.format_exception(error))
         )
         self._host.state.optimizer.zero_grad()
-        self._fail(CollectiveError(BODY_ERROR + told))
+        self._fail(CollectiveError(InLoopBody(f"the loop body raised an error on {told}")))
         return True
 
     def finish(self) -> Update:

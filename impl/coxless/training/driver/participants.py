@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from coxless._internal.reasons import Elsewhere
 from coxless._internal.trees.digests import is_small
 from coxless.errors import CollectiveError, CorruptStateError, StateTransferError
 from coxless.training.group.agreement import exchange_rows, halves, odd_ones
@@ -74,7 +75,7 @@ class Participants:
     def group(self) -> EpochGroup:
         """Their process group. Raises CollectiveError if there is none: it could not be made, or they have parted."""
         if self._current.group is None:
-            raise CollectiveError("the process group is gone")
+            raise CollectiveError(Elsewhere("the process group is gone"))
         return self._current.group
 
     @property

@@ -6,6 +6,7 @@ import time
 from contextlib import suppress
 from typing import NamedTuple
 
+from coxless._internal.reasons import Elsewhere
 from coxless.errors import CollectiveError, CorruptStoreError, StoreUnreachableError
 from coxless.protocol import keys
 from coxless.protocol.notes import ENDED, FINISHED, LOOP_ENDED, REACHED
@@ -92,4 +93,4 @@ class Progress:
         try:
             return self._crew.published(name)
         except StoreUnreachableError as error:
-            raise CollectiveError(f"how far the training has come is not known: {error}") from None
+            raise CollectiveError(Elsewhere(f"how far the training has come is not known: {error}")) from None

@@ -28,8 +28,8 @@ import torch.distributed as dist
 from torch.distributed.distributed_c10d import Store
 
 from coxless._internal.pytorch.error_texts import reason_of
+from coxless._internal.reasons import Death, Elsewhere, reason_in
 from coxless.errors import CollectiveError, CoxlessError
-from coxless.protocol.notes import is_death
 from coxless.stores.blocking_calls import leak_in_forks, start_in_torch
 from coxless.stores.torch_stores import close_store, fresh_clone, interrupt_waits, is_transient
 from coxless.training.group.direct_sum import DirectSum, suits
@@ -238,7 +238,9 @@ class EpochGroup:
         self._unconfirmed = False
         if total.item() != token * self.size:
             self.close()
-            raise CollectiveError("a collective has completed with stale numbers: another rank has given it up")
+            raise CollectiveError(
+                Elsewhere("a collective has completed with stale numbers: another rank has given it up")
+            )
 
     def voted(self) -> None:
         """Notes that all participants have voted yes, which confirms the results so far."""
@@ -291,7 +293,7 @@ class EpochGroup:
         self, launch: Callable[[Any], Any], tensor: torch.Tensor, then: Callable[[], object] = lambda: None
     ) -> None:
         if self._closed:
-            raise CollectiveError("the process group of this epoch is closed")
+            raise CollectiveError(Elsewhere("the process group of this epoch is closed"))
         if self.size == 1:
             return
         self.confirm()  # stale numbers may have led this rank to another collective than the others
@@ -347,7 +349,7 @@ class EpochGroup:
             if wait(work, seconds):
                 break
             trouble = self._aborted() or self._watch()
-            if early and trouble is not None and not is_death(trouble):
+            if early and trouble is not None and not isinstance(trouble, Death):
                 trouble = self._aborted()
             if self._sentinel is not None:
                 self._sentinel.looked()
@@ -432,7 +434,7 @@ def open_group(
     met, left = threading.Event(), threading.Event()
     made: list[EpochGroup] = []
     failures: list[BaseException] = []
-    waited_in: list[Store] = []
+    waited_in: list[Store] = []  # while the backend is being made
 
     def meet() -> None:
         try:
@@ -445,7 +447,8 @@ def open_group(
                     interrupt_waits(own)
                 own.set_timeout(timeout)  # else a `get` of a deleted address waits for five minutes
                 new = leak_in_forks(make(NamedPrefix(prefix_of_meeting(epoch), own), index, size, timeout))
-                if spares is not None and backend == "gloo" and spares.keep(store, own):
+                waited_in.clear()
+                if spares is not None and backend == "gloo" and not left.is_set() and spares.keep(store, own):
                     opened.pop_all()
                 # The backend may use its store as long as it lives. An EtcdStore does not close itself.
                 weakref.finalize(new, background.call, opened.pop_all().close).atexit = False
@@ -462,13 +465,13 @@ def open_group(
         met.set()
 
     # When it is left behind, `made` dies with this thread: an unused group without work is destroyed without waiting.
-    start_in_torch(meet, f"coxless-group-{epoch}")
+    start_in_torch(meet, f"coxless-group-{epoch}", timeout.total_seconds())
     try:
         _await_meeting(met, failures, watch, timeout.total_seconds())
     except BaseException as error:
         left.set()
         failures.clear()  # a traceback holds the connection to the store
-        # A store in Python wakes now and then. Called from torch while the interpreter ends, that aborts the process.
+        # A wait that returned while the interpreter ends would abort the process.
         _interrupt(list(waited_in))
         while made:
             made.pop().abort("this rank has left the meeting")
@@ -496,13 +499,14 @@ def _await_meeting(met: threading.Event, failures: list[BaseException], watch: W
         if trouble is None and time.monotonic() > deadline:
             trouble = f"not all have met within {timeout:g} s"
         if trouble is not None and not met.is_set():
-            raise CollectiveError(f"while the group was made: {trouble}")
+            raise CollectiveError(Elsewhere(f"while the group was made: {trouble}"))
         wait = WATCH_EVERY
     if failures:
         # No network's doing: another attempt would end in the same way.
         if not is_transient(failures[0]) and not isinstance(failures[0], CollectiveError):
             raise failures[0]
-        raise CollectiveError(f"while the group was made: {reason_of(failures[0])}")
+        kind = Elsewhere if isinstance(reason_in(failures[0]), Elsewhere) else str
+        raise CollectiveError(kind(f"while the group was made: {reason_of(failures[0])}"))
 
 
 def prefix_of_meeting(epoch: str) -> str:

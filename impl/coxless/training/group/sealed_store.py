@@ -14,6 +14,7 @@ from datetime import timedelta
 
 from torch.distributed.distributed_c10d import PrefixStore, Store
 
+from coxless._internal.reasons import Elsewhere
 from coxless.protocol.values import corrupt
 
 _HEAD = b"c1 "
@@ -63,7 +64,9 @@ class SealedStore(Store):  # type: ignore[misc]
         # A wait and then a look: of a key that was deleted between the two TCPStore says that it is empty. That is no
         # foreign value: its participant has gone on, and this meeting will not come about.
         if not sealed and not self._store.check([key]):
-            raise RuntimeError(f"the address {self._prefix + key!r} was deleted: its participant has left this meeting")
+            raise RuntimeError(
+                Elsewhere(f"the address {self._prefix + key!r} was deleted: its participant has left this meeting")
+            )
         return unseal(self._prefix + key, sealed)
 
     def wait(self, keys: Sequence[str], timeout: timedelta | None = None) -> None:

@@ -15,6 +15,7 @@ from typing import Any
 
 import torch
 
+from coxless._internal.reasons import Elsewhere
 from coxless.stores.blocking_calls import at_end
 from coxless.training.group.nccl import make_current
 
@@ -73,7 +74,7 @@ class Sentinel:
     def close(self, *, wait: bool = True) -> None:
         """Have the backend aborted, and the thread end."""
         if not self._closed.is_set():
-            self.trip("the process group of this epoch is closed")
+            self.trip(Elsewhere("the process group of this epoch is closed"))
             self._closed.set()
             if wait and self._thread is not threading.current_thread():  # a finalizer runs on any thread
                 self._thread.join(ABORT_PATIENCE)
@@ -106,7 +107,7 @@ class Sentinel:
 
 def overdue(timeout: float) -> str:
     """The reason for which work is given up after so many seconds."""
-    return f"a collective has not completed within {timeout:g} s"
+    return Elsewhere(f"a collective has not completed within {timeout:g} s")
 
 
 def _abort(backend: Any, device: torch.device | None) -> None:

@@ -7,6 +7,7 @@ import time
 import weakref
 from typing import Any
 
+from coxless._internal.reasons import death_of
 from coxless.errors import CoxlessError
 from coxless.protocol import keys
 from coxless.protocol.operations import ConnectionBroken
@@ -47,4 +48,4 @@ class Lookout:
         member = members[(iteration.index + 1) % len(members)]
         self._detector.forget_all_but({member})
         gone = self._detector.observe(member, connection.read(keys.heartbeat(member)), time.monotonic())
-        return f"rank {member.rank} is gone" if gone else None
+        return death_of(member.rank) if gone else None

@@ -7,7 +7,8 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import NamedTuple
 
-from coxless._internal.pytorch.error_texts import is_own_error
+from coxless._internal.pytorch.error_texts import is_of_a_peer
+from coxless._internal.reasons import Elsewhere, InLoopBody, reason_in
 from coxless.errors import AttemptsFailedError, CollectiveError, IterationTimeoutError, StoreUnreachableError
 from coxless.protocol.notes import CUT_OFF, FAILING, HUNG, Eviction, HealthReport
 from coxless.protocol.text import printable
@@ -20,7 +21,6 @@ from coxless.training.health.link_watch import LinkWatch
 from coxless.training.health.quarantine import Quarantine, cannot_connect
 from coxless.training.health.verdict import FailedAttempt, Verdict, patience_with_links, probe_interval, verdict
 
-BODY_ERROR = "the loop body raised an error on "
 _LONGEST_REASON = 600
 _NEW_WAIT = 1.0
 """A collective that waits asks for trouble far more often (s)."""
@@ -138,7 +138,9 @@ class Monitor:
         """The attempt has failed here."""
         if self._failure is None:
             self._failure = error
-            own = str(error).startswith(BODY_ERROR) or (not self._told and is_own_error(str(error)))
+            reason = reason_in(error)
+            elsewhere = self._told or isinstance(reason, Elsewhere) or is_of_a_peer(reason)
+            own = isinstance(reason, InLoopBody) or not elsewhere
             self._own_errors = self._own_errors + 1 if own else 0
 
     def before_vote(self, standing: Standing) -> None:
@@ -166,7 +168,7 @@ class Monitor:
                 self._diagnose(error, standing, last)
 
     def _diagnose(self, error: CollectiveError, standing: Standing, last: bool) -> None:
-        iteration, in_body = self._iteration, str(error).startswith(BODY_ERROR)
+        iteration, in_body = self._iteration, isinstance(reason_in(error), InLoopBody)
         ranks = [member.rank for member in iteration.participants]
         attempt = FailedAttempt(
             self._crew.rank,

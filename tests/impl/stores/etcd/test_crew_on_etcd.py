@@ -42,6 +42,7 @@ def start(etcd3: LocalEtcd) -> Iterator[Start]:
         yield started
 
 
+@pytest.mark.long
 def test_healthy_iterations(start: Start) -> None:
     ranks = founded(start)
     for number in range(2, 20):
@@ -92,6 +93,7 @@ def test_a_rank_and_the_leader_are_killed_together(etcd3: LocalEtcd, start: Star
     assert (back["iteration"], back["rejoined"], back["holds"]) == (number, True, False)
 
 
+@pytest.mark.long
 def test_a_mark_of_death_is_written_by_whoever_reaches_etcd(etcd3: LocalEtcd, start: Start) -> None:
     ranks = founded(start, heartbeat_timeout=600.0)
     views = step(ranks, 2)
@@ -130,6 +132,7 @@ def test_back_with_a_quorum_it_goes_on_with_everybody(etcd3: LocalEtcd, start: S
     step(ranks, 4)
 
 
+@pytest.mark.long
 def test_a_lease_that_ran_out_is_a_lost_store_and_the_iteration_is_put_back(etcd3: LocalEtcd, start: Start) -> None:
     ranks = founded(start)
     step(ranks, 2)
@@ -207,6 +210,7 @@ def test_under_a_prefix_two_crews_share_a_run(new_run: NewRun) -> None:
     assert in_threads(4, run) == [21, 21, 22, 22]
 
 
+@pytest.mark.long
 def test_the_store_does_not_grow_with_the_iterations(new_run: NewRun) -> None:
     address = new_run()
     watching: dict[int, int] = {}

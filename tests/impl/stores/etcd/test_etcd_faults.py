@@ -13,6 +13,7 @@ from coxless.errors import StoreUnreachableError
 from coxless.stores.connect import connect
 from coxless.stores.etcd.store import EtcdStore
 from coxless_traces.testkit.local_etcd import LocalEtcd
+from tests.tiers.polling import until
 
 pytestmark = pytest.mark.processes
 
@@ -91,6 +92,7 @@ def test_kill_9_of_the_leader(etcd3: LocalEtcd, store: EtcdStore) -> None:
     writers.check(store)
 
 
+@pytest.mark.long
 def test_kill_9_of_any_other_member(etcd3: LocalEtcd, store: EtcdStore) -> None:
     with Writers(store) as writers:
         for _ in range(3):
@@ -205,8 +207,7 @@ def test_a_member_that_is_cut_off_from_the_others_is_left_at_once(etcd: LocalEtc
     """It lives and answers, but has no leader: what is left of another cluster is just that."""
     etcd3.kill(1)
     etcd3.kill(2)
-    while int((etcd3._status(0) or {}).get("leader", 0)):  # until it has noticed
-        time.sleep(0.05)
+    until(lambda: not int((etcd3._status(0) or {}).get("leader", 0)))  # until it has noticed
     with_others = etcd.address("cut-off").removeprefix("etcd://")
     store = EtcdStore(f"etcd://127.0.0.1:{etcd3.ports[0]},{with_others}", timedelta(seconds=20))
     calls: list[Callable[[], object]] = [

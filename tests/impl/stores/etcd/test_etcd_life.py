@@ -25,6 +25,7 @@ from coxless.stores.etcd.store import EtcdStore
 from coxless.stores.torch_stores import base_of
 from tests.conftest import NewRun
 from tests.impl.stores.etcd.clients import as_another_process, new_session
+from tests.tiers.polling import until
 
 SHORT = timedelta(milliseconds=300)
 
@@ -121,6 +122,7 @@ def test_the_stores_of_a_process_share_what_is_costly(new_run: NewRun) -> None:
     assert EtcdStore(new_run())._session is not first._session
 
 
+@pytest.mark.long
 @pytest.mark.processes
 def test_a_process_that_closes_nothing_ends_all_the_same(new_run: NewRun) -> None:
     code = (
@@ -157,6 +159,7 @@ assert store.get("k") == b"parent"
 """
 
 
+@pytest.mark.long
 @pytest.mark.processes
 def test_a_forked_child_is_told_and_does_its_parent_no_harm(new_run: NewRun) -> None:
     """Data loaders fork: the child may hold the store, and must neither hang nor disturb."""
@@ -291,6 +294,7 @@ OPERATIONS: dict[str, Callable[[Store], object]] = {
 }
 
 
+@pytest.mark.long_after_first
 @pytest.mark.parametrize("begun_anew", [False, True], ids=["nobody is there", "others have begun anew"])
 @pytest.mark.parametrize("operation", OPERATIONS)
 def test_after_the_lease_every_operation_says_that_the_keys_are_gone_and_touches_nothing(
@@ -319,6 +323,7 @@ def test_after_the_lease_every_operation_says_that_the_keys_are_gone_and_touches
     assert fresh.get("mine") == b"1"
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_a_wait_is_not_ended_by_the_keys_of_a_later_run(new_run: NewRun) -> None:
     store = EtcdStore(new_run())
@@ -361,8 +366,7 @@ def test_a_frozen_process_learns_of_it_when_it_runs_again(new_run: NewRun) -> No
         job.stdout.readline()
         os.kill(job.pid, signal.SIGSTOP)
         try:
-            while raw_keys(address):
-                time.sleep(0.1)
+            until(lambda: not raw_keys(address))
         finally:
             os.kill(job.pid, signal.SIGCONT)
         job.stdin.write("\n")

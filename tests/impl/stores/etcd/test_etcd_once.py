@@ -21,6 +21,7 @@ from coxless.stores.etcd.store import EtcdStore
 from coxless.stores.etcd.watch import Watch
 from tests.conftest import NewRun
 from tests.impl.stores.etcd.clients import as_another_process
+from tests.tiers.polling import until
 
 REPLY, REQUEST, LATE = "the reply is lost", "the request is lost", "the request arrives late"
 
@@ -173,6 +174,7 @@ def test_compare_set_creates_once(store: EtcdStore, other: EtcdStore, wire: Wire
     assert not store.check(["k"])
 
 
+@pytest.mark.long_after_first
 @pytest.mark.slow
 @each_fault
 def test_a_barrier_counts_once(store: EtcdStore, wire: Wire, faults: list[str]) -> None:
@@ -393,6 +395,7 @@ def test_an_opening_is_told_at_once(store: EtcdStore, other: EtcdStore) -> None:
     assert statistics.median(meet(store, other, f"b{turn}") for turn in range(5)) < 0.05
 
 
+@pytest.mark.long_after_first
 @pytest.mark.slow
 @pytest.mark.parametrize("covered", [False, True], ids=["it is not there", "it says nothing"])
 def test_a_barrier_does_not_depend_on_the_watch(
@@ -401,10 +404,7 @@ def test_a_barrier_does_not_depend_on_the_watch(
     store.barrier("first", 1)
     openings = store._session.openings
     if covered:  # as that of a member which has stopped
-        until = time.monotonic() + 30
-        while not openings._since:  # it has yet to hear from where on it misses nothing
-            assert time.monotonic() < until
-            time.sleep(0.01)
+        until(lambda: openings._since)  # it has yet to hear from where on it misses nothing
         monkeypatch.setattr(Expectation, "opened", lambda *_: None)
     else:
         monkeypatch.setattr(openings, "_watch", None)

@@ -19,6 +19,7 @@ from coxless.stores.etcd.cluster import Deadline
 from coxless.stores.etcd.session import Outcome
 from coxless.stores.etcd.store import EtcdStore
 from coxless.stores.torch_stores import close_store
+from tests.tiers.polling import until
 
 LAYOUT = Layout("run")
 CELL = LAYOUT.cell("a|b")
@@ -82,8 +83,7 @@ def test_who_waits_is_told_when_the_watch_breaks() -> None:
     opening, told = expectation(1), []
     waiting = threading.Thread(target=lambda: told.append(opening.wait(5, 60)), daemon=True)
     waiting.start()
-    while not opening._changed._waiters:  # type: ignore[attr-defined]
-        time.sleep(0.001)
+    until(lambda: opening._changed._waiters)
     opening.broken()
     waiting.join(10)
     assert told == [False]

@@ -120,6 +120,7 @@ WAITS: dict[str, Callable[[Store], object]] = {
 }
 
 
+@pytest.mark.long_after_first
 @each_number
 @pytest.mark.parametrize("wait", WAITS)
 def test_no_wait_ends_since_a_key_was_there_once(
@@ -179,6 +180,7 @@ def test_an_answer_that_another_thread_has_outrun_is_good(store: EtcdStore, gate
     assert answers == [b"1"]
 
 
+@pytest.mark.long_after_first
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "call",
@@ -303,6 +305,7 @@ def test_a_backup_that_was_restored_is_a_lost_store(alone: LocalEtcd, tmp_path: 
     store.close()
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_a_restored_backup_is_noticed_although_others_have_written_more_since(alone: LocalEtcd, tmp_path: Path) -> None:
     """Than was lost: then the revision tells nothing. But what this process wrote is gone."""

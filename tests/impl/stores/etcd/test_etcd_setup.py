@@ -70,6 +70,7 @@ def keys(tmp_path_factory: pytest.TempPathFactory) -> Keys:
     return Keys(folder / "ca.pem", folder / "cert.pem", folder / "key.pem")
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @needs_etcd()
 def test_tls_with_certificates_on_both_sides(keys: Keys) -> None:
@@ -155,6 +156,7 @@ def test_a_user_other_than_root_learns_how_full_etcd_is(guarded: LocalEtcd) -> N
     assert (space.size > 0, space.quota, space.alarm) == (True, 2 << 30, False)
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_a_token_that_has_expired_is_renewed(guarded: LocalEtcd) -> None:
     store = connect(guarded.address("job", login=f"job:{ESCAPED}"))
@@ -307,6 +309,7 @@ def free_port_address() -> str:
         return f"etcd://127.0.0.1:{reserved.getsockname()[1]}/r"
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @needs_etcd()
 def test_a_cluster_that_comes_late_is_waited_for() -> None:

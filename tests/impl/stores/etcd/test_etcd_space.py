@@ -3,7 +3,7 @@
 import logging
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from datetime import timedelta
@@ -23,6 +23,7 @@ from coxless.stores.etcd.store import EtcdStore
 from coxless_traces.testkit.local_etcd import LocalEtcd
 from tests.conftest import needs_etcd
 from tests.impl.stores.etcd.test_etcd_setup import ask
+from tests.tiers.polling import until
 
 MIB = 1 << 20
 QUOTA = 8 * MIB
@@ -33,13 +34,6 @@ PATIENT = timedelta(seconds=30)
 def small() -> Iterator[LocalEtcd]:
     with LocalEtcd(1, arguments=("--quota-backend-bytes", str(QUOTA))) as cluster:
         yield cluster
-
-
-def until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 90
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
 
 
 def litter(cluster: LocalEtcd, size: int) -> None:

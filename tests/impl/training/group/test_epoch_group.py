@@ -64,6 +64,7 @@ def test_a_participant_that_has_gone_on_ends_the_meeting_and_not_the_training(
         open_group(store, "e", 0, 2, watch=lambda: None, background=Background(), timeout=timedelta(seconds=10))
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_a_pending_collective_is_given_up_and_parked(store: Any) -> None:
     parked = Background()
@@ -197,6 +198,7 @@ def test_a_meeting_on_a_store_that_hangs_ends_in_time() -> None:
         assert time.monotonic() - started < 8
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_the_process_ends_quickly_with_work_pending(store: Any) -> None:
     """Parked work must not hold up, or crash, the end of the process."""

@@ -24,6 +24,7 @@ from coxless.training.group.epoch_group import make_gloo
 from tests.forked import Forked
 from tests.impl.crews import crew_of, in_threads, stopped
 from tests.impl.training.ranks import Rank, same_as_alone
+from tests.tiers.polling import until
 
 pytestmark = [pytest.mark.usefixtures("loopback"), pytest.mark.processes]
 
@@ -173,6 +174,7 @@ def test_a_store_that_is_lost_while_a_process_group_is_made_costs_no_update(
     assert now.done
 
 
+@pytest.mark.long
 def test_a_store_that_hangs_for_a_while_costs_no_update(server: StoreServer) -> None:
     def hang() -> None:
         stopped(server.pid)
@@ -187,6 +189,7 @@ def test_a_store_that_hangs_for_a_while_costs_no_update(server: StoreServer) -> 
     three_train(server, strike)
 
 
+@pytest.mark.long
 def test_a_store_that_is_gone_at_the_end_does_not_spoil_it(server: StoreServer) -> None:
     """All updates are made; only those who come later would have liked to know."""
 
@@ -200,6 +203,7 @@ def test_a_store_that_is_gone_at_the_end_does_not_spoil_it(server: StoreServer) 
     same_as_alone([rank], TOTAL)
 
 
+@pytest.mark.long
 def test_a_trainer_is_made_and_its_error_comes_in_time_on_a_store_that_hangs(server: StoreServer) -> None:
     with crew_of(server.address, 0, 1, timeout=timedelta(seconds=1)) as crew:
         crew.advance()
@@ -222,8 +226,7 @@ def test_whoever_comes_after_the_end_is_told_so_even_by_a_store_that_has_lost_it
             Rank(crew).train(TOTAL)
             server.kill()
             server.start()
-            while crew.published("training_finished") is None:
-                time.sleep(0.05)
+            until(lambda: crew.published("training_finished") is not None)
             finished.set()
             assert over.wait(60)
 
@@ -273,8 +276,7 @@ def test_a_frozen_peer_is_noticed_in_a_collective_although_the_store_was_lost_me
         for rank in ranks:
             assert rank.stdout is not None
             assert rank.stdout.readline() == "here\n"
-        while Path(f"/proc/{ranks[2].pid}/stat").read_text().rpartition(")")[2].split()[0] != "T":
-            time.sleep(0.01)
+        until(lambda: Path(f"/proc/{ranks[2].pid}/stat").read_text().rpartition(")")[2].split()[0] == "T")
         server.kill()
         server.start()
         assert [rank.communicate(timeout=90)[0] for rank in ranks[:2]] == ["6 2\n"] * 2

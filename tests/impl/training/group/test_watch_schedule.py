@@ -6,6 +6,7 @@ from itertools import accumulate, count, islice, takewhile
 import pytest
 import torch
 
+from coxless._internal.reasons import death_of
 from coxless.training import CollectiveError
 from coxless.training.group.watch_schedule import WatchSchedule
 from tests.impl.training.ranks import with_groups
@@ -37,11 +38,12 @@ def test_an_unusual_wait_asks_soon_also_after_a_slow_first_step_and_later_in_a_l
     assert list(islice(WatchSchedule(1000).pauses(), 2)) == [(0.05, False), (0.1, False)]
 
 
-@pytest.mark.parametrize(("reason", "asked"), [("rank 1 is gone", 1), ("the step failed on rank 1", 6)])
+@pytest.mark.parametrize(("reason", "asked"), [(death_of(1), 1), ("the step failed on rank 1", 6)])
 def test_only_a_death_ends_a_wait_before_50_ms(store, reason, asked):
-    over, calls = threading.Event(), []
+    connected, over, calls = threading.Barrier(2), threading.Event(), []
 
     def body(group):
+        connected.wait(20)  # or the abort could reach the other rank within its rendezvous
         if group.index == 1:
             return over.wait(20)
         group._watch = lambda: calls.append(None) or reason

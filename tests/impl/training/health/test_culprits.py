@@ -2,16 +2,22 @@
 
 from datetime import timedelta
 from itertools import combinations
+from types import SimpleNamespace
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from torch.distributed import HashStore
 
-from coxless._internal.pytorch.error_texts import is_own_error
+from coxless._internal.pytorch.error_texts import is_of_a_peer
+from coxless._internal.reasons import Elsewhere, reason_in
+from coxless.errors import CollectiveError
 from coxless.protocol.notes import HealthReport, ProcessNote
 from coxless.runtime.config import Timing
 from coxless.runtime.peers.culprits import culprits, unreached
 from coxless.runtime.peers.evictions import is_hung
+from coxless.training.group.epoch_group import make_gloo, open_group
+from coxless.training.group.pending_work import Background
 from coxless.training.health import quarantine
 from coxless.training.health.verdict import FailedAttempt, Verdict, backoff, probe_interval, verdict
 from tests.fuzz.reach import reached, reaches
@@ -42,6 +48,7 @@ def crews(draw):
     return size, draw(st.sets(st.integers(0, size - 1))), draw(st.sets(st.sampled_from(pairs)))
 
 
+@pytest.mark.long
 @reaches("no culprit", "one culprit", "several culprits", "no holder", "a holder goes", "three stay, and others go")
 @given(crews())
 @settings(derandomize=True, max_examples=300, deadline=None)
@@ -182,13 +189,12 @@ def test_a_loop_is_hung_only_if_it_is_quiet_and_has_kept_this_rank_waiting():
         ("Read error [10.0.0.2]:4711: Connection reset by peer", False),
         ("Timed out waiting 300000ms for recv operation to complete", False),
         ("NCCL error: remote process exited or there was a network error", False),
-        ("while the group was made: the address '0/0' was deleted: its participant has left this meeting", False),
         ("while the group was made: Unable to find address for: ib7", True),
         ("CUDA error: uncorrectable ECC error encountered", True),
     ],
 )
 def test_what_the_failure_of_a_peer_looks_like_is_no_error_of_a_ranks_own(message, own):
-    assert is_own_error(message) is own
+    assert is_of_a_peer(message) is not own
 
 
 @pytest.mark.parametrize(
@@ -201,3 +207,18 @@ def test_a_sum_is_expected_wherever_it_fits_the_earlier_ones(seen, expected):
     for position in seen:
         cadence = cadence.after(position)
     assert [position for position in range(30, 40) if cadence.expects(position)] == list(expected)
+
+
+def test_an_address_that_a_peer_has_deleted_is_no_error_of_a_ranks_own():
+    emptied = SimpleNamespace(set=lambda *_: None, wait=lambda *_: None, get=lambda _: b"", check=lambda _: False)
+    with pytest.raises(CollectiveError, match="its participant has left this meeting") as raised:
+        open_group(
+            HashStore(),
+            "e",
+            0,
+            2,
+            watch=lambda: None,
+            background=Background(),
+            backend=lambda _, *others: make_gloo(emptied, *others),
+        )
+    assert isinstance(reason_in(raised.value), Elsewhere)

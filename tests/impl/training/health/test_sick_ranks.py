@@ -67,7 +67,7 @@ def events(caplog, name):
 
 
 @pytest.mark.parametrize("hung", [0, 2])
-@pytest.mark.long_after_first
+@pytest.mark.long
 def test_a_hung_loop_is_named_and_evicted_and_returns_when_it_wakes(caplog, hung):
     gone_on, back = threading.Event(), threading.Event()
 
@@ -166,7 +166,7 @@ def broken_while(sick):
 
 
 @pytest.mark.parametrize("sick", [0, 2])
-@pytest.mark.long_after_first
+@pytest.mark.long
 def test_only_the_rank_that_cannot_connect_fails(sick):
     failed = threading.Event()
 
@@ -189,6 +189,7 @@ def test_only_the_rank_that_cannot_connect_fails(sick):
     assert f"rank {sick} cannot connect" in str(error) and "no device ib7" in str(error)
 
 
+@pytest.mark.long
 def test_a_holder_whose_backend_breaks_stays_out_for_growing_times_and_returns_by_itself(caplog):
     broken = threading.Event()
 
@@ -275,6 +276,7 @@ def test_an_error_that_follows_the_sample_ends_the_job_with_a_checkpoint(tmp_pat
     assert saved(tmp_path) == 3
 
 
+@pytest.mark.long
 def test_when_the_first_participant_is_gone_and_too_few_are_left_another_holder_saves(tmp_path, caplog):
     caplog.set_level(logging.INFO)
 
@@ -291,6 +293,7 @@ def test_when_the_first_participant_is_gone_and_too_few_are_left_another_holder_
     assert saved(tmp_path) == 5
 
 
+@pytest.mark.long
 def test_a_rank_that_never_comes_to_its_first_step_is_named(caplog, monkeypatch):
     monkeypatch.setattr(peers, "WARN_AFTER", 0.0)
     with coxless.join(torch.distributed.HashStore(), rank=0, world_size=3, join_timeout=2 * SECOND) as crew:

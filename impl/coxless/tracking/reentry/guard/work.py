@@ -16,7 +16,7 @@ import torch.distributed as dist
 
 from coxless._internal.introspection.frames import caller_of, function_of
 from coxless._internal.pytorch.private import RUNS_BACKWARD, after_backward, is_in_autograd_node, is_in_backward
-from coxless.protocol.notes import is_death
+from coxless._internal.reasons import Death
 from coxless.tracking.reentry.guard.channel import BrokenTransferError, Channel, Transfer
 from coxless.tracking.reentry.guard.gloo import Collective
 from coxless.tracking.reentry.guard.supervisor import Supervisor
@@ -160,7 +160,7 @@ class GuardedWork(dist.Work):  # type: ignore[misc]  # torch's types are not fol
             elif time.monotonic() > limit:
                 raise RuntimeError("Operation timed out!")
             reason = supervisor.watch()
-            if early and (reason is None or not is_death(reason)):
+            if early and not isinstance(reason, Death):
                 continue
             if reason is None and time.monotonic() - self.began > self._timeout:
                 reason = overdue(self._timeout)

@@ -10,8 +10,8 @@ from collections.abc import Iterable, Sequence
 import torch
 from torch import Tensor
 
-HUGE_PAGE = 2 << 20
-"""Bytes. Smaller tensors are not reserved."""
+RESERVE_FROM_BYTES = 2 << 20
+"""Smaller tensors are not reserved."""
 
 
 class Reserve:

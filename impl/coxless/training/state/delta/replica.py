@@ -19,7 +19,7 @@ from coxless.training.state.delta import base as bases
 from coxless.training.state.delta import schedule
 from coxless.training.state.delta.base import Base
 from coxless.training.state.delta.manifest import Path
-from coxless.training.state.delta.memory import HUGE_PAGE, Reserve
+from coxless.training.state.delta.memory import RESERVE_FROM_BYTES, Reserve
 from coxless.training.state.delta.wire import BUFFERS
 from coxless.training.state.training_state import TrainingState
 
@@ -63,7 +63,7 @@ def _is_moment(path: Path) -> bool:
 
 def _sizes(leaves: Iterable[object]) -> Counter[int]:
     tensors = (each for each in leaves if isinstance(each, Tensor) and each.is_cpu)
-    return Counter(tensor.nbytes for tensor in tensors if tensor.nbytes >= HUGE_PAGE)
+    return Counter(tensor.nbytes for tensor in tensors if tensor.nbytes >= RESERVE_FROM_BYTES)
 
 
 class SizeHints:
@@ -90,7 +90,9 @@ class SizeHints:
             text = self._crew.published(OPTIMIZER_SIZES) or ""
         except CoxlessError:
             return Counter()
-        sizes = Counter({int(size): int(count) for size, count in _SIZE.findall(text) if int(size) >= HUGE_PAGE})
+        sizes = Counter(
+            {int(size): int(count) for size, count in _SIZE.findall(text) if int(size) >= RESERVE_FROM_BYTES}
+        )
         memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
         return sizes if sum(size * count for size, count in sizes.items()) <= memory // 2 else Counter()
 
