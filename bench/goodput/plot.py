@@ -9,7 +9,7 @@ import matplotlib
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from bench.goodput.report import NO_KILL, WITHOUT_KILLS, Row, rows_of
+from bench.goodput.report import Row, rows_of
 from bench.goodput.systems import SYSTEMS
 
 COLORS = {"coxless": "#0072B2", "peer": "#D55E00", "what-if": "#999999"}
@@ -24,8 +24,6 @@ def draw(axes: Axes, row: Row, limits: tuple[float, float]) -> None:
             axes.plot([100 * low, 100 * high], [place, place], color=color, linewidth=1.2)
         axes.annotate(f"{100 * value:.1f}", (1.01, place), xycoords=("axes fraction", "data"), va="center")
     axes.axvline(100, color="0.4", linewidth=0.8)
-    if row.kills == NO_KILL:
-        axes.axvline(100 * WITHOUT_KILLS, color="0.4", linewidth=0.8, linestyle=":")
     axes.set_yticks(range(len(row.goodput)), [SYSTEMS[key].title.replace("`", "") for key in row.goodput])
     axes.set(xlim=limits, ylim=(len(row.goodput) - 0.5, -0.5))
     axes.set_title(row.title, loc="left", fontsize=9, fontweight="bold")

@@ -1,4 +1,4 @@
-"""The cells as Markdown, and whether they meet the targets."""
+"""The cells as Markdown."""
 
 import textwrap
 from collections.abc import Iterator, Mapping, Sequence
@@ -11,10 +11,6 @@ from bench.goodput.systems import SYSTEMS
 Cell = Mapping[str, Any]
 """What `bench.goodput.analysis.summarize` returns."""
 
-WITHOUT_KILLS = 0.98
-"""The least goodput that coxless is to have without kills."""
-LOSS = 1 / 5
-"""The most that `DataParallel` is to lose per failure, as a share of what the best peer loses."""
 NO_KILL, EACH_MINUTE = "no kill", "a kill each minute"
 
 
@@ -43,7 +39,7 @@ class Row(NamedTuple):
         doubt = (
             ", without an interval" if low is None or high is None else "" if low > high else ", within the intervals"
         )
-        return ("yes" if ahead else "**no**") + doubt
+        return ("yes" if ahead else "no") + doubt
 
 
 def measured(results: Mapping[str, Any], setting: str | None = None) -> list[Cell]:
@@ -67,12 +63,6 @@ def spread(interval: Interval, *, digits: int = 2, times: float = 1) -> str:
     return f"{value}" if low is None else f"{value} ({low} to {high})"
 
 
-def loss_verdict(value: float, low: float | None, high: float | None) -> str:
-    """Whether a ratio of losses meets the target, and whether its interval leaves a doubt."""
-    certain = low is not None and high is not None and (high <= LOSS or low > LOSS)
-    return ("met" if value <= LOSS else "missed") + ("" if certain else ", but the interval allows either")
-
-
 def _table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
     return ["\n".join(f"| {' | '.join(cells)} |" for cells in (head, ["---"] * len(head), *rows))] if rows else []
 
@@ -83,10 +73,7 @@ def _goodput(results: Mapping[str, Any]) -> list[str]:
     keys = [key for key in SYSTEMS if any(key in row.goodput for row in rows)]
 
     def text(row: Row, key: str) -> str:
-        if key not in row.goodput:
-            return "-"
-        short = row.kills == NO_KILL and SYSTEMS[key].side == "coxless" and row.goodput[key][0] < WITHOUT_KILLS
-        return "**" * short + spread(row.goodput[key], digits=1, times=100) + "**" * short
+        return spread(row.goodput[key], digits=1, times=100) if key in row.goodput else "-"
 
     head = ["goodput, %", *(SYSTEMS[key].title for key in keys), "is coxless ahead?"]
     return _table(head, [[row.title, *(text(row, key) for key in keys), row.verdict()] for row in rows])
@@ -116,7 +103,7 @@ def _stress(results: Mapping[str, Any]) -> list[str]:
         times = ratio(lost["data_parallel"], lost[best])
         note += (
             f' Per failure, "{SYSTEMS["data_parallel"].title}" loses {spread(times)} times as much as the best peer, '
-            f'"{SYSTEMS[best].title}". The target of at most {LOSS:g} is **{loss_verdict(*times)}**.'
+            f'"{SYSTEMS[best].title}".'
         )
     return [*_table([row.title, *head], rows), note]
 
@@ -163,8 +150,6 @@ def markdown(results: Mapping[str, Any]) -> str:
             "the accelerator. Brackets hold 95 % intervals."
         )
     if minutes := [cell["kills"] for cell in cells if cell["setting"] != STRESS]:
-        head += (
-            f" Kills measured for each figure of the first table: {min(minutes)} or more. **Bold: a target is missed.**"
-        )
+        head += f" Kills measured for each figure of the first table: {min(minutes)} or more."
     parts = [head, *_goodput(results), *_stress(results), *_saves(results), *_notes(results)]
     return "\n\n".join(part if part.startswith("|") else textwrap.fill(part, 110) for part in parts) + "\n"

@@ -1,4 +1,4 @@
-"""Measures what the death and the return of a rank cost `DataParallel`, and sets each figure beside its target.
+"""Measures what the death and the return of a rank cost `DataParallel`.
 
 The results are written after each job: recovery.md, the phases of a recovery in recovery_phases.md, and all values in
 recovery.json.

@@ -1,4 +1,4 @@
-"""The tables: each figure beside its target."""
+"""The results as tables in Markdown."""
 
 import statistics
 from collections.abc import Callable, Iterator, Sequence
@@ -29,35 +29,25 @@ class Results:
         return cls(data["heading"], floors, cases, data["restarts"])
 
 
-class Target(NamedTuple):
-    """The median of the values is to be at most `bound` times the yardstick."""
+class Cost(NamedTuple):
+    """What was measured at each kill, and the yardstick with which its median is compared."""
 
     title: str
     values: Sequence[float]
     unit: str
-    bound: float
     yardstick: float = 1.0
     yardstick_name: str = ""
-    """Empty: the bound is in the unit of the values."""
-
-    @property
-    def ratio(self) -> float:
-        return statistics.median(self.values) / self.yardstick
-
-    @property
-    def met(self) -> bool:
-        return self.ratio <= self.bound
+    """Empty: it is compared with nothing."""
 
     @property
     def row_title(self) -> str:
         return f"{self.title} ({f'x {self.yardstick_name}' if self.yardstick_name else self.unit})"
 
     def cell(self) -> str:
-        """The median, its ratio if there is a yardstick, and the bound. Bold if the target is missed."""
-        middle = [statistics.median(self.values)]
-        judged = f"{spread(middle, self.unit)}: {self.ratio:.2f}" if self.yardstick_name else spread(middle, self.unit)
-        text = f"{judged.removesuffix(f' {self.unit}')} {'≤' if self.met else '>'} {self.bound:.3g}"
-        return text if self.met else f"**{text}**"
+        """The median, and its ratio if there is a yardstick."""
+        median = statistics.median(self.values)
+        text = spread([median], self.unit)
+        return f"{text}: {median / self.yardstick:.2f}" if self.yardstick_name else text.removesuffix(f" {self.unit}")
 
 
 def spread(values: Sequence[float], unit: str = "") -> str:
@@ -67,19 +57,19 @@ def spread(values: Sequence[float], unit: str = "") -> str:
     return f"{median} {unit}".strip() + (f" ({least} to {most})" if len(values) > 1 else "")
 
 
-def targets(results: Results, case: Case) -> Iterator[Target]:
+def costs(results: Results, case: Case) -> Iterator[Cost]:
     """Those for which both the figure and its yardstick have been measured."""
     figures, tiny = results.cases[case], results.cases.get(case._replace(mib=TINY), {})
     floor = statistics.median(results.floors[case.mib])
     if "death" in figures:
         if tiny:
-            yield Target("a death", figures["death"], "s", 1.5, statistics.median(tiny["death"]), "tiny")
-        yield Target("a return", figures["return"], "s", 1.5 if case.kind == "adam" else 0.5, floor, "floor")
+            yield Cost("a death", figures["death"], "s", statistics.median(tiny["death"]), "tiny")
+        yield Cost("a return", figures["return"], "s", floor, "floor")
         for side in ("source", "joiner"):
-            yield Target(f"extra memory, {side}", figures[f"{side}_mib"], "MiB", max(64, case.mib / 10))
+            yield Cost(f"extra memory, {side}", figures[f"{side}_mib"], "MiB")
     if "check_share" in figures:
-        yield Target("checks, share of the time", figures["check_share"], "%", 1)
-        yield Target("checks, longest stall", figures["check_stall"], "s", 0.25, floor, "floor")
+        yield Cost("checks, share of the time", figures["check_share"], "%")
+        yield Cost("checks, longest stall", figures["check_stall"], "s", floor, "floor")
 
 
 PARTS = {
@@ -99,12 +89,11 @@ PARTS = {
 
 def markdown(results: Results) -> str:
     parts = [
-        f"{results.heading}: {RANKS} ranks, whose steps sleep {STEP:g} s. Each cell has the median over the kills, its "
-        "ratio if the row names a yardstick, and the target. **Bold: missed.** "
-        "In every job the ranks ended with equal weights and moments."
+        f"{results.heading}: {RANKS} ranks, whose steps sleep {STEP:g} s. Each cell has the median over the kills, and "
+        "its ratio if the row names a yardstick. In every job the ranks ended with equal weights and moments."
     ]
     cases = [case for case in results.cases if case.mib != TINY]
-    columns = [{each.row_title: each.cell() for each in targets(results, case)} for case in cases]
+    columns = [{each.row_title: each.cell() for each in costs(results, case)} for case in cases]
     titles = dict.fromkeys(title for column in columns for title in column)
     rows = [[title, *(column.get(title, "-") for column in columns)] for title in titles]
     parts += _table(["`DataParallel`", *(case.title for case in cases)], rows)
@@ -116,8 +105,8 @@ def markdown(results: Results) -> str:
     ]
     if results.restarts.keys() == {"cold", "warm"}:
         cold, warm = results.restarts["cold"], results.restarts["warm"]
-        target = Target("a restart from the standby", warm, "s", 0.25, statistics.median(cold), "cold")
-        rows += [["a cold restart", spread(cold, "s")], [target.row_title, target.cell()]]
+        restart = Cost("a restart from the standby", warm, "s", statistics.median(cold), "cold")
+        rows += [["a cold restart", spread(cold, "s")], [restart.row_title, restart.cell()]]
     return "\n\n".join(parts + _table(["yardsticks and restarts", "median (range)"], rows)) + "\n"
 
 

@@ -1,4 +1,4 @@
-"""The recovery benchmark finds the costs that a log has in it, and judges them."""
+"""The recovery benchmark finds the costs that a log has in it, and sets them beside their yardsticks."""
 
 import json
 import subprocess
@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from bench.recovery.cases import TINY, Case
 from bench.recovery.figures import figures_of
-from bench.recovery.report import Results, targets
+from bench.recovery.report import Results, costs
 
 ROOT = Path(__file__).parents[2]
 
@@ -54,23 +54,21 @@ def test_the_figures_are_the_costs_that_were_put_into_the_log():
     }
 
 
-@pytest.mark.parametrize(
-    ("kind", "mib", "missed"),
-    [
-        ("adam", 1024, {"a death"}),
-        ("frozen", 1024, {"a death", "a return"}),
-        ("adam", 100, {"a death", "extra memory, joiner"}),
-    ],
-)
-def test_each_figure_is_judged_by_its_own_bound(kind, mib, missed):
-    case = Case(kind, mib)
+def test_a_cell_has_the_median_and_its_ratio_to_the_yardstick():
+    case = Case("adam", 100)
     cases = {
         case: figures_of(log_with(0.8, 3, 0.1)),
         case._replace(mib=TINY): figures_of(log_with(0.5, 1, 0)),
     }
-    judged = list(targets(Results("", {mib: [1.0, 2.5, 9.0]}, cases), case))
-    assert len(judged) == 6
-    assert {target.title for target in judged if not target.met} == missed
+    found = costs(Results("", {case.mib: [1.0, 2.5, 9.0]}, cases), case)
+    assert {cost.row_title: cost.cell() for cost in found} == {
+        "a death (x tiny)": "0.800 s: 1.60",
+        "a return (x floor)": "3.000 s: 1.20",
+        "extra memory, source (MiB)": "5",
+        "extra memory, joiner (MiB)": "70",
+        "checks, share of the time (%)": "0.42",
+        "checks, longest stall (x floor)": "0.300 s: 0.12",
+    }
 
 
 @pytest.mark.long

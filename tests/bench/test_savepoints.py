@@ -25,7 +25,7 @@ def test_the_first_pause_is_told_apart_from_the_later_ones():
 
 
 def test_the_time_after_a_kill_leaves_out_only_the_set_up():
-    assert kill_row(COSTS) == ("0.10", "3.00", "0.40", "0.50 (0.50 to 0.50)", "0.70")
+    assert kill_row(COSTS) == ("0.10", "3.00", "0.40", "0.50 (0.50 to 0.50)")
 
 
 def test_the_states_have_the_sizes_of_their_names():

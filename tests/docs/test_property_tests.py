@@ -14,6 +14,7 @@ def write_examples(folder):
     return sum(block.code.count("\ndef test_") for block in EXAMPLES)
 
 
+@pytest.mark.long
 @pytest.mark.processes
 def test_the_examples_pass(pytester):
     tests = write_examples(pytester.path)

@@ -21,7 +21,7 @@ PAUSES = (
 )
 KILLS = (
     *("layout", "state, MiB", "SIGKILL to the first line, s", "set-up, s", "`track` to the step, s"),
-    *("beyond the set-up, s (least to most)", "0.5 s + 2 copies, s"),
+    "beyond the set-up, s (least to most)",
 )
 Row = tuple[object, ...]
 
@@ -57,7 +57,6 @@ def kill_row(taken: Costs) -> Row:
     return (
         *(f"{median(each):.2f}" for each in zip(*parts, strict=True)),
         _middle([before + after for before, _, after in parts]) + " **without a standby**" * taken.lost_standby,
-        f"{0.5 + 2 * median(taken.copies):.2f}",
     )
 
 

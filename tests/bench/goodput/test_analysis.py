@@ -6,7 +6,7 @@ import math
 import pytest
 from bench.goodput.analysis import checkpoint_cost, complaints, measure, recovery, summarize, timeline
 from bench.goodput.estimates import Estimate, mean, rate, ratio, student
-from bench.goodput.report import Row, loss_verdict, markdown
+from bench.goodput.report import Row, markdown
 from bench.goodput.schedule import aim, best_interval, draw, regular
 from bench.publish import headline, lacks
 
@@ -146,11 +146,11 @@ def test_a_cell_is_disturbed_by_other_processes_and_not_by_the_scatter_of_its_st
     assert summarize(scattered | {"foreign_load": 0.2})["disturbed"] == ["other processes took 20% of the machine"]
 
 
-def test_the_table_and_the_headline_show_a_missed_target():
+def test_the_table_and_the_headline_show_that_a_peer_is_ahead():
     run = results(track=minute(6, [[0.95, 0.95]] * 2, [0.95] * 2), async_save=minute(3))
     text = markdown(run)
-    assert "| DDP, 108 MiB, no kill | **95.0 (95.0 to 95.0)** | 100.0 (100.0 to 100.0) | **no** |" in text
-    assert "| DDP, 108 MiB, a kill each minute | 85.5 | 95.0 | **no**, without an interval |" in text
+    assert "| DDP, 108 MiB, no kill | 95.0 (95.0 to 95.0) | 100.0 (100.0 to 100.0) | no |" in text
+    assert "| DDP, 108 MiB, a kill each minute | 85.5 | 95.0 | no, without an interval |" in text
     assert lacks(text) == []
     assert ", torchrun (`async_save`) 95 %. Without kills: `track` (standby) 95 %." in headline(run)
 
@@ -161,11 +161,11 @@ def test_coxless_is_ahead_of_the_best_peer_or_not_and_a_what_if_is_no_peer():
     assert Row("", "", goodput | {"dlrover": (0.88, 0.8, 0.9)}).verdict() == "yes, within the intervals"
 
 
-def test_the_loss_per_failure_is_judged_against_the_peer_that_loses_least():
+def test_the_loss_per_failure_is_compared_with_the_peer_that_loses_least():
     peers = {"torchft_defaults": stalled(10, 10), "torchft": stalled(4, 4), "torchft_standby": stalled(2, 2)}
     text = " ".join(markdown(results(data_parallel=stalled(1, 1), **peers)).split())
     assert "| `DataParallel`, standby | 96.8 (96.8 to 96.8) | 1.00 (1.00 to 1.00) | 1.000 |" in text  # 30 steps in 31 s
-    assert '0.25 (0.25 to 0.25) times as much as the best peer, "torchft, tuned".' in text and "**missed**" in text
+    assert '0.25 (0.25 to 0.25) times as much as the best peer, "torchft, tuned".' in text
 
 
 def test_a_system_with_diverged_weights_has_no_figure_and_the_run_no_headline():
@@ -181,11 +181,6 @@ def test_a_smoke_test_gives_no_headline():
     tiny = minute(6) | {"title": "DDP, tiny"}
     with pytest.raises(ValueError, match="smoke test"):
         headline(results(track=tiny, async_save=tiny))
-
-
-def test_a_verdict_says_when_the_interval_holds_the_target():
-    assert loss_verdict(0.15, 0.1, 0.25) == "met, but the interval allows either"
-    assert loss_verdict(0.3, None, None) == "missed, but the interval allows either"
 
 
 @pytest.mark.parametrize(("later", "cost"), [((3.5, 5), 1), ((2.9, 3.8), 0.25)], ids=["slowed steps", "the pause"])
