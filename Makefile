@@ -2,7 +2,7 @@
 # make demo-etcd   that loop on an etcd whose members are killed, too
 # make demo-text   a larger model learns to write: ranks die, and then the whole job, which is started again
 # make demo-finetune   distilgpt2 is fine-tuned with LoRA through the Trainer of transformers, while ranks are killed
-# make test   lints, type-checks, and tests every module and each mechanism: about twelve minutes
+# make test   lints, type-checks, and runs the quick tests and a real fault for each main mechanism: about six minutes
 # make test-long   the campaigns: the proof, Spin, large covers, mutant searches, the soak, matrices of faults, clusters
 # make test-gpu    the tests that train on real GPUs; it fails where there is none
 # make check  `make test` without the tests that are slow or start processes
@@ -21,6 +21,8 @@ STAMP  := $(VENV)/installed
 INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt
 MINUTES ?= 3
 SEED    ?= 7
+ONLY    = long
+OPTIONS =
 TORCHFT ?= .venv-torchft/bin/python
 DLROVER ?= .venv-dlrover/bin/python
 
@@ -33,7 +35,7 @@ GPU_TESTS := tests/impl/training/gpu/test_training_on_a_gpu.py \
 # The tests start about a thousand processes. Without the bytecode cache each would compile coxless anew.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo demo-etcd demo-text demo-finetune test test-long test-gpu check lint docs verify soak bench bench-goodput bench-model clean
+.PHONY: demo demo-etcd demo-text demo-finetune test test-short test-long test-gpu check lint docs verify soak bench bench-goodput bench-model clean
 
 demo: $(STAMP)
 	$(BIN)/python -m examples.savepoints.demo
@@ -48,11 +50,15 @@ demo-text: $(STAMP)
 demo-finetune: $(STAMP)
 	$(BIN)/python -m examples.finetune
 
-test: $(STAMP) lint
+# mypy uses one core, so it runs while the tests are collected.
+test: $(STAMP)
+	$(MAKE) --no-print-directory -j 2 lint test-short
+
+test-short: $(STAMP)
 	$(PYTEST) -m "not long"
 
 test-long: $(STAMP)
-	$(PYTEST) -m long
+	$(PYTEST) -m "long and $(ONLY)" $(OPTIONS)
 
 # pytest would skip these tests without a GPU, and exit with 0. They share the devices, so they run one by one.
 test-gpu: $(STAMP)

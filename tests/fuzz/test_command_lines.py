@@ -127,6 +127,7 @@ def well_formed(draw: st.DrawFn, name: str) -> list[str]:
     return options + arguments
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:--por is deprecated")
 @pytest.mark.parametrize("name", NAMES)
@@ -173,6 +174,7 @@ lines = st.one_of(
 """Random flags are added to one of these. By themselves they hardly ever make a job of several machines."""
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @reaches("an error", "no rendezvous", "a rendezvous")
 @settings(settings.get_profile("ci"), max_examples=400)

@@ -145,6 +145,7 @@ WELL_FORMED = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("name", PARSERS)
 @reaches("accepted", "refused")

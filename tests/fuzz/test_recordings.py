@@ -135,6 +135,7 @@ def whole_line(text: str) -> Spoil:
     return spoil
 
 
+@pytest.mark.long
 @reaches("admitted", "rejected", "unreadable", "the store's fault")
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture], deadline=None, max_examples=150)
 @given(st.integers(0, 2), another_value() | other_text() | other_bytes() | borrowed)
@@ -166,6 +167,7 @@ def test_a_spoilt_recording_gets_a_verdict(recorded: Path, tmp_path: Path, which
     reached(verdict.word)
 
 
+@pytest.mark.long
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture], deadline=None, max_examples=30)
 @given(st.from_regex(r"(rank[0-9]|supervisor)\.[0-9]{1,4}\.[0-9]{1,4}\.jsonl", fullmatch=True), st.binary(max_size=60))
 @example("rank.jsonl", b'{"n":0,"t":"start"}')

@@ -21,6 +21,7 @@ from coxless import Crew
 from coxless.runtime.run_identity import prefix_of
 from tests.conftest import RUN
 from tests.forked import Forked
+from tests.tiers.polling import until
 
 T = TypeVar("T")
 
@@ -72,8 +73,7 @@ def in_threads(size: int, body: Callable[[int], T]) -> list[T]:
 def stopped(pid: int) -> None:
     """Stop a process with SIGSTOP, and wait until it has stopped."""
     os.kill(pid, signal.SIGSTOP)
-    while Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "T":
-        time.sleep(0.01)
+    until(lambda: Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "T")
 
 
 def patiently(action: Callable[[], T]) -> T:

@@ -43,6 +43,7 @@ def own(explorer: Explorer) -> Iterator[str]:
         thread.join()
 
 
+@pytest.mark.long
 def test_a_run_is_taken_undone_found_and_saved(page: Any, own: str, explorer: Explorer, tmp_path: Path) -> None:
     page.goto(f"{own}explore?token={explorer.token}")
     page.click("text=send heartbeat")
@@ -66,6 +67,7 @@ def test_a_run_is_taken_undone_found_and_saved(page: Any, own: str, explorer: Ex
     assert (saved.broken, itf.deviation(saved.system, saved)) == ("S1", None)
 
 
+@pytest.mark.long
 def test_each_step_is_taken_on_a_real_store_too(page: Any, own: str, explorer: Explorer) -> None:
     page.goto(f"{own}explore?token={explorer.token}")
     page.check("text=Take each step on a real TCPStore")
@@ -103,11 +105,13 @@ def test_a_tour_is_taken_left_and_taken_up_again_with_the_keyboard_alone(
     page.wait_for_selector("#tour >> text=Step 1 of 21")
 
 
+@pytest.mark.long
 def test_a_page_without_the_token_shows_nothing(page: Any, own: str) -> None:
     page.goto(own)
     assert page.text_content("body") == "Open the address that `coxless explore` has printed."
 
 
+@pytest.mark.long
 def test_a_long_run_of_8_ranks_shows_all_lanes_its_last_step_and_whole_numbers(
     page: Any, real_store: RealStore
 ) -> None:

@@ -18,6 +18,7 @@ TRACES = Path(__file__).parents[2] / "traces"
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.long
 def test_the_picture_of_a_trace_can_be_read_on_a_phone_and_moved_with_the_keyboard(page: Any, tmp_path: Path) -> None:
     file = tmp_path / "picture.html"  # of four lanes: on a phone they do not fit side by side
     trace = TRACES / "clause" / "the_only_rank_that_knew_is_replaced.itf.json"
@@ -33,6 +34,7 @@ def test_the_picture_of_a_trace_can_be_read_on_a_phone_and_moved_with_the_keyboa
     page.wait_for_function("() => document.querySelector('.picture').scrollLeft > 0")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("ranks", [8, MOST_RANKS])
 def test_a_laptop_shows_all_lanes(page: Any, ranks: int) -> None:
     system = hardened(ranks, 1)

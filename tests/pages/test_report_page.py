@@ -29,6 +29,7 @@ def address(tmp_path: Path) -> str:
     return (tmp_path / "report.html").as_uri()
 
 
+@pytest.mark.long
 def test_the_page_shows_who_was_slow_and_each_operation(page: Any, address: str) -> None:
     page.goto(address)
     page.wait_for_selector("main:not([hidden])")
@@ -65,6 +66,7 @@ def test_the_page_shows_who_was_slow_and_each_operation(page: Any, address: str)
     check(page, address)
 
 
+@pytest.mark.long
 def test_a_notebook_shows_the_same_page(page: Any, tmp_path: Path) -> None:
     small_run(tmp_path / "run")
     page.set_content(f"<title>A notebook</title><main>{show(tmp_path / 'run')._repr_html_()}</main>")
@@ -74,6 +76,7 @@ def test_a_notebook_shows_the_same_page(page: Any, tmp_path: Path) -> None:
     assert page.logged == []
 
 
+@pytest.mark.long
 def test_the_page_of_a_long_recording_shows_at_first_only_what_fits_on_it(page: Any, tmp_path: Path) -> None:
     """So the time until it can be used hardly grows with the recording."""
     long_run(tmp_path / "run", 1500)
@@ -101,6 +104,7 @@ def test_the_page_of_a_long_recording_shows_at_first_only_what_fits_on_it(page: 
     assert page.logged == []
 
 
+@pytest.mark.long
 def test_the_lanes_of_128_ranks_fit_a_screen_and_what_all_do_is_said_once(page: Any, tmp_path: Path) -> None:
     long_run(tmp_path / "run", 12, ranks=128)
     for path in (tmp_path / "run").iterdir():

@@ -120,6 +120,7 @@ print(Supervisor([sys.executable, "-S", "-c", rank], ranks=1, restart=restart, m
 """
 
 
+@pytest.mark.long
 @pytest.mark.processes
 def test_an_old_program_runs_and_the_warnings_point_at_its_own_lines(tmp_path):
     (tmp_path / "old.py").write_text(OLD_PROGRAM)

@@ -40,6 +40,7 @@ def run_in(text):
     return str(run) if isinstance(run, itf.Deviation) else run
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @each_release_long_from_0_3
 def test_every_trace_of_a_release_opens_with_all_its_steps_and_its_violation(release):
@@ -57,6 +58,7 @@ def test_every_trace_of_a_release_opens_with_all_its_steps_and_its_violation(rel
             assert trace.broken in dict(violations(trace.system, run.states[-1])), name
 
 
+@pytest.mark.long_after_first
 @pytest.mark.slow
 @each_release
 @pytest.mark.parametrize(
@@ -94,6 +96,7 @@ TAMPERINGS = {
 }
 
 
+@pytest.mark.long
 @each_release
 @pytest.mark.parametrize("what", TAMPERINGS)
 @pytest.mark.parametrize("name", ["mutants/without_nonce", "clause/left_out_by_mistake_and_unaware"])
@@ -114,6 +117,7 @@ def model_with_new_fields(monkeypatch):
     return lambda: monkeypatch.setattr(itf, "encode", with_new_field)
 
 
+@pytest.mark.long
 @each_release_long_from_0_3
 def test_a_stored_trace_survives_new_fields_in_the_model(release, model_with_new_fields):
     old = traces_of(release)["clause/left_out_by_mistake_and_unaware"]

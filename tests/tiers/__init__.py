@@ -7,22 +7,34 @@ from pathlib import Path
 
 import pytest
 
-BUDGET = 600
+BUDGET = 360
 """Seconds for `make test` on 2 cores."""
 QUICK_START = {"PYTHONPATH": str(Path(__file__).with_name("quick_start"))}
 """Variables that make new Python processes cheaper. Not for tests of how a process starts or exits."""
 _BEGAN = time.monotonic()
+OUT_OF_TIME = "not begun before --begin-by; `make test-long` runs it"
+
+
+def pytest_addoption(parser):
+    parser.addoption("--begin-by", type=float, help="a Unix time after which no further case of a long test begins")
 
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects
 def pytest_collection_modifyitems(items):
     seen = set()
     for item in items:
-        if item.get_closest_marker("long_after_first"):
-            function = item.nodeid.partition("[")[0]
-            if function in seen:
-                item.add_marker(pytest.mark.long)
-            seen.add(function)
+        function = item.nodeid.partition("[")[0]
+        if function in seen and any(map(item.get_closest_marker, ("long", "long_after_first"))):
+            item.add_marker(pytest.mark.long)
+            item.add_marker(pytest.mark.further)
+        seen.add(function)
+
+
+@pytest.hookimpl(tryfirst=True)  # before any fixture
+def pytest_runtest_setup(item):
+    begin_by = item.config.getoption("begin_by")
+    if begin_by is not None and item.get_closest_marker("further") and time.time() > begin_by:
+        pytest.skip(OUT_OF_TIME)
 
 
 def failed_if_not_installed(report):

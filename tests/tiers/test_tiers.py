@@ -39,6 +39,12 @@ def test_the_first_case_of_a_matrix_is_quick_and_the_others_are_long(pytester):
     assert run(pytester, "-m", "long") == {"passed": 3, "deselected": 1}
 
 
+@pytest.mark.parametrize(("begin_by", "outcomes"), [(0, {"passed": 2, "skipped": 2}), (2**40, {"passed": 4})])
+def test_only_further_cases_are_left_out_when_the_time_is_up(pytester, begin_by, outcomes):
+    pytester.makepyfile(CASES)
+    assert run(pytester, f"--begin-by={begin_by}") == outcomes
+
+
 @pytest.mark.parametrize(("ci", "outcomes"), [("", {"skipped": 4}), ("true", {"skipped": 1, "errors": 3})])
 def test_what_is_not_installed_is_an_error_in_ci_alone(pytester, monkeypatch, ci, outcomes):
     monkeypatch.setenv("CI", ci)

@@ -200,6 +200,7 @@ def compare(seen: Callable[[Barrier, Outcome], object], *stages: Stage) -> None:
     agree()
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_library_and_model_agree_in_every_branch_with_more_than_150_ranks() -> None:
     seen: set[tuple[str, int]] = set()

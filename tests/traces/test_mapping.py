@@ -75,6 +75,7 @@ def test_every_step_of_the_implementation_is_in_the_table() -> None:
     assert taken == {row.step for row in mapping.STEPS}
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_random_walks_meet_no_step_and_no_note_that_the_table_lacks() -> None:
     everything = hardened(2, 2, missing=(), **ONE_OF_EACH, clock_skews=1, **dict.fromkeys(STALE, 1))

@@ -23,6 +23,7 @@ from coxless.stores.server import StoreServer
 from coxless.training import Background, DataParallel, open_group
 from tests.impl.crews import crew_of, in_threads, inside
 from tests.impl.protocol.lockstep import MemoryStore, Rank, found
+from tests.tiers.polling import until
 
 pytestmark = pytest.mark.processes
 
@@ -70,9 +71,7 @@ class Scene:
     def pair(self) -> tuple[Crew, Crew]:
         crews = (self.crew(0, 2), self.crew(1, 2))
         in_threads(2, lambda rank: crews[rank].advance())
-        for crew in crews:
-            while not self.store.check([keys.heartbeat(crew.member)]):
-                time.sleep(0.001)
+        until(lambda: self.store.check([keys.heartbeat(crew.member) for crew in crews]))
         return crews
 
 

@@ -93,7 +93,7 @@ def test_a_mark_by_whoever_saw_the_process_end_spares_the_timeout(start: Start, 
     assert [view["ranks"] for view in step([ranks[0], ranks[2]], 2)] == [[0, 2], [0, 2]]
 
 
-@pytest.mark.long_after_first
+@pytest.mark.long
 @pytest.mark.parametrize("fault", ["arrive@2", "propose_same_epoch@2", "won@3", "wake@3"])
 def test_a_kill_at_any_point_of_the_barrier_leaves_nobody_waiting(start: Start, fault: str) -> None:
     """Only the rank that wins is killed by won@3 and wake@3.
@@ -124,7 +124,7 @@ def until_rank_2_is_back(others: list[Process], number: int) -> int:
     return number
 
 
-@pytest.mark.long_after_first
+@pytest.mark.long
 @pytest.mark.parametrize("fault", ["take_incarnation@0", "create_register@0"])
 def test_a_process_that_is_killed_as_it_starts_costs_its_rank_an_incarnation_and_nobody_else_anything(
     start: Start, fault: str
@@ -149,6 +149,7 @@ def test_a_process_that_is_killed_as_it_starts_costs_its_rank_an_incarnation_and
     assert (back["iteration"], back["holds"], back["member"].partition("-")[0]) == (number, False, "2.4")
 
 
+@pytest.mark.long
 def test_a_frozen_rank_is_left_behind_learns_it_and_comes_back_without_the_state(start: Start) -> None:
     ranks = founded(start)
     step(ranks, 2)
@@ -188,6 +189,7 @@ def _member_of_two(views: list[dict[str, Any]], newer: Process) -> str:
     return ""
 
 
+@pytest.mark.long
 def test_a_store_that_dies_is_one_clear_error_in_time_on_every_rank(start: Start, server: StoreServer) -> None:
     ranks = founded(start, timeout=4.0)
     server.kill()

@@ -75,6 +75,7 @@ Without the signal wakeup a call ends after 2.6 s, and `trouble` would ignore th
 """
 
 
+@pytest.mark.long
 def test_ctrl_c_does_not_wait_for_a_store_that_is_stopped() -> None:
     with start_server() as server:
         try:

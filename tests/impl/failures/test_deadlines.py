@@ -175,7 +175,7 @@ def outcome(name: str, place: Place) -> Outcome:
     return name, time.monotonic() - started, error
 
 
-@pytest.mark.long_after_first
+@pytest.mark.long
 @pytest.mark.parametrize("fault", FAULTS)
 def test_each_call_ends_by_its_own_deadline(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Make all calls at once, each twice. The second finds a connection that is already broken."""

@@ -23,6 +23,7 @@ from coxless.protocol import keys
 from coxless.runtime.driver import Observer
 from coxless.stores import torch_stores
 from tests.impl.crews import crew_of, in_threads
+from tests.tiers.polling import until
 
 pytestmark = pytest.mark.processes
 
@@ -48,8 +49,7 @@ def view_of(iteration: Iteration) -> View:
 
 def await_the_others(connection: Any) -> None:
     """They stand still after their arrival, and never sign. So only a barrier that is full can be closed."""
-    while connection.peek(connection.parts_of(keys.count(2))[0]) != str(SIZE - 1):
-        time.sleep(0.001)
+    until(lambda: connection.peek(connection.parts_of(keys.count(2))[0]) == str(SIZE - 1))
 
 
 def frozen_rank(pipe: Pipe, address: str, case: "Case") -> None:
@@ -165,7 +165,7 @@ def other_rank(case: Case, frozen: Frozen, address: str, rank: int, joined: thre
                 return told
 
 
-@pytest.mark.long_after_first
+@pytest.mark.long
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.fault)
 def test_a_rank_that_is_frozen_after_any_step_changes_nothing_when_it_wakes(case: Case, store: Any) -> None:
     address = torch_stores.address(store)

@@ -30,6 +30,7 @@ def test_a_few_of_those_who_are_present_look_who_else_is_alive(size: int, lookin
     assert is_monitor(Member(size, 1, "a"), present), "it does not know better"
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_a_large_crew_goes_on_without_a_dead_member_for_whom_a_few_have_looked(address: str) -> None:
     looks: Counter[int] = Counter()

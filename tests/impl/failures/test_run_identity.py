@@ -253,6 +253,7 @@ def job(script: Path, address: str, value: int, total: int, go: Path, *options: 
     )  # fmt: skip
 
 
+@pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.usefixtures("quick_processes")
 def test_a_second_job_on_a_store_is_refused_while_the_first_trains_and_trains_after_it(

@@ -12,6 +12,7 @@ import torch.distributed as dist
 
 import coxless
 from coxless import Crew
+from tests.tiers.polling import until
 
 STALL = timedelta(seconds=1)
 OPTIONS: dict[str, Any] = {
@@ -39,13 +40,7 @@ def others(store: Any) -> tuple[threading.Thread, list[coxless.Iteration]]:
     return thread, seen
 
 
-def until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
-
-
+@pytest.mark.long
 @pytest.mark.slow
 def test_a_rank_whose_loop_hangs_is_left_behind_learns_it_and_rejoins(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, logger="coxless.runtime.housekeeping")
@@ -87,6 +82,7 @@ def test_a_loop_that_gives_signs_of_life_does_not_hang(sign: str) -> None:
         assert crew._housekeeper.alive_at > began + 3000
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_waiting_for_the_others_is_no_hanging(caplog: pytest.LogCaptureFixture) -> None:
     """Founding waits longer than the stall timeout for a rank that never comes. Then the loop continues."""

@@ -21,6 +21,7 @@ from coxless import Crew, IterationTimeoutError, StoreUnreachableError
 from coxless.stores.server import StoreServer, start_server
 from tests.impl.crews import crew_of, in_threads, patiently
 from tests.impl.training.ranks import Rank, build
+from tests.tiers.polling import until
 
 pytestmark = [pytest.mark.usefixtures("loopback"), pytest.mark.processes]
 
@@ -100,7 +101,7 @@ class Outcome(NamedTuple):
     """The state after the last update, or at the beginning if there was none."""
 
 
-@pytest.mark.long_after_first
+@pytest.mark.long
 @pytest.mark.parametrize("phase", PHASES)
 def test_a_store_that_stays_away_costs_no_state(server: StoreServer, phase: str) -> None:
     where = PHASES[phase]
@@ -111,10 +112,11 @@ def test_a_store_that_stays_away_costs_no_state(server: StoreServer, phase: str)
     def strike(event: str, iteration: int, rank: int) -> None:
         if (event, iteration) != (where.event, where.iteration) or rank != (rank if where.rank is None else where.rank):
             return
-        deadline = time.monotonic() + 60
-        while where.others_wait and not all(crew._driver.unfinished for crew in crews.values() if crew.rank != rank):
-            assert time.monotonic() < deadline
-            time.sleep(0.01)
+        until(
+            lambda: (
+                not where.others_wait or all(crew._driver.unfinished for crew in crews.values() if crew.rank != rank)
+            )
+        )
         with lock:
             if not died:
                 server.kill()

@@ -55,7 +55,7 @@ CALLS: dict[str, Callable[[Crew], object]] = {
 }
 
 
-@pytest.mark.long_after_first
+@pytest.mark.long
 @pytest.mark.parametrize("call", CALLS)
 def test_a_stopped_store_holds_up_no_call(server: StoreServer, crew: Crew, call: str) -> None:
     stopped(server.pid)
@@ -139,6 +139,7 @@ def test_a_store_that_hangs_while_it_lists_its_keys_does_not_stop_the_process(
     assert "k" in connection.list_keys()
 
 
+@pytest.mark.long
 @pytest.mark.skipif(not hasattr(TCPStore, "queue_len"), reason="this torch's TCPStore has no queue_len")
 def test_a_store_that_hangs_while_it_is_asked_what_it_is_is_not_refused(
     server: StoreServer, monkeypatch: pytest.MonkeyPatch

@@ -11,7 +11,6 @@ import socket
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -25,6 +24,7 @@ from coxless.stores.connect import embedded_store
 from coxless.stores.listening import bind
 from coxless.stores.server import RotatingFile, StoreServer, start_server
 from tests.impl.crews import crew_of, in_threads, inside
+from tests.tiers.polling import until
 
 pytestmark = pytest.mark.processes
 
@@ -143,10 +143,7 @@ def descriptors(pid: int) -> int:
 
 
 def comes_down_to(limit: int, measure: Callable[[], int]) -> None:
-    deadline = time.monotonic() + 60
-    while (found := measure()) > limit:
-        assert time.monotonic() < deadline, f"{found} are left, {limit} were expected"
-        time.sleep(0.05)
+    until(lambda: measure() <= limit, lambda: f"{measure()} are left, {limit} were expected")
 
 
 needs_proc = pytest.mark.skipif(
@@ -154,7 +151,7 @@ needs_proc = pytest.mark.skipif(
 )
 
 
-@pytest.mark.long_after_first
+@pytest.mark.long
 @needs_proc
 @pytest.mark.parametrize("level", ["ERROR", "INFO"])
 def test_ten_thousand_hostile_messages_do_no_harm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, level: str) -> None:

@@ -89,6 +89,7 @@ def test_what_no_leader_wrote_is_no_decision(text: str) -> None:
         decode(text, None, local_rank=0, size=2)
 
 
+@pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.usefixtures("quick_processes")
 def test_two_hosts_train_through_the_kill_of_a_leader_and_of_another_rank(tmp_path: Path) -> None:

@@ -3,7 +3,6 @@
 import os
 import signal
 import socket
-import time
 from collections.abc import Callable, Iterator
 from datetime import timedelta
 from pathlib import Path
@@ -18,6 +17,7 @@ from coxless.launcher.supervisor import Event, Kind, Supervisor, backoff
 from coxless.runtime.run_identity import prefix_of
 from coxless.stores.watchdog import SignalWakeup
 from tests.impl.virtual import Clock, VirtualStore
+from tests.tiers.polling import until
 
 pytestmark = pytest.mark.processes
 
@@ -45,13 +45,6 @@ def start(tmp_path: Path, lines: list[str]) -> Iterator[Start]:
     forwarder.close()
 
 
-def until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 20
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.005)
-
-
 def ended(process: RankProcess) -> int:
     until(lambda: process.poll() is not None)
     assert process.returncode is not None
@@ -72,7 +65,7 @@ def test_what_a_rank_has_started_dies_with_it(start: Start, lines: list[str]) ->
         except OSError:
             return True
 
-    until(gone)
+    until(gone, seconds=20)  # before it ends by itself
 
 
 def test_no_signal_is_sent_to_a_number_that_may_be_somebody_elses_by_now(

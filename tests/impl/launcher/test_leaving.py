@@ -116,7 +116,7 @@ if "raise" in sys.argv:
         ("plain", False, 0, []),
     ],
 )
-@pytest.mark.long_after_first
+@pytest.mark.long
 def test_a_launched_rank_that_does_not_leave_does_so_at_its_end(how, launched, code, lines):
     environment = {**os.environ, "PYTHONUNBUFFERED": "1", **({"RANK": "0"} if launched else {})}
     ended = subprocess.run(

@@ -4,8 +4,6 @@ import os
 import subprocess
 import sys
 import threading
-import time
-from collections.abc import Callable
 from itertools import zip_longest
 from pathlib import Path
 
@@ -14,6 +12,7 @@ import pytest
 from coxless.launcher import output
 from coxless.launcher.output import FoldedTracebacks, OutputForwarder, _Stream
 from coxless.stores.server import RotatingFile
+from tests.tiers.polling import until
 
 
 def stream() -> _Stream:
@@ -29,13 +28,6 @@ def test_a_line_is_whole_wherever_it_was_cut_and_a_carriage_return_ends_one() ->
             cut
         )
     assert own.rest() == []
-
-
-def until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 30
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.001)
 
 
 def piped(forwarder: OutputForwarder, rank: int = 0) -> int:

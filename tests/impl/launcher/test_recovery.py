@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 
 from coxless.launcher.supervisor import Exited, RestartPolicy, Supervisor
+from tests.tiers.polling import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("quick_processes")]
 
@@ -52,15 +53,6 @@ class Log:
             return [line for line in self.of[rank] if line[0] > moment]
 
 
-def until(supervisor: Supervisor, condition: Callable[[], Any]) -> Any:
-    deadline = time.monotonic() + 90
-    while not (found := condition()):
-        assert time.monotonic() < deadline
-        supervisor.poll()
-        time.sleep(0.005)
-    return found
-
-
 def complete(log: Log, moment: float) -> list[str] | None:
     """The members of an iteration in which all ranks take part, once all know it."""
     lines = [log.since(moment, rank)[-1:] for rank in range(RANKS)]
@@ -88,7 +80,7 @@ def test_the_others_go_on_within_a_second_after_a_rank_is_killed() -> None:
     ) as supervisor:
         moment = time.monotonic()
         for victim in VICTIMS:
-            member = until(supervisor, partial(complete, log, moment))[victim]
+            member = until(partial(complete, log, moment), meanwhile=supervisor.poll)[victim]
             moment = time.monotonic()
             assert supervisor.kill(victim)
             others = [rank for rank in range(RANKS) if rank != victim]
@@ -99,7 +91,7 @@ def test_the_others_go_on_within_a_second_after_a_rank_is_killed() -> None:
             def all_went_on(first: Callable[[int], Any] = first, others: list[int] = others) -> bool:
                 return all(first(rank) for rank in others)
 
-            until(supervisor, all_went_on)
+            until(all_went_on, meanwhile=supervisor.poll)
             lines = [first(rank) for rank in others]
             assert all(committed for _, _, committed, _ in lines), "all three that went on voted ok"
             assert len({number for _, number, _, _ in lines}) == 1

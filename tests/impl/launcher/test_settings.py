@@ -102,6 +102,27 @@ def test_a_bad_value_is_named_by_the_launcher_and_by_join(run, given, settings, 
     assert all(f"COXLESS_{name.upper()}={text!r}" in str(raised.value) for name, text in settings.items())
 
 
+@pytest.mark.parametrize(
+    ("file", "folder", "meant"),
+    [
+        ("a b/rescue/savepoint-000000009/manifest.json", "a b", "a b/rescue"),
+        ("a/rescue/0badcafe-1/position-000000009.pt", "a", "a/rescue/0badcafe-1"),
+        ("a/rescue/0badcafe-1/position-000000009.pt", "a/rescue", "a/rescue/0badcafe-1"),
+        ("a/savepoint-000000009/manifest.json", "a/savepoint-000000009", "a"),
+        ("a/savepoint-000000009/manifest.json", "a", None),
+        ("a/position-000000009.pt", "a/new", None),
+        ("a/logs/train.log", "a", None),
+    ],
+)
+def test_a_folder_above_or_below_the_checkpoints_gets_a_warning_that_names_the_right_one(run, file, folder, meant):
+    Path(file).parent.mkdir(parents=True)
+    Path(file).touch()
+    ended = run(f"--checkpoint {folder!r}")
+    assert ended.exit_code == 0, ended.output
+    told = [shlex.split(line)[-1] for line in ended.stderr.splitlines() if "has no checkpoints" in line]
+    assert told == ([] if meant is None else [str(Path(meant).absolute())])
+
+
 def test_an_interval_that_does_not_fit_the_script_is_named(given):
     given(heartbeat_interval="40")
     with pytest.raises(ValueError, match=r"='40' must be shorter than the script's heartbeat_timeout of 30 s"):

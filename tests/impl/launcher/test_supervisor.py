@@ -7,7 +7,6 @@ import socket
 import subprocess
 import sys
 import threading
-import time
 from collections import Counter
 from collections.abc import Callable
 from datetime import timedelta
@@ -22,6 +21,7 @@ from coxless.launcher.rank_process import rank_environment
 from coxless.launcher.supervisor import Event, Exited, Kind, RestartPolicy, Supervisor, backoff
 from coxless.stores.connect import connect, parse_address
 from coxless.stores.server import StoreServer, start_server
+from tests.tiers.polling import until
 
 pytestmark = pytest.mark.processes
 PATIENCE = 60
@@ -34,29 +34,19 @@ class Watch:
     def __init__(self) -> None:
         self.events: list[Event] = []
         self.lines: list[tuple[int, str, str]] = []
-        self._changed = threading.Condition()
 
     def on_event(self, event: Event) -> None:
-        with self._changed:
-            self.events.append(event)
-            self._changed.notify_all()
+        self.events.append(event)
 
     def on_line(self, rank: int, stream: str, line: str) -> None:
-        with self._changed:
-            self.lines.append((rank, stream, line))
-            self._changed.notify_all()
+        self.lines.append((rank, stream, line))
 
     def kinds(self, rank: int | None = None) -> list[Kind]:
         return [event.kind for event in self.events if rank is None or event.rank == rank]
 
     def until(self, supervisor: Supervisor, condition: Callable[[], bool]) -> None:
         """Poll the supervisor until the condition holds."""
-        deadline = time.monotonic() + PATIENCE
-        while not condition():
-            assert time.monotonic() < deadline, (self.events, self.lines)
-            supervisor.poll()
-            with self._changed:
-                self._changed.wait(0.01)
+        until(condition, lambda: (self.events, self.lines), meanwhile=supervisor.poll)
 
     def seen(self, line: str, times: int = 1) -> Callable[[], bool]:
         return lambda: sum(text == line for _, _, text in self.lines) >= times
@@ -87,13 +77,6 @@ def gone(pid: int) -> bool:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "Z"
     except OSError:
         return True
-
-
-def eventually(condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + PATIENCE
-    while not condition():
-        assert time.monotonic() < deadline
-        threading.Event().wait(0.01)
 
 
 # --- Ends and restarts
@@ -269,7 +252,7 @@ def test_a_last_beat_after_the_mark_is_overwritten(server: StoreServer) -> None:
     marker = DeadMarker(server.address, on_marked)
     marker.mark(4, ["4.1-aa"])
     assert marked.wait(PATIENCE)
-    eventually(lambda: store.get("heartbeat_4.1-aa") == b"dead")
+    until(lambda: store.get("heartbeat_4.1-aa") == b"dead")
     marker.close()
 
 
@@ -278,11 +261,11 @@ def test_marks_survive_a_restart_of_the_store() -> None:
         marked: list[tuple[int, tuple[str, ...]]] = []
         marker = DeadMarker(own.address, lambda rank, tokens: marked.append((rank, tokens)))
         marker.mark(1, ["1.1-aa"])
-        eventually(lambda: len(marked) == 1)
+        until(lambda: len(marked) == 1)
         own.kill()
         marker.mark(2, ["2.1-bb"])
         own.start()
-        eventually(lambda: len(marked) == 2)
+        until(lambda: len(marked) == 2)
         assert connect(own.address).get("heartbeat_2.1-bb") == b"dead"
         marker.close()
 
@@ -291,7 +274,7 @@ def test_a_token_cut_short_is_not_marked(server: StoreServer) -> None:
     watch = Watch()
     code = "open(os.environ['COXLESS_MEMBER_FILE'], 'w').write('0.61-aa\\n0.62-b'); sys.exit(1)"
     assert supervise(watch, code, server, ranks=1, restart=backoff(0)).run() == 1
-    eventually(lambda: heartbeats(server, ["0.61-aa", "0.62-b"]) == [b"dead", b"?probe?"])
+    until(lambda: heartbeats(server, ["0.61-aa", "0.62-b"]) == [b"dead", b"?probe?"])
 
 
 def test_a_rank_that_ends_well_without_leaving_the_crew_is_marked_dead_and_one_that_left_is_not(
@@ -301,7 +284,7 @@ def test_a_rank_that_ends_well_without_leaving_the_crew_is_marked_dead_and_one_t
     connect(server.address).set("heartbeat_0.81-aa", "left")
     code = "open(os.environ['COXLESS_MEMBER_FILE'], 'w').write('0.81-aa\\n0.82-bb\\n')"
     assert supervise(watch, code, server, ranks=1).run() == 0
-    eventually(lambda: heartbeats(server, ["0.82-bb"]) == [b"dead"])
+    until(lambda: heartbeats(server, ["0.82-bb"]) == [b"dead"])
     assert heartbeats(server, ["0.81-aa"]) == [b"left"]
     assert [event.detail for event in watch.events if event.kind is Kind.MARKED_DEAD] in (
         [],
@@ -352,10 +335,10 @@ def test_what_a_dead_rank_started_dies_with_it(server: StoreServer) -> None:
         assert not gone(worker)
         supervisor.kill(0)
         watch.until(supervisor, lambda: Kind.GAVE_UP in watch.kinds())
-        eventually(lambda: gone(worker))
+        until(lambda: gone(worker))
 
 
-@pytest.mark.long_after_first
+@pytest.mark.long
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 143)])
 def test_the_command_ends_everything_on_a_signal(number: signal.Signals, code: int, tmp_path: Path) -> None:
     program = tmp_path / "train.py"
@@ -405,6 +388,7 @@ def test_a_rank_comes_back_although_somebody_has_cleaned_up_the_temporary_folder
         watch.until(supervisor, lambda: watch.seen("here", 2)() and Kind.MARKED_DEAD in watch.kinds())
 
 
+@pytest.mark.long
 def test_when_the_supervisor_is_killed_its_ranks_and_its_store_die(tmp_path: Path) -> None:
     """One empty folder is made again, and removed at the end."""
     temporary = tmp_path / "tmp"
@@ -422,7 +406,7 @@ def test_when_the_supervisor_is_killed_its_ranks_and_its_store_die(tmp_path: Pat
         words = [process.stdout.readline().split() for _ in range(2)]
         connection = socket.create_connection(parse_address(words[0][-1]))
         process.kill()
-    eventually(lambda: all(gone(int(pid)) for *_, pid, _ in words))
+    until(lambda: all(gone(int(pid)) for *_, pid, _ in words))
     with connection:
         connection.settimeout(PATIENCE)
         assert connection.recv(1) == b""

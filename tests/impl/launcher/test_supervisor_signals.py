@@ -66,6 +66,7 @@ def test_sigterm_reaches_a_rank_and_not_its_workers(server: StoreServer) -> None
     assert watch.printed() == ["the worker lives"]
 
 
+@pytest.mark.long_after_first
 @pytest.mark.parametrize("number", [signal.SIGUSR1, signal.SIGUSR2])
 def test_sigusr_is_passed_on_to_the_ranks_and_the_run_goes_on(server: StoreServer, number: int) -> None:
     """Regression: the signal ended the supervisor without any clean-up."""

@@ -30,7 +30,7 @@ def test_kills_in_a_loop_of_any_shape_change_no_bit(shape, tmp_path):
     assert max(job.told("savepoint_resumed", "position")) > 0
 
 
-@pytest.mark.long_after_first
+@pytest.mark.long
 @pytest.mark.parametrize("faults", ["kill:0:7,kill:0:17", "kill:0:1,kill:0:5,kill:0:end"])
 def test_writes_in_place_that_leave_no_trace_are_carried(faults, tmp_path):
     job = Job("in_place.py", 1, tmp_path, every=1, FAULTS=faults).run()

@@ -5,17 +5,17 @@ import re
 import signal
 import subprocess
 import sys
-import time
 
 import psutil
 import pytest
 
 from tests.impl.savepoints.jobs import SCRIPTS, Job, real_jobs, unmodified
+from tests.tiers.polling import until
 
 pytestmark = real_jobs
 
 
-@pytest.mark.long_after_first
+@pytest.mark.long
 @pytest.mark.parametrize("flag", ["attribute", "global", "list", "tensor"])
 def test_what_the_scripts_handler_assigns_is_not_resumed(flag, tmp_path, caplog):
     settings = {"checkpoint": tmp_path / "saved", "FLAG": flag}
@@ -34,8 +34,7 @@ def test_sigterm_to_all_processes_saves_the_next_step_and_then_calls_the_scripts
     command = [sys.executable, "-m", "coxless", "run", *flags, SCRIPTS / "handlers.py"]
     environment = os.environ | variables | {"SLOW": "1", "FOLDER": str(tmp_path)}
     with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as job:
-        while not (tmp_path / "slow").exists() and job.poll() is None:
-            time.sleep(0.01)
+        until(lambda: (tmp_path / "slow").exists() or job.poll() is not None)
         processes = psutil.Process(job.pid).children(recursive=True)
         assert len(processes) >= 3  # the store, the rank and its worker
         for each in (*processes, job):

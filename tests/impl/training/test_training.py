@@ -6,7 +6,6 @@ The crew is a stand-in that decides in memory; a thread is a rank.
 from __future__ import annotations
 
 import threading
-import time
 from functools import partial
 from typing import Any
 
@@ -37,6 +36,7 @@ from tests.impl.training.ranks import (
     train,
 )
 from tests.tiers.older_torch.marks import CAN_LIST_KEYS
+from tests.tiers.polling import until
 
 pytestmark = pytest.mark.usefixtures("loopback")
 
@@ -54,6 +54,7 @@ def test_a_crew_trains_like_one_process(store: Any, size: int) -> None:
         assert [key for key in store.list_keys() if "epoch" in key] == []
 
 
+@pytest.mark.long_after_first
 @pytest.mark.parametrize("bucket", [0, 1])
 def test_a_step_whose_collective_fails_is_tried_again(store: Any, bucket: int) -> None:
     harbour = Harbour(store, 4)
@@ -96,8 +97,7 @@ def test_a_restarted_rank_receives_the_state(store: Any) -> None:
 
     def again() -> Run:
         assert back.wait(30)
-        while harbour.number < 6:
-            time.sleep(0.01)
+        until(lambda: harbour.number >= 6)
         return train(harbour, 1, 15, number=2)
 
     runs = together(
@@ -160,8 +160,7 @@ def test_when_the_source_dies_in_the_transfer_another_one_sends(store: Any) -> N
                 harbour.lock.wait_for(lambda: harbour.joining, 20)
 
     def again() -> Run:
-        while harbour.number < 5:
-            time.sleep(0.01)
+        until(lambda: harbour.number >= 5)
         return train(harbour, 1, 15, number=2)
 
     # Rank 0 gets as far as a group with somebody who lacks the state, and is the first who holds it.
@@ -192,8 +191,7 @@ def test_when_all_holders_are_lost_the_furthest_state_goes_on(store: Any, caplog
         return train(harbour, rank, 9, at=die)
 
     def late(rank: int) -> Run:
-        while len(harbour.dead) < 2:
-            time.sleep(0.01)
+        until(lambda: len(harbour.dead) >= 2)
         crew = Crew(harbour, rank, 2)
         model, optimizer = build(rank)
         trainer = DataParallel(crew, model, optimizer, timeout=TIMEOUT)
@@ -214,6 +212,7 @@ def test_when_all_holders_are_lost_the_furthest_state_goes_on(store: Any, caplog
     assert "nobody holds the state" in caplog.text
 
 
+@pytest.mark.long_after_first
 @pytest.mark.parametrize("start_over", [False, True])
 @pytest.mark.parametrize("left", [True, False], ids=["the crew has ended", "the loop has ended"])
 def test_a_rank_that_comes_after_the_end_is_told(store, left, start_over):

@@ -110,6 +110,7 @@ def test_every_mutant_dies_of_the_same_with_and_without_symmetry(mutant: Mutant)
     assert_agree(mutant.system, [mutant.killed_by])
 
 
+@pytest.mark.long_after_first
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "system", [drawn(2, 2, crashes=1), hardened(2, 2, crashes=1, join_timeouts=2)], ids=lambda system: system.name

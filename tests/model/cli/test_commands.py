@@ -197,6 +197,7 @@ def test_a_limit_leaves_a_mutant_undetermined() -> None:
     assert "To reproduce: coxless check nonce" in result.output
 
 
+@pytest.mark.long_after_first
 @pytest.mark.parametrize("kind", KINDS)
 def test_random_scenarios_have_the_fault_and_replay(kind: str, tmp_path: Path) -> None:
     result = run_trace("--kind", kind, "--ranks", "2", "--length", "50", "--seed", "3", "--output", str(tmp_path))
@@ -220,6 +221,7 @@ FAULT_OF = {
 }
 
 
+@pytest.mark.long_after_first
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_fault_strikes_a_job_that_trains_and_the_job_goes_on(kind: str) -> None:
@@ -254,6 +256,7 @@ def test_scenarios_may_have_several_faults(tmp_path: Path) -> None:
     assert any("the step failed" in note for _, note in notes)
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_too_few_scenarios_are_an_error_that_says_so(tmp_path: Path) -> None:
     result = run_trace(

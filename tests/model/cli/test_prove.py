@@ -115,6 +115,7 @@ def test_who_gives_up_leaves_it_undetermined(answered: Answered, monkeypatch: py
     assert "hardened: undetermined: 2 of 2 obligations are not proved" in result.output
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_a_counterexample_is_a_state_and_a_step_that_break_the_invariant(monkeypatch: pytest.MonkeyPatch) -> None:
     """Without compare_set, a slow rank puts its decision in the place of a later one."""

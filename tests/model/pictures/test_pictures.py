@@ -72,6 +72,7 @@ def test_a_picture_does_not_change_by_itself() -> None:
     assert svg(drawn("two_winners"), heading=True) == (HERE / "two_winners.svg").read_text(encoding="utf-8")
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_every_trace_has_a_picture_that_can_be_read() -> None:
     files = sorted(TRACES.rglob("*.itf.json"))

@@ -129,6 +129,7 @@ def test_the_page_about_the_proof_quotes_this_table_and_names_its_file() -> None
     assert "`OPENED` in `tests/model/proof/test_obligations.py`" in " ".join(page.split())
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_the_opposite_of_a_conclusion_cannot_be_proved() -> None:
     """It could, if what an obligation takes for given contradicted itself."""

@@ -30,6 +30,7 @@ LENGTHS = {
 }
 
 
+@pytest.mark.long_after_first
 @pytest.mark.slow
 @pytest.mark.parametrize("flaw", FLAWS, ids=lambda flaw: flaw.name)
 def test_each_flaw_of_the_drawn_protocol_has_its_shortest_trace(flaw: Flaw) -> None:
@@ -48,6 +49,7 @@ def test_a_trace_of_a_mutant_tells_its_story() -> None:
     assert ("S2", trace.wrong) in violations(trace.system, last)
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_a_trace_that_goes_round_says_where() -> None:
     trace = as_file(check_mutant(by_name("suspicion")))

@@ -44,7 +44,7 @@ def test_safety_holds_and_everything_interesting_was_met(case: Case) -> None:
     assert all(result.reached.values()), result.reached
 
 
-@pytest.mark.long_after_first
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("ranks", "iterations", "budgets"),
@@ -90,14 +90,17 @@ class TestStoreLossNeedsItsClause:
     no rank that was left out has yet to learn so.
     """
 
+    @pytest.mark.long
     @pytest.mark.slow
     def test_a_crash_of_the_only_rank_that_knew_repeats_an_iteration(self) -> None:
         self.assert_decided_again(crashes=1, join_timeouts=0)
 
+    @pytest.mark.long
     @pytest.mark.slow
     def test_so_does_a_wrong_suspicion(self) -> None:
         self.assert_decided_again(suspicions=1, join_timeouts=0)
 
+    @pytest.mark.long
     @pytest.mark.slow
     def test_so_does_a_join_timeout_that_is_shorter_than_the_recovery_of_a_live_rank(self) -> None:
         self.assert_decided_again(join_timeouts=1)

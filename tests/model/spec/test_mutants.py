@@ -61,6 +61,7 @@ def test_every_property_is_broken_by_some_mutant() -> None:
     assert {which.killed_by for which in MUTANTS} >= properties
 
 
+@pytest.mark.long_after_first
 @pytest.mark.slow
 @pytest.mark.parametrize("which", EQUIVALENT, ids=lambda which: which.name)
 def test_an_equivalent_mutant_survives(which: Mutant) -> None:

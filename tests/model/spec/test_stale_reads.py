@@ -26,6 +26,7 @@ LENGTHS = {
 Step = tuple[State, Action, State]
 
 
+@pytest.mark.long_after_first
 @pytest.mark.slow
 @pytest.mark.parametrize("each", stale.BROKEN, ids=lambda each: each.name)
 def test_one_stale_read_breaks_the_promise(each: stale.Broken) -> None:
@@ -44,6 +45,7 @@ def test_without_it_the_same_bounds_hold(each: stale.Broken) -> None:
     assert result.verdict is Verdict.HOLDS, result.counterexamples
 
 
+@pytest.mark.long_after_first
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("ranks", "iterations", "budgets", "states"),
@@ -179,6 +181,7 @@ def test_what_is_told_behind_was_so_at_some_time_since_the_last_reply() -> None:
     assert seen > 15
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_whatever_was_so_since_the_last_reply_may_be_told() -> None:
     """The converse: the model gives every answer that the store had since the last reply to the reader."""

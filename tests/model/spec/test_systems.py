@@ -40,6 +40,7 @@ def walk(system: System, seed: int, steps: int = 400) -> Iterator[State]:
         state = choices.choice(following)[1] if following and choices.random() > 0.01 else system.initial()
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("system", SYSTEMS, ids=lambda system: system.name)
 def test_an_action_has_one_successor(system: System) -> None:
@@ -50,6 +51,7 @@ def test_an_action_has_one_successor(system: System) -> None:
             assert apply(system, state, action) == after
 
 
+@pytest.mark.long_after_first
 @pytest.mark.slow
 @pytest.mark.parametrize("system", SYSTEMS, ids=lambda system: system.name)
 def test_renaming_the_ranks_and_then_stepping_is_stepping_and_then_renaming(system: System) -> None:

@@ -139,6 +139,7 @@ def test_a_saved_scenario_is_a_trace_that_names_its_calls(tmp_path):
     assert opened.file.prose == "Scenario(ranks=3).advance(times=2).suspect(1).advance()"
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @reaches("crashes", "restarts", "suspicions", "failed_votes", "lost_replies", "store_losses", "iteration 3", "rejoin")
 @settings(max_examples=100)

@@ -50,6 +50,7 @@ def test_a_variant_that_changes_nothing_has_the_states_of_the_protocol():
         assert Model(2, 2, variants=dict.fromkeys(NAMES, lambda step: step)).search() == Model(2, 2).search()
 
 
+@pytest.mark.long
 @pytest.mark.filterwarnings("error")
 def test_the_protocols_own_operations_and_replies_pass_the_checks_of_a_variant():
     model = Model(3, 3, variants=dict.fromkeys(NAMES, lambda step: step), **EVERY_FAULT)

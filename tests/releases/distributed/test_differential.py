@@ -33,7 +33,7 @@ def at(script, rank, code, execution):
     ],
     ids=["by_rank", "by_crew", "max_steps"],
 )
-@pytest.mark.long_after_first
+@pytest.mark.long
 def test_a_kill_at_a_delicate_place_changes_nothing(differential, script, places):
     points = [at(script, *place) for place in places]
     differential(2, SCRIPTS / script, points=points, logs=["*.log"], min_ranks=1)

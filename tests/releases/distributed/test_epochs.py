@@ -142,6 +142,7 @@ class Countdown:
             script.die()
 
 
+@pytest.mark.long_after_first
 @pytest.mark.parametrize("place", ["epoch", "backward", "updated", "evaluation"])
 @pytest.mark.parametrize("no_sync", [False, True])
 def test_the_loss_of_a_rank_at_any_place_changes_no_update(store: Any, place: str, no_sync: bool) -> None:
@@ -173,6 +174,7 @@ def wait_for_the_next_life(place: str, epoch: int, script: Script) -> None:
             assert harbour.lock.wait_for(lambda: any(m.number == 2 for m in (*harbour.joining, *harbour.members)), 60)
 
 
+@pytest.mark.long_after_first
 @pytest.mark.parametrize("place", ["epoch", "backward", "updated", "evaluation"])
 def test_a_rank_that_comes_back_goes_on_in_the_middle_of_the_epoch(store: Any, place: str) -> None:
     harbour = Harbour(store, 2)
@@ -189,6 +191,7 @@ def test_a_rank_that_comes_back_goes_on_in_the_middle_of_the_epoch(store: Any, p
     assert back.scheduler.last_epoch == scripts[0].made == EPOCHS * SAMPLES // BATCH // ACCUMULATE
 
 
+@pytest.mark.long_after_first
 @pytest.mark.parametrize(("dies", "times"), [("epoch", 2), ("updated", 6), ("evaluation", 2)])
 @pytest.mark.parametrize(("halves", "scheduled"), [("epoch", False), ("evaluation", False), ("epoch", True)])
 @pytest.mark.filterwarnings("ignore:Detected call of `lr_scheduler.step")
@@ -218,6 +221,7 @@ def test_a_rate_that_the_script_changes_in_each_epoch_changes_once(
     assert [each.scheduler.last_epoch for each in scripts] == [expected.scheduler.last_epoch] * 2
 
 
+@pytest.mark.long_after_first
 @pytest.mark.parametrize("no_sync", [False, True])
 @pytest.mark.parametrize(("ranks", "batch_size"), [(2, 7), (3, 7), (3, 11)])
 def test_uneven_batches_and_shards_are_accumulated_by_their_samples(
@@ -245,6 +249,7 @@ def test_uneven_batches_and_shards_are_accumulated_by_their_samples(
     same_as(net, [script.model.module for script in scripts])
 
 
+@pytest.mark.long_after_first
 @pytest.mark.parametrize("start", [1, 2])
 @pytest.mark.parametrize("loaded", [{0, 1}, {1}])
 def test_a_script_that_has_loaded_its_checkpoint_makes_exactly_the_later_epochs(
@@ -348,6 +353,7 @@ def loaded_twice(place: str, epoch: int, script: Script) -> None:
         next(iter(script.loader))
 
 
+@pytest.mark.long_after_first
 @pytest.mark.parametrize(
     ("mistake", "told"),
     [
@@ -388,6 +394,7 @@ def test_without_a_training_the_functions_say_what_is_missing() -> None:
         DistributedDataParallel(*build_with_sgd(0)).step()
 
 
+@pytest.mark.long_after_first
 @pytest.mark.parametrize(
     ("averages", "dies", "times", "small"),
     [

@@ -78,6 +78,7 @@ class Staged:
         return self.stage, torch.rand(())
 
 
+@pytest.mark.long_after_first
 @pytest.mark.parametrize(("persistent", "expected"), [(False, [0, 1]), (True, [0, 0])])
 def test_a_change_of_the_dataset_reaches_the_workers_as_in_torch(store: Any, persistent: bool, expected: Any) -> None:
     dataset = Staged()
@@ -150,11 +151,13 @@ def skipping(who: set[int], skipped: int, rank: int, model: DistributedDataParal
 SKIPPED = pytest.mark.parametrize("skipped", [0, 3, SAMPLES // BATCH - 1])
 
 
+@pytest.mark.long_after_first
 @SKIPPED
 def test_all_ranks_may_skip_a_batch(store: Any, skipped: int) -> None:
     same_as(alone(skipped), run(store, partial(skipping, {0, 1}, skipped), 2))
 
 
+@pytest.mark.long_after_first
 @SKIPPED
 def test_a_rank_that_skips_a_batch_alone_is_told_and_changes_no_update(store: Any, skipped: int) -> None:
     error, *others = run(store, partial(skipping, {0}, skipped), 3)

@@ -113,7 +113,7 @@ def assert_right(result):
     assert result.kept == {"samples": EPOCHS * SAMPLES, "epochs": EPOCHS}
 
 
-@pytest.mark.long_after_first
+@pytest.mark.long
 @pytest.mark.parametrize("dying", [0, 1])
 @pytest.mark.parametrize("way_out", [False, True])
 @pytest.mark.parametrize("death", PLACES, ids=lambda death: death[0])
@@ -130,7 +130,7 @@ def test_the_loss_of_a_rank_for_good_costs_no_update_and_spoils_no_sum(job, deat
     assert ("with model.attempt():" in ended.output) == bool(result.life)
 
 
-@pytest.mark.long_after_first
+@pytest.mark.long
 @pytest.mark.parametrize("death", [("epoch", 2), ("updated", 5), ("evaluation", 3), ("test", 1)], ids=str)
 def test_a_job_that_loses_all_ranks_after_the_first_epoch_does_not_begin_again(job, death):
     ended = job(partial(train, death, {0, 1}, for_good=False))
@@ -140,7 +140,7 @@ def test_a_job_that_loses_all_ranks_after_the_first_epoch_does_not_begin_again(j
     assert [seen["update"] for seen in ended.seen] == [made, made]
 
 
-@pytest.mark.long_after_first
+@pytest.mark.long
 @pytest.mark.parametrize(("updates", "start_over"), [(3, False), (6, True)])
 def test_it_begins_again_within_the_first_epoch_or_when_asked(job, updates, start_over):
     ended = job(partial(train, ("updated", updates), {0, 1}, for_good=False, start_over=start_over))

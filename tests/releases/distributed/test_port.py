@@ -121,6 +121,7 @@ def test_the_port_learns_what_the_ddp_script_learns(tmp_path: Path) -> None:
         torch.testing.assert_close(ported["model"][name], value, msg=name)
 
 
+@pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.usefixtures("quick_processes")
 def test_the_port_goes_on_through_three_kills(tmp_path: Path, request: pytest.FixtureRequest) -> None:

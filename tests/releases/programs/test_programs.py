@@ -38,6 +38,7 @@ def test_a_program_gives_the_losses_and_the_weights_that_it_gave(script: Path, t
     running.assert_same(running.run(script, tmp_path), stored(script)["whole"])
 
 
+@pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.usefixtures("loopback", "quick_processes")
 @each(SAVING, quick="tracked")

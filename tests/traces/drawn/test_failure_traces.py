@@ -47,6 +47,7 @@ def test_there_are_traces() -> None:
     assert {path.name.removesuffix(".itf.json") for path in TRACES} == set(DAMAGE)
 
 
+@pytest.mark.long_after_first
 @pytest.mark.slow
 @pytest.mark.parametrize("path", TRACES, ids=lambda path: path.name.removesuffix(".itf.json"))
 def test_the_damage_is_seen_on_a_real_store(store: Target, path: Path) -> None:
@@ -122,6 +123,7 @@ def harm_of(guard: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
             yield str(harm)
 
 
+@pytest.mark.long_after_first
 @pytest.mark.parametrize(("guard", "promise"), HARM.items())
 def test_harm_that_the_hardened_protocol_did_would_be_seen(
     guard: str, promise: str, monkeypatch: pytest.MonkeyPatch

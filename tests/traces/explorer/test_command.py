@@ -65,6 +65,7 @@ def test_who_asks_for_nothing_gets_the_tours(
     assert f"Open http://127.0.0.1:4711{page}" in result.output
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_the_page_says_what_each_step_is_for() -> None:
     assert HARDENED.keys() | EVENTS.keys() >= {row.step for row in (*STEPS, *ONLY_A_MUTANTS, *ENVIRONMENT)}

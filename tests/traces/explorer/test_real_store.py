@@ -43,6 +43,7 @@ def different(found: Comparison) -> list[str]:
     return [row.what for row in (*found.step, *found.store, *found.differences) if row.differs]
 
 
+@pytest.mark.long_after_first
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [each.name for each in entries()])
 def test_both_sides_agree_at_every_step_of_every_tour(store: RealStore, name: str) -> None:

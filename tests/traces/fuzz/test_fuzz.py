@@ -38,6 +38,7 @@ def test_a_property_that_a_mutant_breaks_is_found_and_shown(tmp_path: Path) -> N
     assert (tmp_path / "fuzz-1.svg").read_text().startswith("<svg")
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_a_guard_that_the_library_lacks_is_found_beside_the_model(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -34,6 +34,7 @@ def coxless(*arguments):
     return CliRunner().invoke(main, list(map(str, arguments)))
 
 
+@pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("model", "faults", "examples"),
@@ -52,7 +53,7 @@ def test_the_library_follows_the_machine_on_a_tcpstore(library, model, faults, e
 
 
 @pytest.mark.processes
-@pytest.mark.long_after_first
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("guard", "longest"), [("votes", 30), ("founding", 4), ("raise_compare", 30), ("restore_as_decided", 40)]
 )
@@ -152,6 +153,7 @@ def test_what_cannot_be_compared_is_refused_with_the_reason(call, error, message
         call(library)
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_the_command_prints_what_it_has_reached_and_a_seed_repeats_it():
     first, again = (coxless("hypothesis", "--max-examples", 3, "--seed", 1) for _ in range(2))

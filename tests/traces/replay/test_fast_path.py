@@ -35,7 +35,7 @@ def cover_with(fault: str = "") -> Cover:
     return Cover(system, fast_path_runs(state_graph(system)))
 
 
-@pytest.mark.long_after_first
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("fault", "interrupting"),
     [
@@ -53,6 +53,7 @@ def test_it_takes_every_transition_that_it_can_take(fault: str, interrupting: bo
     assert covered.taken.total() > 400
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["hash", "tcp", pytest.param("etcd", marks=[needs_etcd(), pytest.mark.long])])
 def test_it_does_so_on_torch_stores(name: str) -> None:
     system, fast = cover_with("lost_replies")
@@ -91,7 +92,7 @@ def test_the_driver_goes_on_where_it_does_not_apply() -> None:
     replay_samples()
 
 
-@pytest.mark.long_after_first
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.guard)
 def test_a_guard_that_is_taken_away_is_found_out(mutant: Mutant, monkeypatch: pytest.MonkeyPatch) -> None:
     apply(mutant, monkeypatch)
@@ -99,6 +100,7 @@ def test_a_guard_that_is_taken_away_is_found_out(mutant: Mutant, monkeypatch: py
         replay_samples()
 
 
+@pytest.mark.long
 def test_the_command_says_how_much_of_it_was_taken() -> None:
     done = CliRunner().invoke(command, ["--ranks", "2", "--iterations", "2", "--target", "memory"])
     assert done.exit_code == 0, done.output

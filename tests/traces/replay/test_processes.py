@@ -5,7 +5,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -24,6 +23,7 @@ from coxless_traces.replay.lockstep import Lockstep
 from coxless_traces.replay.processes import RankProcessError, RemoteReplica, in_processes
 from coxless_traces.replay.targets import Torch
 from coxless_traces.replay.walks import EVERYTHING, ONE_OF_EACH, Step, chosen, shown_by, walk
+from tests.tiers.polling import until
 
 SYSTEM = hardened(2, 3, missing=(), **ONE_OF_EACH)
 TRACES = Path(__file__).parents[3] / "traces"
@@ -51,12 +51,14 @@ def follow(lockstep: Lockstep, steps: Iterable[Step]) -> None:
         lockstep.step(before, action, after)
 
 
+@pytest.mark.long
 def test_the_chosen_walks_show_every_action_and_variant_and_a_crash_before_each_step(
     walks: list[tuple[Step, ...]],
 ) -> None:
     assert set().union(*(shown_by(SYSTEM, steps) for steps in walks)) >= EVERYTHING
 
 
+@pytest.mark.long
 def test_the_chosen_walks_with_a_process_for_each_rank(server: StoreServer, walks: list[tuple[Step, ...]]) -> None:
     for steps in walks:
         lockstep = start(SYSTEM, server)
@@ -67,6 +69,7 @@ def test_the_chosen_walks_with_a_process_for_each_rank(server: StoreServer, walk
         assert lockstep.steps == len(steps)
 
 
+@pytest.mark.long
 def test_a_crash_is_sigkill_where_the_process_stands(server: StoreServer, walks: list[tuple[Step, ...]]) -> None:
     lockstep = start(SYSTEM, server)
     try:
@@ -155,10 +158,7 @@ def test_nobody_outlives_a_replay_that_is_interrupted(walks: list[tuple[Step, ..
         _, errors = running.communicate(timeout=120)
         assert running.returncode == 130, errors
         assert errors.strip() == "interrupted"
-        deadline = time.monotonic() + 60
-        while alive(running.pid):
-            assert time.monotonic() < deadline, "a process is still running"
-            time.sleep(0.05)
+        until(lambda: not alive(running.pid), "a process is still running")
     finally:
         with contextlib.suppress(ProcessLookupError):
             os.killpg(running.pid, signal.SIGKILL)

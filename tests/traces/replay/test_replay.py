@@ -33,7 +33,7 @@ ROUGH = QUIET | {
 }
 
 
-@pytest.mark.long_after_first
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize(("ranks", "faults", "walks"), [(2, QUIET, 100), (2, ROUGH, 200), (3, ROUGH, 60)])
 def test_walks_on_a_dict(ranks: int, faults: dict[str, int], walks: int) -> None:
@@ -42,6 +42,7 @@ def test_walks_on_a_dict(ranks: int, faults: dict[str, int], walks: int) -> None
     assert sum(replay_walk(system, memory, seed, 300) for seed in range(walks)) > 30 * walks
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["hash", "tcp", pytest.param("etcd", marks=[needs_etcd(), pytest.mark.long])])
 def test_walks_on_torch_stores(name: str) -> None:
@@ -159,6 +160,7 @@ def test_a_store_that_is_not_there_is_one_sentence() -> None:
     assert gone in done.output and "Traceback" not in done.output
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["crash", "lost_reply"])
 def test_generated_traces_replay_in_whatever_order_they_read_the_heartbeats(kind):

@@ -171,6 +171,7 @@ def late_answers(budgets: dict[str, int], seeds: int, lists: bool) -> int:
     return late
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_the_library_goes_on_from_any_stale_answer_as_the_model_does() -> None:
     """The exception is a stale answer that a members list is missing.

@@ -43,6 +43,7 @@ def simulated_replies(histories: list[list[Command]]) -> list[list[object]]:
     return list(map(of, histories))
 
 
+@pytest.mark.long
 @reaches(*CASES)
 def test_a_client_gets_the_same_replies(new_run: NewRun) -> None:
     histories, real = [], []
@@ -70,5 +71,6 @@ def counted_through_faults() -> list[tuple[int, bytes]]:
     return alone(lambda *world: [count(*world) for _ in range(20)])
 
 
+@pytest.mark.long
 def test_a_write_counts_once_without_a_leader_and_a_stale_member_is_passed_over() -> None:
     assert apart(counted_through_faults) == [(number, b"%d" % number) for number in range(1, 21)]

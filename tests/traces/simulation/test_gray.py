@@ -26,7 +26,7 @@ def said(outcome: Outcome, words: str) -> list[str]:
     return [line for line in outcome.log if words in line]
 
 
-@pytest.mark.long_after_first
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["drop peers", "refuse peers", "cut pair"])
 def test_the_others_go_on_while_a_link_is_cut(kind: str) -> None:
     outcome = apart(struck(kind, 200.0, validated=True).run)

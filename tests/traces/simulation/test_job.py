@@ -34,6 +34,7 @@ def job(seed: int) -> Task:
     return Task(seed, Setup(2, loop="job"), 24.0, FAULTS)
 
 
+@pytest.mark.long
 def test_a_job_goes_on_from_its_checkpoint_and_the_seed_decides_how() -> None:
     first, again = apart(outcomes, [job(QUICK), job(QUICK)])
     assert first.wrong == [] and first.faults == {"kill": 1, "slow disk": 1, "kill all": 1}
@@ -42,6 +43,7 @@ def test_a_job_goes_on_from_its_checkpoint_and_the_seed_decides_how() -> None:
     assert without_folders[0] == without_folders[1] and first.turns == again.turns
 
 
+@pytest.mark.long
 def test_an_undisturbed_job_shows_no_failed_update_and_no_recovery() -> None:
     outcome = apart(Task(QUICK, Setup(2, loop="job"), 8.0, ()).run)
     assert outcome.wrong == []
@@ -126,3 +128,11 @@ def complaints() -> dict[str, str]:
 @pytest.mark.long
 def test_each_check_of_a_job_can_fail() -> None:
     assert {words: said for words, said in apart(complaints).items() if words not in said} == {}
+
+
+@pytest.mark.long
+def test_ranks_that_wait_for_each_other_go_on_when_the_store_loses_its_data():
+    faults = (Fault(3.649, "partition", 0, 18.774), Fault(18.888, "lose store at will", 0, 0.292))
+    outcome = apart(Task(46013, Setup(3, loop="job"), 24.0, faults).run)
+    assert any("waiting up to 3600 s for ranks [0]" in line for line in outcome.log)
+    assert (outcome.wrong, outcome.faults) == ([], {"partition": 1, "lose store at will": 1})

@@ -59,11 +59,13 @@ def test_an_attempt_to_connect_that_has_vanished_does_not_hold_up_the_housekeepe
     assert apart(Task(111, Setup(3), 60.0).run).wrong == []
 
 
+@pytest.mark.long
 def test_a_host_that_loses_a_rank_joins_anew() -> None:
     outcome = apart(Task(QUICK, Setup(4, hosts=2), 10.0, (Fault(2.0, "kill", 3, 0.5),)).run)
     assert outcome.wrong == [] and outcome.faults == {"kill": 1}
 
 
+@pytest.mark.long
 def test_a_run_that_the_model_rejects_becomes_a_trace(tmp_path: Path) -> None:
     assert "S8" in apart(with_a_wrong_commit, tmp_path)
     assert CliRunner().invoke(main, ["validate", str(tmp_path)]).exit_code == 1
@@ -101,6 +103,7 @@ def test_a_supervisor_reads_in_the_same_order_with_any_hash_seed() -> None:
     assert len(turns) == 1
 
 
+@pytest.mark.long
 def test_a_rank_that_was_left_behind_does_not_count_as_the_last_holder() -> None:
     """It learns that only at its next iteration. Until then the other two must not both be killed."""
     faults = (Fault(12.0, "partition", 2, 31.0), Fault(48.2, "kill supervisor", 0, 0.2))
@@ -114,11 +117,13 @@ def found_at_some_message(name: str, task: Task) -> bool:
     return any(found_by(MUTANTS[name], replace(task, faults=(*others, last._replace(message=n)))) for n in range(1, 40))
 
 
+@pytest.mark.long
 def test_a_key_that_is_read_while_it_is_deleted_is_found() -> None:
     task = Task(QUICK, Setup(2), 3.0, (Fault(1.3, "cut", 0, 0.1, 2), Fault(1.3, "freeze", 0, 9.0)))
     assert apart(found_at_some_message, "a key is read while it is deleted", task)
 
 
+@pytest.mark.long
 def test_a_reply_that_is_lost_together_with_the_store_is_found() -> None:
     task = Task(QUICK, Setup(2), 2.0, (Fault(1.3, "lose store", 0, 0.1),), validated=True)
     assert apart(found_at_some_message, "a reply is lost together with the store", task)
@@ -155,6 +160,7 @@ def test_each_check_can_fail() -> None:
     assert {words: said for words, said in apart(complaints).items() if words not in said} == {}
 
 
+@pytest.mark.long
 def test_lines_outside_the_protocol_are_covered_and_the_run_stays_the_same() -> None:
     plain, noted = apart(outcomes, [training(QUICK), replace(training(QUICK), lines=True)])
     assert (plain.log, plain.turns) == (noted.log, noted.turns)
@@ -213,6 +219,7 @@ def test_the_smallest_part_that_fails_is_found() -> None:
     assert smallest((1, 2, 3), lambda part: True, lambda: True) != (1, 2, 3)
 
 
+@pytest.mark.long
 def test_a_schedule_is_done_and_the_model_admits_what_was_recorded(tmp_path: Path) -> None:
     """A rank is killed as soon as it waits for a frozen one: it was counted, and nobody recorded that."""
     write(tmp_path / "faults.json", [Fault(20.0, "freeze", 4, 6.0), Fault(20.06, "kill", 1, 1.0)])

@@ -104,6 +104,7 @@ def test_a_machine_that_comes_back_after_the_end_does_not_train_again() -> None:
     assert "the others have finished without it" in outcome.log[-1]
 
 
+@pytest.mark.long
 def test_a_seed_gives_the_same_run_each_time() -> None:
     task = struck("notice", every=None, setup=PAIRS)
     first, second = apart(task.run), apart(task.run)
@@ -131,7 +132,7 @@ def complaints_of(name: str) -> list[str]:
         return task.run().wrong
 
 
-@pytest.mark.long_after_first
+@pytest.mark.long
 @pytest.mark.parametrize("name", PLANTED)
 def test_a_planted_bug_is_found(name: str) -> None:
     assert PLANTED[name][-1] in "".join(apart(complaints_of, name))

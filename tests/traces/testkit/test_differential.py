@@ -57,7 +57,7 @@ def failure(differential, *arguments, **options):
 # --- whole jobs
 
 
-@pytest.mark.long_after_first
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["kill", "error", "sigterm", "kill_all"])
 def test_a_right_script_passes_inside_its_loop(differential, script, kind):
     points = ["rank0:job.py:10#4", "rank1:job.py:9#1", "rank1:bucket@4", "rank0:arrive@5"]
@@ -66,6 +66,7 @@ def test_a_right_script_passes_inside_its_loop(differential, script, kind):
     assert compared.loud == compared.missed == ()
 
 
+@pytest.mark.long
 def test_a_counter_in_a_local_variable_is_found(differential, script):
     job = script(TRAINING + "pathlib.Path(f'count{crew.rank}').write_text(str(count))\n")
     told = failure(differential, 2, job, points=["rank1:job.py:7#1", "rank1:job.py:11#4"])
@@ -79,6 +80,7 @@ def test_a_counter_in_a_local_variable_is_found(differential, script):
     ]
 
 
+@pytest.mark.long
 def test_every_line_from_the_join_on_is_tried_and_a_file_that_depends_on_restarts_is_found(differential, script):
     job = script(ALONE + "print('life', restarts)\npathlib.Path('lives').write_text(str(restarts))\n")
     told = failure(differential, 1, job)
@@ -87,6 +89,7 @@ def test_every_line_from_the_join_on_is_tried_and_a_file_that_depends_on_restart
     assert told.count("[rank 0] life 1") == 1, "only the first run shows its output"
 
 
+@pytest.mark.long
 def test_a_script_that_does_not_seed_is_not_deterministic(differential, script):
     told = failure(differential, 1, script("import torch\ntorch.save({'w': torch.rand(3)}, 'w.pt')\n"))
     assert re.match(r"job.py is not deterministic: two undisturbed runs differ in w.pt\['w'\]\[0\]: 0", told)
@@ -99,6 +102,7 @@ def test_a_job_that_fails_or_never_joins_is_not_tested(differential, script):
         differential(1, script("pass"))
 
 
+@pytest.mark.long
 def test_a_loud_failure_passes_only_if_it_is_allowed(differential, script):
     job = script(ALONE + "if restarts: sys.exit(f'life {restarts}')\n")
     point = ["rank0:job.py:4#1"]
@@ -107,6 +111,7 @@ def test_a_loud_failure_passes_only_if_it_is_allowed(differential, script):
         assert differential(1, job, points=point, allow_failure=True).loud == ("kill at rank0:job.py:4#1",)
 
 
+@pytest.mark.long
 def test_a_point_that_did_not_strike_is_reported(differential, script):
     job = script(ALONE + "pass\n")
     assert "did not strike" in failure(differential, 1, job, points=["rank0:job.py:4#2"], allow_failure=True)
@@ -154,6 +159,7 @@ def counts(limit):
         return {"lives": min(limit, len(seen.read_text()))}
 
 
+@pytest.mark.long
 def test_what_a_function_returns_is_compared(differential):
     told = failure(differential, 1, partial(counts, limit=5), ignore=["seen"], kinds=["error"])
     assert "the result of rank 0['lives']: 2 instead of 1" in told
@@ -166,6 +172,7 @@ def test_files_that_a_script_never_closes_are_whole(differential, script):
     assert "log, line 1: '1' instead of '0'" in failure(differential, 1, script(ALONE + opens), points=1)
 
 
+@pytest.mark.long
 def test_a_rank_ends_as_python_does_and_has_a_folder_for_a_rescue(differential, script):
     hooks = """\
 import atexit, threading

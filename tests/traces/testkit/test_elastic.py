@@ -109,6 +109,7 @@ def test_torchrun_gives_a_process_group_and_nothing_of_coxless(torchrun, tmp_pat
     assert torchrun(2, elastic_job.surroundings, cwd=tmp_path).results == ((3, [], str(tmp_path)),) * 2
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.processes
 def test_each_replica_is_a_machine_with_a_store_of_its_own(crew):
@@ -126,6 +127,7 @@ def test_a_job_without_an_elastic_function_does_not_pass_for_tested(crew):
         crew(1, os.getpid, fail_every_collective())
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.processes
 def test_failures_and_kills_in_one_job_leave_the_bits_of_the_unmodified_script(crew, torchrun):

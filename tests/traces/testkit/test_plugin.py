@@ -133,6 +133,7 @@ def lock() -> object:
     return threading.Lock()
 
 
+@pytest.mark.long_after_first
 @pytest.mark.parametrize(
     ("what", "faults", "error", "message"),
     [
@@ -175,6 +176,7 @@ def processes_in(told: str) -> list[str]:
         time.sleep(0.05)
 
 
+@pytest.mark.long
 def test_a_hang_ends_with_who_waits_for_whom_and_where_each_rank_stands(
     crew: RunCrew, capsys: pytest.CaptureFixture[str]
 ) -> None:

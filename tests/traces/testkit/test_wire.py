@@ -162,6 +162,7 @@ def test_all_or_some_open_connections_are_cut_on_command(server: StoreServer) ->
         connections.clear()
 
 
+@pytest.mark.long_after_first
 @pytest.mark.slow
 @pytest.mark.parametrize(("how", "applied"), [("now", False), ("half a request", False), ("reply lost", True)])
 def test_the_connections_of_one_rank_are_cut_and_no_others(server: StoreServer, how: str, applied: bool) -> None:

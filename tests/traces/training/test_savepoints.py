@@ -66,7 +66,7 @@ def test_the_library_follows_the_runs_of_hypothesis_and_leaves_no_slot_open(vote
     assert not [each for each in os.scandir("/proc/self/fd") if "memfd:slot " in os.path.realpath(each)]
 
 
-@pytest.mark.long_after_first
+@pytest.mark.long
 @pytest.mark.parametrize("guard", guards([machine]), ids=lambda guard: guard.name)
 def test_the_replay_catches_the_machine_without_a_guard(guard, voter):
     assert mismatch_of(voter, without(machine, guard.name)), guard.text

@@ -40,6 +40,7 @@ ROLLS_BACK_ALWAYS = next(guard.name for guard in guards() if guard.text == "due:
 TWO_FAULTS = ONE_FAULT._replace(crashes=2, failed_votes=2, in_all=2)
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_two_ranks_survive_any_one_fault_and_come_to_every_phase_verdict_and_fault():
     phases, verdicts, edges = set(), set(), set()

@@ -147,6 +147,7 @@ PACKED = {
 }
 
 
+@pytest.mark.long_after_first
 @pytest.mark.parametrize("how", PACKED)
 def test_compressing_the_files_changes_nothing(folder, how):
     before = outcome(folder)
@@ -222,6 +223,7 @@ def test_what_cannot_be_read_is_not_rejected_and_has_its_own_exit_code(folder, s
     assert "report it" not in done.output
 
 
+@pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.parametrize("words", [["validate"], ["report", "-o", "page.html"]])
 def test_three_gigabytes_are_refused_without_reading_them(folder, words):

@@ -21,7 +21,7 @@ from coxless_traces.validate.mutation import mutation_table, try_mutations
 from coxless_traces.validate.verdict import validate
 from tests.traces.validate.conftest import crowd
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes]
+pytestmark = pytest.mark.long
 
 
 def rewritten(source, target, change):
@@ -109,7 +109,6 @@ def test_long_work_shows_its_progress_beside_the_json(sixteen, monkeypatch):
     assert {"reading: 0 %", "finding the order: 50 %"} <= set(done.stderr.splitlines())
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("clocks", [False, True])
 def test_changed_recordings_of_many_ranks_get_a_verdict_too(sixteen, tmp_path, clocks, monkeypatch):
     # These files are whole. With no supervisor's log to say so, a change near the kill looks like a file cut short.
@@ -120,14 +119,12 @@ def test_changed_recordings_of_many_ranks_get_a_verdict_too(sixteen, tmp_path, c
     assert sum(trial.verdict == "admitted" for trial in found) <= len(found) / 4, told
 
 
-@pytest.mark.long
 def test_48_ranks_with_kills_cuts_and_a_store_loss_are_admitted(tmp_path):
     folder = crowd(tmp_path / "run", seed=5, ranks=48, iterations=12, kills=2, losses=1, cuts=0.01)
     assert validate(folder).word == "admitted"
     assert validate(with_other_clocks(folder, tmp_path / "moved", 6)).word == "admitted"
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("seed", "ranks", "seconds"),
     [(2, 4, 240), (7, 4, 240), (28, 4, 240), (131, 8, 70)],

@@ -87,6 +87,7 @@ def test_a_missing_line_is_told(recorded: Path, tmp_path: Path) -> None:
     assert any("line 9 is missing" in flaw.what for flaw in verdict.flaws)
 
 
+@pytest.mark.long
 def test_the_explained_prefix_of_a_rejected_recording_is_a_trace(recorded: Path, tmp_path: Path) -> None:
     folder = tmp_path / "changed"
     (doubled,) = (mutation for mutation in MUTATIONS if mutation.name == "a decision doubled")

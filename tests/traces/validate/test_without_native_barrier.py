@@ -37,6 +37,7 @@ def train() -> None:
                 return
 
 
+@pytest.mark.long
 def test_a_killed_rank_comes_back_and_the_recording_is_admitted(tmp_path: Path) -> None:
     """The rank dies before it has deleted its keys. The others sweep them, also the key that opened the barrier."""
     command = [sys.executable, "-c", "from tests.traces.validate.test_without_native_barrier import train; train()"]

@@ -1,6 +1,5 @@
 """A short run of two ranks behind a proxy, and the properties that must hold wherever a connection was cut."""
 
-import time
 from collections.abc import Sequence
 from datetime import timedelta
 from typing import Any, NamedTuple
@@ -11,6 +10,7 @@ from coxless.protocol.values import Member, parse_record
 from coxless.runtime.iteration import Iteration
 from coxless_traces.testkit.proxy import Proxy
 from tests.impl.crews import in_threads, inside
+from tests.tiers.polling import until
 
 LAST = 5
 TIMING: dict[str, Any] = {
@@ -70,10 +70,7 @@ def finish(life: Life, crew: coxless.Crew) -> None:
 
 def _until_attention(direct: Any) -> None:
     """Wait until rank 1 has asked to be let in again. So each run has the same iterations."""
-    deadline = time.monotonic() + 60
-    while not parse_record(inside(direct).get(keys.REGISTER).decode()).attention:
-        assert time.monotonic() < deadline, "rank 1 does not come back"
-        time.sleep(0.002)
+    until(lambda: parse_record(inside(direct).get(keys.REGISTER).decode()).attention, "rank 1 does not come back")
 
 
 def assert_agreed(lives: Sequence[Life], last: int = LAST) -> None:

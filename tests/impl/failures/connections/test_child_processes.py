@@ -38,6 +38,7 @@ def wait_through(address, number):
         connection.close()
 
 
+@pytest.mark.long_after_first
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGCHLD, signal.SIGWINCH], ids=lambda number: number.name)
 def test_a_notification_does_not_break_a_connection_that_waits(address, number):
@@ -78,6 +79,7 @@ print(connection.wait("late", timedelta(seconds=30)), os.wait()[1])
 """
 
 
+@pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.usefixtures("quick_processes")
 def test_a_child_that_gets_a_signal_and_exits_does_its_parent_no_harm(tmp_path):
@@ -108,7 +110,7 @@ with coxless.join_from_env() as crew:
 @pytest.mark.processes
 @pytest.mark.usefixtures("quick_processes")
 @pytest.mark.parametrize("store", ["tcp", "etcd"])
-@pytest.mark.long_after_first
+@pytest.mark.long
 def test_ranks_that_fork_in_a_step_repeat_no_step_and_their_children_end(tmp_path, request, store):
     where = ["--store", request.getfixturevalue("new_run")()] if store == "etcd" else []
     told = run(tmp_path, FORKING_RANK, "-m", "coxless", "run", "--ranks=2", "--restarts=0", *where)
@@ -134,6 +136,7 @@ print(os.wait()[1])
 """
 
 
+@pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.usefixtures("quick_processes")
 def test_a_child_that_drops_its_parents_group_does_not_wait_for_its_threads(tmp_path):

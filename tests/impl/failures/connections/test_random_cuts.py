@@ -52,6 +52,7 @@ def cut_at_random(proxy: Proxy, seed: int, over: threading.Event) -> int:
     return cuts
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [1])
 def test_a_long_run_with_random_cuts_loses_and_repeats_nothing(
     seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -20,6 +20,7 @@ import pytest
 
 from coxless_traces.testkit.local_etcd import find_etcd
 from tests.tiers import QUICK_START
+from tests.tiers.polling import until
 
 T = TypeVar("T")
 
@@ -265,12 +266,7 @@ class Cluster:
 
     def until(self, condition: Callable[[], T], what: str, seconds: float = PATIENCE) -> T:
         """The first true value of `condition`. If none comes in time, the test fails with the end of every log."""
-        deadline = time.monotonic() + seconds
-        while not (value := condition()):
-            if time.monotonic() > deadline:
-                pytest.fail(f"not within {seconds:g} s: {what}\n{self.logs()}")
-            time.sleep(0.1)
-        return value
+        return until(condition, lambda: f"{what}\n{self.logs()}", seconds=seconds)
 
     def logs(self, lines: int = 25) -> str:
         """The last lines of every log in the folder."""

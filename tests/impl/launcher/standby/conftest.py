@@ -3,7 +3,6 @@
 import json
 import os
 import sys
-import time
 from contextlib import ExitStack
 from datetime import timedelta
 from pathlib import Path
@@ -14,6 +13,7 @@ import pytest
 import coxless
 from coxless.launcher.standby import keeper
 from coxless.launcher.supervisor import Kind, Standby, Supervisor, backoff
+from tests.tiers.polling import until
 
 WITNESS = "import os; importer = os.getpid()\n"
 """A module has been imported ahead if its `importer` is another process than the rank."""
@@ -62,13 +62,11 @@ class Project(ExitStack):
         return [event for event in self.events if event.kind is kind]
 
     def until(self, condition, *, poll=True):
-        deadline = time.monotonic() + 60
-        while not (found := condition()):
-            assert time.monotonic() < deadline, (list(map(str, self.events)), self.lines)
-            if poll:
-                self.supervisor.poll()
-            time.sleep(0.005)
-        return found
+        return until(
+            condition,
+            lambda: (list(map(str, self.events)), self.lines),
+            meanwhile=lambda: poll and self.supervisor.poll(),
+        )
 
     def told(self, rank, *, poll=True):
         """What the present process of the rank tells first."""

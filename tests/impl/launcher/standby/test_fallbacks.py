@@ -4,7 +4,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from datetime import timedelta
 
 import pytest
@@ -14,6 +13,7 @@ from coxless.cli import main
 from coxless.launcher.rank_process import state_of
 from coxless.launcher.standby import process
 from coxless.launcher.supervisor import Exited, Kind, Standby, Supervisor, backoff
+from tests.tiers.polling import until
 
 IN_STANDBY = "if 'RANK' not in list(os.environ): "
 
@@ -146,10 +146,7 @@ def test_a_launcher_that_is_killed_leaves_neither_its_standby_nor_a_fork(project
         finally:
             launcher.kill()
     assert len(children) == 2
-    deadline = time.monotonic() + 30
-    while {state_of(pid) for pid in children} - {"", "Z"}:
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
+    until(lambda: not ({state_of(pid) for pid in children} - {"", "Z"}))
 
 
 @pytest.mark.parametrize(

@@ -1,13 +1,13 @@
 """Supervisors with real ranks, all polled by the test's thread."""
 
 import sys
-import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from datetime import timedelta
 from typing import Any
 
 from coxless.launcher.supervisor import Event, Kind, Supervisor, backoff
+from tests.tiers.polling import until
 
 PATIENCE = 120
 PRELUDE = """
@@ -59,14 +59,16 @@ class Launchers(ExitStack):
         return launcher
 
     def until(self, condition: Callable[[], object]) -> None:
-        deadline = time.monotonic() + PATIENCE
-        while not condition():
-            assert time.monotonic() < deadline, [(list(map(str, each.events)), each.lines[-30:]) for each in self.all]
+        def poll_all():
             for launcher in self.all:
                 if not launcher.over and launcher.poll():
                     launcher.over = True
                     launcher.stop()
-            time.sleep(0.01)
+
+        def logs():
+            return [(list(map(str, each.events)), each.lines[-30:]) for each in self.all]
+
+        until(condition, logs, seconds=PATIENCE, meanwhile=poll_all)
 
     def finish(self) -> list[int | None]:
         """Wait for the end of all, and return their exit codes."""

@@ -12,7 +12,8 @@ from coxless.launcher.rank_process import RankProcess
 from coxless.launcher.supervisor import Kind, backoff
 from coxless.launcher.watch.exits import is_exiting
 from coxless.stores.connect import connect
-from tests.impl.launcher.test_supervisor import FOREVER, MEMBER, Watch, eventually, gone, heartbeats, supervise
+from tests.impl.launcher.test_supervisor import FOREVER, MEMBER, Watch, gone, heartbeats, supervise
+from tests.tiers.polling import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")]
 
@@ -30,13 +31,13 @@ def test_a_process_whose_first_thread_has_ended_is_not_exiting_until_it_is_kille
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "bufsize": 0}
     with subprocess.Popen([sys.executable, "-S", "-c", FIRST_THREAD_ENDS], **pipes) as process:
         try:
-            eventually(lambda: gone(process.pid))  # the state of the first thread
+            until(lambda: gone(process.pid))  # the state of the first thread
             process.stdin.write(b"alive\n")
             assert process.stdout.readline() == b"alive\n"
             assert not is_exiting(process.pid) and not is_exiting(os.getpid())
         finally:
             process.kill()
-        eventually(lambda: is_exiting(process.pid))
+        until(lambda: is_exiting(process.pid))
     assert not Path(f"/proc/{process.pid}").exists() and not is_exiting(process.pid)
 
 
@@ -58,7 +59,7 @@ def test_an_early_mark_that_the_crew_has_deleted_is_reported_and_not_written_aga
     marked = []
     marker = DeadMarker(server.address, lambda rank, tokens: marked.append((rank, tokens)))
     marker.mark_early(["5.1-ee"])
-    eventually(lambda: heartbeats(server, ["5.1-ee"]) == [b"dead"])
+    until(lambda: heartbeats(server, ["5.1-ee"]) == [b"dead"])
     connect(server.address).delete_key("heartbeat_5.1-ee")
     marker.mark(5, ["5.1-ee"])
     marker.close(patience=20)

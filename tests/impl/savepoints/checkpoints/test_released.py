@@ -73,6 +73,7 @@ def test_a_damaged_file_or_one_with_nan_is_passed_over(tmp_path, caplog):
         open_released(path, 2)
 
 
+@pytest.mark.long_after_first
 @pytest.mark.parametrize("flaw", ["truncated", "changed", "missing", "nan"])
 def test_all_ranks_pass_over_a_checkpoint_in_which_one_shard_is_unfit(flaw, tmp_path):
     _, newer = sorted((path := unpacked("hsdp4", tmp_path)).iterdir())

@@ -77,6 +77,7 @@ def among_stand_ins(folder: Path, source: str, **variables: str) -> tuple[int, s
     return python(folder, BOOTSTRAP, "train.py", PYTHONPATH=str(folder / "libraries"), **variables)
 
 
+@pytest.mark.long_after_first
 @pytest.mark.parametrize("line", ["own/look.py -m b", "link.py", "-m own.look a", "-m own", "own.pyz", "look.pyc"])
 def test_a_script_sees_and_prints_what_it_does_under_python(line: str, tmp_path: Path) -> None:
     write(tmp_path, {"own/look.py": LOOK, "own/__main__.py": LOOK, "own/__init__.py": ""})

@@ -59,6 +59,7 @@ def resumed(ended):
     return [each["position"] for each in ended.events if each["event"] == "savepoint_resumed"]
 
 
+@pytest.mark.long
 @processes
 def test_kills_of_the_stock_trainer_in_set_up_validation_saving_and_testing_change_nothing(compare, capsys):
     faults = kills("validate@0", "saved@2", "validate@4", "test@0")

@@ -80,6 +80,7 @@ def resumed_steps(ended):
     return [each["position"] for each in ended.events if each["event"] == "savepoint_resumed"]
 
 
+@pytest.mark.long
 @processes
 def test_kills_in_training_evaluation_saving_and_rotating_change_nothing(same_as_unmodified):
     same_as_unmodified(
@@ -321,6 +322,7 @@ def trainer(tmp_path, monkeypatch):
     return make
 
 
+@pytest.mark.long
 @needs_elastic
 def test_a_subclass_of_the_original_may_come_before_or_after_and_the_arguments_from_outside(trainer):
     class Theirs(transformers.Trainer):
@@ -332,6 +334,7 @@ def test_a_subclass_of_the_original_may_come_before_or_after_and_the_arguments_f
         assert elastic(lambda kind: trainer(kind, args).train().training_loss)(type("Mine", bases, {})) == 0
 
 
+@pytest.mark.long
 def test_without_a_launcher_the_seq2seq_trainer_trains_and_generates_as_the_original(trainer):
     def train(kind):
         transformers.set_seed(0)

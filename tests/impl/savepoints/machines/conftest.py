@@ -5,13 +5,13 @@ import os
 import re
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
 
 from coxless.stores.server import start_server
 from tests.impl.savepoints.jobs import SCRIPTS
+from tests.tiers.polling import until
 
 PATIENCE = 150
 
@@ -40,13 +40,13 @@ class Launcher:
     def until(self, condition):
         """Wait until a function returns something, or the output has a pattern."""
         found = condition if callable(condition) else lambda: re.search(condition, self.output)
-        deadline = time.monotonic() + PATIENCE
-        while True:
-            ended = self.process.poll() is not None
-            if value := found():
-                return value
-            assert not ended and time.monotonic() < deadline, condition
-            time.sleep(0.03)
+
+        def look():
+            ended, value = self.process.poll() is not None, found()
+            assert value or not ended, condition
+            return value
+
+        return until(look, str(condition), seconds=PATIENCE)
 
     def commits(self):
         """Wait for one more savepoint."""

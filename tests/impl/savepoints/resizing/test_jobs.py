@@ -46,6 +46,7 @@ def draws(jobs):
     return [each for job in jobs for _, _, line in job.lines if line.startswith("own") for each in line.split()[1:]]
 
 
+@pytest.mark.long
 def test_ddp_keeps_its_updates_and_schedule_with_a_fixed_batch_that_does_not_divide(tmp_path):
     # Batches of 10, and a last one of 2, which leaves a rank without a sample.
     jobs = check([2, 3], tmp_path, WITH="ddp fixed", BATCH=5, SAMPLES=52)

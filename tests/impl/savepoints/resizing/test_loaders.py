@@ -62,6 +62,7 @@ class Old(list):
     donor, inherited, size = 0, (0,), 4
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("accumulated", "length"), list(product([1, 2, 3], [7, 12])))
 def test_no_update_is_saved_before_the_accumulation_is_checked_wherever_the_job_was_stopped(
     accumulated, length, monkeypatch

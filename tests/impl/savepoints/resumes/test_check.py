@@ -47,6 +47,7 @@ def test_a_resume_that_repeats_an_update_is_found_exact_at_every_place(verdicts)
     assert verdicts == ["exact"] * 9
 
 
+@pytest.mark.long
 def test_a_resume_whose_update_had_not_been_made_is_not_called_exact(verdicts):
     assert disturbed(sound, "before") == sound(untracked, calm, "before")
     assert verdicts == ["unchecked"] * 18
@@ -154,6 +155,7 @@ def shifted_number(track, fault):
                 fault()
 
 
+@pytest.mark.long_after_first
 @pytest.mark.parametrize(
     ("script", "told"),
     [
@@ -197,6 +199,7 @@ def test_with_exact_a_difference_ends_the_job_and_the_savepoint_before_it_is_sav
     assert max(tmp_path.glob("savepoint-*")).name == "savepoint-000000007"
 
 
+@pytest.mark.long
 def test_with_exact_a_sound_script_runs_to_its_end(monkeypatch):
     monkeypatch.setenv("COXLESS_EXACT", "1")
     assert disturbed(sound, "after") == sound(untracked, calm, "after")

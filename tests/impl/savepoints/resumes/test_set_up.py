@@ -70,6 +70,7 @@ SCHEDULES = {
 }
 
 
+@pytest.mark.long_after_first
 @pytest.mark.parametrize("kind", SCHEDULES)
 def test_a_schedule_that_has_ended_at_0_and_is_made_longer_goes_on_as_the_longer_one(tmp_path, kind):
     def script(track, fault, steps, lr):

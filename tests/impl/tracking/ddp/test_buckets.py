@@ -7,7 +7,7 @@ from coxless._internal.pytorch import ddp_buckets
 from coxless_traces.testkit.crew import run_plain
 from tests.impl.tracking.ddp.resumed import CASES, all_cases, layouts_and_bytes
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes]
+pytestmark = [pytest.mark.long, pytest.mark.processes]
 
 
 @pytest.fixture(scope="module")

@@ -3,7 +3,6 @@
 import gc
 import itertools
 import os
-import time
 from datetime import timedelta
 from functools import cache
 
@@ -62,13 +61,6 @@ def raised(function, *arguments, **named):
 
 def resources():
     return len(os.listdir("/proc/self/fd")), len(os.listdir("/proc/self/task"))
-
-
-def eventually(condition):
-    deadline = time.monotonic() + 30
-    while not condition() and time.monotonic() < deadline:
-        time.sleep(0.02)
-    return condition()
 
 
 def without_collector(function):

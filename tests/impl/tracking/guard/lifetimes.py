@@ -15,7 +15,6 @@ from coxless.tracking.reentry.guard.groups import Groups
 from coxless.tracking.reentry.unwinding import Reenter
 from tests.impl.tracking.guard.entries import (
     entry,
-    eventually,
     failing,
     meet,
     meeting_keys,
@@ -25,6 +24,7 @@ from tests.impl.tracking.guard.entries import (
     size,
     without_collector,
 )
+from tests.tiers.polling import until
 
 
 def _misuses():
@@ -104,7 +104,7 @@ def beginnings(folder):
         seen["alone"] = os.environ["RANK"], os.environ["WORLD_SIZE"], os.environ["LOCAL_RANK"], _sum()
     seen["left behind"] = dist.is_initialized(), sys.excepthook is hook, dict(os.environ) == before
     meet()
-    seen["keys"] = eventually(lambda: not meeting_keys())
+    seen["keys"] = until(lambda: not meeting_keys())
     return seen
 
 
@@ -133,9 +133,9 @@ def many_entries(count):
     threads = resources()[1]
     enter(8)
     # One thread stays, for the backends of later entries.
-    eventually(lambda: resources()[1] <= threads + 1)
+    until(lambda: resources()[1] <= threads + 1)
     first = resources()
     without_collector(lambda: [enter(number) for number in range(count)])
-    eventually(lambda: resources()[0] <= first[0] and resources()[1] <= first[1])
+    until(lambda: resources()[0] <= first[0] and resources()[1] <= first[1])
     meet()
-    return first, resources(), eventually(lambda: not meeting_keys()), sum(isinstance(each, Reenter) for each in kept)
+    return first, resources(), until(lambda: not meeting_keys()), sum(isinstance(each, Reenter) for each in kept)

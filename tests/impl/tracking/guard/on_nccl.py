@@ -15,7 +15,8 @@ from coxless.training.group.epoch_group import BACKENDS
 from coxless_traces.testkit.gpu import FakeNccl, gpu, synchronize
 from coxless_traces.testkit.gpu.device import DeviceTensor, numbers_of, selected_device
 from tests.impl.tracking.guard import scripts
-from tests.impl.tracking.guard.entries import entry, eventually, meet, meeting_keys, raised, rank, size
+from tests.impl.tracking.guard.entries import entry, meet, meeting_keys, raised, rank, size
+from tests.tiers.polling import until
 
 
 class _Carried:
@@ -254,7 +255,5 @@ def everything():
         seen["alone"] = alone.tolist()
     meet()
     ours = ("coxless-guard", "coxless-receipts", "coxless-sentinel")
-    seen["tidy"] = eventually(
-        lambda: not meeting_keys() and all(each.name not in ours for each in threading.enumerate())
-    )
+    seen["tidy"] = until(lambda: not meeting_keys() and all(each.name not in ours for each in threading.enumerate()))
     return seen

@@ -18,8 +18,9 @@ from coxless.tracking.reentry.guard.gloo import GlooChannel
 from coxless.training.group.epoch_group import BACKENDS
 from coxless_traces.testkit.gpu import FakeNccl, gpu
 from tests.impl.tracking.guard import scripts
-from tests.impl.tracking.guard.entries import entry, eventually, meet, raised, rank
+from tests.impl.tracking.guard.entries import entry, meet, raised, rank
 from tests.impl.tracking.guard.on_nccl import Nccl, aborted
+from tests.tiers.polling import until
 
 
 def _ddp(network=scripts.network):
@@ -78,7 +79,7 @@ def _ahead():
         _in_backward(lambda: [dist.all_reduce(each) for each in tensors] and None)
         if rank() == 0:
             meet()
-        sums, forgotten = [each.tolist()[0] for each in tensors], eventually(lambda: not groups._supervisor.pending)
+        sums, forgotten = [each.tolist()[0] for each in tensors], until(lambda: not groups._supervisor.pending)
         meet()
         return sums == list(range(0, 40, 2)), forgotten
 

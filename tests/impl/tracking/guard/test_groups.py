@@ -42,7 +42,7 @@ QUICK_WAITS = ["all_reduce", "reduce_scatter", "recv", "new_group", "backward", 
 
 
 @processes
-@pytest.mark.long_after_first
+@pytest.mark.long
 @pytest.mark.parametrize(
     "names",
     [QUICK_WAITS, [name for name in waits.WAITS | waits.WAITS_ELSEWHERE if name not in QUICK_WAITS]],

@@ -62,7 +62,7 @@ KILLS = {
 
 
 @pytest.mark.processes
-@pytest.mark.long_after_first
+@pytest.mark.long
 @pytest.mark.parametrize("name", KILLS)
 def test_a_port_whose_ranks_are_killed_leaves_and_logs_what_the_original_does(name, crew, torchrun, folders):
     (original, port), (ranks, kills) = scripts(name), KILLS[name]

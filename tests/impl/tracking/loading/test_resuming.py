@@ -66,11 +66,13 @@ def check(make, *, every=1, stop=None, warnings=None):
     assert s.tracked(make, later[1], stop, warnings)[0] == usual, "resumed twice"
 
 
+@pytest.mark.long_after_first
 @pytest.mark.parametrize("kind", [*ALONE, *BARE])
 def test_batches_and_draws_are_the_loaders_own_after_a_resume_at_any_place(kind):
     check((ALONE | BARE)[kind])
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ACCELERATE)
 def test_so_are_those_of_accelerate_which_loads_one_batch_ahead(kind):
@@ -84,7 +86,7 @@ WITH_WORKERS = {kind: ALONE[kind] for kind in ("shuffle", "batch sampler", "no b
 
 
 @pytest.mark.processes
-@pytest.mark.long_after_first
+@pytest.mark.long
 @pytest.mark.parametrize("kind", WITH_WORKERS)
 def test_persistent_workers_augment_alike_after_a_resume(kind):
     check(partial(WITH_WORKERS[kind], num_workers=2, persistent_workers=True), every=5)

@@ -141,6 +141,7 @@ def with_a_teacher(track, fault, built=None, *, copies_first=False):
     return outcome(model, baseline=baseline)
 
 
+@pytest.mark.long_after_first
 @pytest.mark.parametrize("copies_first", [False, True])
 def test_code_before_the_first_loop_sees_the_first_weights_again_or_is_told(warned, copies_first):
     script = partial(with_a_teacher, copies_first=copies_first)
@@ -199,6 +200,7 @@ def test_a_write_through_data_is_undone_also_the_first_time(failing):
     assert disturbed(script) == script(untracked, calm)
 
 
+@pytest.mark.long
 def test_a_head_and_a_handler_that_write_weights_and_moments_leave_the_savepoint_as_it_was():
     def script(track, fault):
         model, optimizer, loader = parts()
@@ -217,6 +219,7 @@ def test_a_head_and_a_handler_that_write_weights_and_moments_leave_the_savepoint
     assert disturbed(script) == script(untracked, calm)
 
 
+@pytest.mark.long
 def test_objects_from_outside_of_the_function_resume():
     def script(track, fault, model, optimizer, loader):
         torch.manual_seed(1)

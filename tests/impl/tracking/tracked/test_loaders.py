@@ -177,6 +177,7 @@ class Threaded(Wrapper):
         into.put(None)
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "options"), [(Mixing, {}), (Threaded, {}), pytest.param(TwoAhead, PERSISTENT, marks=LONG)]
@@ -238,6 +239,7 @@ def timm_loader():
         del sys.modules[name]
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, pytest.param(WORKERS, marks=LONG)])
 def test_the_prefetcher_of_timm_erases_the_same_pixels(timm_loader, options, warned):
@@ -266,6 +268,7 @@ def odd_ones(loader):
             yield batch
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "around", [OneAhead, *(pytest.param(each, marks=pytest.mark.long) for each in (TwoAhead, odd_ones))]

@@ -17,6 +17,7 @@ def check(script, every, warned, caplog):
     assert all(WARNED[script] in each for each in warned()), warned()
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "script", [pytest.param(each, marks=() if each in QUICK else pytest.mark.long) for each in shapes.SHAPES]
@@ -26,6 +27,7 @@ def test_a_fault_at_each_place_changes_no_bit(script, every, warned, caplog):
     check(script, every, warned, caplog)
 
 
+@pytest.mark.long_after_first
 @pytest.mark.slow
 @pytest.mark.usefixtures("warned")
 @pytest.mark.parametrize(

@@ -139,6 +139,7 @@ def script(track, fault, kind):
     return outcome(model, report=state.helper.report())
 
 
+@pytest.mark.long_after_first
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [Forgetful, AllButSome, Schedule, Converting, ByAddress])
 def test_what_load_state_dict_does_not_use_is_carried(kind, warned, caplog):
@@ -184,6 +185,7 @@ def timm_saver(monkeypatch):
     del sys.modules["timm.utils.checkpoint_saver"]
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("every", [1, 3])
 def test_the_saver_of_timm_keeps_its_best_score_and_its_files(every, timm_saver, warned, tmp_path):

@@ -9,7 +9,8 @@ import pytest
 import torch
 from torch import nn
 
-from coxless._internal.introspection.frames import can_resume, loop_frame
+from coxless._internal.introspection.callers import loops_at_once
+from coxless._internal.introspection.frames import caller_of, can_resume, loop_frame
 from coxless._internal.trees.packing import pack
 from coxless.training.state.transfer import digest_of
 from tests.impl.tracking.variables.replay import Entry, Fault, Plain, failed
@@ -180,3 +181,23 @@ def test_only_a_loop_that_keeps_all_in_variables_can_resume(source, resumable):
     exec(f"def main(items):\n {source}", namespace)
     namespace["main"](items)
     assert set(items.answers) == {resumable}
+
+
+def test_a_look_at_the_stack_keeps_no_variable_of_the_script_alive():
+    """A loop that the script has left ends only when its iterator is freed."""
+
+    class Loader:
+        def __iter__(self):
+            return iter([loops_at_once(caller_of())])
+
+    def script():
+        variable = Loader()
+        for at_once in variable:
+            assert at_once
+        return weakref.ref(variable)
+
+    gc.disable()
+    try:
+        assert script()() is None
+    finally:
+        gc.enable()

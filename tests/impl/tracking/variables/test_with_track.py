@@ -48,6 +48,7 @@ def script(track, fault):
     return outcome(model, best=best, history=history, steps=steps, wide=best_state[1]["weight"].tolist())
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_a_fault_in_each_step_and_after_each_epoch_changes_no_result(caplog):
     expected = script(untracked, calm)
@@ -156,7 +157,7 @@ def stateful_loader(track, fault, options):
 
 
 @pytest.mark.slow
-@pytest.mark.long_after_first
+@pytest.mark.long
 @pytest.mark.parametrize(
     "options", [lambda: {"dataset": samples(), "sampler": Reshuffled()}, lambda: {"dataset": Stream()}]
 )
@@ -260,6 +261,7 @@ def other_wrapper(track, _fault):
         update(model, optimizer, samples()[:])
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_a_ddp_that_the_loop_has_made_comes_back_around_the_tracked_parameters(caplog):
     assert disturbed(wrapped_anew) == wrapped_anew(untracked, calm)

@@ -84,6 +84,7 @@ def demo(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=240, check=False)
 
 
+@pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.usefixtures("quick_processes")
 def test_the_demo_keeps_its_promises(tmp_path: Path) -> None:
@@ -105,6 +106,7 @@ def test_the_demo_keeps_its_promises(tmp_path: Path) -> None:
     assert history.decisions[16].ranks == (0, 1, 2)
 
 
+@pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.usefixtures("quick_processes")
 def test_the_demo_fails_when_a_promise_is_not_kept(tmp_path: Path) -> None:

@@ -222,6 +222,7 @@ def edges(monkeypatch):
     return taken
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("examples", [4, pytest.param(60, marks=pytest.mark.long)])
 def test_the_driver_keeps_the_properties_and_takes_only_transitions_that_are_searched(examples, edges):
     chosen = settings(
@@ -232,7 +233,7 @@ def test_the_driver_keeps_the_properties_and_takes_only_transitions_that_are_sea
     assert not_searched(edges) == set()
 
 
-@pytest.mark.long_after_first
+@pytest.mark.long
 @pytest.mark.parametrize("rank", RANKS)
 @reaches(*(struck(*each) for each in FAULTS))
 def test_the_driver_keeps_the_properties_through_each_fault_at_each_place(rank, edges):

@@ -25,6 +25,7 @@ from tests.impl.training.ranks import OVERHEAD, Crew, Harbour, Killed, break_con
 pytestmark = pytest.mark.usefixtures("loopback")
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_an_evaluation_that_takes_longer_than_the_others_wait_is_not_repeated_for_ever(store: Any) -> None:
     """One rank evaluates at position 2, until the others have given up on it; and again with each attempt."""

@@ -22,6 +22,7 @@ from tests.tiers.older_torch.marks import CAN_LIST_KEYS
 pytestmark = pytest.mark.usefixtures("loopback")
 
 
+@pytest.mark.long_after_first
 @pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 2, 3])
 def test_for_more_updates(address: str, size: int) -> None:
@@ -38,6 +39,7 @@ def test_for_more_updates(address: str, size: int) -> None:
         assert not [key for key in coxless.connect(address).list_keys() if key.startswith("process_group")]
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_after_a_deadline(address: str) -> None:
     """Rank 0 gives up waiting for rank 1, which is writing a checkpoint, say.

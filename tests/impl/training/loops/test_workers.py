@@ -21,6 +21,7 @@ from torch.utils.data import get_worker_info
 from coxless.training import Batches, batch_at
 from coxless.training.data.workers import no_garbage_collection
 from tests.impl.training.loops.datasets import BATCH, SAMPLES, Images, Numbers, step_at
+from tests.tiers.polling import until
 
 WORKERS = pytest.mark.parametrize("workers", [0, 1])
 
@@ -140,6 +141,7 @@ def test_a_repeated_step_gets_what_the_loop_body_has_not_changed() -> None:
         assert again["random"].grad is None
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_a_worker_that_is_killed_is_replaced_after_an_error() -> None:
     batches = Batches(Images(), batch_size=BATCH, num_workers=1, multiprocessing_context="fork")
@@ -226,6 +228,7 @@ def rank_with_workers(connection: socket.socket, told: Any) -> None:
     signal.pause()
 
 
+@pytest.mark.long
 @pytest.mark.processes
 def test_the_workers_of_a_killed_rank_hold_no_connection_and_end() -> None:
     context = get_context("fork")
@@ -242,7 +245,8 @@ def test_the_workers_of_a_killed_rank_hold_no_connection_and_end() -> None:
         finally:
             rank.kill()
             rank.join()
-        deadline = time.monotonic() + 4  # torch's own workers take at least five seconds
-        while any(Path(f"/proc/{worker}").exists() for worker in workers):
-            assert time.monotonic() < deadline, "a worker has outlived its rank"
-            time.sleep(0.02)
+        until(
+            lambda: not any(Path(f"/proc/{worker}").exists() for worker in workers),
+            "a worker has outlived its rank",
+            seconds=4,  # torch's own workers take at least five seconds
+        )

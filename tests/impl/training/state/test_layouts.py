@@ -122,6 +122,7 @@ def through_a_rejoin_and_a_restart(name, kernel, layouts, dtype, **options):
         assert ranks[0].positions == [TOTAL + 1, TOTAL + 2]
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "kernel"),  # on a CPU, the foreach kernels are loops over the plain ones

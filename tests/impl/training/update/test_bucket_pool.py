@@ -9,8 +9,8 @@ from torch import nn
 from coxless.training import Background, CollectiveError
 from coxless.training.update import bucket_pool
 from coxless.training.update.bucket_pool import BucketPool
-from tests.impl.tracking.guard.entries import eventually
 from tests.impl.training.ranks import Harbour, Killed, assert_same_weights, together, train, with_groups
+from tests.tiers.polling import until
 
 CPU = torch.device("cpu")
 
@@ -84,7 +84,7 @@ def test_a_peer_that_resumes_late_does_not_write_into_a_room_that_is_lent_again(
         assert len(allocated) == 2, "the work holds the first"
         group.close()
         assert background.settle(10)
-        assert eventually(lambda: bucket_pool._is_unused(first))  # Gloo holds the tensor a moment past completion
+        until(lambda: bucket_pool._is_unused(first))  # Gloo holds the tensor a moment past completion
         room = again(memory).fill_(7)
         lent_again.set()
         assert resumed.wait(20)

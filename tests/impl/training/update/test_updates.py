@@ -91,6 +91,7 @@ def spoiling(positions, factor=torch.nan, *, early=False):
 WAYS = pytest.mark.parametrize(("size", "early"), [(1, False), (2, False), (2, True)])
 
 
+@pytest.mark.long_after_first
 @WAYS
 @pytest.mark.parametrize("factor", [torch.nan, torch.inf])
 def test_gradients_that_are_not_finite_once_leave_no_trace(store, size, early, factor):

@@ -56,6 +56,7 @@ def test_a_mutant_reaches_a_state_that_the_invariant_excludes(guard: str, conjun
     assert conjunct in next(filter(None, broken))
 
 
+@pytest.mark.long_after_first
 @pytest.mark.slow
 @pytest.mark.parametrize("guard", ["attention_first", "look_after_full", "membership"])
 def test_a_mutant_takes_a_step_that_the_proof_does_not_have(guard: str) -> None:

@@ -117,6 +117,7 @@ REFUSED = {
 # fmt: on
 
 
+@pytest.mark.long_after_first
 @pytest.mark.parametrize(("step", "old", "new", "reason"), REFUSED.values(), ids=REFUSED)
 def test_what_depends_on_a_size_is_refused_with_its_line(step: str, old: str, new: str, reason: str) -> None:
     with pytest.raises(Refused, match=reason) as refused:
@@ -165,7 +166,7 @@ REFUTED = {
 # fmt: on
 
 
-@pytest.mark.long_after_first
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize(("step", "old", "new", "outcome"), REFUTED.values(), ids=REFUTED)
 def test_what_symbols_understand_the_solver_refutes(step: str, old: str, new: str, outcome: str) -> None:

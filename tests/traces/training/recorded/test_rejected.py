@@ -181,6 +181,7 @@ def each_flaw_names_a_line(files):
     reached("wrong" if updates.wrong else "unreadable" if updates.unreadable else "accepted")
 
 
+@pytest.mark.long
 @reaches("accepted", "unreadable", "events")
 @settings(max_examples=200, deadline=None)
 @given(data=st.data(), junk=JUNK)

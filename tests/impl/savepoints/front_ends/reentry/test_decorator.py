@@ -83,6 +83,7 @@ def test_a_process_group_from_outside_is_refused():
         dist.destroy_process_group()
 
 
+@pytest.mark.long
 @pytest.mark.processes
 def test_coxless_imports_no_framework():
     names = "{'transformers', 'accelerate', 'lightning', 'peft', 'torchmetrics'}"
@@ -93,6 +94,7 @@ def test_coxless_imports_no_framework():
 ACCUMULATION, OPTIONS = 40, Namespace(workers=8)
 
 
+@pytest.mark.long
 def test_each_entry_finds_the_options_and_generators_that_the_first_one_found(monkeypatch):
     monkeypatch.setitem(globals(), "ACCUMULATION", 40)
     monkeypatch.setitem(globals(), "OPTIONS", Namespace(workers=8))

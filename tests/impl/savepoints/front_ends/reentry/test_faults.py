@@ -1,12 +1,18 @@
 """An elastic function gives with faults what it gives without: real processes, and a sum that shows every step."""
 
+import os
+import threading
 from datetime import timedelta
+from pathlib import Path
 
 import pytest
 
-from coxless_traces.testkit import freeze_at, kill_at, lose_store_at
+import coxless
+from coxless._internal.introspection.frames import function_of, stack_of
+from coxless_traces.testkit import freeze_at, kill_at, lose_store_at, reached
 from tests.impl.savepoints.front_ends.reentry import counter
 from tests.impl.savepoints.front_ends.reentry.counter import STEPS, TOTAL
+from tests.tiers.polling import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("loopback")]
 
@@ -15,6 +21,7 @@ def undisturbed(ranks):
     return tuple((TOTAL, list(range(rank, 12 * STEPS, ranks)), [ranks] * STEPS) for rank in range(ranks))
 
 
+@pytest.mark.long
 def test_kills_before_and_after_a_step_at_the_end_and_after_the_call_change_nothing(crew, tmp_path):
     places = [("step@0", 1), ("step@2", 0), ("stepped@4", 2), ("end@0", 0), ("after@0", 0)]
     ended = crew(3, counter.once, *(kill_at(f"place.{place}", rank) for place, rank in places), cwd=tmp_path)
@@ -33,6 +40,26 @@ def test_the_points_of_a_released_test_still_strike(crew, tmp_path):
 def test_a_rank_that_dies_in_or_before_a_second_call_gets_the_result_of_the_first(crew, tmp_path, place, restarts):
     results = crew(2, counter.twice, kill_at(f"place.{place}", 1), cwd=tmp_path).results
     assert results == tuple((sum(range(24)), TOTAL, each) for each in restarts)
+
+
+def twice_with_rank_0_ahead():
+    def tell_when_it_waits():
+        until(lambda: "_barrier" in map(function_of, stack_of(threading.main_thread().ident)))
+        Path("waits").touch()
+
+    first = coxless.elastic(counter.train)(2)
+    if os.environ["RANK"] == "0" and not counter.restarts():
+        threading.Thread(target=tell_when_it_waits, daemon=True).start()
+    else:
+        until(Path("waits").exists)
+    reached("between")
+    return first[0], coxless.elastic(counter.train)()[0], counter.restarts()
+
+
+@pytest.mark.long
+def test_a_survivor_in_a_second_call_restarts_with_a_rank_that_resumes_the_first(crew, tmp_path):
+    results = crew(2, twice_with_rank_0_ahead, kill_at("place.between@0", 1), cwd=tmp_path).results
+    assert results == ((sum(range(24)), TOTAL, 1),) * 2
 
 
 @pytest.mark.long

@@ -50,6 +50,7 @@ def steps_in(output, prefix=r"\[rank 0\] "):
     return list(map(int, re.findall(rf"^{prefix}step (\d+)", output, re.MULTILINE)))
 
 
+@pytest.mark.long
 def test_an_error_of_the_script_ends_the_job_with_its_traceback_after_bounded_attempts(run, tmp_path):
     told = run("bug", code=1)
     assert (tmp_path / "attempts").read_text() == "xxx"

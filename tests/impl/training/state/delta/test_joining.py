@@ -53,6 +53,7 @@ def test_a_frozen_weight_that_the_holders_have_written_through_data_travels(stor
     assert ranks[2].model.body[7777] == 7777 + TOTAL
 
 
+@pytest.mark.long_after_first
 @pytest.mark.parametrize("who", [0, 1, 2], ids=["the source", "the second holder", "the joiner"])
 def test_a_transfer_that_breaks_half_way_is_repeated_and_costs_no_holder_an_update(store, monkeypatch, who):
     start, calls = EpochGroup.start_all_to_all, Counter()
@@ -96,7 +97,7 @@ def test_a_registered_object_that_clears_itself_before_it_loads_gets_the_values(
 
 
 def test_before_it_is_admitted_a_rank_hashes_its_state_and_touches_the_memory_for_the_moments(store, monkeypatch):
-    monkeypatch.setattr(replica, "HUGE_PAGE", 100)
+    monkeypatch.setattr(replica, "RESERVE_FROM_BYTES", 100)
     monkeypatch.setattr(replica.schedule, "LARGEST_QUANTUM", 1 << 16)
     crew = Crew(Harbour(store, 1), 0)
     trainer = DataParallel(crew, *build(0))

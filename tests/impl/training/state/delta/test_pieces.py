@@ -14,7 +14,7 @@ from coxless.errors import CorruptStateError
 from coxless.training.state.delta import schedule
 from coxless.training.state.delta.loaded import Received
 from coxless.training.state.delta.manifest import announcement, read, tensors_by_path
-from coxless.training.state.delta.memory import HUGE_PAGE, Reserve
+from coxless.training.state.delta.memory import RESERVE_FROM_BYTES, Reserve
 from tests.fuzz.reach import reached, reaches
 
 QUICK = settings(max_examples=60, deadline=None, derandomize=True)
@@ -110,10 +110,10 @@ def test_a_load_that_changes_a_tensor_in_place_or_the_end_of_a_copy_is_noticed()
 
 
 def test_a_reserve_gives_each_room_once_and_only_in_its_size():
-    reserve = Reserve([HUGE_PAGE, 2 * HUGE_PAGE])
-    (room,) = reserve._rooms[HUGE_PAGE]
-    reserve.keep_only([HUGE_PAGE])
-    first, second = (reserve.take((HUGE_PAGE // 8, 2), torch.float32, "cpu") for _ in range(2))
+    reserve = Reserve([RESERVE_FROM_BYTES, 2 * RESERVE_FROM_BYTES])
+    (room,) = reserve._rooms[RESERVE_FROM_BYTES]
+    reserve.keep_only([RESERVE_FROM_BYTES])
+    first, second = (reserve.take((RESERVE_FROM_BYTES // 8, 2), torch.float32, "cpu") for _ in range(2))
     assert first.data_ptr() == room.data_ptr() != second.data_ptr()
     assert (first.shape, first.is_contiguous(), first._base) == (second.shape, True, None)
     assert not any(reserve._rooms.values())

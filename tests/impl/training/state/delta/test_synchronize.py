@@ -13,6 +13,7 @@ from coxless.training.group import epoch_group
 from coxless.training.state.delta import Base, base, memory, schedule, synchronize
 from coxless.training.state.delta.transfer import UnreceivedStateError
 from tests.impl.training.ranks import with_groups
+from tests.tiers.polling import until
 
 pytestmark = pytest.mark.usefixtures("loopback", "as_if_large")
 
@@ -62,6 +63,7 @@ def test_a_holder_that_cannot_help_is_left_out(store, traffic, other):
     assert traffic == {(0, 2): 256}
 
 
+@pytest.mark.long_after_first
 @pytest.mark.parametrize("most_receivers", [8, 1], ids=["to each", "broadcast"])
 def test_any_dtype_and_layout_arrives_on_receivers_that_have_different_parts(store, monkeypatch, most_receivers):
     monkeypatch.setattr(schedule, "MOST_RECEIVERS", most_receivers)
@@ -134,8 +136,7 @@ def test_what_a_source_sends_after_the_receiver_has_given_up_does_not_reach_its_
     own, gave_up, arrived, start = torch.zeros(16), [], [], EpochGroup.start_all_to_all
 
     def late(group, output, *others):
-        while group.index == 0 and not gave_up:
-            time.sleep(0.005)
+        until(lambda: group.index != 0 or gave_up)
         arrived.extend([output] * group.index)
         start(group, output, *others)
 
