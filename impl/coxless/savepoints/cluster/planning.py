@@ -12,7 +12,18 @@ from typing import NamedTuple
 
 from coxless.savepoints.checkpoints import Saved
 from coxless.savepoints.cluster.blame import Verdict, cut_off, judge
-from coxless.savepoints.cluster.records import Action, Ending, Machine, Outcome, Part, Past, Placed, Plan, Report
+from coxless.savepoints.cluster.records import (
+    NO_CHECKPOINT,
+    Action,
+    Ending,
+    Machine,
+    Outcome,
+    Part,
+    Past,
+    Placed,
+    Plan,
+    Report,
+)
 from coxless.savepoints.launcher.faults import OF_A_COLLECTIVE
 
 _AGAIN = 60.0
@@ -186,10 +197,10 @@ def _fall_back(draft: Plan, reports: Sequence[Report], limits: Limits, fallback:
         )
     if whole is None and ((lost and not limits.start_over) or fallback.error):
         reason = fallback.error or (
-            f"{lost}, and there is no checkpoint. Give --checkpoint with a folder that has one: a job that was "
+            f"{lost}, {NO_CHECKPOINT} with a folder that has one: a job that was "
             "stopped or has failed names it in the log of its first machine. Or begin at step 0 with another --run-id"
         )
-        return _end(draft, reports, Ending(Outcome.FAILED, reason, state_lost=not fallback.error))
+        return _end(draft, reports, Ending(Outcome.FAILED, reason))
     return _start(draft._replace(saved=whole, note=lost), reports, limits)
 
 
