@@ -46,6 +46,7 @@ dist.destroy_process_group()
 class Step(NamedTuple):
     number: int
     began: float
+    """Before the step's barrier. No rank can open the next savepoint earlier, but one can before `ended`."""
     ended: float
 
 
@@ -66,7 +67,7 @@ class Job(NamedTuple):
 
     def is_age_at_the_fault(self, seconds: float) -> bool:
         """The savepoint was taken between steps 5 and 6. The launcher sees the kill before the ranks are back."""
-        return self.killed_at - self.steps[5].began - 0.01 <= seconds <= self.steps[8].began - self.steps[4].ended
+        return self.killed_at - self.steps[5].began - 0.01 <= seconds <= self.steps[8].began - self.steps[4].began
 
     def is_pause(self, seconds: float) -> bool:
         """It lies between the kill and the first repeated step, and is most of that time."""

@@ -214,7 +214,7 @@ class TestARealJob:
         told = job.status.savepoints
         assert told is not None and told.latest is not None
         assert (job.status.position, job.status.world_size, told.latest.position, told.every) == (12, 2, 10, 5)
-        assert 0 < told.latest.age <= job.seen[1] - job.steps[12].ended
+        assert 0 < told.latest.age <= job.seen[1] - job.steps[12].began
         (fault,) = told.faults
         assert (fault.rank, fault.reason, fault.repeated) == (1, "was ended by SIGKILL", job.repeated)
         assert job.is_age_at_the_fault(fault.age or 0) and job.is_pause(fault.seconds or 0)
@@ -225,7 +225,7 @@ class TestARealJob:
         assert found["coxless_repeated_steps_total"] == job.repeated
         assert job.is_pause(found["coxless_fault_pause_seconds_sum"])
         age = found["coxless_savepoint_age_seconds"]
-        assert job.seen[0] - job.steps[13].began <= age <= job.seen[1] - job.steps[12].ended
+        assert job.seen[0] - job.steps[13].began <= age <= job.seen[1] - job.steps[12].began
         assert (
             found['coxless_savepoints_total{result="committed"}'] == found["coxless_savepoint_pause_seconds_count"] == 2
         )
