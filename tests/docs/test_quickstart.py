@@ -4,10 +4,11 @@ import os
 import re
 import signal
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
+
+from tests.docs.wheel import activated, install
 
 ROOT = Path(__file__).parents[2]
 LOSS = re.compile(r"epoch (\d): loss (\S+)")
@@ -24,16 +25,17 @@ def test_the_readme_shows_the_lines_that_the_script_has_for_coxless():
     assert re.findall(r"^\+(.*)", (ROOT / "README.md").read_text(encoding="utf-8"), re.MULTILINE) == added
 
 
-@pytest.mark.long
 @pytest.mark.processes
-def test_the_quickstart_survives_the_kill_of_a_rank_with_the_losses_that_the_manual_shows(tmp_path) -> None:
+def test_from_a_plain_wheel_the_quickstart_survives_a_kill_with_the_losses_that_the_manual_shows(tmp_path) -> None:
     script = (ROOT / "examples/quickstart.py").read_text(encoding="utf-8")
-    (tmp_path / "train.py").write_text(script.replace("sleep(0.2)", "sleep(0.05)"), encoding="utf-8")
-    command = [sys.executable, "-m", "coxless", "run", "--ranks", "2", "--savepoint-every", "25", "train.py"]
-    environment = {**os.environ, "PYTHONUNBUFFERED": "1"}
+    until_killed = 'sleep(120 * (epoch == 4 and os.environ["TORCHELASTIC_RESTART_COUNT"] == "0"))'
+    (empty := tmp_path / "empty").mkdir()
+    (empty / "train.py").write_text(script.replace("sleep(0.2)", until_killed), encoding="utf-8")
+    command = ["coxless", "run", "--ranks", "2", "--savepoint-every", "25", "train.py"]
+    environment = activated(install(tmp_path, ""))
     processes, told = [], ""
     with subprocess.Popen(
-        command, cwd=tmp_path, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+        command, cwd=empty, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
     ) as run:
         assert run.stdout is not None
         for line in run.stdout:
@@ -43,7 +45,7 @@ def test_the_quickstart_survives_the_kill_of_a_rank_with_the_losses_that_the_man
                 os.kill(int(processes[0]), signal.SIGKILL)
     assert run.returncode == 0, told
     assert len(set(processes)) == 2, "rank 1 came back"
-    assert re.search(r"the resume at step [1-9]\d is exact", told), told
+    assert "the resume at step 25 is exact" in told, told
     losses = dict(LOSS.findall(told))
     assert len(losses) == 10
     for page in ("docs/start/tutorial.md", "docs/start/failure.md"):

@@ -1,55 +1,16 @@
 """The four uses of the README work as they are printed: from an installed wheel, in an empty folder."""
 
-import os
 import re
-import subprocess
 import sys
-import sysconfig
-import venv
-from importlib import metadata
 from pathlib import Path
 
 import pytest
-from packaging.requirements import Requirement
 
 from tests.docs.test_property_tests import write_examples
+from tests.docs.wheel import activated, install, run
 
 ROOT = Path(__file__).parents[2]
 USES = (ROOT / "README.md").read_text(encoding="utf-8").partition("\n## Figures\n")[0]
-
-
-def run(*command, **options):
-    done = subprocess.run(*command, capture_output=True, text=True, timeout=240, **options)
-    assert done.returncode == 0, f"{command}\n{done.stdout}{done.stderr}"
-    assert "NumPy" not in done.stdout + done.stderr, "torch warns if it is imported without numpy"
-    return done.stdout
-
-
-def required_by(name, extras, own):
-    """The names of all distributions that one needs with these extras. `own` is that of the wheel."""
-    for each in map(Requirement, (own if name == "coxless" else metadata.distribution(name)).requires or ()):
-        if each.marker is None or any(each.marker.evaluate({"extra": extra}) for extra in (*extras, "")):
-            yield each.name
-            yield from required_by(each.name, each.extras, own)
-
-
-def install(folder, extra, *others):
-    """Install the wheel into a new environment, and link there only what the extra and `others` require.
-
-    Returns its `bin`.
-    """
-    run([sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", folder], cwd=ROOT)
-    venv.create(folder / "env", symlinks=True)
-    pip = [sys.executable, "-m", "pip", "--python", folder / "env/bin/python"]
-    run([*pip, "install", "--no-deps", "--no-index", "--no-compile", *folder.glob("*.whl")])
-    site = Path(sysconfig.get_path("purelib", "venv", {"base": folder / "env"}))
-    (own,) = metadata.distributions(name="coxless", path=[str(site)])
-    wanted = {*required_by("coxless", [extra], own), *others}.union(*(required_by(each, [], own) for each in others))
-    for needed in map(metadata.distribution, wanted - {"coxless"}):
-        for top in {file.parts[0] for file in needed.files} - {"..", "__pycache__"}:
-            if not (site / top).exists():
-                (site / top).symlink_to(needed.locate_file(top))
-    return folder / "env/bin"
 
 
 @pytest.mark.long
@@ -61,8 +22,7 @@ def test_the_command_lines_of_the_four_uses_run_from_a_wheel(tmp_path):
     (empty := tmp_path / "empty").mkdir()
     script = (ROOT / "examples/quickstart.py").read_text(encoding="utf-8")
     (empty / "train.py").write_text(script.replace("sleep(0.2)", "sleep(0)"), encoding="utf-8")
-    environment = {name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "COXLESS"))}
-    environment["PATH"] = f"{programs}{os.pathsep}{os.defpath}"
+    environment = activated(programs)
     where = run(["python", "-c", "import coxless; print(coxless.__file__)"], cwd=empty, env=environment)
     assert where.startswith(str(tmp_path))
 
@@ -94,7 +54,7 @@ def test_the_property_tests_of_the_manual_pass_and_are_typed_from_a_wheel(tmp_pa
     python = install(tmp_path, "model", "pytest") / "python"
     (empty := tmp_path / "empty").mkdir()
     tests = write_examples(empty)
-    environment = {name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "COXLESS"))}
+    environment = activated(python.parent)
     assert f"{tests} passed" in run([python, "-m", "pytest", "-q"], cwd=empty, env=environment)
 
     (empty / "typed.py").write_text(
@@ -106,3 +66,12 @@ def test_the_property_tests_of_the_manual_pass_and_are_typed_from_a_wheel(tmp_pa
         [sys.executable, "-m", "mypy", "--python-executable", python, "typed.py"], cwd=empty, env=environment
     )
     assert re.findall(r'Revealed type is "(.*)"', revealed.replace("builtins.", "")) == ["tuple[int, ...]", "int"]
+
+
+@pytest.mark.processes
+def test_the_wheel_has_the_named_traces_and_replays_one_with_the_extra_model(tmp_path):
+    environment = activated(install(tmp_path, "model"))
+    (empty := tmp_path / "empty").mkdir()
+    assert "steps, no difference" in run(["coxless", "replay", "two_winners"], cwd=empty, env=environment)
+    run(["coxless", "picture", "two_winners", "-o", "a.html"], cwd=empty, env=environment)
+    assert "</svg>" in (empty / "a.html").read_text(encoding="utf-8")

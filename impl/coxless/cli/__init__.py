@@ -5,20 +5,14 @@ Other packages add commands by entry points "coxless.commands".
 
 import importlib.metadata
 import re
-import sys
 from typing import Any
 
-from coxless.launcher.torch_environment import hide_torch_backtraces, quiet_torch
-
-try:
-    import click
-except ModuleNotFoundError:
-    print("coxless: the command line needs the extra 'cli': pip install 'coxless[cli]'", file=sys.stderr)
-    raise SystemExit(2) from None
+import click
 
 from coxless.cli.run_command import run
 from coxless.cli.store_commands import serve, status
 from coxless.errors import CoxlessError
+from coxless.launcher.torch_environment import hide_torch_backtraces, quiet_torch
 from coxless.protocol.version import __version__
 
 ENTRY_POINTS = "coxless.commands"

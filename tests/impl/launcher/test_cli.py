@@ -89,15 +89,6 @@ def test_a_missing_extra_is_named(module: str, extra: str) -> None:
     assert cli._missing("check", module) == f"'coxless check' needs the extra '{extra}': pip install 'coxless[{extra}]'"
 
 
-def test_without_click_the_extra_is_named() -> None:
-    code = "import sys; sys.modules['click'] = None; import coxless.cli"
-    ended = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
-    assert (ended.returncode, ended.stderr) == (
-        2,
-        "coxless: the command line needs the extra 'cli': pip install 'coxless[cli]'\n",
-    )
-
-
 @pytest.mark.processes
 @pytest.mark.long_after_first
 @pytest.mark.parametrize(
@@ -107,7 +98,6 @@ def test_without_click_the_extra_is_named() -> None:
         ("refinement", "z3", "prove"),
         ("cover", "networkx", "model"),
         ("simulate --seconds 1", "greenlet", "model"),
-        ("status 127.0.0.1:1", "rich", "cli"),
         ("status etcd://127.0.0.1:1/run", "aetcd", "etcd"),
         ("doctor --store etcd://127.0.0.1:1/run", "aetcd", "etcd"),
         ("replay --target etcd two_winners", "aetcd", "etcd"),
