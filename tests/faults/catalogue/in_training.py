@@ -314,6 +314,11 @@ FAULTS: tuple[Fault, ...] = (
         "math.gcd(self.period, position - self.last)", "position - self.last",
         "a sum in the loop body misses the part of a rank in quarantine",
         (f"{CULPRITS}test_a_sum_is_expected_wherever_it_fits_the_earlier_ones",)),
+    Fault("training.driver.context:Context.await_ranks",
+        "quarantined -= {now.owner}", "pass",
+        "a job fails at its end while its first participant is in quarantine",
+        ("traces/simulation/test_gray.py::"
+         "test_the_end_of_a_job_waits_for_a_first_participant_that_returns_behind_a_cut_link",)),
     Fault("training.health.keep_alive:KeepAlive.__call__",
         "self._must_end()", "None",
         "a rank that has to end goes on with a long transfer",

@@ -50,6 +50,14 @@ def test_a_hung_rank_is_evicted_and_its_supervisor_starts_it_again() -> None:
     assert outcome.hours < 0.2
 
 
+def test_the_end_of_a_job_waits_for_a_first_participant_that_returns_behind_a_cut_link():
+    # The loop ends at about 17 s. While the others wait for rank 3, rank 0 loses a link and dies.
+    faults = Fault(4.0, "kill", 3, 30.0), Fault(22.0, "cut pair", 0, 35.0), Fault(25.0, "kill", 0, 15.0)
+    outcome = apart(Task(SEED, Setup(4, loop="training"), 30.0, faults).run)
+    assert (outcome.wrong, outcome.faults) == ([], {"kill": 2, "cut pair": 1})
+    assert said(outcome, "rank 0 is in quarantine") and said(outcome, "rank 0 reaches the others again")
+
+
 CHECKS = {
     "L4: the crew has not gone on": Mutant(
         Monitor._step_aside, "self._abstain(mark)", "False", lambda _: struck("refuse peers", 200.0)

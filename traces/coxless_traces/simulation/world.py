@@ -180,7 +180,8 @@ class World:
 
     def start(self, host: int) -> None:
         """Start the supervisor of a host, which starts its ranks."""
-        environment = {"HOST": str(host)} | ({REJOIN_TIMEOUT: str(REJOINS)} if self.setup.loop == "job" else {})
+        trains = self.setup.loop in ("training", "job")
+        environment = {"HOST": str(host)} | ({REJOIN_TIMEOUT: str(REJOINS)} if trains else {})
         self.supervisors[host] = self.scheduler.process(
             f"supervisor{host}", partial(self._supervise, host), environment
         )

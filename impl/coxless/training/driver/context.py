@@ -229,10 +229,12 @@ class Context(ABC):
 
     def await_ranks(self, ranks: frozenset[int]) -> frozenset[int]:
         """Wait for ranks that are being restarted. Returns those that have not come."""
-        # A quarantine has no known end. Only a sum cannot do without the rank.
+        # A quarantine has no known end. Only a sum, or the code after the last call, cannot do without the rank.
         now = self.machine
         needed = now.kind is Kind.SUM or (now.need is Need.ROSTER and self.cadence.expects(now.position))
         quarantined = frozenset() if needed or self.health is None else self.health.in_quarantine(ranks)
+        if now.kind is Kind.CLOSE and now.gap:
+            quarantined -= {now.owner}
         ranks -= quarantined
         if not ranks:
             return quarantined

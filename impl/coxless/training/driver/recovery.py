@@ -184,7 +184,7 @@ def fail(rank: Context) -> NoReturn:
         raise UnfinishedJobError(
             f"rank {now.owner}, the first participant, has ended before its script did, and has not come back: "
             "what it does after the loop, such as saving the model, may be missing. With once() another rank "
-            "takes that over"
+            "takes that over. To wait longer, raise --rejoin-timeout"
         )
     if now.failure is Failure.OTHER_CALL and not now.holds and now.call > rank.plan.source.call:
         raise StateLostError(
