@@ -1,9 +1,10 @@
 """The pictures of the documentation are those of their sources, and the layers are those of the code."""
 
-import ast
 import importlib.util
+from itertools import permutations
 from pathlib import Path
 
+import grimp
 import pytest
 
 from coxless.training.machine.state import Phase
@@ -29,17 +30,6 @@ def rows() -> dict[str, list[list[str]]]:
         part, _, rest = line.partition(": ")
         found.setdefault(part, []).append([name.partition(" = ")[0] for name in rest.split(" | ")])
     return found
-
-
-def imported(file: Path) -> set[str]:
-    """The full names of the modules that a file imports."""
-    names = set()
-    for node in ast.walk(ast.parse(file.read_text(encoding="utf-8"))):
-        if isinstance(node, ast.ImportFrom) and node.module:
-            names |= {f"{node.module}.{alias.name}" for alias in node.names}
-        elif isinstance(node, ast.Import):
-            names |= {alias.name for alias in node.names}
-    return names
 
 
 def test_every_picture_is_drawn_from_its_source() -> None:
@@ -77,11 +67,7 @@ def test_imports_point_downwards_in_the_architecture_picture() -> None:
     for part in ("impl/coxless", "model/coxless_model"):
         height = {name: -level for level, layer in enumerate(rows()[part]) for name in layer}
         package = Path(part).name
-        for folder in height:
-            for file in (ROOT / part / folder).rglob("*.py"):
-                for name in imported(file):
-                    top, _, rest = name.partition(".")
-                    other = rest.partition(".")[0]
-                    if top == package and other in height and other != folder:
-                        arrow = f"{file.relative_to(ROOT)} imports {name}"
-                        assert height[other] < height[folder], arrow
+        graph = grimp.build_graph(package, cache_dir=None)
+        for one, other in permutations(height, 2):
+            if graph.direct_import_exists(importer=f"{package}.{one}", imported=f"{package}.{other}", as_packages=True):
+                assert height[other] < height[one], f"{part}/{one} imports {other}"
