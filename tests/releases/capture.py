@@ -38,6 +38,10 @@ with coxless.join(store := HashStore(), rank=0, world_size=1) as crew:
 VERSION = "import coxless; print(getattr(coxless, '__version__', ''))"
 RESUME_FROM = defaultdict(lambda: 7, lightning_trainer=9)
 """The first checkpoint from this position on is stored. It is meant to lie within an epoch, and not the first."""
+RECORDED = ("savepoints_ddp", "savepoints_machines")
+"""The programs of which a recording and the events are stored, with a kill."""
+COUNTEREXAMPLES = ("savepoints:await_unpin", "mirrors:mirror_first")
+"""Mutants whose traces are stored: the corpus has none of these models."""
 
 
 def public_names(tree):
@@ -62,13 +66,22 @@ def capture_program(script: Path, work: Path, environment: dict[str, str]) -> No
     recording = {"COXLESS_TRACE": str(script.parents[1] / "elastic_recording")} if script.stem == "tracked" else {}
     whole = running.run(script, work / "whole", environment | recording)
     stored = {"whole": whole}
-    saved = {int(path.name.split("-")[1].removesuffix(".pt")): path for path in work.glob("whole/*/position-*")}
+    checkpoints = work / "whole" / running.CHECKPOINTS
+    if running.has_savepoints(script):  # no flag keeps every checkpoint, so a job fails where one is wanted
+        failing = environment | {"FAIL_AFTER": str(RESUME_FROM[script.stem])}
+        running.launch(script, work / "failed", failing, "--savepoint-every=1", code=1)
+        checkpoints = work / "failed" / running.CHECKPOINTS
+    if script.stem in RECORDED:
+        files = {"COXLESS_TRACE": "recording", "COXLESS_EVENTS": "events.jsonl"}
+        paths = {name: str(script.parents[1] / f"{script.stem}_{file}") for name, file in files.items()}
+        running.launch(script, work / "drill", environment | paths, "--savepoint-every=3", "--drill")
+    saved = {int(path.name.split("-")[1].removesuffix(".pt")): path for path in checkpoints.glob("[ps]*-[0-9]*")}
     if saved:
         chosen = min(position for position in saved if position >= RESUME_FROM[script.stem])
         others = {path.name for position, path in saved.items() if position != chosen}
         with tarfile.open(running.checkpoint_of(script), "w:xz") as archive:
             archive.add(
-                work / "whole" / running.CHECKPOINTS,
+                checkpoints,
                 running.CHECKPOINTS,
                 filter=lambda entry: None if Path(entry.name).name in others else entry,
             )
@@ -86,6 +99,16 @@ def capture_programs(folder: Path, work: Path, environment: dict[str, str]) -> N
         capture_program(script, work / script.stem, environment)
 
 
+def capture_counterexamples(archive: Path, work: Path, environment: dict[str, str]) -> None:
+    work.mkdir()
+    for mutant in COUNTEREXAMPLES:
+        done = subprocess.run([sys.executable, "-m", "coxless", "check", mutant], cwd=work, env=environment)
+        assert done.returncode == 1, mutant
+    with tarfile.open(archive, "w:xz") as traces:
+        for path in sorted(work.glob("*.itf.json")):
+            traces.add(path, path.name)
+
+
 def capture(commit, tree):
     folder = HERE / commit
     folder.mkdir()
@@ -93,6 +116,7 @@ def capture(commit, tree):
     with tarfile.open(fileobj=io.BytesIO(archive)) as files:
         files.extractall(tree, filter="data")
     environment = os.environ | {"PYTHONPATH": os.pathsep.join([*(str(tree / part) for part in PARTS), str(HERE)])}
+    environment.pop("PYTHONDONTWRITEBYTECODE", None)
 
     def python(*arguments, given="", **variables):
         options = {"cwd": tree, "env": environment | variables, "input": given, "text": True, "check": True}
@@ -107,6 +131,7 @@ def capture(commit, tree):
     with tarfile.open(folder / "traces.tar.xz", "w:xz") as traces:
         for path in sorted((tree / "traces").rglob("*.itf.json")):
             traces.add(path, path.relative_to(tree / "traces"))
+    capture_counterexamples(folder / "savepoint_traces.tar.xz", tree / "counterexamples", environment)
     capture_programs(folder, tree / "out", environment)
 
 

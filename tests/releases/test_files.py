@@ -14,15 +14,17 @@ from coxless.cli import main
 from coxless.events import EVENTS
 from coxless.protocol import keys, values
 from coxless.training import DataParallel
+from coxless_model.checker.system import violations
+from coxless_model.runs import itf
 from coxless_traces.validate.verdict import validate
 from tests.docs.test_formats import check
-from tests.releases import RELEASES, job
+from tests.releases import RELEASES, job, unpack
 
 
 def each_stored(name):
-    found = [release / name for release in RELEASES if (release / name).exists()]
+    found = [path for release in RELEASES for path in sorted(release.glob(name))]
     assert found
-    return pytest.mark.parametrize("stored", found, ids=lambda path: path.parent.name)
+    return pytest.mark.parametrize("stored", found, ids=lambda path: f"{path.parent.name}-{path.stem}")
 
 
 def lines_of(*files):
@@ -49,6 +51,32 @@ def test_the_recording_of_an_elastic_function_is_admitted_and_gets_its_report(st
     for words in (["validate", str(stored)], ["report", str(stored), "-o", str(tmp_path / "report.html")]):
         done = CliRunner().invoke(main, words)
         assert done.exit_code == 0, done.output
+
+
+@pytest.mark.slow
+@each_stored("savepoints_*_recording")
+def test_the_recording_of_a_job_with_savepoints_is_admitted_and_its_report_has_the_fault(stored, tmp_path):
+    verdict = validate(stored)
+    assert verdict.holds
+    assert verdict.explained == verdict.lines > 0
+    for line in {frozenset(line): line for line in lines_of(*stored.iterdir())}.values():
+        check("recording", line)
+    done = CliRunner().invoke(main, ["report", str(stored), "-o", str(tmp_path / "report.html")])
+    assert done.exit_code == 0, done.output
+    assert "1 fault" in done.output
+
+
+@pytest.mark.slow
+@each_stored("savepoint_traces.tar.xz")
+def test_the_traces_of_savepoints_and_mirrors_open_with_all_their_steps_and_their_violation(stored, tmp_path):
+    unpack(stored, tmp_path)
+    texts = [file.read_text(encoding="utf-8") for file in tmp_path.iterdir()]
+    assert len(texts) == 2
+    for text in texts:
+        written, trace = json.loads(text), itf.loads(text)
+        run = itf.executed(trace.system, trace)
+        assert len(run.states) == len(written["states"])
+        assert written["#meta"]["property"] in dict(violations(trace.system, run.states[-1]))
 
 
 def assert_goes_on_as_plain_torch(trainer, saved):
@@ -103,6 +131,14 @@ def test_a_checkpoint_opens_in_a_script_that_has_since_begun_to_keep_values(stor
 def test_stored_events_have_todays_names_and_fields(stored):
     events = lines_of(stored)
     assert {"epoch_began", "rank_restarted", "recovered"} <= {event["event"] for event in events} <= EVENTS.keys()
+    for event in events:
+        check("events", event)
+
+
+@each_stored("savepoints_*_events.jsonl")
+def test_stored_events_of_savepoints_have_todays_names_and_fields(stored):
+    events = lines_of(stored)
+    assert {"savepoint_committed", "savepoint_resumed"} <= {event["event"] for event in events} <= EVENTS.keys()
     for event in events:
         check("events", event)
 

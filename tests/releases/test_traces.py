@@ -12,16 +12,11 @@ from click.testing import CliRunner
 from coxless.cli import main
 from coxless_model.checker.system import violations
 from coxless_model.runs import formats, itf
-from tests.releases import RELEASES, version_of
+from tests.releases import RELEASES
 
 HERE = Path(__file__).parent
 OLD_NONE, NONE = json.dumps(itf.OLD_NONE), json.dumps(itf.NONE)
 each_release = pytest.mark.parametrize("release", [release.name for release in RELEASES])
-# For the costly tests, `make test` takes one release of each format that has to be migrated.
-each_release_long_from_0_3 = pytest.mark.parametrize(
-    "release",
-    [pytest.param(it.name, marks=() if version_of(it) in ("0.1.0", "0.2.0") else pytest.mark.long) for it in RELEASES],
-)
 
 
 @cache
@@ -40,9 +35,8 @@ def run_in(text):
     return str(run) if isinstance(run, itf.Deviation) else run
 
 
-@pytest.mark.long
 @pytest.mark.slow
-@each_release_long_from_0_3
+@each_release
 def test_every_trace_of_a_release_opens_with_all_its_steps_and_its_violation(release):
     assert len(traces_of(release)) >= 70
     for name, text in traces_of(release).items():
@@ -96,7 +90,8 @@ TAMPERINGS = {
 }
 
 
-@pytest.mark.long
+@pytest.mark.long_after_first
+@pytest.mark.slow
 @each_release
 @pytest.mark.parametrize("what", TAMPERINGS)
 @pytest.mark.parametrize("name", ["mutants/without_nonce", "clause/left_out_by_mistake_and_unaware"])
@@ -117,8 +112,9 @@ def model_with_new_fields(monkeypatch):
     return lambda: monkeypatch.setattr(itf, "encode", with_new_field)
 
 
-@pytest.mark.long
-@each_release_long_from_0_3
+@pytest.mark.long_after_first
+@pytest.mark.slow
+@each_release
 def test_a_stored_trace_survives_new_fields_in_the_model(release, model_with_new_fields):
     old = traces_of(release)["clause/left_out_by_mistake_and_unaware"]
     run, todays = run_in(old), itf.dumps(itf.loads(old))

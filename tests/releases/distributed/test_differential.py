@@ -22,6 +22,7 @@ def at(script, rank, code, execution):
     return f"rank{rank}:{script}:{number}#{execution}"
 
 
+@pytest.mark.long_after_first
 @pytest.mark.parametrize(
     ("script", "places"),
     [
@@ -33,7 +34,6 @@ def at(script, rank, code, execution):
     ],
     ids=["by_rank", "by_crew", "max_steps"],
 )
-@pytest.mark.long
 def test_a_kill_at_a_delicate_place_changes_nothing(differential, script, places):
     points = [at(script, *place) for place in places]
     differential(2, SCRIPTS / script, points=points, logs=["*.log"], min_ranks=1)
@@ -64,7 +64,7 @@ def test_a_best_score_in_a_plain_variable_is_right_while_rank_0_has_seen_all_epo
     differential(2, SCRIPTS / "imagenet.py", points=[at("imagenet.py", *place) for place in places], min_ranks=1)
 
 
-@pytest.mark.long
+@pytest.mark.long_after_first
 @pytest.mark.parametrize(("arguments", "place"), [([], ("is_best =", 2)), (["resume"], ("if is_best", 1))])
 def test_otherwise_the_log_asks_for_keep_and_that_helps(differential, arguments, place):
     """Rank 0 dies after the last sum of an epoch, and its next process saves by variables that do not fit."""

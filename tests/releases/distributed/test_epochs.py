@@ -142,6 +142,7 @@ class Countdown:
             script.die()
 
 
+@pytest.mark.slow
 @pytest.mark.long_after_first
 @pytest.mark.parametrize("place", ["epoch", "backward", "updated", "evaluation"])
 @pytest.mark.parametrize("no_sync", [False, True])
@@ -174,6 +175,7 @@ def wait_for_the_next_life(place: str, epoch: int, script: Script) -> None:
             assert harbour.lock.wait_for(lambda: any(m.number == 2 for m in (*harbour.joining, *harbour.members)), 60)
 
 
+@pytest.mark.slow
 @pytest.mark.long_after_first
 @pytest.mark.parametrize("place", ["epoch", "backward", "updated", "evaluation"])
 def test_a_rank_that_comes_back_goes_on_in_the_middle_of_the_epoch(store: Any, place: str) -> None:
@@ -191,6 +193,7 @@ def test_a_rank_that_comes_back_goes_on_in_the_middle_of_the_epoch(store: Any, p
     assert back.scheduler.last_epoch == scripts[0].made == EPOCHS * SAMPLES // BATCH // ACCUMULATE
 
 
+@pytest.mark.slow
 @pytest.mark.long_after_first
 @pytest.mark.parametrize(("dies", "times"), [("epoch", 2), ("updated", 6), ("evaluation", 2)])
 @pytest.mark.parametrize(("halves", "scheduled"), [("epoch", False), ("evaluation", False), ("epoch", True)])
@@ -394,6 +397,7 @@ def test_without_a_training_the_functions_say_what_is_missing() -> None:
         DistributedDataParallel(*build_with_sgd(0)).step()
 
 
+@pytest.mark.slow
 @pytest.mark.long_after_first
 @pytest.mark.parametrize(
     ("averages", "dies", "times", "small"),

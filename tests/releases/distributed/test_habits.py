@@ -78,6 +78,7 @@ class Staged:
         return self.stage, torch.rand(())
 
 
+@pytest.mark.slow
 @pytest.mark.long_after_first
 @pytest.mark.parametrize(("persistent", "expected"), [(False, [0, 1]), (True, [0, 0])])
 def test_a_change_of_the_dataset_reaches_the_workers_as_in_torch(store: Any, persistent: bool, expected: Any) -> None:

@@ -130,7 +130,7 @@ def test_the_loss_of_a_rank_for_good_costs_no_update_and_spoils_no_sum(job, deat
     assert ("with model.attempt():" in ended.output) == bool(result.life)
 
 
-@pytest.mark.long
+@pytest.mark.long_after_first
 @pytest.mark.parametrize("death", [("epoch", 2), ("updated", 5), ("evaluation", 3), ("test", 1)], ids=str)
 def test_a_job_that_loses_all_ranks_after_the_first_epoch_does_not_begin_again(job, death):
     ended = job(partial(train, death, {0, 1}, for_good=False))

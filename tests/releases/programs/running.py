@@ -5,11 +5,13 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Mapping
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
 import torch
 
+from coxless.stores.server import start_server
 from tests.releases import unpack
 
 RANKS = 2
@@ -33,15 +35,34 @@ def checkpoint_of(script: Path) -> Path:
     return script.parents[1] / "results" / f"{script.stem}.tar.xz"
 
 
+def has_savepoints(script: Path) -> bool:
+    """Whether it is a program of the main path: savepoints without the decorator."""
+    return script.stem.startswith("savepoints_")
+
+
+def launch(script: Path, folder: Path, environment: Mapping[str, str] | None, *flags: str, code: int = 0) -> None:
+    """Run a copy of the script in `folder`, and expect this exit code of each launcher."""
+    shutil.copytree(script.parent, folder, dirs_exist_ok=True)
+    command = [sys.executable, "-m", "coxless", "run", "--restarts=0", "--checkpoint", CHECKPOINTS, *flags]
+    command += ["--sharded"] * (script.stem == "sharded") + ["--savepoints"] * has_savepoints(script)
+    with ExitStack() as stack:
+        placements = [f"--ranks={RANKS}"]
+        if script.stem == "savepoints_machines":
+            job = f"--store={stack.enter_context(start_server()).address} --run-id={folder.name} --nnodes={RANKS}"
+            placements = [f"{job} --nproc-per-node=1 --node-rank={node}" for node in range(RANKS)]
+        log, launchers = stack.enter_context((folder / "log").open("a")), []
+        for placement in placements:
+            words = [*command, *placement.split(), script.name]
+            launchers.append(subprocess.Popen(words, cwd=folder, env=environment, stdout=log, stderr=log))
+            stack.callback(launchers[-1].kill)
+        assert {each.wait(280) for each in launchers} == {code}, (folder / "log").read_text()
+
+
 def run(script: Path, folder: Path, environment: Mapping[str, str] | None = None, *, resume: bool = False) -> Result:
     """Run a copy of the script in `folder`, from its beginning or from its stored checkpoint."""
-    shutil.copytree(script.parent, folder, dirs_exist_ok=True)
     if resume:
         unpack(checkpoint_of(script), folder)
-    command = [sys.executable, "-m", "coxless", "run", f"--ranks={RANKS}", "--restarts=0", "--checkpoint", CHECKPOINTS]
-    command += ["--sharded"] * (script.stem == "sharded") + [script.name]
-    done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=280)
-    assert done.returncode == 0, done.stdout + done.stderr
+    launch(script, folder, environment)
     return [
         {
             "losses": [float(line) for line in (folder / f"losses{rank}.txt").read_text().split()],

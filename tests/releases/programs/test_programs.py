@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from packaging.version import Version
 
 from tests.releases import RELEASES, version_of
 from tests.releases.programs import running
@@ -13,14 +14,15 @@ SCRIPTS = [script for release in RELEASES for script in running.scripts(release)
 SAVING = [script for script in SCRIPTS if running.checkpoint_of(script).exists()]
 
 
-def each(scripts: list[Path], *, quick: str = "") -> pytest.MarkDecorator:
-    """All are `long`, but the program `quick` of the latest release."""
-    latest = max(RELEASES, key=lambda release: [*map(int, version_of(release).split("."))])
+def each(scripts: list[Path], *, gate=lambda script: True) -> pytest.MarkDecorator:
+    """The gate runs a program as the first release with it has stored it. Its later copies are long."""
+    latest_first = sorted(scripts, key=lambda script: Version(version_of(script.parents[1])), reverse=True)
+    first = {script.name: script for script in latest_first}
     cases = [
         pytest.param(
             script,
             id=f"{version_of(script.parents[1])}-{script.stem}",
-            marks=() if script == latest / f"programs/{quick}.py" else pytest.mark.long,
+            marks=() if script == first[script.name] and gate(script) else pytest.mark.long,
         )
         for script in scripts
     ]
@@ -33,15 +35,14 @@ def stored(script: Path) -> dict[str, Any]:
 
 @pytest.mark.processes
 @pytest.mark.usefixtures("loopback", "quick_processes")
-@each(SCRIPTS)
+@each(SCRIPTS, gate=lambda script: script not in SAVING)
 def test_a_program_gives_the_losses_and_the_weights_that_it_gave(script: Path, tmp_path: Path) -> None:
     running.assert_same(running.run(script, tmp_path), stored(script)["whole"])
 
 
-@pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.usefixtures("loopback", "quick_processes")
-@each(SAVING, quick="tracked")
+@each(SAVING)
 def test_from_a_checkpoint_a_program_makes_only_the_remaining_updates_and_ends_as_if_never_stopped(
     script: Path, tmp_path: Path
 ) -> None:

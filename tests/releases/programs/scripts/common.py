@@ -30,8 +30,11 @@ class Model(nn.Module):
         hidden = self.norm(self.first(x)).tanh() * (0.5 + torch.rand(len(x), 4))
         loss = (self.last(hidden) - x.sum(1, keepdim=True)).square().mean()
         # To a file, since a variable would be restored with the checkpoint.
-        with open(f"losses{os.environ['RANK']}.txt", "a") as file:
+        losses = Path(f"losses{os.environ['RANK']}.txt")
+        with losses.open("a") as file:
             print(loss.item(), file=file)
+        if len(losses.read_text().split()) > float(os.environ.get("FAIL_AFTER", "inf")):
+            raise RuntimeError("the job ends here, and leaves a checkpoint")
         return loss
 
 
