@@ -2,11 +2,13 @@
 # make demo-etcd   that loop on an etcd whose members are killed, too
 # make demo-text   a larger model learns to write: ranks die, and then the whole job, which is started again
 # make demo-finetune   distilgpt2 is fine-tuned with LoRA through the Trainer of transformers, while ranks are killed
-# make test   lints, type-checks, and runs the quick tests and a real fault for each main mechanism: about six minutes
-# make test-long   the campaigns: the proof, Spin, large covers, mutant searches, the soak, matrices of faults, clusters
+# make test   lint, types, the quick tests, and one real kill for each way in: 4 minutes
+# make test-gate   the other tests of .ci/run: one real test for each mechanism
+# make test-long   the campaigns, for hours; AREA="savepoints proof" runs some
+# make campaigns   lists the areas, and the last pass of each
 # make test-gpu    the tests that train on real GPUs; it fails where there is none
 # make check  `make test` without the tests that are slow or start processes
-# Each makes .venv itself; a second run starts at once. Besides:
+# Each installs what it needs into .venv; `make install` installs all. Besides:
 # make verify       the model at its large bounds, the proof, every transition on a real store
 # make soak         a training run whose ranks, store and connections are killed, stopped and cut: MINUTES=30 SEED=7
 # make bench        one advance (recorded, too), the recovery from a crash and the start, measured beside others
@@ -18,16 +20,20 @@ PYTHON ?= python3
 VENV   := .venv
 BIN    := $(VENV)/bin
 STAMP  := $(VENV)/installed
-INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt
+# Most of an install's time would go to compiling modules that are never imported.
+PIP    := $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile
+INSTALL := PIP_CONSTRAINT=constraints.txt $(PIP)
 MINUTES ?= 3
 SEED    ?= 7
-ONLY    = long
+AREA    =
 OPTIONS =
 TORCHFT ?= .venv-torchft/bin/python
 DLROVER ?= .venv-dlrover/bin/python
 
 # Many tests only wait, so there is one more worker than cores.
 PYTEST := $(BIN)/python -m pytest -n 3 --dist worksteal -r fE
+# The timeout of pytest needs the GIL. faulthandler also ends a test that hangs while it holds it.
+GATE := PYTHONHASHSEED=0 $(PYTEST) -o faulthandler_timeout=330 -o faulthandler_exit_on_timeout=true
 
 GPU_TESTS := tests/impl/training/gpu/test_training_on_a_gpu.py \
 	'tests/docs/test_savepoint_examples.py::test_an_example_learns_and_survives_a_kill_with_an_equal_result[fsdp2.py]'
@@ -35,30 +41,36 @@ GPU_TESTS := tests/impl/training/gpu/test_training_on_a_gpu.py \
 # The tests start about a thousand processes. Without the bytecode cache each would compile coxless anew.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo demo-etcd demo-text demo-finetune test test-short test-long test-gpu check lint docs verify soak bench bench-goodput bench-model clean
+.PHONY: demo demo-etcd demo-text demo-finetune test test-short test-gate test-long campaigns install test-gpu check lint docs verify soak bench bench-goodput bench-model clean
 
-demo: $(STAMP)
+demo: $(VENV)/with-demo
 	$(BIN)/python -m examples.savepoints.demo
 	$(BIN)/python -m examples.digits
 
-demo-etcd: $(STAMP)
+demo-etcd: $(VENV)/with-demo $(VENV)/with-etcd
 	$(BIN)/python -m examples.digits --etcd
 
-demo-text: $(STAMP)
+demo-text: $(VENV)/with-demo
 	$(BIN)/python -m examples.text
 
-demo-finetune: $(STAMP)
+demo-finetune: $(VENV)/with-demo-finetune
 	$(BIN)/python -m examples.finetune
 
 # mypy uses one core, so it runs while the tests are collected.
 test: $(STAMP)
-	$(MAKE) --no-print-directory -j 2 lint test-short
+	$(MAKE) --no-print-directory --keep-going -j 2 lint test-short
 
 test-short: $(STAMP)
-	$(PYTEST) -m "not long"
+	$(GATE) --tier quick $(OPTIONS)
+
+test-gate: $(STAMP)
+	$(GATE) --tier gate $(OPTIONS)
 
 test-long: $(STAMP)
-	$(PYTEST) -m "long and $(ONLY)" $(OPTIONS)
+	$(BIN)/python -m tests.tiers.campaigns $(AREA)
+
+campaigns: $(STAMP)
+	@$(BIN)/python -m tests.tiers.campaigns --list
 
 # pytest would skip these tests without a GPU, and exit with 0. They share the devices, so they run one by one.
 test-gpu: $(STAMP)
@@ -66,13 +78,11 @@ test-gpu: $(STAMP)
 	$(BIN)/python -m pytest -r fE $(GPU_TESTS)
 
 check: $(STAMP) lint
-	$(PYTEST) -m "not long and not slow and not processes"
+	$(GATE) --tier quick -m "not slow and not processes"
 
 lint: $(STAMP)
-	$(BIN)/ruff format --check .
-	$(BIN)/ruff check .
-	$(BIN)/lint-imports --no-cache
-	$(BIN)/mypy
+	@code=0; for tool in 'ruff format --check .' 'ruff check .' 'lint-imports --no-cache --no-logo' mypy; do \
+		echo $$tool; $(BIN)/$$tool || code=1; done; exit $$code
 
 docs: $(STAMP)
 	$(BIN)/python docs/pictures/draw.py
@@ -113,15 +123,24 @@ bench-model: $(STAMP)
 	$(BIN)/python -m bench.model.strength
 	$(BIN)/python -m bench.recorded
 
-$(STAMP): pyproject.toml constraints.txt
+install: $(STAMP)
+
+$(VENV)/created: constraints.txt
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
 	$(INSTALL) --upgrade pip  # older ones know no dependency groups
-	$(INSTALL) torch
-	PIP_CONSTRAINT=constraints.txt $(INSTALL) --editable '.[etcd,s3,metrics,model,prove,demo-finetune,lightning,bench]' --group dev
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-deps --upgrade --target $(VENV)/transformers-4.57 \
+	touch $@
+
+# The package with one extra.
+$(VENV)/with-%: pyproject.toml $(VENV)/created
+	$(INSTALL) --editable '.[$*]'
+	touch $@
+
+$(STAMP): pyproject.toml $(VENV)/created
+	$(INSTALL) --editable '.[etcd,s3,metrics,model,prove,demo-finetune,lightning,bench]' --group dev
+	$(PIP) --no-deps --upgrade --target $(VENV)/transformers-4.57 \
 		transformers==4.57.6 huggingface_hub==0.36.2 tokenizers==0.22.2 peft==0.17.1 datasets==4.3.0 httpx==0.28.1 httpcore==1.0.9
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-deps --upgrade --target $(VENV)/timm timm==1.0.32
-	touch $(STAMP)
+	$(PIP) --no-deps --upgrade --target $(VENV)/timm timm==1.0.32
+	touch $@ $(addprefix $(VENV)/with-,demo etcd demo-finetune)
 
 clean:
 	rm -rf $(VENV) out .pytest_cache .mypy_cache .ruff_cache .hypothesis

@@ -7,6 +7,7 @@ Hypothesis tries the same examples in every run, unless `--hypothesis-profile lo
 
 import gc
 import os
+import random
 import signal
 import subprocess
 from collections.abc import Callable, Iterator
@@ -16,12 +17,15 @@ from itertools import count
 from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
+import numpy
 import pytest
 from hypothesis import settings
+from hypothesis.internal.conjecture import providers
 
 from coxless.launcher.torch_environment import quiet_torch  # before torch, which else logs each wait that times out
 
 # isort: split
+from torch import default_generator
 from torch.distributed import TCPStore
 
 from coxless_model.hypothesis_machine import PROFILES
@@ -32,7 +36,7 @@ if TYPE_CHECKING:
     from coxless.stores.server import StoreServer
     from coxless_traces.testkit.local_etcd import LocalEtcd
 
-pytest_plugins = ["pytester", "coxless_traces.testkit.plugin", "tests.tiers", "tests.tiers.s3"]
+pytest_plugins = ["pytester", "coxless_traces.testkit.plugin", "tests.tiers", "tests.s3"]
 
 RUN = "tests"
 """The run of every crew in the tests, unless a test names another.
@@ -58,6 +62,9 @@ with pytest.MonkeyPatch.context() as patch, suppress(ImportError):
 for name, profile in PROFILES.items():
     settings.register_profile(name, profile)
 settings.load_profile("ci")
+# Hypothesis draws constants from the modules imported so far, and has no setting against it. Its examples would change
+# with any source file, and with the tests that the same worker has run before.
+providers._get_local_constants = providers.Constants
 
 NewRun = Callable[..., str]
 NO_ETCD = "etcd is not installed: apt-get install etcd-server, or name the program in COXLESS_ETCD"
@@ -73,6 +80,13 @@ def pytest_collection_finish() -> None:
     gc.freeze()
     gc.set_threshold(10_000)  # the model makes millions of tuples, and no circles
     gc.enable()
+
+
+def pytest_runtest_setup() -> None:
+    """Seed the global generators, so that no test depends on those before it."""
+    random.seed(0)
+    numpy.random.seed(0)
+    default_generator.manual_seed(0)
 
 
 def running_etcd(members: int) -> "Iterator[LocalEtcd]":

@@ -1,6 +1,6 @@
 """Compare the Python model with its independent transcription for Spin, hardened.pml.
 
-    python model/promela/compare.py             the bounds that CI runs
+    python model/promela/compare.py             the bounds of the campaign `spin`
     python model/promela/compare.py --large     larger ones as well
     python model/promela/compare.py --install   install spin and gcc first, by apt-get
 

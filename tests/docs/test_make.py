@@ -51,8 +51,10 @@ def test_each_claim_of_the_demo_can_fail(calm, killed, holding):
 
 
 @pytest.mark.processes
-def test_make_demo_begins_with_the_ordinary_script():
-    assert make("-n", "demo").stdout.splitlines()[0].endswith(f"-m {demo.__name__}")
+def test_make_demo_installs_only_its_extra_and_begins_with_the_ordinary_script(tmp_path):
+    commands = make("-n", "demo", f"VENV={tmp_path}").stdout
+    assert re.findall(r"--editable (.*)", commands) == ["'.[demo]'"]
+    assert re.findall(r"-m (examples.*)", commands)[0] == demo.__name__
 
 
 @pytest.mark.long

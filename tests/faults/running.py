@@ -26,7 +26,7 @@ _processes.set_forkserver_preload(["torch.distributed", "torch._dynamo", "pytest
 
 
 def run(tests: Sequence[str], folder: str, seconds: float) -> tuple[int | None, str]:
-    """Run these tests with the library in `folder` instead of the installed one.
+    """Run those of these tests that the gate runs, with the library in `folder` instead of the installed one.
 
     Returns pytest's exit code, which is None if the tests did not end within so many seconds, and its output.
     """
@@ -67,7 +67,7 @@ def _pytest(tests: Sequence[str], folder: str, output: str) -> None:
 
         if str(coxless.__file__).startswith(folder):
             options = ["-x", "-q", "--durations=0", "-p", "no:cacheprovider", "-p", "no:xdist", "--no-header"]
-            code = int(pytest.main([*options, *tests]))
+            code = int(pytest.main([*options, "-m", "not long", *tests]))
             sys.stdout.flush()
     except BaseException:
         traceback.print_exc()

@@ -1,8 +1,7 @@
-"""Each fault fits the source, and a fixed sample of them is noticed. `python -m tests.faults` tries them all."""
+"""Each fault fits the source, and the runner tells a kill from a survival. `python -m tests.faults` tries them all."""
 
 import ast
 import textwrap
-import zlib
 from functools import cache
 from pathlib import Path
 
@@ -13,8 +12,6 @@ from tests.faults.catalogue import FAULTS
 from tests.faults.fault import LIBRARY, Fault
 from tests.faults.running import NOT_RUN, run
 
-SAMPLE = sorted(FAULTS, key=lambda each: zlib.crc32(each.wrong.encode()))[:32]
-"""The faults that are tried here. A new fault replaces at most one of them, and code that moves replaces none."""
 SOURCE = """
 def first(a):
     return a + 1  # more
@@ -70,11 +67,9 @@ def test_no_fault_is_there_twice() -> None:
     assert len({(each.place, each.old, each.new) for each in FAULTS}) == len(FAULTS)
 
 
-@pytest.mark.long
 @pytest.mark.processes
-@pytest.mark.parametrize("each", SAMPLE, ids=lambda each: each.name)
-def test_a_share_of_the_faults_is_noticed(each: Fault) -> None:
-    result = tried(each)
+def test_a_fault_that_its_tests_notice_is_killed():
+    result = tried(next(each for each in FAULTS if each.module == "runtime.failure_detector"))
     assert result.verdict is Verdict.KILLED, result.output
 
 
@@ -85,7 +80,7 @@ HARMLESS = (
 )
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_fault_that_nobody_notices_survives() -> None:
     """Its tests run and pass. So a killed fault was noticed, and its tests did not just fail to run."""
     result = tried(Fault(*HARMLESS, "nothing", ("impl/protocol/test_values.py",)))
@@ -112,7 +107,6 @@ def test_the_report_has_a_row_for_each_package_and_names_each_survivor() -> None
     ]
 
 
-@pytest.mark.long
 @pytest.mark.slow
 def test_tests_that_do_not_begin_have_noticed_nothing(tmp_path: Path) -> None:
     with pytest.raises(RuntimeError, match="the tests did not run"):

@@ -5,8 +5,8 @@
     def test_...(text):
         reached("accepted" if ... else "refused")
 
-`pytest -rP` prints the counts. Hypothesis also draws constants from the imported modules, so even derandomized examples
-change with any source file. Require only situations that have an `@example`, or that come ten times or more in a run.
+`pytest -rP` prints the counts. The examples are the same in each run, but change with the test and with Hypothesis.
+Require only situations that have an `@example`, or that come ten times or more in a run.
 """
 
 from collections import Counter

@@ -1,6 +1,11 @@
-"""The two test commands share all tests between them, and in CI a missing program fails the run."""
+"""The tiers share all tests between them, and in CI a missing program fails the run."""
+
+import json
 
 import pytest
+
+from tests.tiers import durations
+from tests.tiers.selection import Case
 
 pytestmark = pytest.mark.slow
 
@@ -13,6 +18,13 @@ def test_matrix(case): pass
 
 @pytest.mark.long
 def test_campaign(): pass
+
+@pytest.mark.slow
+def test_slow(): pass
+
+@pytest.mark.processes
+@pytest.mark.parametrize("case", ["a", pytest.param("b", marks=pytest.mark.quick)])
+def test_kill(case): pass
 """
 SKIPS = """
 import pytest
@@ -33,16 +45,40 @@ def run(pytester, *arguments):
     return pytester.runpytest_inprocess("-p", "tests.tiers", "-W", "ignore", *arguments).parseoutcomes()
 
 
-def test_the_first_case_of_a_matrix_is_quick_and_the_others_are_long(pytester):
+@pytest.mark.parametrize(
+    ("tier", "names"),
+    [("quick", "matrix[a] kill[b]"), ("gate", "slow kill[a]"), ("long", "matrix[b] matrix[c] campaign")],
+)
+def test_each_case_has_one_tier(pytester, tier, names):
     pytester.makepyfile(CASES)
-    assert run(pytester, "-m", "not long") == {"passed": 1, "deselected": 3}
-    assert run(pytester, "-m", "long") == {"passed": 3, "deselected": 1}
+    passed, _, _ = pytester.inline_run("-p", "tests.tiers", "-W", "ignore", f"--tier={tier}").listoutcomes()
+    assert [each.nodeid.partition("::test_")[2] for each in passed] == names.split()
 
 
-@pytest.mark.parametrize(("begin_by", "outcomes"), [(0, {"passed": 2, "skipped": 2}), (2**40, {"passed": 4})])
-def test_only_further_cases_are_left_out_when_the_time_is_up(pytester, begin_by, outcomes):
-    pytester.makepyfile(CASES)
-    assert run(pytester, f"--begin-by={begin_by}") == outcomes
+def test_a_case_keeps_its_tier_when_it_is_named_alone(pytester):
+    assert run(pytester, "-m", "not long", f"{pytester.makepyfile(CASES)}::test_matrix[b]") == {"deselected": 1}
+
+
+def test_only_the_timing_campaign_checks_a_wall_clock_bound(pytester):
+    pytester.makepyfile("def test_late(wall_clock_bound): wall_clock_bound(2, 1)\ndef test_other(): pass")
+    assert (run(pytester), run(pytester, "--timing")) == ({"passed": 2}, {"failed": 1, "deselected": 1})
+
+
+@pytest.mark.parametrize(("selection", "kept"), [(["-k", "test_"], ["other"]), ([], [])], ids=["some", "all"])
+def test_costly_tests_are_recorded_and_only_a_whole_run_drops_records(pytester, monkeypatch, selection, kept):
+    file = pytester.makefile(".json", json.dumps({"quick": {"stays": 1}, "gate": {"other": 1}}))
+    monkeypatch.setattr(durations, "FILE", file)
+    pytester.makeini("[pytest]\ntestpaths = test_a.py")
+    pytester.makepyfile(test_a=CASES)
+    run(pytester, "--record-durations", "--tier=gate", *selection)
+    assert list(durations.recorded()["gate"]) == [*kept, "test_a.py::test_kill", "test_a.py::test_slow"]
+    assert durations.recorded()["quick"] == {"stays": 1}
+
+
+def test_each_case_counts_against_the_budget_of_its_tier():
+    cases = [Case(f"a[{number}]", tier, True) for number, tier in enumerate(["gate", "gate", "long", "quick"])]
+    known = {"gate": {"a": 7}, "quick": {}}
+    assert (durations.seconds_of("gate", cases, known), durations.unrecorded(cases, known)) == (14, ["a"])
 
 
 @pytest.mark.parametrize(("ci", "outcomes"), [("", {"skipped": 4}), ("true", {"skipped": 1, "errors": 3})])

@@ -1,17 +1,8 @@
 """The record of the runs on other versions of torch."""
 
-import shlex
-
 import pytest
 
-from tests.tiers.versions import PYTEST, ROOT, counted, main, updated
-
-
-def test_it_runs_what_make_test_runs():
-    makefile = (ROOT / "Makefile").read_text()
-    assert f"PYTEST := $(BIN)/python {shlex.join(PYTEST[:-2])}\n" in makefile
-    assert makefile.partition("\ntest:")[2].partition("\n\n")[0].endswith(" lint test-short")
-    assert f'\ntest-short: $(STAMP)\n\t$(PYTEST) -m "{PYTEST[-1]}"\n' in makefile
+from tests.tiers.versions import counted, main, updated
 
 
 def test_an_error_counts_as_a_failure():

@@ -1,6 +1,6 @@
 """Runs the tests with another interpreter, and so another torch, and records the counts in versions.md.
 
-    python -m tests.tiers.versions ../new/bin/python               the tests of `make test`
+    python -m tests.tiers.versions ../new/bin/python               the tests of the gate
     python -m tests.tiers.versions ../old/bin/python --training    only those of training
     python -m tests.tiers.versions ../old/bin/python --savepoints  those of savepoints, the long ones too
 
@@ -23,7 +23,7 @@ from bench import HARDWARE, machine
 
 ROOT = Path(__file__).resolve().parents[2]
 PYTEST = ("-m", "pytest", "-n", "3", "--dist", "worksteal", "-r", "fE", "-m", "not long")
-"""As in `make test`."""
+"""Both tiers of the gate."""
 TRAINING = ("tests/impl/training", "tests/releases/distributed")
 SAVEPOINTS = ("tests/impl/savepoints", "-m", "")
 HEAD = ("| torch | Python | tests | passed | failed | skipped | date |", "|---|---|---|---:|---:|---:|---|")
@@ -70,9 +70,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     torch, version, library = said.strip().split(" ", 2)
     if not Path(library).resolve().is_relative_to(ROOT):
         parser.error(f"{python} imports {library}: run {python} -m pip install --no-deps --editable {ROOT}")
-    tests, chosen = "`make test`, without the linters", tuple[str, ...]()
+    tests, chosen = "the gate, without linters and docs", tuple[str, ...]()
     if given.training:
-        tests, chosen = "`make test`, training only (`--training`)", TRAINING
+        tests, chosen = "the gate, training only (`--training`)", TRAINING
     elif given.savepoints:
         tests, chosen = "savepoints, with the long tests (`--savepoints`)", SAVEPOINTS
     environment = os.environ | {"PATH": f"{python.parent}{os.pathsep}{os.environ['PATH']}"}

@@ -10,7 +10,7 @@ SHAPES = "impl/tracking/tracked/test_shapes.py::"
 PARTS = "impl/tracking/tracked/test_parts.py::"
 CHECK = "impl/savepoints/resumes/test_check.py::"
 RESIZED = "impl/savepoints/resizing/test_jobs.py::"
-REENTRIES = "impl/tracking/ddp/test_reentries.py::"
+DECORATOR = "impl/savepoints/front_ends/reentry/test_decorator.py::"
 TREES = "impl/tracking/test_trees.py::"
 GENERATORS = "impl/tracking/test_generators.py::"
 CARRIED = "impl/tracking/variables/test_carried.py::"
@@ -108,7 +108,7 @@ FAULTS: tuple[Fault, ...] = (
     Fault("tracking.session:Session.engine",
         "self.at_exit.append(lambda _: installed.close())", "pass",
         "a fault within track() keeps the model alive, and each later fault restarts all ranks",
-        (f"{REENTRIES}test_a_failure_at_each_step_leaves_the_bits_of_plain_ddp_in_each_configuration",)),
+        (f"{DECORATOR}test_a_fault_within_track_leaves_no_signal_handler_installed",)),
     Fault("_internal.trees.mapping:mapped_with_paths",
         "Counter(items) if isinstance(tree, Counter) else items", "items",
         "the milestones of a MultiStepLR come back as a plain dictionary",

@@ -106,6 +106,7 @@ def test_an_elastic_function_is_refused_before_it_joins(monkeypatch: pytest.Monk
     assert f"torch {torch.__version__} does not have" in str(refusal.value)
 
 
+@pytest.mark.slow
 def test_a_server_that_knows_less_than_the_client_is_named(
     open_server: TCPStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -6,7 +6,9 @@ from pathlib import Path
 
 import pytest
 
-IMPL = Path(__file__).parents[2] / "impl"
+pytestmark = pytest.mark.slow
+
+IMPL = Path(__file__).parents[1] / "impl"
 PYTORCH, INTROSPECTION = "coxless/_internal/pytorch/", "coxless/_internal/introspection/"
 
 ADAPTERS = ("coxless/integrations/", "coxless_deprecated/checkpoints/")
@@ -15,7 +17,7 @@ OF_FRAMEWORKS_TOO = {"_iterator", "_version"}
 OF_OTHER_LIBRARIES = {
     "Python": "_replace _asdict _fields _make _field_defaults _exit _data _find_and_load_unlocked _set_native_id "
     "_target _register_atexit _run_exitfuncs _SimpleCData _lru_cache_wrapper _thread _hashlib _blake2 _sha3 _queue "
-    "_getframe _current_frames _ZSt13set_terminatePFvvE",
+    "_getframe _current_frames",
     "accelerate": "_reset_state",
     "datasets": "_state_dict _starting_state_dict",
     "fsspec": "_find _unclosable _get_kwargs_from_urls _strip_protocol",

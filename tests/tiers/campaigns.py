@@ -1,0 +1,170 @@
+"""Runs the campaigns, and records the commit at which each has passed: `make test-long AREA="savepoints proof"`.
+
+Exit code: 0 all have passed, 1 not so, 2 a wrong name.
+"""
+
+import argparse
+import datetime
+import hashlib
+import json
+import os
+import random
+import shlex
+import subprocess
+import sys
+import time
+from pathlib import Path
+from typing import NamedTuple
+
+ROOT = Path(__file__).parents[2]
+RECORD = "tests/tiers/campaigns.json"
+PYTEST = "{python} -m pytest -n 3 --dist worksteal -r fE"
+_MODEL = ("model/coxless_model/spec/**/*.py", "model/coxless_model/checker/**/*.py")
+
+
+class Campaign(NamedTuple):
+    paths: str = ""
+    """The folders and files below `tests` whose long tests it runs. Where two campaigns match, the longer path wins."""
+    commands: tuple[str, ...] = ()
+    """What it runs besides. `{seed}` is new each time."""
+    inputs: tuple[str, ...] = ()
+    """Patterns of files. The gate fails if these have changed since the last pass."""
+    pins: tuple[str, ...] = ()
+    """The same for the versions of these packages in constraints.txt."""
+
+
+CAMPAIGNS = {
+    "savepoints": Campaign("impl/savepoints/"),
+    "trainers": Campaign("impl/savepoints/front_ends/"),
+    "tracking": Campaign("impl/tracking/"),
+    "decorator": Campaign("impl/savepoints/front_ends/reentry/ impl/tracking/guard/ impl/tracking/ddp/"),
+    "launcher": Campaign("impl/launcher/ impl/status/"),
+    "clusters": Campaign("impl/launcher/cluster/ impl/status/doctor/test_several_hosts.py"),
+    "protocol": Campaign("impl/protocol/ impl/runtime/ impl/failures/ impl/stores/"),
+    "training": Campaign("impl/training/ impl/hosts/ releases/distributed/ traces/training/"),
+    "releases": Campaign("releases/"),
+    "model": Campaign("model/ traces/training/test_savepoints.py traces/training/test_mirrors.py"),
+    "proof": Campaign(
+        "model/proof/ model/cli/test_prove.py",
+        inputs=(
+            *_MODEL,
+            "model/coxless_model/proof/**/*.py",
+            "model/coxless_model/cli/prove.py",
+            "tests/model/proof/**/*.py",
+        ),
+        pins=("z3-solver", "cvc5"),
+    ),
+    "spin": Campaign("model/test_promela.py", inputs=(*_MODEL, "model/promela/*.p*", "tests/model/test_promela.py")),
+    "traces": Campaign("traces/"),
+    "simulation": Campaign("traces/simulation/"),
+    "pages": Campaign("pages/"),
+    "docs": Campaign("docs/ fuzz/"),
+    "bench": Campaign("bench/"),
+    "soak": Campaign("soak/"),
+    "mutants": Campaign("faults/", ("{python} -m tests.faults --out out/bench",)),
+    "timing": Campaign(commands=("{python} -m pytest -r fE --timing",)),
+    "seeds": Campaign(
+        commands=(
+            "{python} -m coxless hypothesis --seed {seed}",
+            "{python} -m coxless hypothesis --seed {seed} --target tcp",
+            "{python} -m coxless fuzz --seed {seed} --seconds 30",
+            "{python} -m coxless_traces.simulation.campaign --seed {seed} --minutes 5 --out out/bench",
+        )
+    ),
+    "versions": Campaign("tiers/", (f".ci/with-newer-etcd {PYTEST} tests/impl/stores/etcd",)),
+}
+
+
+def area_of(nodeid):
+    """The campaign in whose folders a test lies, or None."""
+    paths = {path: area for area, campaign in CAMPAIGNS.items() for path in campaign.paths.split()}
+    return paths.get(max((path for path in paths if nodeid.startswith(f"tests/{path}")), key=len, default=None))
+
+
+def digest_of(campaign):
+    """A hash of the names and contents of its inputs."""
+    pinned = (ROOT / "constraints.txt").read_text(encoding="utf-8").splitlines()
+    parts = [line for line in pinned if line.partition("==")[0] in campaign.pins]
+    for pattern in campaign.inputs:
+        files = sorted(ROOT.glob(pattern))
+        assert files, f"no file matches {pattern}: follow the move in CAMPAIGNS"
+        parts += [(file.relative_to(ROOT).as_posix(), file.read_text(encoding="utf-8")) for file in files]
+    return hashlib.sha256(json.dumps(parts).encode()).hexdigest()[:16]
+
+
+def last_passes():
+    return json.loads((ROOT / RECORD).read_text(encoding="utf-8"))
+
+
+def outdated():
+    """The campaigns whose inputs have changed since their last pass."""
+    passes = last_passes()
+    watched = {area: campaign for area, campaign in CAMPAIGNS.items() if campaign.inputs}
+    return [area for area, campaign in watched.items() if passes.get(area, {}).get("inputs") != digest_of(campaign)]
+
+
+def git(*words):
+    return subprocess.run(["git", *words], cwd=ROOT, capture_output=True, text=True).stdout.strip()
+
+
+def clean_commit():
+    """The commit that is checked out; "" if the files differ from it."""
+    return "" if git("status", "--porcelain", "--", f":!{RECORD}") else git("rev-parse", "--short=10", "HEAD")
+
+
+def commands_of(area, seed):
+    campaign = CAMPAIGNS[area]
+    paths = " ".join(f"tests/{path}" for path in campaign.paths.split())
+    lines = [f"{PYTEST} --tier long --area {area} {paths}"] * bool(paths) + [*campaign.commands]
+    return [[word.format(python=sys.executable, seed=seed) for word in shlex.split(line)] for line in lines]
+
+
+def run(area):
+    """Run all commands of a campaign, record a pass, and return whether it was one."""
+    commit, began, codes = clean_commit(), time.monotonic(), []
+    for command in commands_of(area, random.randrange(1_000_000)):
+        print(f"== {area}: {shlex.join(command)}", flush=True)
+        # With CI=true a missing program fails its tests. Skipped, they would count as a pass.
+        codes.append(subprocess.run(command, cwd=ROOT, env=os.environ | {"CI": "true"}).returncode)
+    if any(codes):
+        return False
+    if not commit or commit != clean_commit():
+        print(f"{area} has passed, but not on the files of one commit. To record it, commit them and run it again.")
+        return True
+    entry = {"commit": commit, "date": str(datetime.date.today()), "seconds": round(time.monotonic() - began)}
+    if CAMPAIGNS[area].inputs:
+        entry["inputs"] = digest_of(CAMPAIGNS[area])
+    (ROOT / RECORD).write_text(json.dumps(last_passes() | {area: entry}, indent=2) + "\n", encoding="utf-8")
+    return True
+
+
+def listing():
+    """A line for each campaign, with its last pass."""
+    passes, changed = last_passes(), outdated()
+    for area in CAMPAIGNS:
+        if (last := passes.get(area)) is None:
+            yield f"{area:11} no pass is recorded"
+            continue
+        behind = git("rev-list", "--count", f"{last['commit']}..HEAD") or "?"
+        notes = f", in {last['seconds']} s" if "seconds" in last else ""
+        notes += ", and its inputs have changed" * (area in changed)
+        yield f"{area:11} passed on {last['date']} at {last['commit']}, {behind} commits ago{notes}"
+
+
+def main(arguments=None):
+    parser = argparse.ArgumentParser(prog="python -m tests.tiers.campaigns", description=__doc__)
+    parser.add_argument("areas", nargs="*", metavar="AREA", help=f"of {', '.join(CAMPAIGNS)} (all)")
+    parser.add_argument("--list", action="store_true", help="print the last pass of each, and run nothing")
+    given = parser.parse_args(arguments)
+    if unknown := [area for area in given.areas if area not in CAMPAIGNS]:
+        parser.error(f"there is no area {unknown[0]!r}: choose from {', '.join(CAMPAIGNS)}")
+    if given.list:
+        print(*listing(), sep="\n")
+        return 0
+    passed = {area: run(area) for area in given.areas or CAMPAIGNS}
+    print(*(f"{area:11} {'passed' if good else 'FAILED'}" for area, good in passed.items()), sep="\n")
+    return 0 if all(passed.values()) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())
