@@ -40,7 +40,6 @@ def blocks() -> list[Block]:
 PYTHON = [block for block in blocks() if block.language == "python"]
 
 
-@pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.usefixtures("quick_processes")
 @pytest.mark.parametrize("block", [each for each in PYTHON if not each.mark], ids=lambda block: block.place)

@@ -33,6 +33,7 @@ def output(*words: str) -> Any:
     return json.loads(CliRunner().invoke(main, [*words, "--json"]).stdout)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "words",
     [
@@ -55,7 +56,6 @@ def test_every_stored_trace_fits_its_schema() -> None:
         check("trace", json.loads(file.read_text(encoding="utf-8")))
 
 
-@pytest.mark.long
 @pytest.mark.slow
 def test_a_recording_and_the_verdict_on_it_fit_their_schemas(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COXLESS_TRACE", str(tmp_path))
@@ -69,7 +69,6 @@ def test_a_recording_and_the_verdict_on_it_fit_their_schemas(tmp_path: Path, mon
     check("validate", output("validate", str(tmp_path)))
 
 
-@pytest.mark.long
 @pytest.mark.slow
 def test_the_status_of_a_crew_fits_its_schema(tmp_path: Path) -> None:
     (tmp_path / "store").touch()

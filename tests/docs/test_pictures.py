@@ -32,6 +32,7 @@ def rows() -> dict[str, list[list[str]]]:
     return found
 
 
+@pytest.mark.slow
 def test_every_picture_is_drawn_from_its_source() -> None:
     for name, text in draw.pictures().items():
         assert (PICTURES / name).read_text(encoding="utf-8") == text, f"{name}: run python docs/pictures/draw.py"

@@ -174,7 +174,6 @@ lines = st.one_of(
 """Random flags are added to one of these. By themselves they hardly ever make a job of several machines."""
 
 
-@pytest.mark.long
 @pytest.mark.slow
 @reaches("an error", "no rendezvous", "a rendezvous")
 @settings(settings.get_profile("ci"), max_examples=400)

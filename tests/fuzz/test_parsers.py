@@ -145,7 +145,6 @@ WELL_FORMED = {
 }
 
 
-@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("name", PARSERS)
 @reaches("accepted", "refused")
@@ -196,6 +195,7 @@ def test_keys_of_any_name_can_be_listed(names: list[str]) -> None:
     reached(*{"a heartbeat" if name.startswith("heartbeat") else "a barrier" for name in doomed})
 
 
+@pytest.mark.slow
 @MANY
 @given(st.binary(max_size=60), st.binary(max_size=60))
 def test_only_what_was_sealed_is_unsealed(value: bytes, foreign: bytes) -> None:
@@ -331,6 +331,7 @@ def test_any_rank_in_the_environment_is_one_or_is_told_not_to_be(rank: str, size
 DURATIONS = [timedelta(seconds=each) for each in (5, 30, 0.25, 300, 600)]
 
 
+@pytest.mark.slow
 @reaches("accepted", "refused")
 @MANY
 @given(

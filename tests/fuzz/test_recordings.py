@@ -167,7 +167,6 @@ def test_a_spoilt_recording_gets_a_verdict(recorded: Path, tmp_path: Path, which
     reached(verdict.word)
 
 
-@pytest.mark.long
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture], deadline=None, max_examples=30)
 @given(st.from_regex(r"(rank[0-9]|supervisor)\.[0-9]{1,4}\.[0-9]{1,4}\.jsonl", fullmatch=True), st.binary(max_size=60))
 @example("rank.jsonl", b'{"n":0,"t":"start"}')

@@ -79,7 +79,8 @@ def test_every_fair_run_ends_although_the_launcher_never_has_to_give_up_a_round(
         assert check_liveness(system).verdict is Verdict.HOLDS
 
 
-@long
+@pytest.mark.long_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("guard", GUARDS)
 def test_without_a_guard_its_property_is_violated(guard):
     assert counterexample_without(guard).property == GUARDS[guard]

@@ -209,6 +209,7 @@ def test_library_and_model_agree_in_every_branch_with_more_than_150_ranks() -> N
     assert {1, MOST} <= {size for _, size in seen}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("most", [LARGE, 3, 40])
 @pytest.mark.parametrize("function", ["committed_by", "absent_of"])
 def test_a_library_that_looks_only_at_the_first_members_differs(

@@ -146,6 +146,7 @@ def test_a_run_of_a_mutant_that_never_needs_the_guard_is_no_disagreement():
     assert "2 steps, no difference, as expected" in done.output
 
 
+@pytest.mark.slow
 def test_a_failure_of_a_training_mutant_replays_and_has_no_picture():
     found = coxless("check", f"Training:{ROLLS_BACK_ALWAYS.upper()}", "-o", "a.json")
     assert printed(found) == [["replay", "a.json"]]

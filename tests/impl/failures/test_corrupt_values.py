@@ -264,7 +264,9 @@ CASES = [(name, kind) for name in SITUATIONS for kind in FOREIGN if kind not in 
 
 
 @pytest.mark.parametrize(("name", "kind"), CASES, ids=[f"{name}: {kind}" for name, kind in CASES])
-def test_a_foreign_value_is_one_error_at_once(server: StoreServer, store: Any, name: str, kind: str) -> None:
+def test_a_foreign_value_is_one_error_at_once(
+    server: StoreServer, store: Any, name: str, kind: str, wall_clock_bound
+) -> None:
     with ExitStack() as stack:
         key, act = SITUATIONS[name](Scene(server.address, store, stack))
         store.set(key, FOREIGN[kind])
@@ -281,7 +283,7 @@ def test_a_foreign_value_is_one_error_at_once(server: StoreServer, store: Any, n
         assert len(message) < 600
         assert message.isascii()
         assert message.isprintable()
-        assert time.monotonic() - began < 30  # of the 60 that an advance may take
+        wall_clock_bound(time.monotonic() - began, 30)  # of the 60 that an advance may take
 
 
 # --- what is written as the crew itself would write it

@@ -48,7 +48,7 @@ def test_the_six_phases_of_a_healthy_iteration(start: Start) -> None:
         assert all(view["committed"] for view in views)
 
 
-def test_scenario_1_a_rank_crashes_in_training_and_the_others_go_on(start: Start) -> None:
+def test_scenario_1_a_rank_crashes_in_training_and_the_others_go_on(start: Start, wall_clock_bound) -> None:
     ranks = founded(start)
     before = step(ranks, 2)[0]
     ranks[1].signal(signal.SIGKILL)
@@ -57,7 +57,8 @@ def test_scenario_1_a_rank_crashes_in_training_and_the_others_go_on(start: Start
     assert [view["ranks"] for view in views] == [[0, 2], [0, 2]]
     assert all(view["committed"] for view in views), "both that went on voted ok"
     # Not before the heartbeat timeout, because a slow rank must not be left out; and not long after it.
-    assert SILENT - 0.5 < views[0]["at"] - before["at"] < SILENT + 2
+    assert views[0]["at"] - before["at"] > SILENT - 0.5
+    wall_clock_bound(views[0]["at"] - before["at"], SILENT + 2)
     assert [view["ranks"] for view in step(others, 4)] == [[0, 2], [0, 2]]
 
 
@@ -93,7 +94,7 @@ def test_a_mark_by_whoever_saw_the_process_end_spares_the_timeout(start: Start, 
     assert [view["ranks"] for view in step([ranks[0], ranks[2]], 2)] == [[0, 2], [0, 2]]
 
 
-@pytest.mark.long
+@pytest.mark.long_after_first
 @pytest.mark.parametrize("fault", ["arrive@2", "propose_same_epoch@2", "won@3", "wake@3"])
 def test_a_kill_at_any_point_of_the_barrier_leaves_nobody_waiting(start: Start, fault: str) -> None:
     """Only the rank that wins is killed by won@3 and wake@3.
@@ -149,7 +150,6 @@ def test_a_process_that_is_killed_as_it_starts_costs_its_rank_an_incarnation_and
     assert (back["iteration"], back["holds"], back["member"].partition("-")[0]) == (number, False, "2.4")
 
 
-@pytest.mark.long
 def test_a_frozen_rank_is_left_behind_learns_it_and_comes_back_without_the_state(start: Start) -> None:
     ranks = founded(start)
     step(ranks, 2)

@@ -89,7 +89,7 @@ def test_a_store_that_many_use_may_take_longer_to_answer(address: str, size: int
 
 
 @pytest.mark.slow
-def test_connections_that_gave_up_a_busy_store_do_not_all_come_back_at_once(address: str) -> None:
+def test_connections_that_gave_up_a_busy_store_do_not_all_come_back_at_once(address: str, wall_clock_bound) -> None:
     def pause_after(silent: float, size: int) -> float:
         connection = Connection(coxless.connect(address), world_size=size)
         connection.shut_down(silent)
@@ -104,7 +104,7 @@ def test_connections_that_gave_up_a_busy_store_do_not_all_come_back_at_once(addr
         random.seed(1)  # as training scripts do, on every rank
         pauses.append(pause_after(2.6, 164))
     assert len(set(pauses)) == 4, "each at another time"
-    assert all(0.0 <= pause <= 0.5 for pause in pauses)
+    wall_clock_bound(max(pauses), 0.5)
     assert pause_after(2.6, 64) == 0.0, "a few may come at once"
     assert pause_after(0.2, 1000) == 0.0, "its deadline passed, or its server went away: that is no busy store"
 

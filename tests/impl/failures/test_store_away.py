@@ -103,7 +103,7 @@ class Outcome(NamedTuple):
 
 @pytest.mark.long
 @pytest.mark.parametrize("phase", PHASES)
-def test_a_store_that_stays_away_costs_no_state(server: StoreServer, phase: str) -> None:
+def test_a_store_that_stays_away_costs_no_state(server: StoreServer, phase: str, wall_clock_bound) -> None:
     where = PHASES[phase]
     joined, lock = threading.Barrier(SIZE), threading.Lock()
     crews: dict[int, Crew] = {}
@@ -154,7 +154,7 @@ def test_a_store_that_stays_away_costs_no_state(server: StoreServer, phase: str)
     for outcome in outcomes:
         assert type(outcome.error) is StoreUnreachableError
         assert str(outcome.error).startswith(f"the store at {server.address} cannot be reached: ")
-        assert outcome.after < BOUND
+        wall_clock_bound(outcome.after, BOUND)
         after = state_of(outcome.rank.model, outcome.rank.optimizer)
         assert same(after, outcome.before), "untouched"
         assert same(saved_and_loaded(outcome.rank), after), "and saveable"

@@ -68,7 +68,9 @@ def test_a_stopped_store_holds_up_no_call(server: StoreServer, crew: Crew, call:
     assert time.monotonic() - started < MUCH_LATER
 
 
-def test_joining_with_a_store_object_whose_server_is_stopped_is_an_error_in_time(server: StoreServer) -> None:
+def test_joining_with_a_store_object_whose_server_is_stopped_is_an_error_in_time(
+    server: StoreServer, wall_clock_bound
+) -> None:
     store = coxless.connect(server.address)
     stopped(server.pid)
     started = time.monotonic()
@@ -76,7 +78,7 @@ def test_joining_with_a_store_object_whose_server_is_stopped_is_an_error_in_time
         StoreUnreachableError, match=f"listens at {server.address} but does not answer as a store within 1 s"
     ):
         coxless.join(store, rank=0, world_size=1, timeout=LIMIT)
-    assert time.monotonic() - started < MUCH_LATER
+    wall_clock_bound(time.monotonic() - started, MUCH_LATER)
 
 
 def test_a_connection_whose_server_is_stopped_is_made_once_it_runs_again_and_not_many_times(
@@ -101,18 +103,21 @@ def test_a_connection_whose_server_is_stopped_is_made_once_it_runs_again_and_not
     assert connection.add("k", 1) == 1
 
 
-def test_the_deadline_of_a_connection_ends_an_operation_before_the_limit_of_its_reply(server: StoreServer) -> None:
+def test_the_deadline_of_a_connection_ends_an_operation_before_the_limit_of_its_reply(
+    server: StoreServer, wall_clock_bound
+) -> None:
     connection = Connection(coxless.connect(server.address))
     stopped(server.pid)
+    connection.reply_limit = 3600.0
     connection.deadline = started = time.monotonic()
     with pytest.raises(ConnectionBroken):
         connection.add("k", 1)
-    assert time.monotonic() - started < 2.0, "2.6 s without a deadline"
+    wall_clock_bound(time.monotonic() - started, 2.0)
 
 
 @pytest.mark.skipif(not hasattr(TCPStore, "list_keys"), reason="this torch's TCPStore has no list_keys")
 def test_a_store_that_hangs_while_it_lists_its_keys_does_not_stop_the_process(
-    server: StoreServer, monkeypatch: pytest.MonkeyPatch
+    server: StoreServer, monkeypatch: pytest.MonkeyPatch, wall_clock_bound
 ) -> None:
     """Torch holds the GIL there, so no watchdog can end the call."""
     connection = Connection(coxless.connect(server.address))
@@ -128,7 +133,7 @@ def test_a_store_that_hangs_while_it_lists_its_keys_does_not_stop_the_process(
     started = time.monotonic()
     with pytest.raises(ConnectionBroken):
         connection.list_keys()
-    assert time.monotonic() - started < 10
+    wall_clock_bound(time.monotonic() - started, 10)
     assert connection.broken
     resuming.kill()
     resuming.wait()

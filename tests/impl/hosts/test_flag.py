@@ -25,8 +25,8 @@ print("result", weight.weight.item())
 """
 
 
+@pytest.mark.quick
 @pytest.mark.processes
-@pytest.mark.long
 @pytest.mark.usefixtures("quick_processes")
 def test_a_loop_on_a_crew_of_hosts_survives_a_kill(machines, tmp_path):  # noqa: F811
     (script := tmp_path / "train.py").write_text(ON_HOSTS)

@@ -64,7 +64,8 @@ def complete(log: Log, moment: float) -> list[str] | None:
     )
 
 
-def test_the_others_go_on_within_a_second_after_a_rank_is_killed() -> None:
+@pytest.mark.long
+def test_the_others_go_on_within_a_second_after_a_rank_is_killed(wall_clock_bound) -> None:
     log = Log()
 
     def at_once(exited: Exited) -> timedelta:
@@ -96,5 +97,5 @@ def test_the_others_go_on_within_a_second_after_a_rank_is_killed() -> None:
             assert all(committed for _, _, committed, _ in lines), "all three that went on voted ok"
             assert len({number for _, number, _, _ in lines}) == 1
             recoveries.append(max(at for at, *_ in lines) - moment)
-    assert statistics.median(recoveries) < BOUND + STEP, recoveries
+    wall_clock_bound(statistics.median(recoveries), BOUND + STEP)
     print(f"recovered in {', '.join(f'{one:.2f} s' for one in recoveries)}")

@@ -338,7 +338,7 @@ def test_what_a_dead_rank_started_dies_with_it(server: StoreServer) -> None:
         until(lambda: gone(worker))
 
 
-@pytest.mark.long
+@pytest.mark.long_after_first
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 143)])
 def test_the_command_ends_everything_on_a_signal(number: signal.Signals, code: int, tmp_path: Path) -> None:
     program = tmp_path / "train.py"
@@ -388,7 +388,6 @@ def test_a_rank_comes_back_although_somebody_has_cleaned_up_the_temporary_folder
         watch.until(supervisor, lambda: watch.seen("here", 2)() and Kind.MARKED_DEAD in watch.kinds())
 
 
-@pytest.mark.long
 def test_when_the_supervisor_is_killed_its_ranks_and_its_store_die(tmp_path: Path) -> None:
     """One empty folder is made again, and removed at the end."""
     temporary = tmp_path / "tmp"

@@ -73,6 +73,7 @@ def test_a_recording_ends_at_a_limit_with_a_unit(tmp_path: Path) -> None:
     assert 950 < recorder.path.stat().st_size < 1100
 
 
+@pytest.mark.slow
 def test_no_module_reads_a_variable_by_itself() -> None:
     reads = [
         f"{path.relative_to(LIBRARY)}:{node.lineno}"

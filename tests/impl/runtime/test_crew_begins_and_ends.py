@@ -143,9 +143,14 @@ FAILURES = {
 }
 
 
-@pytest.mark.long
 @pytest.mark.slow
-@pytest.mark.parametrize("failure", FAILURES)
+@pytest.mark.parametrize(
+    "failure",
+    [
+        pytest.param(each, marks=[pytest.mark.long] * (each not in ("no first connection", "another run")))
+        for each in FAILURES
+    ],
+)
 def test_a_crew_that_cannot_be_joined_leaves_nothing_open(server: StoreServer, tmp_path: Path, failure: str) -> None:
     # In a new process: here, an attempt to connect that an earlier test has abandoned opens a socket for each retry.
     code = f"import sys; from {__name__} import fail_to_join; fail_to_join(*sys.argv[1:])"
@@ -165,9 +170,8 @@ def fail_to_join(address: str, folder: str, failure: str) -> None:
         coxless.join(store, rank=0, world_size=1)
     assert [connection.broken for connection in connections.made] == [True] * opened
     connections.made.clear()
-    time.sleep(0.05)  # a thread that has made its connection may still be ending, and refer to it
-    gc.collect()  # torch closes the socket of a client when nothing refers to it any more
-    assert held() <= before, held() - before
+    # A thread that has made its connection may still refer to it, and torch closes the socket only when nothing does.
+    until(lambda: held() <= before, lambda: held() - before, seconds=30, meanwhile=gc.collect)
 
 
 @pytest.mark.parametrize("failure", ["no second connection", "another run"])

@@ -31,7 +31,6 @@ def test_a_kill_repeats_the_steps_since_the_last_savepoint_and_says_how_many(tmp
     assert not [each for each in Path("/proc/self/fd").iterdir() if "coxless-slot" in os.path.realpath(each)]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("faults", "resumed"),
     [
@@ -51,13 +50,12 @@ def test_a_fault_at_any_place_changes_no_bit(faults, resumed, tmp_path):
     assert job.told("savepoint_resumed", "position") == resumed
 
 
-@pytest.mark.long
 def test_nor_does_a_killed_loader_worker(tmp_path):
     job = survived(Job("epochs.py", 2, tmp_path, every=2, WORKERS=1, FAULTS="worker:1:5").run(), WORKERS=1)
     assert ["DataLoader worker" in reason for reason in job.told("rank_failed", "reason")] == [True]
 
 
-@pytest.mark.long
+@pytest.mark.long_after_first
 @pytest.mark.parametrize("fault", ["hang", "freeze"])
 def test_a_rank_that_keeps_the_others_waiting_is_the_culprit(fault, tmp_path):
     job = survived(Job("epochs.py", 2, tmp_path, every=3, COXLESS_COLLECTIVE_TIMEOUT=4, FAULTS=f"{fault}:1:7").run())
@@ -67,14 +65,13 @@ def test_a_rank_that_keeps_the_others_waiting_is_the_culprit(fault, tmp_path):
         assert "in strike" in job.errors  # its stack
 
 
-@pytest.mark.long
 def test_a_single_process_that_hangs_is_restarted_after_the_stall_timeout(tmp_path):
     job = Job("layouts.py", 1, tmp_path, every=3, COXLESS_STALL_TIMEOUT=4, LAYOUT="single", FAULTS="hang:0:7").run()
     assert (job.code, job.results) == (0, unmodified("layouts.py", 1, LAYOUT="single")), job.errors
     assert job.told("savepoint_resumed", "position") == [6]
 
 
-@pytest.mark.long
+@pytest.mark.long_after_first
 @pytest.mark.parametrize(("ending", "restarts"), [("", 0), ("raise SystemExit(3)", 1)])
 def test_an_abort_after_the_scripts_last_line_is_no_reason_to_train_again(ending, restarts, tmp_path):
     script = tmp_path / "aborts.py"
@@ -83,7 +80,6 @@ def test_an_abort_after_the_scripts_last_line_is_no_reason_to_train_again(ending
     assert (job.code, len(job.told("rank_restarted", "rank"))) == (restarts, restarts)
 
 
-@pytest.mark.long
 def test_a_script_that_ends_without_resuming_is_no_success(tmp_path, caplog):
     script = tmp_path / "forgets.py"
     script.write_text(
@@ -95,19 +91,16 @@ def test_a_script_that_ends_without_resuming_is_no_success(tmp_path, caplog):
     assert "without coming to that loop" in caplog.text
 
 
-@pytest.mark.long
 def test_the_standby_serves_each_restart(tmp_path):
     job = Job("epochs.py", 2, tmp_path, every=3, standby=Standby(), FAULTS="wait:*:4,kill:1:5,kill:0:10").run()
     assert survived(job).told("rank_restarted", "detail") == [WARM] * 4
 
 
-@pytest.mark.long
 def test_the_scripts_longer_timeout_wins(tmp_path):
     job = Job("epochs.py", 2, tmp_path, TIMEOUT=100, COXLESS_COLLECTIVE_TIMEOUT=0.5, FAULTS="linger:1:7").run()
     assert not survived(job).told("rank_failed", "rank")
 
 
-@pytest.mark.long
 def test_ranks_that_die_because_a_peer_did_use_up_no_restart(tmp_path, caplog):
     job = Job("epochs.py", 2, tmp_path, restarts=1, every=3, FAULTS="kill:0:4,kill:1:7,kill:0:10").run()
     assert (job.code, job.told("rank_failed", "rank")) == (1, [0, 1, 0])
@@ -116,7 +109,7 @@ def test_ranks_that_die_because_a_peer_did_use_up_no_restart(tmp_path, caplog):
     shutil.rmtree(job.supervisor.rescued.parent)
 
 
-@pytest.mark.long
+@pytest.mark.long_after_first
 @pytest.mark.parametrize("rank", ["1", "*"])
 def test_an_error_that_comes_back_ends_the_job_with_one_traceback_and_the_state_saved(rank, tmp_path, caplog):
     job = Job("epochs.py", 2, tmp_path, every=5, FAULTS=f"bug:{rank}:8").run()
@@ -128,7 +121,6 @@ def test_an_error_that_comes_back_ends_the_job_with_one_traceback_and_the_state_
     shutil.rmtree(job.supervisor.rescued.parent)
 
 
-@pytest.mark.long
 def test_sigterm_takes_a_savepoint_at_the_next_step_and_another_job_goes_on_from_there(tmp_path):
     folder = tmp_path / "checkpoints"
     job = Job("epochs.py", 2, tmp_path, every=1000, checkpoint=folder, FAULTS="stop:1:6").run()
@@ -140,7 +132,6 @@ def test_sigterm_takes_a_savepoint_at_the_next_step_and_another_job_goes_on_from
     torch.testing.assert_close(weights, dict(torch.load(tmp_path / "final.pt")), rtol=0, atol=0)
 
 
-@pytest.mark.long
 def test_slots_that_do_not_fit_into_memory_are_files_and_the_user_is_told(tmp_path, monkeypatch, caplog):
     monkeypatch.setattr("coxless.savepoints.launcher.memory.room", lambda: 0)
     job = survived(Job("epochs.py", 2, tmp_path, every=3, FAULTS="kill:1:8").run())
@@ -148,7 +139,6 @@ def test_slots_that_do_not_fit_into_memory_are_files_and_the_user_is_told(tmp_pa
     assert caplog.text.count("so they use files in") == 1
 
 
-@pytest.mark.long
 def test_a_wrong_argument_of_track_ends_the_job_with_one_traceback(tmp_path):
     script = tmp_path / "wrong.py"
     script.write_text("import coxless, torch\ncoxless.track(torch.nn.Linear(1, 1).parameters())")
@@ -157,7 +147,6 @@ def test_a_wrong_argument_of_track_ends_the_job_with_one_traceback(tmp_path):
     assert "the module for its parameters()" in job.errors
 
 
-@pytest.mark.long
 def test_a_last_checkpoint_that_the_folder_does_not_take_is_rescued(tmp_path, monkeypatch):
     write = Folder.write_parts
 

@@ -29,7 +29,6 @@ def cases(numbers):
     return [pytest.param(*each, marks=[needs_fsdp2_on_cpu] * (each[0] in sharded)) for each in numbers.items()]
 
 
-@pytest.mark.long_after_first
 @pytest.mark.parametrize(("layout", "ranks"), cases(LAYOUTS))
 def test_a_killed_rank_changes_no_bit(layout, ranks, tmp_path):
     job = Job("layouts.py", ranks, tmp_path, every=5, LAYOUT=layout, FAULTS=f"kill:{ranks - 1}:13").run()
@@ -39,14 +38,13 @@ def test_a_killed_rank_changes_no_bit(layout, ranks, tmp_path):
     assert [5 < position <= 13 for position in job.told("savepoint_resumed", "position")] == [True]
 
 
-@pytest.mark.long
 def test_three_ddp_ranks_resume_from_before_their_buckets_were_rebuilt(tmp_path):
     job = Job("layouts.py", 3, tmp_path, every=1, LAYOUT="ddp", FAULTS="kill:0:1").run()
     assert job.told("savepoint_resumed", "position") == [1]
     assert (job.code, job.results) == (0, unmodified("layouts.py", 3, LAYOUT="ddp")), job.errors
 
 
-@pytest.mark.long
+@pytest.mark.long_after_first
 @pytest.mark.parametrize("every", [1, 4])
 def test_uneven_inputs_with_join_have_savepoints_and_block_nobody(every, tmp_path, caplog):
     job = Job("epochs.py", 2, tmp_path, every=every, UNEVEN=1, FAULTS="kill:0:9,kill:1:8").run()
@@ -55,7 +53,6 @@ def test_uneven_inputs_with_join_have_savepoints_and_block_nobody(every, tmp_pat
     assert not [each for each in caplog.records if each.name != "coxless.stores.listening"]  # of an older torch
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(("layout", "copies"), cases({"ddp": 1, "fsdp": 1, "diloco": 3}))
 def test_what_ranks_have_in_common_is_kept_once(layout, copies, tmp_path):
     weights = 4 * (64 * 128 + 128 * 64 + 64 * 64)
@@ -66,7 +63,6 @@ def test_what_ranks_have_in_common_is_kept_once(layout, copies, tmp_path):
     assert distinct < job.told("savepoint_committed", "size")[-1] < distinct + rest
 
 
-@pytest.mark.long
 @needs_imitated_gpu
 def test_on_a_device_only_savepoints_wait_for_it_and_all_comes_back_there(tmp_path):
     job = Job("on_a_device.py", 1, tmp_path, every=8, FAULTS="kill:0:19").run()
@@ -74,7 +70,6 @@ def test_on_a_device_only_savepoints_wait_for_it_and_all_comes_back_there(tmp_pa
     assert [step for step in job.steps() if step > 4] == [8, 16, 16]  # the last is the resume
 
 
-@pytest.mark.long
 def test_ddp_ranks_whose_weights_part_keep_their_own_and_the_user_is_told(tmp_path):
     job = Job("layouts.py", 2, tmp_path, every=3, LAYOUT="drifting", FAULTS="kill:0:13").run()
     assert (job.code, job.results) == (0, unmodified("layouts.py", 2, LAYOUT="drifting")), job.errors
@@ -82,7 +77,7 @@ def test_ddp_ranks_whose_weights_part_keep_their_own_and_the_user_is_told(tmp_pa
     assert "hold different values of '0.weight'" in job.errors
 
 
-@pytest.mark.long
+@pytest.mark.long_after_first
 @needs_fsdp2_on_cpu
 @pytest.mark.parametrize("kind", ["variable", "named"])
 def test_dtensors_of_the_scripts_own_come_back(kind, tmp_path):

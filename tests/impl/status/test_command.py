@@ -25,7 +25,6 @@ def status(*words: str) -> Result:
     return CliRunner().invoke(main, ["status", *words])
 
 
-@pytest.mark.long
 @pytest.mark.slow
 def test_it_says_what_a_hanging_crew_waits_for(address: str) -> None:
     with coxless.join(address, rank=0, world_size=1, heartbeat_interval=timedelta(seconds=0.2)) as crew:

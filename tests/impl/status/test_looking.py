@@ -75,6 +75,7 @@ def test_a_look_tells_who_takes_part(any_address: str) -> None:
     )
 
 
+@pytest.mark.slow
 def test_a_look_begins_again_if_a_rank_joins_between_the_register_and_the_notes(address, monkeypatch):
     """Else the rank is not in the list, and its note voids the eviction that would say why."""
     monkeypatch.setattr(source_module, "LOOK_LIMIT", timedelta(seconds=PATIENCE))
@@ -106,6 +107,7 @@ def test_a_look_begins_again_if_a_rank_joins_between_the_register_and_the_notes(
     assert [member.rank for member, _ in found.members] == [0, 1]
 
 
+@pytest.mark.slow
 def test_a_note_that_stays_ahead_of_the_register_does_not_keep_a_look_from_ending(address):
     """As after a loss of the store, if a rank that lags has restored the register."""
     with crew_of(address, 0, 1) as crew:
@@ -124,7 +126,6 @@ def test_a_look_at_an_empty_store_says_so_and_leaves_it_empty(any_address: str) 
         assert (report.state, report.keys) == ("empty", 0)
 
 
-@pytest.mark.long
 @pytest.mark.slow
 def test_a_look_sends_no_write_and_lets_nobody_pass(address: str) -> None:
     """A rank waits at the barrier, and another one has not arrived, while somebody looks."""

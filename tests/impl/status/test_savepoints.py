@@ -194,7 +194,6 @@ def job(tmp_path_factory: pytest.TempPathFactory, quick_processes: None) -> Job:
     return savepoint_job(tmp_path_factory.getbasetemp())
 
 
-@pytest.mark.long
 @pytest.mark.processes
 class TestARealJob:
     """Its figures agree with the steps and times that its script has printed."""

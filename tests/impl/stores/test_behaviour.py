@@ -43,6 +43,7 @@ def test_the_last_set_counts(store: Store) -> None:
     assert store.get("k") == b"3"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", ["", "a/b", "a b", "a|b", "a}b", "a~b", "ü", "a%7Cb", "a\nb", "k" * 2000])
 def test_a_key_may_be_any_text(store: Store, key: str) -> None:
     store.set(key, "1")

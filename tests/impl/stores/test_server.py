@@ -42,7 +42,7 @@ def ready_line(process: subprocess.Popen[str]) -> dict[str, object]:
     return line
 
 
-@pytest.mark.long
+@pytest.mark.long_after_first
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_serve_says_where_it_serves_and_stops_cleanly(number: signal.Signals) -> None:
     with serve("--port", "0") as process:
@@ -151,7 +151,6 @@ def test_a_stopped_server_can_be_stopped() -> None:
     assert not server.running
 
 
-@pytest.mark.long
 def test_it_dies_with_its_parent() -> None:
     code = (
         "from coxless.stores.server import start_server; s = start_server(); print(s.pid, s.port, flush=True); input()"

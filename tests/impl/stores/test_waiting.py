@@ -35,8 +35,8 @@ def test_every_operation_that_creates_a_key_wakes_its_waiters(store: Store, acti
     waiter = store.clone()
     began = time.monotonic()
     with late(lambda: CREATES[action](store)):
-        waiter.wait(["k"], timedelta(seconds=1) if sleeps_on else LONG)
-    assert (time.monotonic() - began > 0.9) if sleeps_on else (time.monotonic() - began < 10)
+        waiter.wait(["k"], timedelta(seconds=1) if sleeps_on else timedelta(hours=1))
+    assert (time.monotonic() - began > 0.9) if sleeps_on else waiter.check(["k"])
 
 
 def test_a_get_is_woken_as_a_wait_is(store: Store) -> None:
@@ -99,13 +99,14 @@ def test_a_key_that_was_seen_counts_even_if_it_is_deleted_before_the_last_comes(
 @pytest.mark.long_after_first
 @pytest.mark.slow
 @pytest.mark.parametrize("milliseconds", [1, 20, 250])
-def test_a_wait_ends_on_time_and_says_that_it_timed_out(store: Store, milliseconds: int) -> None:
+def test_a_wait_ends_on_time_and_says_that_it_timed_out(store: Store, milliseconds: int, wall_clock_bound) -> None:
     began = time.monotonic()
     with pytest.raises(RuntimeError) as caught:
         store.wait(["missing"], timedelta(milliseconds=milliseconds))
     assert runs_out(caught.value)
     late_by = time.monotonic() - began - milliseconds / 1000
-    assert -0.02 <= late_by < (1.5 if isinstance(store, FileStore) else 0.5)  # FileStore looks once a second
+    assert late_by >= -0.02
+    wall_clock_bound(late_by, 1.5 if isinstance(store, FileStore) else 0.5)  # FileStore looks once a second
 
 
 def test_no_time_at_all_is_a_look(full: Store) -> None:
@@ -118,14 +119,15 @@ def test_no_time_at_all_is_a_look(full: Store) -> None:
     "ask", [lambda s: s.get("missing"), lambda s: s.multi_get(["missing"]), lambda s: s.wait(["missing"])]
 )
 def test_without_a_time_of_its_own_an_operation_has_that_of_the_store(
-    full: Store, ask: Callable[[Store], object]
+    full: Store, ask: Callable[[Store], object], wall_clock_bound
 ) -> None:
     full.set_timeout(timedelta(milliseconds=100))
     assert full.timeout == timedelta(milliseconds=100)
     began = time.monotonic()
     with pytest.raises(DistStoreError, match="timeout"):
         ask(full)
-    assert 0.08 < time.monotonic() - began < 0.6
+    assert time.monotonic() - began > 0.08
+    wall_clock_bound(time.monotonic() - began, 0.6)
 
 
 @pytest.mark.long_after_first

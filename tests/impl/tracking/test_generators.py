@@ -31,6 +31,7 @@ def test_generators_draw_the_same_numbers_again_even_half_way_through_a_pair_of_
     assert draws() == expected
 
 
+@pytest.mark.slow
 @pytest.mark.long_after_first
 @pytest.mark.parametrize("draw", [random.random, np.random.rand, np.random.randn])
 def test_each_single_draw_shows_in_the_next_capture(draw):

@@ -54,6 +54,7 @@ def test_a_crew_trains_like_one_process(store: Any, size: int) -> None:
         assert [key for key in store.list_keys() if "epoch" in key] == []
 
 
+@pytest.mark.slow
 @pytest.mark.long_after_first
 @pytest.mark.parametrize("bucket", [0, 1])
 def test_a_step_whose_collective_fails_is_tried_again(store: Any, bucket: int) -> None:
@@ -80,6 +81,7 @@ def test_a_step_whose_collective_fails_is_tried_again(store: Any, bucket: int) -
     assert [size for _, size, _ in runs[0].history] == [4] * 4 + [3] * 6
 
 
+@pytest.mark.slow
 def test_a_restarted_rank_receives_the_state(store: Any) -> None:
     harbour = Harbour(store, 3)
     back = threading.Event()
@@ -140,6 +142,7 @@ def test_the_first_that_is_left_deletes_the_addresses_of_the_dead(store: Any, mo
     assert_same_weights([runs[1], runs[3]], 4, seed=100)
 
 
+@pytest.mark.slow
 def test_when_the_source_dies_in_the_transfer_another_one_sends(store: Any) -> None:
     harbour = Harbour(store, 3)
     holds: list[tuple[bool, ...]] = []
@@ -212,7 +215,7 @@ def test_when_all_holders_are_lost_the_furthest_state_goes_on(store: Any, caplog
     assert "nobody holds the state" in caplog.text
 
 
-@pytest.mark.long_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("start_over", [False, True])
 @pytest.mark.parametrize("left", [True, False], ids=["the crew has ended", "the loop has ended"])
 def test_a_rank_that_comes_after_the_end_is_told(store, left, start_over):
@@ -268,6 +271,7 @@ def test_a_backend_that_is_not_gloo_gets_its_numbers_where_the_model_lies(store:
         assert trainer._driver.participants.device.type == device
 
 
+@pytest.mark.slow
 def test_attempts_that_fail_again_and_again_are_told(store: Any, caplog: pytest.LogCaptureFixture) -> None:
     """One failure is what the trainer is made for. When it comes every time, somebody has to read why."""
     harbour = Harbour(store, 2)

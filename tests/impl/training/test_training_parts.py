@@ -206,7 +206,7 @@ def test_participants_with_other_parameters_are_told_and_exchange_nothing(store:
         assert str(error).startswith("participant 2 averages other parameters than participant 0")
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_buckets_are_of_one_type_and_no_larger_than_they_may_be() -> None:
     single, double = torch.zeros(2), torch.zeros(1, dtype=torch.float64)
     order = [single, single, single, double, double, torch.zeros(9), single, single]

@@ -27,6 +27,7 @@ class Pure:
         return str(seen), tuple(read_masks)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_an_answer_is_found_exactly_where_the_function_would_give_it(seed: int) -> None:
     function, root, chance = Pure(seed), CacheNode(), random.Random(seed)

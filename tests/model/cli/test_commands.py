@@ -40,6 +40,7 @@ def verdicts(output: str) -> dict[str, str]:
     return dict(re.findall(r"^  (\S+(?: \(liveness\))?) +(holds|violated|undetermined) ", output, re.MULTILINE))
 
 
+@pytest.mark.slow
 def test_a_verdict_comes_with_its_bounds_and_its_properties() -> None:
     bounds = ("--ranks", "1", "--crashes", "1", "--lost-replies", "2", "--join-timeouts", "0")
     output = run_check(*bounds).output
@@ -71,6 +72,7 @@ def test_the_full_search_is_asked_for() -> None:
     assert "8832 states" in run_check("two-phase-commit", "--ranks", "5", "--no-symmetry").output
 
 
+@pytest.mark.slow
 def test_the_drawn_protocol_breaks_each_of_its_promises() -> None:
     result = run_check("drawn")
     assert result.exit_code == 1
@@ -197,6 +199,7 @@ def test_a_limit_leaves_a_mutant_undetermined() -> None:
     assert "To reproduce: coxless check nonce" in result.output
 
 
+@pytest.mark.slow
 @pytest.mark.long_after_first
 @pytest.mark.parametrize("kind", KINDS)
 def test_random_scenarios_have_the_fault_and_replay(kind: str, tmp_path: Path) -> None:
@@ -247,6 +250,7 @@ def test_bounds_without_room_for_a_recovery_give_a_run_and_a_warning() -> None:
     assert "1 of 1 runs end before the job has recovered: raise --length, --iterations or --ranks" in result.stderr
 
 
+@pytest.mark.slow
 def test_scenarios_may_have_several_faults(tmp_path: Path) -> None:
     result = run_trace("--kind", "crash", "--kind", "failed_vote", "--length", "80", "--output", str(tmp_path))
     assert result.exit_code == 0

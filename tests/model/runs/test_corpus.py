@@ -76,6 +76,7 @@ def test_a_run_that_does_no_damage_is_no_trace_of_the_clause() -> None:
         corpus.beyond(harmless)
 
 
+@pytest.mark.slow
 def test_other_hash_seeds_give_the_same_bytes() -> None:
     program = "from coxless_model.runs import corpus, itf; print(itf.dumps(corpus.shortest(corpus.FLAWS[0])))"
     texts = {

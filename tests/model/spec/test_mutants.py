@@ -23,6 +23,7 @@ SAFETY = [each for each in MUTANTS if not each.liveness]
 LIVENESS = [each for each in MUTANTS if each.liveness]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("which", MUTANTS, ids=lambda which: which.name)
 def test_the_property_of_a_guard_is_lost_without_it(which: Mutant) -> None:
     """Its stored trace shows that. tests/model/runs/test_corpus.py checks that the search finds this very trace."""

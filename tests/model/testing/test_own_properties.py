@@ -136,6 +136,7 @@ def test_a_wrong_model_is_refused(options, error, message):
         Model(**options)
 
 
+@pytest.mark.slow
 def test_a_search_that_does_not_end_is_no_pass():
     with pytest.raises(TimeoutError, match="has shown nothing, since 0:00:00 has passed: give a longer timeout"):
         Model(3, 3, crashes=1).search(timeout=timedelta(0))

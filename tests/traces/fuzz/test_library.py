@@ -34,7 +34,7 @@ def coxless(*arguments):
     return CliRunner().invoke(main, list(map(str, arguments)))
 
 
-@pytest.mark.long
+@pytest.mark.quick
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("model", "faults", "examples"),
@@ -110,7 +110,6 @@ def test_the_replay_of_a_scenario_fails_where_the_library_has_a_bug(library, tmp
 
 
 @pytest.mark.processes
-@pytest.mark.long
 @needs_etcd()
 def test_the_library_follows_a_scenario_on_etcd():
     scenario = Scenario(3).advance(2).crash(1).restart(1).lose_reply(0).advance().lose_store().advance()

@@ -131,6 +131,7 @@ def test_a_mutant_is_caught_by_replay(mutant: Mutant, monkeypatch: pytest.Monkey
     assert parts_from_the_model(mutant.guard)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mutant", [each for each in MUTANTS if each.guard in KILLED], ids=lambda mutant: mutant.guard)
 def test_a_mutant_does_the_harm_that_the_same_mutant_of_the_model_does(
     mutant: Mutant, monkeypatch: pytest.MonkeyPatch
@@ -144,6 +145,7 @@ def test_a_mutant_does_the_harm_that_the_same_mutant_of_the_model_does(
         follow(system, steps)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("guard", KILLED)
 def test_the_intact_library_parts_from_each_mutant_of_the_model(guard: str) -> None:
     system, steps = steps_of(guard)

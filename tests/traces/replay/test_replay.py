@@ -33,9 +33,9 @@ ROUGH = QUIET | {
 }
 
 
-@pytest.mark.long
+@pytest.mark.long_after_first
 @pytest.mark.slow
-@pytest.mark.parametrize(("ranks", "faults", "walks"), [(2, QUIET, 100), (2, ROUGH, 200), (3, ROUGH, 60)])
+@pytest.mark.parametrize(("ranks", "faults", "walks"), [(2, ROUGH, 200), (2, QUIET, 100), (3, ROUGH, 60)])
 def test_walks_on_a_dict(ranks: int, faults: dict[str, int], walks: int) -> None:
     system = hardened(ranks, 3, missing=(), **faults)
     memory = Memory()

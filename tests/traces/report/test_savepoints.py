@@ -138,7 +138,6 @@ def job(tmp_path_factory, quick_processes):
     return savepoint_job(tmp_path_factory.getbasetemp())
 
 
-@pytest.mark.long
 @pytest.mark.processes
 def test_the_figures_of_a_real_job_agree_with_what_its_script_has_printed(job, tmp_path):
     sentence, page, events = reported(job.recording, tmp_path)
@@ -152,7 +151,6 @@ def test_the_figures_of_a_real_job_agree_with_what_its_script_has_printed(job, t
     assert_fit_the_schema([*read_folder(job.recording)[0], *read_folder(job.recording / "hosts")[0]])
 
 
-@pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("file", "old", "new", "word"),

@@ -34,7 +34,6 @@ def job(seed: int) -> Task:
     return Task(seed, Setup(2, loop="job"), 24.0, FAULTS)
 
 
-@pytest.mark.long
 def test_a_job_goes_on_from_its_checkpoint_and_the_seed_decides_how() -> None:
     first, again = apart(outcomes, [job(QUICK), job(QUICK)])
     assert first.wrong == [] and first.faults == {"kill": 1, "slow disk": 1, "kill all": 1}
@@ -130,7 +129,6 @@ def test_each_check_of_a_job_can_fail() -> None:
     assert {words: said for words, said in apart(complaints).items() if words not in said} == {}
 
 
-@pytest.mark.long
 def test_ranks_that_wait_for_each_other_go_on_when_the_store_loses_its_data():
     faults = (Fault(3.649, "partition", 0, 18.774), Fault(18.888, "lose store at will", 0, 0.292))
     outcome = apart(Task(46013, Setup(3, loop="job"), 24.0, faults).run)

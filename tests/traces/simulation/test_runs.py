@@ -59,7 +59,6 @@ def test_an_attempt_to_connect_that_has_vanished_does_not_hold_up_the_housekeepe
     assert apart(Task(111, Setup(3), 60.0).run).wrong == []
 
 
-@pytest.mark.long
 def test_a_host_that_loses_a_rank_joins_anew() -> None:
     outcome = apart(Task(QUICK, Setup(4, hosts=2), 10.0, (Fault(2.0, "kill", 3, 0.5),)).run)
     assert outcome.wrong == [] and outcome.faults == {"kill": 1}

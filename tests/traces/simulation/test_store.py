@@ -89,6 +89,7 @@ def alone(program: Callable[[Scheduler, Server, Network], T]) -> T:
     return results[0]
 
 
+@pytest.mark.slow
 @reaches(*CASES, "wait: None", "wait: timeout", "barrier: None", "barrier: timeout")
 @given(commands=st.lists(COMMANDS, min_size=12, max_size=24))
 @example(commands=SWAPS)

@@ -9,6 +9,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from random import Random
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -165,6 +166,7 @@ def _past(one: Operation, before: list[Operation]) -> Iterator[object]:
             yield token.join(kept) or None
 
 
+@pytest.mark.slow
 @reaches(
     *(
         f"{what}, {how}"
@@ -183,6 +185,7 @@ def test_what_a_dict_replies_is_explained(seed: int, length: int, losses: bool) 
     reached(history.losses and "a loss of the store", len(history.operations) > 50 and "over 50 operations")
 
 
+@pytest.mark.slow
 @reaches(
     *(f"read of {key}" for key in (keys.REGISTER, keys.incarnation(0), ARRIVED, LIST)),
     *(f"compare_set of {keys.REGISTER}", f"add of {keys.incarnation(0)}"),

@@ -56,6 +56,7 @@ def usual(coxless_processes: ForkServer) -> torch.Tensor:
     return weights
 
 
+@pytest.mark.quick
 @pytest.mark.long_after_first
 @pytest.mark.parametrize(
     "faults",

@@ -96,7 +96,6 @@ def test_without_a_guard_its_property_is_violated(guard):
     assert any(plan_differences(found.trace, system)) == (guard in OF_THE_PLANNER)
 
 
-@long
 def test_runs_of_up_to_six_machines_with_many_faults_hold_and_the_library_makes_their_plans():
     made = Counter()
     for chance in map(random.Random, range(150)):

@@ -63,6 +63,7 @@ def test_two_ranks_survive_any_one_fault_and_come_to_every_phase_verdict_and_fau
     assert [edge for edge in edges if not is_drawn(*edge)] == [], "run python docs/pictures/draw.py"
 
 
+@pytest.mark.slow
 def test_a_job_of_one_rank_survives_any_one_fault():
     assert explore(Training(1, 2, ONE_FAULT)).verdict is Verdict.HOLDS
 
@@ -110,6 +111,7 @@ def check(*words):
     return CliRunner().invoke(main, ["check", *words], catch_exceptions=False, env={"COLUMNS": "200"})
 
 
+@pytest.mark.slow
 def test_the_intact_machine_exits_0():
     result = check("training", "--crashes", "0", "--iterations", "1")
     assert result.exit_code == 0
@@ -122,6 +124,7 @@ def test_the_faults_that_happen_by_default_are_named():
     assert faults in check("training", "--max-states", "1").stdout
 
 
+@pytest.mark.slow
 def test_a_mutant_exits_1_with_a_table_of_what_each_step_has_changed():
     result = check(f"training:{ROLLS_BACK_ALWAYS}")
     assert result.exit_code == 1
@@ -131,6 +134,7 @@ def test_a_mutant_exits_1_with_a_table_of_what_each_step_has_changed():
     assert f"To reproduce: coxless check training:{ROLLS_BACK_ALWAYS}" in result.stdout
 
 
+@pytest.mark.slow
 def test_a_counterexample_as_json_fits_the_schema():
     jsonschema = pytest.importorskip("jsonschema", reason="jsonschema is not installed")
     result = check(f"training:{ROLLS_BACK_ALWAYS}", "--json")
@@ -154,6 +158,7 @@ def test_wrong_usage_gives_one_error(words, error):
     assert error in result.output
 
 
+@pytest.mark.slow
 def test_random_walks_prove_nothing_and_find_a_violation():
     intact, mutant = (check(what, "--simulate", "5") for what in ("training", f"training:{ROLLS_BACK_ALWAYS}"))
     assert (intact.exit_code, mutant.exit_code) == (3, 1)

@@ -79,7 +79,6 @@ print(connection.wait("late", timedelta(seconds=30)), os.wait()[1])
 """
 
 
-@pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.usefixtures("quick_processes")
 def test_a_child_that_gets_a_signal_and_exits_does_its_parent_no_harm(tmp_path):
@@ -136,7 +135,6 @@ print(os.wait()[1])
 """
 
 
-@pytest.mark.long
 @pytest.mark.processes
 @pytest.mark.usefixtures("quick_processes")
 def test_a_child_that_drops_its_parents_group_does_not_wait_for_its_threads(tmp_path):

@@ -8,8 +8,6 @@ from coxless.launcher import rendezvous
 from coxless.launcher.supervisor import Supervisor
 from tests.docs.test_code_blocks import blocks
 
-pytestmark = pytest.mark.long
-
 schema = pytest.importorskip("kubernetes_validate", reason="kubernetes-validate is not installed")
 yaml = pytest.importorskip("yaml", reason="PyYAML is not installed")
 
@@ -20,16 +18,20 @@ def validate(text: str) -> None:
     schema.validate(yaml.safe_load(text), schema.latest_version(), strict=True)
 
 
+@pytest.mark.slow
 def test_the_manifest_fits_the_schema() -> None:
     validate(MANIFEST)
 
 
+@pytest.mark.long_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("field", ["completionMode", "backoffLimitPerIndex", "secretKeyRef", "medium"])
 def test_the_schema_rejects_a_misspelt_field(field: str) -> None:
     with pytest.raises(schema.ValidationError, match=f"{field}s"):
         validate(MANIFEST.replace(field, f"{field}s"))
 
 
+@pytest.mark.slow
 def test_the_pods_run_all_ranks_and_each_once(monkeypatch: pytest.MonkeyPatch, tmp_path) -> None:
     spec = yaml.safe_load(MANIFEST)["spec"]
     (container,) = spec["template"]["spec"]["containers"]

@@ -7,7 +7,7 @@ import pytest
 from tests.impl.launcher.cluster import job
 from tests.impl.launcher.cluster.hosts import Cluster
 
-pytestmark = [pytest.mark.processes, pytest.mark.long]
+pytestmark = [pytest.mark.processes]
 
 SAY = "--no-python sh -c 'echo is $RANK of $WORLD_SIZE at $COXLESS_STORE'"
 
@@ -27,6 +27,7 @@ def test_node_0_may_start_last_and_its_store_stays_until_the_others_end(cluster:
     assert "[rank 2] is 2 of 4" in second.output
 
 
+@pytest.mark.long
 def test_machines_without_a_node_rank_get_one_and_can_be_added_and_drained(cluster: Cluster) -> None:
     job.install(cluster)
     h0, h1, h2 = cluster.hosts
@@ -53,6 +54,7 @@ def test_machines_without_a_node_rank_get_one_and_can_be_added_and_drained(clust
     assert job.never_went_back(h1)
 
 
+@pytest.mark.long
 def test_the_job_survives_a_restart_of_the_launcher_that_runs_the_store(cluster: Cluster) -> None:
     job.install(cluster)
     h0, h1, _ = cluster.hosts
@@ -68,6 +70,7 @@ def test_the_job_survives_a_restart_of_the_launcher_that_runs_the_store(cluster:
     assert job.never_went_back(h1)
 
 
+@pytest.mark.long
 def test_a_store_that_cannot_come_is_an_error_and_a_signal_ends_the_wait(cluster: Cluster) -> None:
     h0, h1, h2 = cluster.hosts
     wrong_machine = h0.start(f"coxless run --nnodes 2 --node-rank 0 --master-addr store {SAY}")

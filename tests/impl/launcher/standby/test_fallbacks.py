@@ -128,7 +128,6 @@ def test_a_standby_that_is_killed_or_frozen_is_replaced_twice_and_its_ranks_go_o
 
 
 @real
-@pytest.mark.long
 def test_a_launcher_that_is_killed_leaves_neither_its_standby_nor_a_fork(project):
     project.script("import heavy; tell(); time.sleep(600)")
     words = f"-m coxless run -n 1 --standby --backoff 0 --store file://{project.folder}/store work/train.py".split()

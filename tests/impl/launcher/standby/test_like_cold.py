@@ -92,7 +92,6 @@ def test_tracebacks_exit_codes_and_atexit_are_those_of_a_run_without_a_standby(p
     assert (cold.count("File "), len(rest)) == (2, 3)
 
 
-@pytest.mark.long
 def test_a_warm_rank_frees_the_objects_that_nanobind_would_report_as_leaks(project):
     project.library(
         "binding",
@@ -166,7 +165,6 @@ NATIVE = "import ctypes; get = ctypes.CDLL(None).getenv; get.restype = ctypes.c_
 LAZY = "import lazy; {}; import importlib; heavy = importlib.import_module('lazy.part')"
 
 
-@pytest.mark.long_after_first
 @pytest.mark.parametrize(
     ("first", "then", "seen"),
     [

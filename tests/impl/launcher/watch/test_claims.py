@@ -94,8 +94,8 @@ def test_of_launchers_that_start_at_once_one_gets_all_its_ranks(server: StoreSer
     assert not [key for key in connect(server.address).list_keys() if key.startswith(prefix_of(run))]
 
 
+@pytest.mark.long_after_first
 @pytest.mark.processes
-@pytest.mark.long
 @pytest.mark.parametrize("run_id", [None, "named"])
 def test_a_newcomer_starts_no_rank_and_harms_none(launchers: Launchers, new_run: NewRun, run_id: str | None) -> None:
     where = {"store": new_run(), "world_size": 3, "run_id": run_id, "environment": {"COXLESS_JOIN_TIMEOUT": "1"}}
@@ -111,7 +111,6 @@ def test_a_newcomer_starts_no_rank_and_harms_none(launchers: Launchers, new_run:
 
 
 @pytest.mark.processes
-@pytest.mark.long
 def test_the_claim_of_a_lost_host_is_taken_over(launchers: Launchers, new_run: NewRun) -> None:
     store = connect(address := new_run())
     store.set(prefix_of("x") + claim_key(0), str(CLAIM._replace(interval=0.1)))

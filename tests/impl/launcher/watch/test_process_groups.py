@@ -12,7 +12,7 @@ from coxless.stores.server import start_server
 from tests.conftest import NewRun
 from tests.impl.launcher.watch.launchers import Launcher, Launchers
 
-pytestmark = [pytest.mark.processes, pytest.mark.long]
+pytestmark = [pytest.mark.processes]
 
 # A rank that waits for ever stands for one in a collective of NCCL, which does not notice a death.
 SCRIPT = """
@@ -61,6 +61,7 @@ def test_on_one_machine_every_life_meets(launchers: Launchers) -> None:
     assert [event.name for event in launcher.of(Kind.REGROUPING)] == ["run_regrouping"] * 4
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["tcp", "etcd"])
 def test_under_two_launchers_every_life_meets(launchers: Launchers, request: pytest.FixtureRequest, kind: str) -> None:
     new_run: NewRun = request.getfixturevalue("new_run") if kind == "etcd" else lambda: request.getfixturevalue("store")
@@ -71,6 +72,7 @@ def test_under_two_launchers_every_life_meets(launchers: Launchers, request: pyt
     assert sums(launchers) == expected(4)
 
 
+@pytest.mark.long
 def test_a_second_job_on_the_store_reads_no_address_of_the_first(launchers: Launchers, store: str) -> None:
     where = {"store": store, "world_size": 3, "restart": backoff(0), "environment": {"DEATHS": "0"}}
     for shares in ([(0, 2), (2, 1)], [(2, 1), (0, 2)], [(0, 3)]):
@@ -80,6 +82,7 @@ def test_a_second_job_on_the_store_reads_no_address_of_the_first(launchers: Laun
     assert sums(launchers) == sorted(expected(1) * 3)
 
 
+@pytest.mark.long
 def test_a_launcher_that_replaces_a_lost_one_restarts_the_others(launchers: Launchers, store: str) -> None:
     waits = SCRIPT + "while not os.path.exists('again'): time.sleep(0.01)"
     where = {"store": store, "world_size": 3, "environment": {"DEATHS": "0"}}
@@ -99,6 +102,7 @@ def test_a_launcher_that_replaces_a_lost_one_restarts_the_others(launchers: Laun
     assert (launchers.finish(), ended.result()) == ([0], 0)
 
 
+@pytest.mark.long
 def test_a_job_ends_loudly_when_a_rank_has_ended_for_good(launchers: Launchers, store: str) -> None:
     where = {"store": store, "world_size": 3, "environment": {"DEATHS": "1"}}
     launchers.start(SCRIPT, ranks=2, restart=backoff(0), **where)
@@ -107,6 +111,7 @@ def test_a_job_ends_loudly_when_a_rank_has_ended_for_good(launchers: Launchers, 
     assert "needs all ranks, and rank 0 has ended for good" in other.of(Kind.GAVE_UP)[0].detail
 
 
+@pytest.mark.long
 def test_a_rank_that_had_finished_runs_again_with_one_that_failed(launchers: Launchers) -> None:
     fails_last = SCRIPT + "while (rank, life) == (1, 0):\n    os.path.exists('fail') and sys.exit(1); time.sleep(0.01)"
     launcher = launchers.start(fails_last, ranks=3, environment={"DEATHS": "0"})

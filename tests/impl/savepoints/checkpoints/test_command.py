@@ -11,7 +11,7 @@ import torch
 
 from tests.impl.savepoints.checkpoints.common import assert_same
 from tests.impl.savepoints.jobs import SCRIPTS, real_jobs, unmodified
-from tests.tiers.s3 import KEY, SECRET
+from tests.s3 import KEY, SECRET
 
 pytestmark = [*real_jobs, pytest.mark.long]
 

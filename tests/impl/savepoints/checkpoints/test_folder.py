@@ -141,6 +141,7 @@ def test_a_folder_that_cannot_be_written_is_refused_at_the_start(tmp_path, monke
 # Kills, errors and other jobs
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("before", "step"), [(None, 1), (1, 2), (1, 1)], ids=["first", "next step", "same step"])
 def test_a_kill_at_any_moment_leaves_the_old_or_the_new_checkpoint(tmp_path, save, monkeypatch, caplog, before, step):
     """A copy of the folder before each operation on it is what a kill at that moment leaves."""
@@ -173,6 +174,7 @@ def test_a_kill_at_any_moment_leaves_the_old_or_the_new_checkpoint(tmp_path, sav
     assert len(caplog.messages) == 2 * outcomes.count(None), "two jobs open each copy, and each is told once"
 
 
+@pytest.mark.slow
 def test_a_write_that_is_cancelled_at_any_call_leaves_no_debris_and_releases_the_slots_once(folder, save):
     save(folder, 1)
     for last in itertools.count():

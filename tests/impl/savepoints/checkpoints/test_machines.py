@@ -39,7 +39,7 @@ from tests.impl.savepoints.checkpoints.common import (
     resumed,
     slot_file,
 )
-from tests.tiers.s3 import KEY, SECRET
+from tests.s3 import KEY, SECRET
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is .*unavailable or uninitialized")
 
@@ -250,7 +250,7 @@ def test_each_machine_exports_its_shards_from_slots_that_are_read_in_pieces(plac
     assert_same(loaded_by_dcp(model, whole), whole)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_replicated_weights_are_not_downloaded_for_model_pt(s3, slot):
     state = {str(key): torch.randn(4) for key in range(10)}
     export(opened(locate(s3.url)), [slot(1, rank, state) for rank in BOTH], each=1)
@@ -258,7 +258,8 @@ def test_replicated_weights_are_not_downloaded_for_model_pt(s3, slot):
     assert_same(torch.load(io.BytesIO(s3.get("savepoint-000000001/model.pt"))), state)
 
 
-@pytest.mark.long
+@pytest.mark.long_after_first
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 @pytest.mark.parametrize(
     ("during", "step"), [("slot.*partNumber=2", 1), ("part.json", 1), ("model.pt", 2), ("manifest", 2)]
@@ -280,7 +281,8 @@ def test_a_kill_during_an_upload_leaves_the_old_or_the_new_checkpoint_and_no_deb
     assert not s3.uploads()
 
 
-@pytest.mark.long
+@pytest.mark.long_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("pattern", "how"),
     [
@@ -315,7 +317,7 @@ def test_an_outage_is_neither_damage_nor_an_empty_folder_and_shows_no_credential
     ]
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_listing_that_fails_with_not_found_does_not_begin_the_training_again(s3, save):
     save(opened(locate(s3.url)), 1)
     with s3.outage("prefix=job", how=404), pytest.raises(CheckpointError):

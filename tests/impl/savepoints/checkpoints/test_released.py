@@ -57,6 +57,7 @@ def test_a_checkpoint_of_data_parallel_is_refused(tmp_path):
         opened(tmp_path)
 
 
+@pytest.mark.slow
 def test_a_damaged_file_or_one_with_nan_is_passed_over(tmp_path, caplog):
     older, newer = sorted((path := unpacked("ddp3", tmp_path)).iterdir())
     assert open_released(path, 2).position == 16
@@ -73,7 +74,7 @@ def test_a_damaged_file_or_one_with_nan_is_passed_over(tmp_path, caplog):
         open_released(path, 2)
 
 
-@pytest.mark.long_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("flaw", ["truncated", "changed", "missing", "nan"])
 def test_all_ranks_pass_over_a_checkpoint_in_which_one_shard_is_unfit(flaw, tmp_path):
     _, newer = sorted((path := unpacked("hsdp4", tmp_path)).iterdir())
@@ -101,7 +102,7 @@ def results(text, kind):
     return {int(rank): ast.literal_eval(each) for rank, each in re.findall(rf"{kind} second (\d) (\[.*\])", text)}
 
 
-@pytest.mark.long
+@pytest.mark.long_after_first
 @pytest.mark.processes
 @pytest.mark.usefixtures("quick_processes")
 @pytest.mark.parametrize(

@@ -17,8 +17,12 @@ pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("loopback")]
 PRELOAD = {
     "ddp": [],
     "fsdp2": [],
-    "transformers_trainer": ["transformers.trainer"],
-    # As in lightning_scripts, whose import would cost each rank of the other programs seconds.
+    # As in finetuning and lightning_scripts, whose import would cost each rank of the other programs seconds.
+    "transformers_trainer": [
+        "transformers.trainer",
+        "transformers.models.gpt2.modeling_gpt2",
+        "coxless.integrations.transformers.trainer",
+    ],
     "lightning_trainer": [
         "coxless.integrations.lightning.trainer",
         "torch.distributed.optim",
@@ -28,13 +32,15 @@ PRELOAD = {
 """Each of these modules has `train(protected)`, with the places `step@N` after its N-th update, and `end@0`."""
 
 
-def each_front_end(*, quick=(), decorated=(False, True)):
+def each_front_end(*, quick=(), gate=(), decorated=(False, True)):
+    """The cases that `quick` and `gate` do not name are long."""
     cases = [
         pytest.param(
             program,
             decorator,
             id=f"{program}-{'elastic' if decorator else 'plain'}",
-            marks=[pytest.mark.long] * ((program, decorator) not in quick)
+            marks=[pytest.mark.long] * ((program, decorator) not in (*quick, *gate))
+            + [pytest.mark.quick] * ((program, decorator) in quick)
             + [needs_elastic] * decorator
             + [needs_fsdp2_on_cpu] * (program == "fsdp2"),
         )
@@ -85,7 +91,7 @@ def job(crew, tmp_path, undisturbed):
     return run_job
 
 
-@each_front_end(quick=[("ddp", False), ("ddp", True)])
+@each_front_end(quick=[*((each, False) for each in PRELOAD), ("ddp", True)], gate=[("fsdp2", True)])
 def test_kills_change_no_bit_and_only_the_decorator_keeps_the_survivors_process(job, program, decorator):
     kills = kill_at("place.step@3", 1), kill_at("place.step@6", 0), kill_at("place.end@0", 1)
     restarts, resumed, _ = job(program, decorator, *kills)
@@ -93,20 +99,20 @@ def test_kills_change_no_bit_and_only_the_decorator_keeps_the_survivors_process(
     assert resumed[:2] == [2, 5] and resumed[2] >= 7, "each repeats one update at most"
 
 
-@each_front_end()
+@each_front_end(gate=[("ddp", False), ("transformers_trainer", True)])
 def test_rare_savepoints_repeat_more_steps_and_change_no_bit(job, program, decorator, monkeypatch):
     monkeypatch.setenv("COXLESS_SAVEPOINT_EVERY", "5")
     _, (resumed,), _ = job(program, decorator, kill_at("place.step@8", 0))
     assert 5 <= resumed < 8
 
 
-@each_front_end()
+@each_front_end(gate=[("ddp", False), ("ddp", True), ("lightning_trainer", True)])
 def test_an_error_that_passes_changes_no_bit_and_under_the_decorator_costs_no_process(job, program, decorator):
     restarts, resumed, _ = job(program, decorator, error_at=6)
     assert (restarts, resumed) == ([0, 0] if decorator else [1, 1], [5])
 
 
-@each_front_end()
+@each_front_end(gate=[("ddp", False)])
 def test_a_job_goes_on_from_the_checkpoint_of_one_with_the_other_way_in(job, program, decorator, tmp_path, monkeypatch):
     monkeypatch.setenv("COXLESS_CHECKPOINT", str(tmp_path / "saved"))
     monkeypatch.setenv("COXLESS_MIN_RANKS", "2")

@@ -59,7 +59,6 @@ def resumed(ended):
     return [each["position"] for each in ended.events if each["event"] == "savepoint_resumed"]
 
 
-@pytest.mark.long
 @processes
 def test_kills_of_the_stock_trainer_in_set_up_validation_saving_and_testing_change_nothing(compare, capsys):
     faults = kills("validate@0", "saved@2", "validate@4", "test@0")
@@ -162,7 +161,6 @@ def later_job(crew, tmp_path, monkeypatch):
 
 
 @processes
-@pytest.mark.long
 def test_fewer_ranks_keep_the_global_batch_the_schedule_and_the_metrics(later_job, torchrun, tmp_path):
     (usual := tmp_path / "usual").mkdir()
     wanted = torchrun(3, partial(scripts.unmodified, scripts.without_chance), cwd=usual, preload=PRELOAD).results[0]

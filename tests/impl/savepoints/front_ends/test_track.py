@@ -15,7 +15,7 @@ from tests.impl.savepoints.front_ends.programs import ddp
 from tests.impl.tracking.tracked.kit import network, outcome, samples, seed, untracked, update
 from tests.tiers.older_torch.marks import needs_elastic
 
-pytestmark = [pytest.mark.processes, pytest.mark.long, pytest.mark.usefixtures("loopback"), needs_elastic]
+pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("loopback"), needs_elastic]
 
 
 def elastic(script, *arguments):
@@ -58,6 +58,7 @@ def with_metrics(track):
     return outcome(model, log=log, outputs=outputs.compute().tolist())
 
 
+@pytest.mark.long
 def test_each_ranks_metrics_outlive_it_and_an_accumulation_is_made_again_as_a_whole(crew, torchrun):
     faults = kill_at("place.batch@2", 1), kill_at("place.batch@13", 0)
     expected = torchrun(2, partial(with_metrics, untracked), preload=["lightning"]).results
@@ -80,6 +81,7 @@ def with_a_later_group(track):
     return outcome(model)
 
 
+@pytest.mark.long
 def test_a_group_that_a_zero_redundancy_optimizer_has_got_in_training_stays_partitioned(crew, torchrun):
     expected = torchrun(2, partial(with_a_later_group, untracked)).results
     assert crew(2, partial(with_a_later_group, coxless.track), kill_at("place.step@5", 1)).results == expected
@@ -103,6 +105,7 @@ def without_dropout(track, most=6):
     return outcome(model)["weights"], made, dist.get_world_size()
 
 
+@pytest.mark.long
 def test_survivors_without_a_rank_make_the_same_updates(crew, torchrun):
     weights, *_ = torchrun(3, partial(without_dropout, untracked)).results[0]
     script = partial(elastic, without_dropout, coxless.track)
@@ -110,11 +113,13 @@ def test_survivors_without_a_rank_make_the_same_updates(crew, torchrun):
         torch.testing.assert_close(result, (weights, 16, 2), rtol=0, atol=1e-5)
 
 
+@pytest.mark.long
 def test_a_survivor_that_skips_all_its_larger_batches_does_not_end_well(crew):
     with pytest.raises(CrewFailed, match=r"NoProgressError .* the loops have made no update"):
         crew(2, partial(elastic, without_dropout, coxless.track, 3), kill_at("place.step@5", 1), restart=False)
 
 
+@pytest.mark.long
 def test_no_kill_at_a_line_changes_the_result_or_the_last_checkpoint(differential):
     assert len(differential(2, saving, points=4).tried) == 4
 

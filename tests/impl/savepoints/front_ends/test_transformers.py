@@ -80,7 +80,6 @@ def resumed_steps(ended):
     return [each["position"] for each in ended.events if each["event"] == "savepoint_resumed"]
 
 
-@pytest.mark.long
 @processes
 def test_kills_in_training_evaluation_saving_and_rotating_change_nothing(same_as_unmodified):
     same_as_unmodified(
@@ -205,8 +204,8 @@ def test_a_scaler_skips_the_same_steps_and_a_plateau_lowers_the_rate_at_the_same
     assert {line["grad_norm"] in ("nan", float("inf")) for line in log if "grad_norm" in line} == {True, False}
 
 
+@pytest.mark.long_after_first
 @processes
-@long
 @pytest.mark.parametrize(("resume", "step"), [("out/checkpoint-4", 4), (True, 3)])
 def test_the_frameworks_checkpoint_counts_only_at_the_first_start(same_as_unmodified, torchrun, tmp_path, resume, step):
     options = {"save_strategy": "steps", "save_steps": step, "collator": scripts.noisy_collator, "num_train_epochs": 3}
@@ -244,8 +243,8 @@ RESIZED = {
 }
 
 
+@pytest.mark.long_after_first
 @processes
-@long
 @pytest.mark.parametrize(("ranks", "later", "options"), RESIZED.values(), ids=RESIZED)
 def test_other_ranks_make_the_same_updates_and_log_the_same_means(later_job, torchrun, tmp_path, ranks, later, options):
     """The later job also logs less often, which applies."""
@@ -322,7 +321,6 @@ def trainer(tmp_path, monkeypatch):
     return make
 
 
-@pytest.mark.long
 @needs_elastic
 def test_a_subclass_of_the_original_may_come_before_or_after_and_the_arguments_from_outside(trainer):
     class Theirs(transformers.Trainer):

@@ -3,6 +3,7 @@
 from collections import Counter
 from itertools import combinations
 
+import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
@@ -74,6 +75,7 @@ def test_a_bug_of_some_ranks_or_of_all_ends_the_job_and_leaves_out_no_machine(si
     assert (job.left_out, job.ending.outcome) == ([], Outcome.FAILED)
 
 
+@pytest.mark.slow
 @many
 @given(SIZES, RESTARTS, st.integers(0, 7), st.lists(st.tuples(st.sampled_from(["A", "B", SIGNAL]), st.booleans())))
 @example(2, 3, 0, [("A", False), ("B", False), ("B", False), ("A", True), ("A", False)])
@@ -87,6 +89,7 @@ def test_a_rank_that_fails_in_several_ways_between_savepoints_leaves_out_no_mach
             assert not job.left_out
 
 
+@pytest.mark.slow
 @many
 @given(st.integers(3, 8), st.integers(0, 7), st.integers(0, 7), st.integers(0, 2))
 @example(3, 0, 0, 1)
@@ -103,6 +106,7 @@ def test_a_bug_of_a_rank_leaves_out_no_machine_although_the_job_grows(size, late
     assert (job.left_out, job.ending.outcome) == ([], Outcome.FAILED)
 
 
+@pytest.mark.slow
 @many
 @given(SIZES, st.integers(1, 3), st.data())
 def test_a_broken_machine_is_left_out_however_it_fails_and_the_job_goes_on(size, restarts, data):
@@ -111,6 +115,7 @@ def test_a_broken_machine_is_left_out_however_it_fails_and_the_job_goes_on(size,
     assert (job.left_out, job.ending, len(job.order)) == ([broken], None, size - 1)
 
 
+@pytest.mark.slow
 @many
 @given(SIZES, st.integers(1, 3), KINDS, st.data())
 def test_up_to_half_of_the_machines_are_left_out_if_they_are_broken_alike(size, restarts, kind, data):
@@ -119,6 +124,7 @@ def test_up_to_half_of_the_machines_are_left_out_if_they_are_broken_alike(size, 
     assert (job.left_out, job.ending) == (sorted(broken), None)
 
 
+@pytest.mark.slow
 @many
 @given(SIZES, RESTARTS, st.randoms(use_true_random=True))
 def test_every_sequence_of_failures_without_progress_ends(size, restarts, random):

@@ -6,7 +6,7 @@ import pytest
 
 from tests.impl.savepoints.jobs import real_jobs, unmodified
 
-pytestmark = [*real_jobs, pytest.mark.long]
+pytestmark = [*real_jobs]
 
 
 @pytest.fixture(autouse=True)
@@ -14,6 +14,7 @@ def hurry(tmp_path):
     (tmp_path / "hurry").touch()
 
 
+@pytest.mark.long_after_first
 @pytest.mark.parametrize("place", ["set-up", "20"])
 def test_a_machine_whose_ranks_fail_at_each_start_is_named_and_left_out(machines, place):
     start = machines.job("paced.py", "--nnodes 2 --savepoints")
@@ -24,6 +25,7 @@ def test_a_machine_whose_ranks_fail_at_each_start_is_named_and_left_out(machines
         assert re.search(r"machine 0 \(.*\) is left out: .* uncorrectable ECC error", each.output)
 
 
+@pytest.mark.long_after_first
 @pytest.mark.parametrize(("fault", "starts"), [("bug:*:top", 2), ("bug:*:20", 2), ("bug:1:20", 3)])
 def test_a_bug_of_all_ranks_or_of_one_ends_the_job_and_blames_no_machine(machines, fault, starts):
     start = machines.job("paced.py", "--nnodes 1:3 --savepoints", FAULTS=fault)
@@ -44,6 +46,7 @@ def test_a_rank_that_hangs_is_named_by_the_machines_that_wait_for_it(machines):
     assert "in strike" in hung.output, "its stack is printed"
 
 
+@pytest.mark.long_after_first
 @pytest.mark.parametrize(
     ("flags", "error"),
     [
@@ -59,6 +62,7 @@ def test_machines_that_disagree_end_before_their_first_step(machines, flags, err
     assert machines.steps() == []
 
 
+@pytest.mark.long
 def test_machines_may_differ_in_size(machines):
     start = machines.job("paced.py", "--world-size 3 --savepoint-every 8", FAULTS="lose:1:20")
     small, large = start(None, "--ranks 1"), start(None, "--ranks 2 --first-rank 1")

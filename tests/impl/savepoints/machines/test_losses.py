@@ -39,7 +39,6 @@ def test_a_replacement_resumes_from_the_mirror_bit_for_bit(machines, layout, eac
     assert "Traceback" not in survivor.output and "other arguments" not in survivor.output
 
 
-@long
 def test_a_replacement_checks_its_resume_against_the_mirror_and_exact_ends_all_machines(machines):
     start = machines.job("folds.py", "--nnodes 2 --savepoint-every 3 --exact", FAULTS="linger:1:10,lose:1:11")
     gone, survivor = start(1), start(0)
@@ -90,7 +89,6 @@ def test_a_job_shrinks_and_grows_with_the_same_updates(machines, layout):
     assert grown_at == max(map(int, re.findall(r"step (\d+) of 2", others[0].output))), "growing repeats no step"
 
 
-@long
 def test_a_machine_that_is_lost_before_the_first_interval_changes_no_batch(machines):
     flags = "--nnodes 1:2 --rejoin-timeout 0 --heartbeat-timeout 3 --savepoint-every 100"
     start = machines.job("paced.py", flags, BATCH="6", FAULTS="lose:1:5")
@@ -101,7 +99,6 @@ def test_a_machine_that_is_lost_before_the_first_interval_changes_no_batch(machi
     assert (survivor.told("job_starting", "position"), max(machines.steps())) == ([0, 1], 150)
 
 
-@long
 def test_a_job_that_begins_with_fewer_keeps_its_updates_and_schedule_when_it_grows(machines):
     start = machines.job("paced.py", "--nnodes 1:2 --join-timeout 1", BATCH="12")
     first = start(0)
@@ -116,7 +113,6 @@ def test_a_job_that_begins_with_fewer_keeps_its_updates_and_schedule_when_it_gro
         assert len(re.findall(r"other arguments on machine 1 \(.*\) than on machine 0", each.output)) == 1
 
 
-@long
 def test_a_script_that_cannot_shrink_waits_and_says_why(machines):
     start = machines.job("paced.py", "--nnodes 1:2 --rejoin-timeout 0", LEAST="2")
     survivor, leaving = start(0), start(1)
@@ -139,7 +135,6 @@ def test_a_frozen_launcher_comes_back_with_its_memory(machines):
     assert other.told("job_starting", "position")[1] > 0
 
 
-@long
 def test_without_a_machine_and_its_mirror_the_checkpoint_is_used(machines):
     flags = f"--nnodes 3 --savepoint-every 2 --checkpoint {machines.folder}/saved"
     start = machines.job("paced.py", flags, LAYOUT="fsdp")
@@ -160,7 +155,7 @@ def test_without_a_machine_and_its_mirror_the_checkpoint_is_used(machines):
     assert (machines.folder / "saved/savepoint-000000150/model/.metadata").exists()
 
 
-@long
+@pytest.mark.long_after_first
 @pytest.mark.parametrize(("lost", "how"), [(2, "a machine and its mirror"), (3, "all machines")])
 def test_without_a_checkpoint_a_lost_savepoint_is_an_error(machines, lost, how):
     start = machines.job("paced.py", "--nnodes 3 --savepoint-every 1")
@@ -188,7 +183,6 @@ def test_a_job_that_waits_in_vain_ends_with_its_whole_state_saved(machines):
     assert again[0].told("checkpoint_loaded", "position") == first.told("savepoint_committed", "position")[-1:]
 
 
-@long
 def test_after_all_machines_die_in_an_upload_others_resume_from_the_bucket(machines, s3):
     start = machines.job("paced.py", f"--nnodes 3 --savepoint-every 2 --checkpoint {s3.url}", LAYOUT="ddp")
     lost = list(map(start, range(3)))
@@ -204,7 +198,6 @@ def test_after_all_machines_die_in_an_upload_others_resume_from_the_bucket(machi
     assert fewer[1].told("checkpoint_loaded", "position") == [whole]
 
 
-@long
 def test_machines_with_uneven_inputs_come_to_common_savepoints(machines):
     start = machines.job("epochs.py", "--nnodes 2 --savepoint-every 1", UNEVEN="1", FAULTS="kill:0:9")
     launchers = start(0), start(1)

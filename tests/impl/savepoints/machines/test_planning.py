@@ -2,6 +2,7 @@
 
 import json
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -48,6 +49,7 @@ def any_reports(draw):
     return [report(each, map(copy, random.sample(sorted(sizes), random.randint(0, 2)))) for each in places]
 
 
+@pytest.mark.slow
 @many
 @given(any_reports(), st.sampled_from([None, 1, 2]), st.sampled_from([None, 2]))
 def test_the_newest_whole_commit_is_resumed_else_the_checkpoint_and_never_step_0(reports, checkpoint, progress):
@@ -66,6 +68,7 @@ def test_the_newest_whole_commit_is_resumed_else_the_checkpoint_and_never_step_0
         assert (made.action, made.saved) == (Action.START, None)
 
 
+@pytest.mark.slow
 @many
 @given(any_reports(), st.sets(st.integers(0, 15)))
 def test_each_part_comes_from_machines_that_have_it_and_goes_to_two_that_stay(reports, leavers):

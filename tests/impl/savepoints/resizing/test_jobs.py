@@ -46,7 +46,6 @@ def draws(jobs):
     return [each for job in jobs for _, _, line in job.lines if line.startswith("own") for each in line.split()[1:]]
 
 
-@pytest.mark.long
 def test_ddp_keeps_its_updates_and_schedule_with_a_fixed_batch_that_does_not_divide(tmp_path):
     # Batches of 10, and a last one of 2, which leaves a rank without a sample.
     jobs = check([2, 3], tmp_path, WITH="ddp fixed", BATCH=5, SAMPLES=52)
@@ -61,7 +60,7 @@ def case(sizes, features, **more):
     return pytest.param(sizes, {"WITH": features, **more}, marks=marks, id=f"{features} {sizes}")
 
 
-@pytest.mark.long
+@pytest.mark.long_after_first
 @pytest.mark.parametrize(
     ("sizes", "variables"),
     [
@@ -110,7 +109,7 @@ def test_batch_norm_statistics_and_the_errors_of_power_sgd_are_named(tmp_path):
     assert "differed: `3.running_mean`, `3.running_var`, `communication hook 0`, `total`." in job.errors
 
 
-@pytest.mark.long
+@pytest.mark.long_after_first
 @pytest.mark.parametrize(
     ("variables", "cause"),
     [

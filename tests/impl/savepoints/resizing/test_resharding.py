@@ -42,6 +42,7 @@ def resharded(saved, rank, size):
     return Resharding(old, rank, size, {}).shard(Unread(old.donor, saved[old.donor].stored), None)[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dim", [0, 1])
 def test_each_rank_gets_its_chunk_from_just_the_slots_that_overlap_it(dim):
     for before, after in itertools.permutations(range(1, 9), 2):

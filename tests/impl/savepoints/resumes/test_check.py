@@ -42,12 +42,13 @@ def sound(track, fault, at):
     return outcome(model)
 
 
+@pytest.mark.slow
 def test_a_resume_that_repeats_an_update_is_found_exact_at_every_place(verdicts):
     assert disturbed(sound, "after") == sound(untracked, calm, "after")
     assert verdicts == ["exact"] * 9
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_resume_whose_update_had_not_been_made_is_not_called_exact(verdicts):
     assert disturbed(sound, "before") == sound(untracked, calm, "before")
     assert verdicts == ["unchecked"] * 18
@@ -96,6 +97,7 @@ def changed_clamp(track, fault):
         model[0].weight.data.clamp_(-limit, limit)
 
 
+@pytest.mark.slow
 def test_what_follows_the_update_shows_in_the_weights(verdicts):
     disturbed(changed_clamp, savepoint_every=3)
     assert re.search(r"the weights from '0\.weight' on have .* `limit` \(was 0\.3, is 0\.31\)", verdicts[0])
@@ -113,6 +115,7 @@ def by_hand(track, fault, drift):
             each.data -= 0.1 * each.grad
 
 
+@pytest.mark.slow
 def test_without_an_optimizer_the_weights_are_compared(verdicts):
     for drift in (0.0, 0.25):
         disturbed(by_hand, drift, savepoint_every=3)
@@ -155,7 +158,7 @@ def shifted_number(track, fault):
                 fault()
 
 
-@pytest.mark.long_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("script", "told"),
     [
@@ -174,6 +177,7 @@ def test_a_difference_is_named_at_once_and_again_at_the_end(verdicts, caplog, sc
     assert verdicts[0] in lines[-1] and sum(verdicts[0] in each for each in lines) == 2
 
 
+@pytest.mark.slow
 def test_the_epoch_of_a_sampler_is_not_taken_for_a_number_of_the_set_up(caplog):
     def script(track, fault):
         model, optimizer, shuffled = parts()
@@ -192,6 +196,7 @@ def test_the_epoch_of_a_sampler_is_not_taken_for_a_number_of_the_set_up(caplog):
     assert "its first step has the same" in caplog.text and "sampler.epoch" not in caplog.text
 
 
+@pytest.mark.slow
 def test_with_exact_a_difference_ends_the_job_and_the_savepoint_before_it_is_saved(monkeypatch, tmp_path):
     monkeypatch.setenv("COXLESS_EXACT", "1")
     with pytest.raises(CoxlessError, match="the resume at step 7 is not exact"):
@@ -199,12 +204,13 @@ def test_with_exact_a_difference_ends_the_job_and_the_savepoint_before_it_is_sav
     assert max(tmp_path.glob("savepoint-*")).name == "savepoint-000000007"
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_with_exact_a_sound_script_runs_to_its_end(monkeypatch):
     monkeypatch.setenv("COXLESS_EXACT", "1")
     assert disturbed(sound, "after") == sound(untracked, calm, "after")
 
 
+@pytest.mark.slow
 def test_a_checkpoint_has_the_fingerprint_so_another_job_checks_its_resume(verdicts, tmp_path):
     def ends(*place):
         if place == (1, 3):

@@ -41,6 +41,7 @@ def scheduled(track, fault, steps, lr, decay, change_at=None):
     return outcome(model, rates=rates)
 
 
+@pytest.mark.slow
 def test_hyperparameters_that_the_user_changes_apply_from_the_checkpoint_on(tmp_path, warned):
     disturbed(scheduled, 4, 0.125, 0.0, checkpoint=tmp_path)
     resumed = disturbed(scheduled, 7, 0.125 / 4, 0.5, checkpoint=tmp_path)
@@ -70,7 +71,7 @@ SCHEDULES = {
 }
 
 
-@pytest.mark.long_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", SCHEDULES)
 def test_a_schedule_that_has_ended_at_0_and_is_made_longer_goes_on_as_the_longer_one(tmp_path, kind):
     def script(track, fault, steps, lr):
@@ -86,6 +87,7 @@ def test_a_schedule_that_has_ended_at_0_and_is_made_longer_goes_on_as_the_longer
     assert disturbed(script, 8, 0.05, checkpoint=tmp_path)[4:] == pytest.approx(script(untracked, calm, 8, 0.05)[4:])
 
 
+@pytest.mark.slow
 def test_values_that_both_the_user_and_the_loop_change_are_named_with_the_way_to_apply_them(tmp_path, warned):
     def script(track, fault, rate, factor):
         state = track(noise=rate)
@@ -122,6 +124,7 @@ def with_a_folder(track, fault, root, dated):
     return {each.name: each.read_text() for each in folder.iterdir()}
 
 
+@pytest.mark.slow
 def test_the_name_of_a_job_stays_through_restarts_and_checkpoints(tmp_path, warned):
     files = {"step0": "True False", "step1": "True True", "step2": "True True"}
     for _ in range(2):

@@ -30,7 +30,7 @@ def folds(track, fault):
     return [fold(track, fault, number) for number in range(3)]
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_each_fold_resumes_and_earlier_ones_give_their_results_without_training_again(warned, verdicts):
     expected = folds(untracked, calm)
     assert disturbed(folds) == expected
@@ -50,7 +50,7 @@ def stop_in_the_last_fold(*place):
         raise KeyError
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_script_may_skip_its_finished_folds_and_may_not_run_others(tmp_path):
     with pytest.raises(KeyError):
         disturbed(skipping, [0, 1, 2], (), fault=stop_in_the_last_fold, checkpoint=tmp_path, max_attempts=1)
@@ -83,6 +83,7 @@ def skipping_by_files(track, fault, folder, form):
     return [torch.load(folder / each) for each in "02"]
 
 
+@pytest.mark.slow
 @pytest.mark.long_after_first
 @pytest.mark.parametrize("form", ["phases", "dicts", "arrays"])
 def test_a_training_never_gets_the_savepoint_of_one_that_the_script_has_skipped(tmp_path, warned, form):
@@ -92,6 +93,7 @@ def test_a_training_never_gets_the_savepoint_of_one_that_the_script_has_skipped(
     assert len(warned()) == 1 and "the script has come to another one" in warned()[0]
 
 
+@pytest.mark.slow
 def test_another_branch_of_the_script_leads_to_the_same_training(warned):
     def script(track, fault):
         if coxless.job_info().restarted:
@@ -177,7 +179,7 @@ def in_a_library(track, fault, before=coxless.savepoint, after=calm):
     return outcome(model, losses=[each.item() for each in losses])
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_marked_loop_resumes_at_each_iteration(warned, verdicts):
     expected = in_a_library(untracked, calm)
     assert disturbed(in_a_library) == expected
@@ -223,7 +225,7 @@ def with_ignite(track, fault, folder):
     return outcome(model, log=log, files=sorted(each.name for each in folder.iterdir()))
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_program_of_ignite_resumes_with_its_handlers(tmp_path, warned, verdicts):
     pytest.importorskip("ignite", reason="pytorch-ignite is not installed")
     expected = with_ignite(untracked, calm, tmp_path / "calm")

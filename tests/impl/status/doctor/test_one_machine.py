@@ -58,7 +58,6 @@ def test_without_flags_it_kills_one_of_two_ranks_and_finds_nothing() -> None:
     assert lines["recovery"].startswith("ok rank 1 was killed and came back")
 
 
-@pytest.mark.long
 @pytest.mark.processes
 def test_a_job_in_the_same_store_and_folder_notices_nothing(
     address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

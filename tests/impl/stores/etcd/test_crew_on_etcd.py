@@ -42,7 +42,6 @@ def start(etcd3: LocalEtcd) -> Iterator[Start]:
         yield started
 
 
-@pytest.mark.long
 def test_healthy_iterations(start: Start) -> None:
     ranks = founded(start)
     for number in range(2, 20):

@@ -133,15 +133,21 @@ CALLS: dict[str, Callable[[Store, timedelta], object]] = {
 }
 
 
-@contextmanager
-def within(limit: timedelta) -> Iterator[None]:
-    began = time.monotonic()
-    yield
-    assert time.monotonic() - began < limit.total_seconds() + SLACK
+@pytest.fixture
+def within(wall_clock_bound):
+    @contextmanager
+    def timed(limit: timedelta) -> Iterator[None]:
+        began = time.monotonic()
+        yield
+        wall_clock_bound(time.monotonic() - began, limit.total_seconds() + SLACK)
+
+    return timed
 
 
 @pytest.mark.long
-def test_two_of_three_gone_is_an_error_in_time_and_back_again_it_goes_on(etcd3: LocalEtcd, store: EtcdStore) -> None:
+def test_two_of_three_gone_is_an_error_in_time_and_back_again_it_goes_on(
+    etcd3: LocalEtcd, store: EtcdStore, within
+) -> None:
     store.set("k", "1")
     leader = etcd3.await_leader()
     gone = [leader, (leader + 1) % 3]
@@ -167,8 +173,7 @@ def test_two_of_three_gone_is_an_error_in_time_and_back_again_it_goes_on(etcd3: 
     assert store.add("m", 1) == 1
 
 
-@pytest.mark.long
-def test_with_all_members_stopped_every_call_ends_in_time(etcd3: LocalEtcd, store: EtcdStore) -> None:
+def test_with_all_members_stopped_every_call_ends_in_time(etcd3: LocalEtcd, store: EtcdStore, within) -> None:
     """A stopped process accepts what its kernel accepts for it: only time tells."""
     store.set("k", "1")
     limit = timedelta(seconds=0.7)
@@ -203,7 +208,9 @@ def test_with_one_member_stopped_no_call_fails(etcd3: LocalEtcd, store: EtcdStor
         etcd3.resume(number)
 
 
-def test_a_member_that_is_cut_off_from_the_others_is_left_at_once(etcd: LocalEtcd, etcd3: LocalEtcd) -> None:
+def test_a_member_that_is_cut_off_from_the_others_is_left_at_once(
+    etcd: LocalEtcd, etcd3: LocalEtcd, wall_clock_bound
+) -> None:
     """It lives and answers, but has no leader: what is left of another cluster is just that."""
     etcd3.kill(1)
     etcd3.kill(2)
@@ -220,7 +227,7 @@ def test_a_member_that_is_cut_off_from_the_others_is_left_at_once(etcd: LocalEtc
         store._session.cluster.current = 0
         began = time.monotonic()
         call()
-        assert time.monotonic() - began < 1
+        wall_clock_bound(time.monotonic() - began, 1)
     assert "no leader" in store._session.cluster.trouble
     store.close()
 

@@ -353,7 +353,7 @@ def test_compare_set_of_what_was_appended_compares_what_is_there_when_it_writes(
 def test_what_comes_between_the_look_and_the_watch_is_not_missed(
     store: EtcdStore, other: EtcdStore, monkeypatch: pytest.MonkeyPatch, wait: str
 ) -> None:
-    """Here: before the watch is even asked for. A waiter that missed it would look again only after a while."""
+    """Here: before the watch is even asked for. A waiter that missed it would look again only after an hour."""
     came: list[str] = []
 
     def comes_first(*arguments: Any, **options: Any) -> Watch:
@@ -364,10 +364,10 @@ def test_what_comes_between_the_look_and_the_watch_is_not_missed(
 
     monkeypatch.setattr(etcd_waiting, "Watch", comes_first)
     waits: dict[str, Callable[[], object]] = {"wait": lambda: store.wait(["k"]), "get": lambda: store.get("k")}
-    began = time.monotonic()
+    monkeypatch.setattr(etcd_waiting, "SLICE", 3600.0)
+    store.set_timeout(timedelta(hours=1))
     waits[wait]()
     assert came
-    assert time.monotonic() - began < etcd_waiting.SLICE - 0.5
 
 
 # -- the watch that barriers share

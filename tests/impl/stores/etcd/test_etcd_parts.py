@@ -1,7 +1,6 @@
 """The parts of EtcdStore that can be looked at without an etcd."""
 
 import threading
-import time
 from contextlib import nullcontext
 from datetime import timedelta
 from types import SimpleNamespace
@@ -73,10 +72,8 @@ def test_only_an_opening_after_the_arrival_counts() -> None:
 
 
 def test_nobody_waits_for_an_opening_that_may_be_missed() -> None:
-    began = time.monotonic()
-    assert not expectation(0).wait(5, 6)
-    assert not expectation(6).wait(5, 6)
-    assert time.monotonic() - began < 6
+    assert not expectation(0).wait(5, 3600)
+    assert not expectation(6).wait(5, 3600)
 
 
 def test_who_waits_is_told_when_the_watch_breaks() -> None:

@@ -195,7 +195,7 @@ def test_an_answer_that_another_thread_has_outrun_is_good(store: EtcdStore, gate
     ids=["get", "check", "probe", "wait", "list_keys", "clone"],
 )
 def test_where_nobody_knows_better_there_is_one_clear_error_in_time(
-    store: EtcdStore, gateways: list[Gateway], call: Callable[[Store], object]
+    store: EtcdStore, gateways: list[Gateway], call: Callable[[Store], object], wall_clock_bound
 ) -> None:
     """Members that are behind, and cut off from those that are not."""
     store.set("k", "1")
@@ -210,7 +210,7 @@ def test_where_nobody_knows_better_there_is_one_clear_error_in_time(
         DistNetworkError, match=f"answered with the past, revision {past} after {seen}: update etcd to 3.4.42"
     ):
         call(store)
-    assert time.monotonic() - began < 1
+    wall_clock_bound(time.monotonic() - began, 1)
     gateways[1].behind, gateways[1].cut_off = 0, False
     store.set_timeout(LONG)
     assert store.get("k") == b"2"

@@ -70,7 +70,6 @@ def keys(tmp_path_factory: pytest.TempPathFactory) -> Keys:
     return Keys(folder / "ca.pem", folder / "cert.pem", folder / "key.pem")
 
 
-@pytest.mark.long
 @pytest.mark.slow
 @needs_etcd()
 def test_tls_with_certificates_on_both_sides(keys: Keys) -> None:
@@ -182,11 +181,11 @@ def test_a_token_that_has_expired_is_renewed(guarded: LocalEtcd) -> None:
         ("other", f"job:{ESCAPED}", "permission denied"),
     ],
 )
-def test_who_may_not_is_told_at_once(guarded: LocalEtcd, run: str, login: str, says: str) -> None:
+def test_who_may_not_is_told_at_once(guarded: LocalEtcd, run: str, login: str, says: str, wall_clock_bound) -> None:
     began = time.monotonic()
     with pytest.raises(StoreUnreachableError, match=f"etcd refuses: {says}") as caught:
         connect(guarded.address(run, login=login), timeout=timedelta(seconds=30))
-    assert time.monotonic() - began < 5
+    wall_clock_bound(time.monotonic() - began, 5)
     assert PASSWORD not in str(caught.value)
     assert ESCAPED not in str(caught.value)
 
@@ -249,7 +248,7 @@ def test_a_sum_of_more_than_64_bits_is_refused(new_run: NewRun) -> None:
 
 @pytest.mark.slow
 @needs_etcd()
-def test_a_full_etcd_is_said_to_be_full() -> None:
+def test_a_full_etcd_is_said_to_be_full(wall_clock_bound) -> None:
     """Not final: an operator can make room, and the job goes on."""
     with LocalEtcd(1, arguments=("--quota-backend-bytes", "1000000")) as cluster:
         store = EtcdStore(cluster.address("r"), timedelta(seconds=1))
@@ -258,7 +257,7 @@ def test_a_full_etcd_is_said_to_be_full() -> None:
             while written < 50:
                 store.set("k", b"x" * 500_000)
                 written += 1
-        assert time.monotonic() - began < 10
+        wall_clock_bound(time.monotonic() - began, 10)
         assert len(store.get("k")) == 500_000
 
 
@@ -292,13 +291,13 @@ def test_compaction_disturbs_nobody(etcd: LocalEtcd, new_run: NewRun) -> None:
 
 
 @pytest.mark.slow
-def test_nobody_at_the_address(free_port_address: str) -> None:
+def test_nobody_at_the_address(free_port_address: str, wall_clock_bound) -> None:
     began = time.monotonic()
     with pytest.raises(
         StoreUnreachableError, match=f"no member of {free_port_address} answered within 1 s: .*[Cc]onnection refused"
     ):
         connect(free_port_address, timeout=timedelta(seconds=1))
-    assert time.monotonic() - began < 1.5
+    wall_clock_bound(time.monotonic() - began, 1.5)
 
 
 @pytest.fixture

@@ -44,7 +44,6 @@ def firewall(port: int | None) -> Iterator[tuple[int, dict[socket.socket, socket
             thread.join()
 
 
-@pytest.mark.long
 @pytest.mark.slow
 def test_a_write_on_a_forgotten_connection_counts_once(new_run: NewRun, monkeypatch: pytest.MonkeyPatch) -> None:
     sooner = [(name, min(value, 1000)) for name, value in cluster._CHANNEL_OPTIONS]  # than 20 s

@@ -41,8 +41,8 @@ def test_compiled_code_and_meshes_follow_the_rank_and_size_of_the_entry(torchrun
 QUICK_WAITS = ["all_reduce", "reduce_scatter", "recv", "new_group", "backward", "chained future"]
 
 
+@pytest.mark.long_after_first
 @processes
-@pytest.mark.long
 @pytest.mark.parametrize(
     "names",
     [QUICK_WAITS, [name for name in waits.WAITS | waits.WAITS_ELSEWHERE if name not in QUICK_WAITS]],

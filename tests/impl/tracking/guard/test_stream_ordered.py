@@ -12,7 +12,6 @@ from tests.impl.tracking.guard import on_streams
 NO_WAIT_AND_NO_RECEIPT = (0, True)
 
 
-@pytest.mark.long
 @pytest.mark.processes
 def test_ddp_only_orders_the_stream_and_stale_gradients_reach_no_savepoint_collective_or_file(torchrun, tmp_path):
     seen = torchrun(2, partial(on_streams.with_ddp, tmp_path)).results[0]

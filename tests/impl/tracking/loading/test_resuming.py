@@ -66,13 +66,14 @@ def check(make, *, every=1, stop=None, warnings=None):
     assert s.tracked(make, later[1], stop, warnings)[0] == usual, "resumed twice"
 
 
+@pytest.mark.slow
 @pytest.mark.long_after_first
 @pytest.mark.parametrize("kind", [*ALONE, *BARE])
 def test_batches_and_draws_are_the_loaders_own_after_a_resume_at_any_place(kind):
     check((ALONE | BARE)[kind])
 
 
-@pytest.mark.long
+@pytest.mark.long_after_first
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ACCELERATE)
 def test_so_are_those_of_accelerate_which_loads_one_batch_ahead(kind):
@@ -85,28 +86,27 @@ WITH_WORKERS = {kind: ALONE[kind] for kind in ("shuffle", "batch sampler", "no b
 }
 
 
+@pytest.mark.long_after_first
 @pytest.mark.processes
-@pytest.mark.long
 @pytest.mark.parametrize("kind", WITH_WORKERS)
 def test_persistent_workers_augment_alike_after_a_resume(kind):
     check(partial(WITH_WORKERS[kind], num_workers=2, persistent_workers=True), every=5)
 
 
+@pytest.mark.long_after_first
 @pytest.mark.processes
-@pytest.mark.long
 @pytest.mark.parametrize("kind", ["shuffle", "batch sampler", "stream", "torchdata's stream"])
 def test_workers_augment_alike_after_a_resume(kind):
     check(partial(ALONE[kind], num_workers=2), every=5)
 
 
 @pytest.mark.processes
-@pytest.mark.long
 def test_persistent_workers_augment_alike_after_a_pass_that_was_broken_off():
     check(partial(ALONE["shuffle"], num_workers=2, persistent_workers=True, prefetch_factor=1), stop=2, every=2)
 
 
+@pytest.mark.long_after_first
 @pytest.mark.processes
-@pytest.mark.long
 @pytest.mark.parametrize("stop", [None, 2])
 def test_persistent_workers_get_back_what_their_stream_keeps_between_passes(stop):
     check(lambda: DataLoader(s.Remembering(), 2, num_workers=2, persistent_workers=True), every=7, stop=stop)
@@ -137,7 +137,8 @@ def test_the_state_of_a_stream_is_used_only_if_enough_batches_can_check_it(saves
     assert next(read) == saves[-1] + 220 - first
 
 
-@pytest.mark.long
+@pytest.mark.long_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "workers"), [("plain", 0), ("shuffled", 0), ("twice", 1)])
 def test_the_state_of_a_stream_of_hugging_face_loses_nothing_and_cuts_no_later_pass(kind, workers):
     datasets = pytest.importorskip("datasets", reason="datasets is not installed")

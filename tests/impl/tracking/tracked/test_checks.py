@@ -53,8 +53,8 @@ def elastic(script):
     return coxless.elastic(max_attempts=1)(script)()
 
 
+@pytest.mark.long_after_first
 @pytest.mark.processes
-@pytest.mark.long
 @pytest.mark.usefixtures("loopback")
 @pytest.mark.parametrize("script", [split_by_each_rank, partial(elastic, split_by_each_rank)], ids=["plain", "elastic"])
 def test_ranks_that_split_without_a_common_seed_are_warned_and_train_on(script, crew):

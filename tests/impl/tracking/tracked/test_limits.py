@@ -115,6 +115,7 @@ def test_each_thing_that_the_script_has_forgotten_is_told_once(warned, monkeypat
         assert sum(words in each for each in warned()) == 1, words
 
 
+@pytest.mark.slow
 def test_an_evaluation_that_runs_again_on_later_weights_is_told(warned):
     def script(track, fault):
         model, optimizer, loader = parts()
@@ -141,6 +142,7 @@ def with_a_teacher(track, fault, built=None, *, copies_first=False):
     return outcome(model, baseline=baseline)
 
 
+@pytest.mark.slow
 @pytest.mark.long_after_first
 @pytest.mark.parametrize("copies_first", [False, True])
 def test_code_before_the_first_loop_sees_the_first_weights_again_or_is_told(warned, copies_first):
@@ -151,6 +153,7 @@ def test_code_before_the_first_loop_sees_the_first_weights_again_or_is_told(warn
     assert ["copies or saves its model" in each for each in warned()] == [True]
 
 
+@pytest.mark.slow
 def test_epochs_that_no_tracked_loop_counts_are_told_before_any_fault(warned):
     def script():
         model, optimizer, loader = parts()
@@ -245,6 +248,7 @@ def test_a_thread_that_reads_a_tracked_loader_gets_its_batches_and_a_warning(war
     assert ["read by another thread" in each for each in warned()] == [True]
 
 
+@pytest.mark.slow
 def test_no_entry_leaves_its_model_or_a_hook_behind():
     loader, seen = DataLoader(samples(), 8), weakref.WeakSet()
     before = DataLoader.__iter__, nn.Module.load_state_dict, nn.Module.state_dict, lr_scheduler.LRScheduler.step

@@ -76,7 +76,8 @@ def of_hugging_face(options, *, shuffled):
     return stateful.StatefulDataLoader(stream, batch_size=4, **options)
 
 
-@pytest.mark.long
+@pytest.mark.long_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize(("shuffled", "options"), [(False, {}), (True, {}), (True, PERSISTENT)])
 def test_a_stream_of_hugging_face_keeps_its_buffer_and_its_later_epochs(shuffled, options, warned):
     check(partial(of_hugging_face, options, shuffled=shuffled))
@@ -100,7 +101,8 @@ def pipeline(tmp_path):
     return make
 
 
-@pytest.mark.long
+@pytest.mark.long_after_first
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning")
 @pytest.mark.parametrize(
     ("kind", "options", "stop"), [("torch", {}, None), ("torch", PERSISTENT, 3), ("WebLoader", PERSISTENT, None)]
@@ -177,7 +179,7 @@ class Threaded(Wrapper):
         into.put(None)
 
 
-@pytest.mark.long
+@pytest.mark.long_after_first
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "options"), [(Mixing, {}), (Threaded, {}), pytest.param(TwoAhead, PERSISTENT, marks=LONG)]
@@ -187,7 +189,7 @@ def test_a_prefetcher_of_the_script_is_tracked_as_it_is(kind, options, warned):
     assert warned() == []
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_thread_that_draws_outside_of_its_loader_is_reported(warned):
     class Drawing(Threaded):
         def fill(self, into):
@@ -239,7 +241,7 @@ def timm_loader():
         del sys.modules[name]
 
 
-@pytest.mark.long
+@pytest.mark.long_after_first
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, pytest.param(WORKERS, marks=LONG)])
 def test_the_prefetcher_of_timm_erases_the_same_pixels(timm_loader, options, warned):
@@ -255,7 +257,7 @@ def test_it_loads_only_its_last_batches_again(timm_loader):
     assert loader.loader.dataset.loaded == list(range(8, 20))
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_the_loader_of_fabric_sets_the_same_epochs(warned):
     fabric = pytest.importorskip("lightning.fabric", reason="lightning is not installed").Fabric(accelerator="cpu")
     check(lambda: fabric.setup_dataloaders(images(sampler=DistributedSampler(range(20), 1, 0))))
@@ -268,7 +270,7 @@ def odd_ones(loader):
             yield batch
 
 
-@pytest.mark.long
+@pytest.mark.long_after_first
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "around", [OneAhead, *(pytest.param(each, marks=pytest.mark.long) for each in (TwoAhead, odd_ones))]

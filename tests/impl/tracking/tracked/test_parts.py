@@ -43,7 +43,7 @@ def value_that_outlasts_a_suppressed_error(track, fault):
     return outcome(model)
 
 
-@pytest.mark.long_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("script", [schedule, generator, value_that_outlasts_a_suppressed_error])
 def test_it_goes_on_as_in_the_unmodified_script(script):
     assert disturbed(script) == script(untracked, calm)

@@ -17,7 +17,6 @@ def check(script, every, warned, caplog):
     assert all(WARNED[script] in each for each in warned()), warned()
 
 
-@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "script", [pytest.param(each, marks=() if each in QUICK else pytest.mark.long) for each in shapes.SHAPES]

@@ -147,6 +147,7 @@ def test_what_load_state_dict_does_not_use_is_carried(kind, warned, caplog):
     assert "a fault at (2, 1)" in caplog.text and warned() == []
 
 
+@pytest.mark.slow
 def test_what_load_state_dict_uses_and_does_not_restore_is_named(warned):
     disturbed(script, Resetting, fault=lambda *place: place == (1, 1) and fail_once())
     assert [each.partition(" is not what")[0] for each in warned()] == [
@@ -185,7 +186,7 @@ def timm_saver(monkeypatch):
     del sys.modules["timm.utils.checkpoint_saver"]
 
 
-@pytest.mark.long
+@pytest.mark.long_after_first
 @pytest.mark.slow
 @pytest.mark.parametrize("every", [1, 3])
 def test_the_saver_of_timm_keeps_its_best_score_and_its_files(every, timm_saver, warned, tmp_path):

@@ -71,6 +71,7 @@ def test_the_best_state_is_copied_when_it_is_new_and_not_again():
     assert main(Entry(entry.savepoint | entry.loops)) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("row", [float, lambda step: {"step": step}], ids=["numbers", "dictionaries"])
 def test_a_long_history_is_not_written_again_for_each_tree(row):
     def main(entry):

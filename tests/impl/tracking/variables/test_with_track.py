@@ -48,7 +48,6 @@ def script(track, fault):
     return outcome(model, best=best, history=history, steps=steps, wide=best_state[1]["weight"].tolist())
 
 
-@pytest.mark.long
 @pytest.mark.slow
 def test_a_fault_in_each_step_and_after_each_epoch_changes_no_result(caplog):
     expected = script(untracked, calm)
@@ -103,7 +102,7 @@ def new_transform(track, _fault):
         loader.dataset.cache = model.activation = lambda index: samples()[index]
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_attributes_that_the_loop_assigns_to_layers_and_datasets_are_carried(caplog):
     assert disturbed(schedule_by_attributes) == schedule_by_attributes(untracked, calm)
     assert "a fault at" in caplog.text and "cannot carry" not in caplog.text and "other batches" not in caplog.text
@@ -156,8 +155,8 @@ def stateful_loader(track, fault, options):
     return outcome(model, sizes=loader.collate_fn.sizes)
 
 
+@pytest.mark.long_after_first
 @pytest.mark.slow
-@pytest.mark.long
 @pytest.mark.parametrize(
     "options", [lambda: {"dataset": samples(), "sampler": Reshuffled()}, lambda: {"dataset": Stream()}]
 )
@@ -222,7 +221,7 @@ def changed_beside_workers(track, fault):
                 fault()
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_what_differs_between_a_dataset_and_the_copies_of_its_workers_is_named(caplog):
     disturbed(changed_beside_workers)
     assert "workers change `dataset.calls`" in caplog.text and "has changed `dataset`, which" in caplog.text
@@ -261,7 +260,6 @@ def other_wrapper(track, _fault):
         update(model, optimizer, samples()[:])
 
 
-@pytest.mark.long
 @pytest.mark.slow
 def test_a_ddp_that_the_loop_has_made_comes_back_around_the_tracked_parameters(caplog):
     assert disturbed(wrapped_anew) == wrapped_anew(untracked, calm)

@@ -44,7 +44,6 @@ def test_the_others_survive_a_second_death_of_a_rank_while_it_gets_the_state(end
     ends_as_usual(3, [kill_at("bucket@5", rank=1), kill_at("received@6", rank=1)])
 
 
-@pytest.mark.long
 def test_a_loop_body_that_waits_for_the_whole_device_is_freed(ends_as_usual):
     ends_as_usual(3, [kill_at("bucket@5", rank=1)], synchronizes=True)
 
@@ -54,7 +53,6 @@ def test_stale_rows_are_no_sign_that_the_ranks_have_diverged(ends_as_usual):
     ends_as_usual(2, like={"norm": False}, aborts="gradients", compare_every=2)
 
 
-@pytest.mark.long
 def test_the_loop_body_never_sees_a_stale_sum(ends_as_usual):
     ends_as_usual(2, like={"aborts": "never"}, aborts="sum")
 
@@ -70,7 +68,6 @@ def test_a_job_that_resumes_from_a_checkpoint_has_them_on_the_device(ends_as_usu
     ends_as_usual(1, faults, like={"lazy": True}, checkpoint=tmp_path, every=2)
 
 
-@pytest.mark.long
 def test_a_ported_script_never_steps_with_stale_gradients(crew, monkeypatch):
     usual = crew(2, train_as_ddp).results[0]
     monkeypatch.setenv("ABORTS", "1")

@@ -31,13 +31,13 @@ from tests.tiers.older_torch.marks import needs_list_keys
 pytestmark = pytest.mark.usefixtures("loopback")
 
 
-def test_a_missing_participant_does_not_hold_up_the_meeting(store: Any) -> None:
+def test_a_missing_participant_does_not_hold_up_the_meeting(store: Any, wall_clock_bound) -> None:
     started = time.monotonic()
     with pytest.raises(CollectiveError, match="rank 1 is dead"):
         open_group(
             store, "e", 0, 2, watch=lambda: "rank 1 is dead", background=Background(), timeout=timedelta(seconds=3)
         )
-    assert time.monotonic() - started < 1
+    wall_clock_bound(time.monotonic() - started, 1)
 
 
 def test_a_participant_that_has_gone_on_ends_the_meeting_and_not_the_training(
@@ -64,9 +64,8 @@ def test_a_participant_that_has_gone_on_ends_the_meeting_and_not_the_training(
         open_group(store, "e", 0, 2, watch=lambda: None, background=Background(), timeout=timedelta(seconds=10))
 
 
-@pytest.mark.long
 @pytest.mark.slow
-def test_a_pending_collective_is_given_up_and_parked(store: Any) -> None:
+def test_a_pending_collective_is_given_up_and_parked(store: Any, wall_clock_bound) -> None:
     parked = Background()
     gone = threading.Event()
 
@@ -82,11 +81,11 @@ def test_a_pending_collective_is_given_up_and_parked(store: Any) -> None:
         return time.monotonic() - started
 
     times = with_groups(store, 3, body, background=parked, timeout=timedelta(seconds=3))
-    assert max(times) < 1.5
+    wall_clock_bound(max(times), 1.5)
     assert parked.settle(10), "the pending work must end with the timeout of its group"
 
 
-def test_ctrl_c_in_a_collective_is_not_held_up_by_it(store: Any) -> None:
+def test_ctrl_c_in_a_collective_is_not_held_up_by_it(store: Any, wall_clock_bound) -> None:
     """Dropping a group while its work is pending blocks until the group's timeout."""
     parked, gone = Background(), threading.Event()
 
@@ -108,7 +107,7 @@ def test_ctrl_c_in_a_collective_is_not_held_up_by_it(store: Any) -> None:
         raise KeyboardInterrupt
 
     took = with_groups(store, 2, body, background=parked, timeout=timedelta(seconds=8))[0]
-    assert took < 5, "8 s is the group's timeout"
+    wall_clock_bound(took, 5)  # 8 s is the group's timeout
 
 
 def test_a_mistake_in_the_making_of_a_group_is_no_failed_collective(store: Any) -> None:
@@ -188,14 +187,14 @@ def test_clean_up_goes_on_over_a_new_connection_when_the_old_one_has_broken(
 
 
 @pytest.mark.slow
-def test_a_meeting_on_a_store_that_hangs_ends_in_time() -> None:
+def test_a_meeting_on_a_store_that_hangs_ends_in_time(wall_clock_bound) -> None:
     with start_server() as server:
         store = coxless.connect(server.address)
         stopped(server.pid)
         started = time.monotonic()
         with pytest.raises(CollectiveError, match="not all have met within 1 s"):
             open_group(store, "e", 0, 2, watch=lambda: None, background=Background(), timeout=timedelta(seconds=1))
-        assert time.monotonic() - started < 8
+        wall_clock_bound(time.monotonic() - started, 8)
 
 
 @pytest.mark.long

@@ -43,7 +43,8 @@ def test_it_gives_a_sign_each_second_publishes_only_a_long_transfer_and_ends_on_
         call()
 
 
-@pytest.mark.long
+@pytest.mark.long_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("stuck", [False, True])
 def test_a_rank_waits_to_be_admitted_for_as_long_as_the_transfer_of_another_goes_on(store, monkeypatch, caplog, stuck):
     caplog.set_level(logging.WARNING)

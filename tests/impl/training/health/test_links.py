@@ -24,6 +24,7 @@ def test_a_probe_passes_at_a_listener_and_names_the_reason_elsewhere(listener):
         assert links.unreachable(addresses, 30) == {5: "Connection refused"}
 
 
+@pytest.mark.slow
 def test_a_listener_answers_more_probes_than_its_backlog_holds_and_keeps_no_descriptor(listener):
     for _ in range(10):
         assert links.unreachable(dict.fromkeys(range(500), listener.address), 30) == {}

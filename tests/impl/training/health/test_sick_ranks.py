@@ -66,8 +66,8 @@ def events(caplog, name):
     return [record for record in caplog.records if getattr(record, "event", None) == name]
 
 
+@pytest.mark.long_after_first
 @pytest.mark.parametrize("hung", [0, 2])
-@pytest.mark.long
 def test_a_hung_loop_is_named_and_evicted_and_returns_when_it_wakes(caplog, hung):
     gone_on, back = threading.Event(), threading.Event()
 

@@ -25,7 +25,6 @@ from tests.impl.training.ranks import OVERHEAD, Crew, Harbour, Killed, break_con
 pytestmark = pytest.mark.usefixtures("loopback")
 
 
-@pytest.mark.long
 @pytest.mark.slow
 def test_an_evaluation_that_takes_longer_than_the_others_wait_is_not_repeated_for_ever(store: Any) -> None:
     """One rank evaluates at position 2, until the others have given up on it; and again with each attempt."""
@@ -238,6 +237,7 @@ def test_when_the_last_comparison_fails_on_one_rank_all_make_it_again_and_end_to
     assert len(harbour.members) == 2
 
 
+@pytest.mark.slow
 def test_a_rank_that_was_asked_for_fewer_updates_ends_and_the_others_go_on(store: Any, caplog) -> None:
     harbour = Harbour(store, 3)
     ranks = together([partial(train, harbour, rank, build, total=4 if rank == 1 else TOTAL) for rank in range(3)])

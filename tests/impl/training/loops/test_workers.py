@@ -228,7 +228,6 @@ def rank_with_workers(connection: socket.socket, told: Any) -> None:
     signal.pause()
 
 
-@pytest.mark.long
 @pytest.mark.processes
 def test_the_workers_of_a_killed_rank_hold_no_connection_and_end() -> None:
     context = get_context("fork")

@@ -138,6 +138,7 @@ def test_a_rank_that_joins_applies_nothing_and_its_checkpoint_hides_nothing(job,
     assert "lr` (was 0.1, is 0.01)" in caplog.text
 
 
+@pytest.mark.slow
 def test_the_advice_after_a_divergence_leads_to_a_trained_model(job, tmp_path):
     with pytest.raises(NoProgressError, match=r"Lower the learning rate.*delete the newest ones"):
         job(built(1e12), 100)

@@ -62,7 +62,6 @@ def die_at_byte(_: Path, moment: int) -> None:
     resource.setrlimit(resource.RLIMIT_FSIZE, (moment * 97, moment * 97))
 
 
-@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize(("die", "deaths"), [(die_at_operation, 25), (die_at_byte, 15)])
 def test_a_process_that_dies_at_any_moment_of_saving_leaves_the_last_checkpoint_whole(

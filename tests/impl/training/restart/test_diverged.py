@@ -25,7 +25,7 @@ def state_at(position, *, frozen=False, **values):
     return {**TrainingState(model, optimizer, None).state_dict(), "position": position}
 
 
-@pytest.mark.long_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize("keep", [1, 3])
 @pytest.mark.parametrize("constant", [{}, {"bias": -inf}])

@@ -15,7 +15,7 @@ import pytest
 
 from coxless.training.restart.checkpoints import Checkpoints
 from tests.releases.programs import running
-from tests.tiers.s3 import KEY, SECRET
+from tests.s3 import KEY, SECRET
 
 pytestmark = [pytest.mark.long, pytest.mark.processes, pytest.mark.usefixtures("quick_processes")]
 RELEASE = Path(running.__file__).parents[1] / "5e4cb2d"

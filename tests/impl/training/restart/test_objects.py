@@ -19,7 +19,7 @@ from coxless.stores.objects import PART, NoBucketError, locate
 from coxless.training.restart.checkpoints import Checkpoints
 from coxless.training.restart.saver import Saver
 from tests.impl.training.restart.test_checkpoints import TRAINS, state_at
-from tests.tiers.s3 import KEY, SECRET
+from tests.s3 import KEY, SECRET
 
 pytestmark = pytest.mark.slow
 
@@ -154,7 +154,6 @@ def keeping_two(folder):
     return Checkpoints(folder, keep=2)
 
 
-@pytest.mark.long
 def test_damage_leads_to_an_earlier_checkpoint_and_an_outage_does_not(s3):
     folder = keeping_two(s3.url)
     for position in (1, 2, 3):

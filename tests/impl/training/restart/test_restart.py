@@ -187,6 +187,7 @@ def test_the_death_of_all_ranks_costs_at_most_so_many_updates_also_while_a_check
     assert waited[-1] is waits
 
 
+@pytest.mark.slow
 def test_a_job_that_is_killed_while_it_writes_a_checkpoint_goes_on_from_the_one_before(
     store: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -180,6 +180,7 @@ def swallow():
         ask()
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 @pytest.mark.parametrize("lose", [AsksInItsFinalizer, swallow])
 def test_a_wait_ends_although_the_code_that_sigterm_interrupts_drops_the_exception(lose, monkeypatch):
@@ -260,7 +261,6 @@ def from_a_fork() -> None:
 
 @pytest.mark.processes
 @pytest.mark.parametrize(("act", "code"), [(twice_at_once, 0), (twice, -signal.SIGTERM), (from_a_fork, 0)])
-@pytest.mark.long
 def test_a_second_sigterm_or_one_to_a_forked_process_ends_it_at_once(act: Callable[[], None], code: int) -> None:
     # No fork of this process: it may use gRPC, which can abort a fork that forks again (docs/reference/stores.md).
     script = f"import os, {__name__} as tests; tests.watching(); tests.{act.__name__}(); os._exit(0)"

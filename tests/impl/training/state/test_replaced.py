@@ -28,7 +28,7 @@ def replace_weight(trainer: DataParallel) -> None:
     layer.weight = new
 
 
-@pytest.mark.long_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("who", [{0, 1}, {1}], ids=["on all ranks", "on one rank"])
 @pytest.mark.parametrize("after", [False, True], ids=["before the backward pass", "between two"])
 def test_a_parameter_that_was_replaced_is_trained(store: Any, who: set[int], after: bool) -> None:

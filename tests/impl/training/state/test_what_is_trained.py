@@ -65,6 +65,7 @@ def test_a_rank_that_comes_back_with_another_model_is_told_in_what_it_differs(
     assert first.failed == second.failed == ["rank 2 trains something else than rank 0, and was told so"]
 
 
+@pytest.mark.slow
 def test_another_order_of_parameters_is_told(store: Any) -> None:
     class Crossed(nn.Module):  # type: ignore[misc]  # torch's types are not followed
         def __init__(self, *order: str) -> None:
@@ -118,6 +119,7 @@ def test_what_the_optimizer_does_not_train_is_looked_at_as_well_when_somebody_co
     assert all(rank.model[0].weight.requires_grad for rank in ranks)
 
 
+@pytest.mark.slow
 def test_another_kind_of_optimizer_is_told(store: Any) -> None:
     def make(rank: int) -> tuple[nn.Module, torch.optim.Optimizer]:
         model, adam = build(rank)
@@ -142,6 +144,7 @@ def test_a_rank_that_exchanges_in_another_way_is_told(store: Any, name: str, one
     assert f"rank 1 trains something else than rank 0, which holds the state: {name} is {other} here" in str(second)
 
 
+@pytest.mark.slow
 def test_a_layer_that_was_frozen_on_the_way_is_frozen_in_a_rank_that_joins(store: Any) -> None:
     def body(trainer: DataParallel, step: Step, rank: int) -> None:
         if step.position == 2:
@@ -186,6 +189,7 @@ def test_most_of_the_ranks_that_hold_the_state_are_right(store: Any) -> None:
     assert all(rank.trainer.position == TOTAL for rank in ranks)
 
 
+@pytest.mark.slow
 def test_a_table_that_grew_on_one_rank_alone_costs_that_rank(store: Any) -> None:
     def make(rank: int) -> tuple[nn.Module, torch.optim.Optimizer]:
         model, _ = build(rank)
@@ -205,6 +209,7 @@ def test_a_table_that_grew_on_one_rank_alone_costs_that_rank(store: Any) -> None
     assert all(rank.trainer.position == TOTAL for rank in ranks)
 
 
+@pytest.mark.slow
 def test_groups_that_all_ranks_add_at_the_same_position_cost_no_iteration(store: Any) -> None:
     """The number of gradients changes, and with it the size of what is exchanged."""
 
@@ -243,6 +248,7 @@ def off(rank_: int, position: int, bump: float = 1e-7) -> Any:
     return body
 
 
+@pytest.mark.slow
 def test_weights_that_differ_are_an_error_that_names_the_ranks(store: Any) -> None:
     harbour = Harbour(store, 3)
     ranks = together([partial(train, harbour, rank, build, off(1, 3, 1.0), compare_every=5) for rank in range(3)])
@@ -264,6 +270,7 @@ def test_weights_that_differ_are_noticed_whenever_somebody_comes(store: Any) -> 
         with_a_joiner(store, build, off(1, 2, 1.0))
 
 
+@pytest.mark.slow
 def test_a_digest_tells_every_single_bit_and_where_it_is() -> None:
     with seeding:
         torch.manual_seed(3)

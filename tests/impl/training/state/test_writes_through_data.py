@@ -53,6 +53,7 @@ def with_a_large_teacher():
     return model.teacher, StepSnapshot(TrainingState(model, torch.optim.SGD([model.weight], lr=0.1), None))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("through", [lambda tensor: tensor.data, lambda tensor: tensor.numpy()], ids=["data", "numpy"])
 def test_a_late_write_to_one_element_is_never_lost_silently(caplog, through):
     teacher, snapshot = with_a_large_teacher()

@@ -93,6 +93,7 @@ def test_a_peer_that_resumes_late_does_not_write_into_a_room_that_is_lent_again(
     assert with_groups(store, 2, body, background=background) == [(2, [7.0], True), None]
 
 
+@pytest.mark.slow
 def test_a_death_makes_the_survivors_allocate_no_bucket(store, allocated):
     harbour, counts = Harbour(store, 3), {}
 

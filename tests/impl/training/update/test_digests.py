@@ -80,6 +80,7 @@ def hashed():
         yield sizes
 
 
+@pytest.mark.slow
 @reaches("by torch", "by xxh3", "caught whole", "caught in a slice", "not contiguous")
 @settings(max_examples=60, deadline=None)
 @given(st.lists(tensors(), min_size=1, max_size=3), st.integers(1, 30), st.booleans(), st.booleans(), st.data())

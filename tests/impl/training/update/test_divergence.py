@@ -64,6 +64,7 @@ class TestWithThreads:
         run = partial(train, Harbour(store, 2), make=with_a_body, body=flips(1, 1, 7), total=3, compare_every=EVERY)
         assert diverged_at(together([partial(run, rank) for rank in range(2)])) == 3
 
+    @pytest.mark.slow
     @pytest.mark.parametrize(("savers", "position"), [({0, 1}, 16), ({0}, 17)], ids=["all", "the first"])
     def test_a_checkpoint_at_a_multiple_of_compare_every_has_no_difference(self, store, tmp_path, savers, position):
         options = {"body": flips(0, 15, 7), "total": 40, "compare_every": EVERY, "every": 16, "keep": 1}
@@ -72,11 +73,13 @@ class TestWithThreads:
         assert diverged_at(ranks) == position
         assert sound(tmp_path) == {8: True}
 
+    @pytest.mark.slow
     def test_a_checkpoint_that_only_one_rank_knows_of_is_written(self, store, tmp_path):
         run = partial(train, Harbour(store, 2), make=with_a_body, total=20, compare_every=EVERY, every=32)
         assert same(*together([partial(run, 0, checkpoint=tmp_path), partial(run, 1)]))
         assert sound(tmp_path) == {16: True, 20: True}
 
+    @pytest.mark.slow
     def test_a_rank_that_joins_compares_the_same_slices(self, store):
         with pytest.raises(DivergedError, match=r"ranks 0, 1 at position 10 .*; rank 2 at position 10 "):
             with_a_joiner(store, with_a_body, flips(2, 7, 5), total=20, compare_every=EVERY)
@@ -112,8 +115,8 @@ def on_a_device():
 
 
 @pytest.mark.processes
-@pytest.mark.long
 class TestWithProcesses:
+    @pytest.mark.long
     def test_data_parallel_catches_a_bit_that_flips_just_after_its_slice_was_compared(self, crew):
         for error in crew(2, partial(in_a_loop, 1, 6, 3)).results:
             assert "rank 1 at position 22 " in error
@@ -124,6 +127,7 @@ class TestWithProcesses:
         assert all("rank 1 at position" in error for error in ended.results[1:])
         assert sound(tmp_path) == {}
 
+    @pytest.mark.long
     @needs_imitated_gpu
     def test_a_device_reduces_its_weights_and_sends_the_host_only_the_result(self, crew):
         assert crew(1, on_a_device).results == ((["to the host"], True, False),)

@@ -91,7 +91,7 @@ def spoiling(positions, factor=torch.nan, *, early=False):
 WAYS = pytest.mark.parametrize(("size", "early"), [(1, False), (2, False), (2, True)])
 
 
-@pytest.mark.long_after_first
+@pytest.mark.slow
 @WAYS
 @pytest.mark.parametrize("factor", [torch.nan, torch.inf])
 def test_gradients_that_are_not_finite_once_leave_no_trace(store, size, early, factor):
@@ -101,6 +101,7 @@ def test_gradients_that_are_not_finite_once_leave_no_trace(store, size, early, f
     assert digest(job.models[0]) == digest(undisturbed.models[0])
 
 
+@pytest.mark.slow
 @WAYS
 def test_gradients_that_are_not_finite_again_are_skipped_with_what_their_step_did_to_the_buffers(
     store, caplog, size, early
@@ -120,10 +121,12 @@ def test_too_many_skipped_updates_in_a_row_end_the_training_with_the_last_finite
     assert [model.passes.item() for model in job.models] == [2, 2]
 
 
+@pytest.mark.slow
 def test_skipped_updates_with_good_ones_between_them_do_not_add_up(store):
     Job(store, spoiling([0, 2, 4] * 2), max_attempts=2).equals(plain(0, 2, 4), failed=3)
 
 
+@pytest.mark.slow
 def test_without_the_check_such_gradients_are_applied(store):
     job = Job(store, spoiling([3]), check_finite=False)
     assert job.errors == [None, None]
@@ -131,6 +134,7 @@ def test_without_the_check_such_gradients_are_applied(store):
     assert all(model[2].bias.isnan().all() for model in job.models)
 
 
+@pytest.mark.slow
 def test_a_scaler_does_its_own_skipping_and_lowers_its_scale(store):
     scales = {}
 
@@ -155,6 +159,7 @@ def test_a_scaler_that_is_switched_off_leaves_the_check_on(store):
     job.equals(plain(3), failed=1)
 
 
+@pytest.mark.slow
 def test_an_update_that_fails_on_one_rank_after_the_average_is_made_by_none_and_repeated(store):
     fails = [3]
 
@@ -188,6 +193,7 @@ def test_an_update_without_any_gradient_changes_no_weight_and_is_told(store, cap
     assert sum(each.startswith(told) for each in caplog.messages) == size
 
 
+@pytest.mark.slow
 def test_too_many_updates_without_any_gradient_end_the_training(store):
     job = Job(store, without_backward(range(1, TOTAL)), max_attempts=3)
     for error in job.errors:
@@ -196,6 +202,7 @@ def test_too_many_updates_without_any_gradient_end_the_training(store):
     same_as(plain(*range(1, TOTAL)), job.models)
 
 
+@pytest.mark.slow
 def test_batches_that_are_skipped_on_purpose_are_no_lack_of_progress(store, caplog):
     Job(store, without_backward([1, 2, 3, 4], on_purpose=True), max_attempts=2).equals(plain(1, 2, 3, 4), failed=0)
     assert not caplog.messages

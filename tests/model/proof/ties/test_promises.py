@@ -25,6 +25,7 @@ COMPARED = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("which", COMPARED, ids=lambda which: which.name)
 def test_the_run_of_a_mutant_breaks_the_same_promise(which: Mutant) -> None:
     trace = itf.read(RUNS / f"{which.name}.itf.json")

@@ -117,6 +117,7 @@ REFUSED = {
 # fmt: on
 
 
+@pytest.mark.slow
 @pytest.mark.long_after_first
 @pytest.mark.parametrize(("step", "old", "new", "reason"), REFUSED.values(), ids=REFUSED)
 def test_what_depends_on_a_size_is_refused_with_its_line(step: str, old: str, new: str, reason: str) -> None:

@@ -224,7 +224,7 @@ def ends(files):
     return {int(each.split()[1]) for each in entries(files) if each.startswith("Applied")}
 
 
-@pytest.mark.long
+@pytest.mark.long_after_first
 @pytest.mark.processes
 @pytest.mark.parametrize("script", ["releases/distributed/scripts/by_crew.py", "impl/training/job/scripts/phases.py"])
 def test_processes_that_are_killed_apply_each_update_once(differential, tmp_path, monkeypatch, script):

@@ -2,6 +2,7 @@
 
 from typing import get_args
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -19,6 +20,7 @@ def events_of(kind):
     return st.builds(kind, **{name: FIELDS.get(name, ...) for name in kind._fields})
 
 
+@pytest.mark.slow
 @given(st.tuples(*map(events_of, get_args(Event))))
 def test_an_event_is_read_as_it_was_written(one_of_each_kind):
     for event in one_of_each_kind:

@@ -1,6 +1,7 @@
 """`coxless.elastic` in one process: plain `python`, and what it refuses."""
 
 import os
+import signal
 import subprocess
 import sys
 from argparse import Namespace
@@ -94,7 +95,7 @@ def test_coxless_imports_no_framework():
 ACCUMULATION, OPTIONS = 40, Namespace(workers=8)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_each_entry_finds_the_options_and_generators_that_the_first_one_found(monkeypatch):
     monkeypatch.setitem(globals(), "ACCUMULATION", 40)
     monkeypatch.setitem(globals(), "OPTIONS", Namespace(workers=8))
@@ -120,6 +121,22 @@ def test_each_entry_finds_the_options_and_generators_that_the_first_one_found(mo
     monkeypatch.setenv("WORLD_SIZE", "1")
     main(Namespace(batch_size=64), config={"lr": 0.5})
     assert seen == [(32, 1.0, 4, 20, 8, seen[0][-1])] * 3
+
+
+@pytest.mark.slow
+def test_a_fault_within_track_leaves_no_signal_handler_installed(monkeypatch):
+    handlers = []
+
+    def fault(*_):
+        handlers.append(signal.getsignal(signal.SIGTERM))
+        raise OSError("a fault")
+
+    monkeypatch.setattr("coxless.tracking.engine.Loaders", fault)
+    before = signal.getsignal(signal.SIGTERM)
+    with pytest.raises(OSError, match="a fault"):
+        coxless.elastic(lambda: coxless.track(torch.nn.Linear(1, 1)))()
+    assert handlers != [before]
+    assert signal.getsignal(signal.SIGTERM) == before
 
 
 class LazyGpu:

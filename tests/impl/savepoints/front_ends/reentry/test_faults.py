@@ -56,7 +56,6 @@ def twice_with_rank_0_ahead():
     return first[0], coxless.elastic(counter.train)()[0], counter.restarts()
 
 
-@pytest.mark.long
 def test_a_survivor_in_a_second_call_restarts_with_a_rank_that_resumes_the_first(crew, tmp_path):
     results = crew(2, twice_with_rank_0_ahead, kill_at("place.between@0", 1), cwd=tmp_path).results
     assert results == ((sum(range(24)), TOTAL, 1),) * 2
@@ -73,7 +72,6 @@ def test_the_scripts_longer_timeout_holds_at_the_end_of_the_function(crew):
     assert crew(2, counter.evaluates_long_at_its_end).results == (0, 0)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(("step", "restarts"), [(0, 1), (5, 0)])
 def test_a_survivor_keeps_a_model_from_outside_only_if_a_savepoint_restores_it(
     crew, tmp_path, monkeypatch, step, restarts
@@ -96,7 +94,6 @@ def test_without_rank_0_another_takes_its_place_and_its_state(crew, tmp_path):
     assert float((tmp_path / "result").read_text()) == TOTAL
 
 
-@pytest.mark.long
 def test_a_broken_device_ends_only_its_own_process_and_the_others_go_on_without_it(crew, tmp_path, monkeypatch):
     monkeypatch.setattr("coxless_traces.testkit.crew.RESTARTS", 3)
     first, broken, last = crew(3, counter.on_a_device_that_breaks, cwd=tmp_path).results

@@ -108,7 +108,7 @@ def test_exit_0_inside_of_the_function_ends_the_script_well(run, tmp_path):
     assert result(tmp_path) == TOTAL and not (tmp_path / "went on").exists()
 
 
-@pytest.mark.long
+@pytest.mark.long_after_first
 @pytest.mark.parametrize(
     ("strike", "code", "earliest"),
     [("kill:0:6", -signal.SIGKILL, 4), ("term:0:5", -signal.SIGTERM, 6), ("raise:0:6", 1, 6)],

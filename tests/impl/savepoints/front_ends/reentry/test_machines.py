@@ -10,7 +10,7 @@ from tests.impl.savepoints.front_ends.reentry.counter import TOTAL
 from tests.impl.savepoints.jobs import real_jobs
 from tests.impl.savepoints.machines.conftest import machines  # noqa: F401
 
-pytestmark = [*real_jobs, pytest.mark.long]
+pytestmark = [*real_jobs]
 SCRIPT = Path(__file__).with_name("counter.py")
 
 
@@ -18,6 +18,7 @@ def processes_of(launcher):
     return set(re.findall(r"step \d+ of \d in (\d+)", launcher.output))
 
 
+@pytest.mark.long_after_first
 @pytest.mark.parametrize("flags", ["", "--sharded"])
 def test_the_survivors_keep_their_process_through_the_loss_of_a_machine_a_kill_and_an_error(machines, flags):  # noqa: F811
     flags = f"--nnodes 2 --nproc-per-node 2 --savepoint-every 1 --heartbeat-timeout 4 {flags}"
@@ -30,6 +31,7 @@ def test_the_survivors_keep_their_process_through_the_loss_of_a_machine_a_kill_a
     assert survivor.told("job_starting", "position")[1] >= 1
 
 
+@pytest.mark.long
 def test_a_job_goes_on_with_fewer_machines_and_takes_a_new_one_in(machines):  # noqa: F811
     start = machines.job(SCRIPT, "--nnodes 2 --rejoin-timeout 0 --heartbeat-timeout 4", STEPS="400", SLOW="1")
     first, survivor = start(0, arguments=["told"]), start(1, arguments=["told"])
@@ -42,6 +44,7 @@ def test_a_job_goes_on_with_fewer_machines_and_takes_a_new_one_in(machines):  # 
     assert (survivor.told("job_starting", "world_size"), len(processes_of(survivor))) == ([2, 1, 2], 1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("case", "code"), [("told", 1), ("starts over", 0)])
 def test_a_job_that_has_lost_all_machines_begins_again_only_if_it_is_told_to(machines, case, code):  # noqa: F811
     start = machines.job(SCRIPT, "--nnodes 2 --heartbeat-timeout 4", SLOW="1", STEPS="400")
@@ -55,6 +58,7 @@ def test_a_job_that_has_lost_all_machines_begins_again_only_if_it_is_told_to(mac
     assert ("StateLostError" in new[0].output, (machines.folder / "result").exists()) == (bool(code), not code)
 
 
+@pytest.mark.long
 def test_an_error_that_stays_ends_the_job_after_its_attempts(machines):  # noqa: F811
     start = machines.job(SCRIPT, "--nnodes 2")
     launchers = [start(node, arguments=["bug"]) for node in (0, 1)]

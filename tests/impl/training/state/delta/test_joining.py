@@ -35,6 +35,7 @@ def fewer_windows(as_if_large, monkeypatch):
     monkeypatch.setattr("coxless.training.state.delta.schedule.WINDOW_BYTES", 1 << 20)
 
 
+@pytest.mark.slow
 def test_a_frozen_body_that_the_joiner_has_built_does_not_travel(store, traffic):
     assert same(*with_a_joiner(store, with_a_frozen_body))
     assert to_the_joiner(traffic).keys() == {0, 1}
