@@ -60,10 +60,11 @@ demo-finetune: $(VENV)/with-demo-finetune
 test: $(STAMP)
 	$(MAKE) --no-print-directory --keep-going -j 2 lint test-short
 
-test-short: $(STAMP)
-	$(GATE) --tier quick $(OPTIONS)
+# These tests hardly wait, so a third worker would only collect them once more.
+test-short: $(VENV)/compiled
+	$(GATE) -n 2 --tier quick $(OPTIONS)
 
-test-gate: $(STAMP)
+test-gate: $(VENV)/compiled
 	$(GATE) --tier gate $(OPTIONS)
 
 test-long: $(STAMP)
@@ -141,6 +142,11 @@ $(STAMP): pyproject.toml $(VENV)/created
 		transformers==4.57.6 huggingface_hub==0.36.2 tokenizers==0.22.2 peft==0.17.1 datasets==4.3.0 httpx==0.28.1 httpcore==1.0.9
 	$(PIP) --no-deps --upgrade --target $(VENV)/timm timm==1.0.32
 	touch $@ $(addprefix $(VENV)/with-,demo etcd demo-finetune)
+
+# Fills the bytecode caches once, or each worker would. The run itself reports an error of the collection.
+$(VENV)/compiled: $(STAMP)
+	$(BIN)/python -m pytest --collect-only -q >/dev/null || true
+	touch $@
 
 clean:
 	rm -rf $(VENV) out .pytest_cache .mypy_cache .ruff_cache .hypothesis

@@ -18,7 +18,7 @@ from coxless_model.checker.system import violations
 from coxless_model.runs import itf
 from coxless_traces.validate.verdict import validate
 from tests.docs.test_formats import check
-from tests.releases import RELEASES, job, unpack
+from tests.releases import RELEASES, job, unpack, version_of
 
 
 def each_stored(name):
@@ -47,7 +47,8 @@ def test_a_recording_with_a_kill_is_admitted_line_by_line_and_gets_its_report(st
 @pytest.mark.slow
 @each_stored("elastic_recording")
 def test_the_recording_of_an_elastic_function_is_admitted_and_gets_its_report(stored, tmp_path):
-    assert len(list(stored.glob("training*.jsonl"))) == 2
+    # Since 0.4.0 the function runs on savepoints, and the launcher records it.
+    assert len(list(stored.glob("training*.jsonl"))) == (2 if version_of(stored.parent) == "0.3.0" else 0)
     for words in (["validate", str(stored)], ["report", str(stored), "-o", str(tmp_path / "report.html")]):
         done = CliRunner().invoke(main, words)
         assert done.exit_code == 0, done.output
@@ -59,7 +60,7 @@ def test_the_recording_of_a_job_with_savepoints_is_admitted_and_its_report_has_t
     verdict = validate(stored)
     assert verdict.holds
     assert verdict.explained == verdict.lines > 0
-    for line in {frozenset(line): line for line in lines_of(*stored.iterdir())}.values():
+    for line in {frozenset(line): line for line in lines_of(*stored.rglob("*.jsonl"))}.values():
         check("recording", line)
     done = CliRunner().invoke(main, ["report", str(stored), "-o", str(tmp_path / "report.html")])
     assert done.exit_code == 0, done.output
@@ -127,6 +128,7 @@ def test_a_checkpoint_opens_in_a_script_that_has_since_begun_to_keep_values(stor
     assert torch.load(max(folder.glob("position-*.pt")))["values"] == {"best": 9.0, "losses": []}
 
 
+@pytest.mark.slow
 @each_stored("events.jsonl")
 def test_stored_events_have_todays_names_and_fields(stored):
     events = lines_of(stored)
@@ -135,6 +137,7 @@ def test_stored_events_have_todays_names_and_fields(stored):
         check("events", event)
 
 
+@pytest.mark.slow
 @each_stored("savepoints_*_events.jsonl")
 def test_stored_events_of_savepoints_have_todays_names_and_fields(stored):
     events = lines_of(stored)

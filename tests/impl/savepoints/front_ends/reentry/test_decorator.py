@@ -132,9 +132,12 @@ def test_a_fault_within_track_leaves_no_signal_handler_installed(monkeypatch):
         raise OSError("a fault")
 
     monkeypatch.setattr("coxless.tracking.engine.Loaders", fault)
+    monkeypatch.setattr(decorator, "_calls", [])
+    monkeypatch.setenv("RANK", "0")
+    monkeypatch.setenv("WORLD_SIZE", "1")
     before = signal.getsignal(signal.SIGTERM)
     with pytest.raises(OSError, match="a fault"):
-        coxless.elastic(lambda: coxless.track(torch.nn.Linear(1, 1)))()
+        coxless.elastic(max_attempts=1)(lambda: coxless.track(torch.nn.Linear(1, 1)))()
     assert handlers != [before]
     assert signal.getsignal(signal.SIGTERM) == before
 
