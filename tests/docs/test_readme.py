@@ -72,6 +72,6 @@ def test_the_property_tests_of_the_manual_pass_and_are_typed_from_a_wheel(tmp_pa
 def test_the_wheel_has_the_named_traces_and_replays_one_with_the_extra_model(tmp_path):
     environment = activated(install(tmp_path, "model"))
     (empty := tmp_path / "empty").mkdir()
-    assert "steps, no difference" in run(["coxless", "replay", "winner_dies_during_clean_up"], cwd=empty, env=environment)
+    assert "hardened: no harm" in run(["coxless", "replay", "two_winners"], cwd=empty, env=environment)
     run(["coxless", "picture", "two_winners", "-o", "a.html"], cwd=empty, env=environment)
     assert "</svg>" in (empty / "a.html").read_text(encoding="utf-8")

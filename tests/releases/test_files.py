@@ -64,7 +64,7 @@ def test_the_recording_of_a_job_with_savepoints_is_admitted_and_its_report_has_t
         check("recording", line)
     done = CliRunner().invoke(main, ["report", str(stored), "-o", str(tmp_path / "report.html")])
     assert done.exit_code == 0, done.output
-    assert "1 fault" in done.output
+    assert "rank 0 was killed by --drill" in done.output and "The resume was exact" in done.output
 
 
 @pytest.mark.slow

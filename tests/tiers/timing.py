@@ -18,6 +18,7 @@ def wall_clock_bound(pytestconfig):
     """A function that asserts `seconds < limit` under `--timing`. The rest of the test runs in its own tier, too."""
 
     def check(seconds, limit):
+        assert isinstance(seconds, int | float), seconds  # a thread may have returned its error instead
         if pytestconfig.getoption("timing"):
             assert seconds < limit
 

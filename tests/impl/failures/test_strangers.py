@@ -314,8 +314,9 @@ CALLS = {
 def test_nothing_in_the_library_unpickles_or_evaluates() -> None:
     root = Path(coxless.__file__).parent
     for path in sorted(root.rglob("*.py")):
+        file = path.relative_to(root)
         for node in ast.walk(ast.parse(path.read_text())):
-            where = f"{path.relative_to(root)}:{getattr(node, 'lineno', 0)}"
+            where = f"{file}:{getattr(node, 'lineno', 0)}"
             if isinstance(node, ast.Import):
                 assert not UNSAFE & {name.name.partition(".")[0] for name in node.names}, where
             if isinstance(node, ast.ImportFrom) and ast.unparse(node) not in ONLY_WRITE:

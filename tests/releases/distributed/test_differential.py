@@ -22,7 +22,6 @@ def at(script, rank, code, execution):
     return f"rank{rank}:{script}:{number}#{execution}"
 
 
-@pytest.mark.long_after_first
 @pytest.mark.parametrize(
     ("script", "places"),
     [

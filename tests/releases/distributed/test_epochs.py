@@ -194,7 +194,6 @@ def test_a_rank_that_comes_back_goes_on_in_the_middle_of_the_epoch(store: Any, p
 
 
 @pytest.mark.slow
-@pytest.mark.long_after_first
 @pytest.mark.parametrize(("dies", "times"), [("epoch", 2), ("updated", 6), ("evaluation", 2)])
 @pytest.mark.parametrize(("halves", "scheduled"), [("epoch", False), ("evaluation", False), ("epoch", True)])
 @pytest.mark.filterwarnings("ignore:Detected call of `lr_scheduler.step")
@@ -224,7 +223,7 @@ def test_a_rate_that_the_script_changes_in_each_epoch_changes_once(
     assert [each.scheduler.last_epoch for each in scripts] == [expected.scheduler.last_epoch] * 2
 
 
-@pytest.mark.long_after_first
+@pytest.mark.slow
 @pytest.mark.parametrize("no_sync", [False, True])
 @pytest.mark.parametrize(("ranks", "batch_size"), [(2, 7), (3, 7), (3, 11)])
 def test_uneven_batches_and_shards_are_accumulated_by_their_samples(

@@ -158,7 +158,7 @@ def test_all_ranks_may_skip_a_batch(store: Any, skipped: int) -> None:
     same_as(alone(skipped), run(store, partial(skipping, {0, 1}, skipped), 2))
 
 
-@pytest.mark.long_after_first
+@pytest.mark.slow
 @SKIPPED
 def test_a_rank_that_skips_a_batch_alone_is_told_and_changes_no_update(store: Any, skipped: int) -> None:
     error, *others = run(store, partial(skipping, {0}, skipped), 3)

@@ -1,5 +1,6 @@
 """The weights in a checkpoint load without coxless."""
 
+import os
 import pickletools
 import subprocess
 import sys
@@ -11,6 +12,7 @@ import torch
 from torch import nn
 
 from tests.impl.savepoints.checkpoints.common import assert_same, export, loaded_by_dcp, names
+from tests.tiers import QUICK_START
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is .*unavailable or uninitialized")
 MACHINES = pytest.mark.parametrize("ranks", [None, 1], ids=["one machine", "a machine for each rank"])
@@ -138,7 +140,7 @@ def test_the_weights_of_real_dtensors_load_whole_and_into_another_sharding(tmp_p
     from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
     program = [sys.executable, "-m", "tests.impl.savepoints.handmade_slots", tmp_path]
-    subprocess.run(program, cwd=Path(__file__).parents[4], check=True, timeout=200)
+    subprocess.run(program, cwd=Path(__file__).parents[4], env=os.environ | QUICK_START, check=True, timeout=200)
     layouts = sorted(tmp_path.glob("*.pt"))
     assert len(layouts) >= 6
     for layout in layouts:

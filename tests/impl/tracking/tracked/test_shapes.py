@@ -26,7 +26,6 @@ def test_a_fault_at_each_place_changes_no_bit(script, every, warned, caplog):
     check(script, every, warned, caplog)
 
 
-@pytest.mark.long_after_first
 @pytest.mark.slow
 @pytest.mark.usefixtures("warned")
 @pytest.mark.parametrize(

@@ -91,7 +91,7 @@ def test_ctrl_c_in_a_collective_is_not_held_up_by_it(store: Any, wall_clock_boun
 
     def body(group: EpochGroup) -> float:
         if group.index == 1:
-            gone.wait(10)
+            assert gone.wait(40), "the other rank is held up for as long as this one stays"
             return 0
         group._watch = interrupt
         started = time.monotonic()
@@ -99,15 +99,16 @@ def test_ctrl_c_in_a_collective_is_not_held_up_by_it(store: Any, wall_clock_boun
             group.all_reduce(torch.ones(1000))
         assert group.closed
         seconds = time.monotonic() - started
-        assert parked.settle(5), "the work ends although the peer has not come"
+        assert parked.settle(30), "the work ends although the peer has not come"
         gone.set()
         return seconds
 
     def interrupt() -> str | None:
         raise KeyboardInterrupt
 
-    took = with_groups(store, 2, body, background=parked, timeout=timedelta(seconds=8))[0]
-    wall_clock_bound(took, 5)  # 8 s is the group's timeout
+    took, of_the_peer = with_groups(store, 2, body, background=parked, timeout=timedelta(hours=1))
+    assert of_the_peer == 0
+    wall_clock_bound(took, 5)
 
 
 def test_a_mistake_in_the_making_of_a_group_is_no_failed_collective(store: Any) -> None:

@@ -46,7 +46,7 @@ def train(folder, source_dies_at=0):
     return {"model": model.state_dict(), "moments": optimizer.state_dict()["state"]}, sum(received)
 
 
-@pytest.mark.long_after_first
+@pytest.mark.long
 @pytest.mark.parametrize("source_dies_at", [0, 2, 6], ids=["nobody else", "while it catches up", "in the sync"])
 def test_a_rank_returns_without_the_frozen_body_being_sent_whoever_dies_meanwhile(crew, tmp_path, source_dies_at):
     usual = crew(3, partial(train, tmp_path)).results
