@@ -43,11 +43,11 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: demo demo-etcd demo-text demo-finetune test test-short test-gate test-long campaigns install test-gpu check lint docs verify soak bench bench-goodput bench-model clean
 
-demo: $(VENV)/with-demo
+demo: $(VENV)/for-demo
 	$(BIN)/python -m examples.savepoints.demo
 	$(BIN)/python -m examples.digits
 
-demo-etcd: $(VENV)/with-demo $(VENV)/with-etcd
+demo-etcd: $(VENV)/for-demo $(VENV)/with-etcd
 	$(BIN)/python -m examples.digits --etcd
 
 demo-text: $(VENV)/with-demo
@@ -131,6 +131,11 @@ $(VENV)/created: constraints.txt
 	$(INSTALL) --upgrade pip  # older ones know no dependency groups
 	touch $@
 
+# scikit-learn has the digits.
+$(VENV)/for-demo: pyproject.toml $(VENV)/created
+	$(INSTALL) --editable . scikit-learn
+	touch $@
+
 # The package with one extra.
 $(VENV)/with-%: pyproject.toml $(VENV)/created
 	$(INSTALL) --editable '.[$*]'
@@ -141,7 +146,7 @@ $(STAMP): pyproject.toml $(VENV)/created
 	$(PIP) --no-deps --upgrade --target $(VENV)/transformers-4.57 \
 		transformers==4.57.6 huggingface_hub==0.36.2 tokenizers==0.22.2 peft==0.17.1 datasets==4.3.0 httpx==0.28.1 httpcore==1.0.9
 	$(PIP) --no-deps --upgrade --target $(VENV)/timm timm==1.0.32
-	touch $@ $(addprefix $(VENV)/with-,demo etcd demo-finetune)
+	touch $@ $(VENV)/for-demo $(addprefix $(VENV)/with-,demo etcd demo-finetune)
 
 # Fills the bytecode caches once, or each worker would. The run itself reports an error of the collection.
 $(VENV)/compiled: $(STAMP)

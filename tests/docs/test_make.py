@@ -51,9 +51,9 @@ def test_each_claim_of_the_demo_can_fail(calm, killed, holding):
 
 
 @pytest.mark.processes
-def test_make_demo_installs_only_its_extra_and_begins_with_the_ordinary_script(tmp_path):
+def test_make_demo_installs_only_what_it_uses_and_begins_with_the_ordinary_script(tmp_path):
     commands = make("-n", "demo", f"VENV={tmp_path}").stdout
-    assert re.findall(r"--editable (.*)", commands) == ["'.[demo]'"]
+    assert re.findall(r"--editable (.*)", commands) == [". scikit-learn"]
     assert re.findall(r"-m (examples.*)", commands)[0] == demo.__name__
 
 

@@ -18,12 +18,12 @@ QUICK_START = {"PYTHONPATH": os.path.join(os.path.dirname(__file__), "quick_star
 
 
 def failed_if_not_installed(report):
-    """In CI, a skip for something that "is not installed" fails. A failed install would hide tests otherwise."""
+    """In CI, a skip for something that "is not installed", or for a namespace, fails. It would hide tests."""
     if report.skipped and os.environ.get("CI", "").lower() in ("true", "1"):
         reason = report.longrepr[-1] if isinstance(report.longrepr, tuple) else ""
-        if "is not installed" in reason:
+        if "is not installed" in reason or "can be made here" in reason:
             report.outcome = "failed"
-            report.longrepr = f"{reason.removeprefix('Skipped: ')}. With CI=true that is an error: install it."
+            report.longrepr = f"{reason.removeprefix('Skipped: ')}. With CI=true that is an error."
     return report
 
 

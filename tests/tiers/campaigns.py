@@ -122,6 +122,8 @@ def commands_of(area, seed):
 def run(area):
     """Run all commands of a campaign, record a pass, and return whether it was one."""
     commit, began, codes = clean_commit(), time.monotonic(), []
+    if not commit:
+        print(f"== {area}: `git status` shows changes, so a pass will not be recorded", flush=True)
     for command in commands_of(area, random.randrange(1_000_000)):
         print(f"== {area}: {shlex.join(command)}", flush=True)
         # With CI=true a missing program fails its tests. Skipped, they would count as a pass.

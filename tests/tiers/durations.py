@@ -1,7 +1,7 @@
 """The budgets of the gate. They are checked against recorded durations, so a busy machine fails nothing.
 
-`pytest --record-durations` updates durations.json for the tests that pass. It holds, for each tier and test function,
-the mean seconds for which a case occupies a worker, with its fixtures.
+`pytest --record-durations` updates durations.json for the tests that run. It holds, for each tier and test function,
+the mean seconds for which a case occupies a worker, with its fixtures. A skip or a failure replaces no record.
 """
 
 import json
@@ -42,22 +42,24 @@ def unrecorded(cases, durations):
 class Recorder:
     def __init__(self):
         self._seconds = defaultdict(lambda: defaultdict(float))
-        self._failed = set()
+        self._not_passed = set()
 
     def pytest_runtest_logreport(self, report):
         told = dict(report.user_properties)
-        if report.failed:
-            self._failed.add(function_of(report.nodeid))
-        elif told["tier"] != LONG:
+        if not report.passed:
+            self._not_passed.add(function_of(report.nodeid))
+        if told.get("tier", LONG) != LONG:  # the report of a crashed worker has none
             self._seconds[told["tier"], told["costly"], function_of(report.nodeid)][report.nodeid] += report.duration
 
     def pytest_sessionfinish(self, session):
-        durations, config = recorded(), session.config
+        before, durations, config = recorded(), recorded(), session.config
         whole = config.args_source is config.ArgsSource.TESTPATHS and session.exitstatus == 0
         if whole and not (config.option.keyword or config.option.markexpr or config.option.area):
             durations |= {tier: {} for tier, _, _ in self._seconds}  # deleted tests leave the file
         for (tier, costly, function), cases in sorted(self._seconds.items()):
-            if function not in self._failed and (costly or sum(cases.values()) >= RECORD_FROM):
+            if function in self._not_passed and function in before[tier]:
+                durations[tier][function] = before[tier][function]
+            elif costly or sum(cases.values()) >= RECORD_FROM:
                 durations[tier][function] = round(mean(cases.values()), 2)
         FILE.write_text(json.dumps(durations, indent=0, sort_keys=True) + "\n", encoding="utf-8")
 

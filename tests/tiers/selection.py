@@ -37,7 +37,8 @@ def pytest_collection_modifyitems(config, items):
     config.stash[_CASES], chosen, others = [], [], []
     for item in items:
         # By the index, so that a case keeps its tier when it is named alone on the command line.
-        if item.get_closest_marker("long_after_first") and any(item.callspec.indices.values()):
+        further = hasattr(item, "callspec") and any(item.callspec.indices.values())
+        if further and item.get_closest_marker("long_after_first"):
             item.add_marker(pytest.mark.long)
         config.stash[_CASES].append(case := case_of(item))
         item.user_properties += [("tier", case.tier), ("costly", case.costly)]

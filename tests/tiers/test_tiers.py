@@ -37,6 +37,8 @@ def test_by_fixture(etcd): pass
 @pytest.mark.skipif(True, reason="spin is not installed")
 def test_by_mark(): pass
 
+def test_without_root(): pytest.skip("no bridge can be made here")
+
 def test_without_hardware(): pytest.skip("there is no CUDA device here")
 """
 
@@ -81,7 +83,7 @@ def test_each_case_counts_against_the_budget_of_its_tier():
     assert (durations.seconds_of("gate", cases, known), durations.unrecorded(cases, known)) == (14, ["a"])
 
 
-@pytest.mark.parametrize(("ci", "outcomes"), [("", {"skipped": 4}), ("true", {"skipped": 1, "errors": 3})])
+@pytest.mark.parametrize(("ci", "outcomes"), [("", {"skipped": 5}), ("true", {"skipped": 1, "errors": 3, "failed": 1})])
 def test_what_is_not_installed_is_an_error_in_ci_alone(pytester, monkeypatch, ci, outcomes):
     monkeypatch.setenv("CI", ci)
     pytester.makepyfile(

@@ -18,7 +18,7 @@ def test_systems_train_through_kills_and_a_second_run_measures_only_what_is_not_
     options = ["--smoke", "--setting=stress", *systems, "--out", tmp_path]
     done = goodput(*options)
     if "no network namespace" in done.stderr:
-        pytest.skip("this user may not make a network namespace")
+        pytest.skip("no network namespace can be made here (root?)")
     assert done.returncode == 0, done.stdout + done.stderr
     assert "torchft is not installed" in done.stderr
     cells = json.loads((tmp_path / "goodput.json").read_text())["cells"]

@@ -296,7 +296,7 @@ def test_an_unmodified_script_of_a_library_survives_a_kill_without_a_warning(tor
 
 @processes
 @long
-@pytest.mark.skipif(not OLDEST.exists(), reason=f"`make setup` installs it into {OLDEST}")
+@pytest.mark.skipif(not OLDEST.exists(), reason="the oldest transformers is not installed: run `make install`")
 def test_the_oldest_version_resumes_as_exactly():
     chosen = "kills_in_training or (batches_go_on and stream and not rank) or (first_start and 4)"
     environment = os.environ | {"PYTHONPATH": str(OLDEST)}

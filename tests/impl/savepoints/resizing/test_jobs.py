@@ -89,7 +89,7 @@ def test_zero_is_partitioned_anew_and_a_new_ranks_worker_draws_its_own_numbers(t
 
 @pytest.mark.long
 def test_metrics_an_average_on_rank_0_and_random_streams_pass_through_a_single_rank(tmp_path):
-    pytest.importorskip("torchmetrics")
+    pytest.importorskip("torchmetrics", reason="torchmetrics is not installed")
     jobs = check([2, 1, 2], tmp_path, WITH="ddp metric rank_0_average")
     assert len(set(draws(jobs))) == len(draws(jobs))
 

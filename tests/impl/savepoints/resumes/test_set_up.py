@@ -172,7 +172,11 @@ def divide():
 
 @pytest.mark.parametrize("library", ["dict", "omegaconf"])
 def test_each_entry_finds_nested_configs_as_the_first_one_did(monkeypatch, caplog, library):
-    make = dict if library == "dict" else pytest.importorskip("omegaconf").OmegaConf.create
+    make = (
+        dict
+        if library == "dict"
+        else pytest.importorskip("omegaconf", reason="omegaconf is not installed").OmegaConf.create
+    )
     monkeypatch.setitem(globals(), "CONFIG", make({"data": {"workers": 8}}))
     monkeypatch.setitem(globals(), "CACHE", {})
     seen = []
