@@ -60,9 +60,8 @@ demo-finetune: $(VENV)/with-demo-finetune
 test: $(STAMP)
 	$(MAKE) --no-print-directory --keep-going -j 2 lint test-short
 
-# These tests hardly wait, so a third worker would only collect them once more.
 test-short: $(VENV)/compiled
-	$(GATE) -n 2 --tier quick $(OPTIONS)
+	$(GATE) --tier quick $(OPTIONS)
 
 test-gate: $(VENV)/compiled
 	$(GATE) --tier gate $(OPTIONS)

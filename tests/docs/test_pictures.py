@@ -38,6 +38,7 @@ def test_every_picture_is_drawn_from_its_source() -> None:
         assert (PICTURES / name).read_text(encoding="utf-8") == text, f"{name}: run python docs/pictures/draw.py"
 
 
+@pytest.mark.slow
 def test_the_picture_of_the_training_machine_has_exactly_its_phases_and_transitions() -> None:
     """tests/traces/training/test_search.py checks that it also has each transition that the search takes."""
     assert sorted(drawn_nodes()) == sorted([*Phase.__members__, DUE, ANY])

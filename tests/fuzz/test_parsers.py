@@ -350,6 +350,7 @@ def test_any_durations_are_a_timing_or_are_told_not_to_be(changed: dict[int, Any
         reached("accepted")
 
 
+@pytest.mark.slow
 @reaches("accepted")
 @settings(MANY, max_examples=60)
 @given(mostly(near("100", "1.5 MiB", "2 G"), anything | st.integers().map(str)))

@@ -101,6 +101,7 @@ def test_hypothesis_finds_a_mutant(tmp_path):
     assert error.value.property == "P3"
 
 
+@pytest.mark.slow
 def test_check_takes_bounds_and_a_mutant_and_saves_a_trace_that_opens(tmp_path):
     intact = CliRunner().invoke(
         check, ["savepoints", "--ranks", "1", "--iterations", "1", "--crashes", "1", "--liveness"]

@@ -125,6 +125,7 @@ def test_a_stored_trace_survives_new_fields_in_the_model(release, model_with_new
     assert "differs" in run_in(later.replace('"new": ', '"new": 1', 1)), "a new field counts where a file has it"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("file", sorted(HERE.glob("*/*.itf.json.xz")), ids=lambda file: file.name)
 def test_a_trace_opens_in_which_the_ghost_of_its_release_differs_from_todays(file):
     text = lzma.decompress(file.read_bytes()).decode()

@@ -162,6 +162,7 @@ BAD: dict[str, tuple[str, Callable[[History], object]]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("what", BAD)
 def test_a_single_thing_that_is_wrong_is_seen(what: str) -> None:
     history = good()

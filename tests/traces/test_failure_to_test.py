@@ -105,6 +105,7 @@ def test_a_trace_that_cannot_be_saved_does_not_change_the_verdict(command):
     assert "cannot be written (Is a directory): give --output" in done.stderr
 
 
+@pytest.mark.slow
 def test_a_generated_run_leads_on_and_stdout_has_only_its_path():
     done = coxless("trace", "--kind", "Store-Loss", "--ranks", "2", "--iterations", "1")
     assert done.stdout == "store_loss-2x1-60-0-0.itf.json\n"
@@ -158,6 +159,7 @@ def test_a_failure_of_a_training_mutant_replays_and_has_no_picture():
         assert (refused.exit_code, printed(refused)) == (2, [["replay", "a.json"]])
 
 
+@pytest.mark.slow
 def test_a_failure_of_the_real_training_machine_fails_its_replay(monkeypatch):
     monkeypatch.setattr(training, "Machine", lambda: mutated(ROLLS_BACK_ALWAYS))
     assert coxless("check", "training", "-o", "a.json").exit_code == 1

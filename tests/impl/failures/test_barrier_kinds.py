@@ -120,6 +120,7 @@ def test_a_crew_of_both_kinds_is_slow_and_loses_no_vote(
         crew.leave()
 
 
+@pytest.mark.slow
 def test_a_store_that_lost_its_data_is_told_again(address: str) -> None:
     store = inside(address)
     with crew_of(address, 0, 1) as crew:

@@ -58,6 +58,7 @@ def test_a_rank_whose_own_host_breaks_stops_waiting_and_gives_up_on_nobody(after
     assert crews[0].await_return({2, 3}, LONG) == frozenset()
 
 
+@pytest.mark.slow
 def test_a_host_ends_at_once_when_its_supervisor_gives_up_a_rank(after_a_loss):
     _, (first, second) = after_a_loss
     second.leave()

@@ -145,6 +145,7 @@ def test_a_users_mistake_is_one_clear_error(arguments: list[str], message: str) 
     assert "Traceback" not in ended.stderr
 
 
+@pytest.mark.slow
 def test_a_script_that_is_no_python_is_one_error_and_no_rank_is_started(tmp_path: Path) -> None:
     """Regression: each rank printed the error, and again with each restart."""
     script = tmp_path / "train.py"

@@ -27,6 +27,7 @@ KILL = """
 """
 
 
+@pytest.mark.slow
 def test_a_crew_agrees_on_it(sqlite_package: Path, tmp_path: Path) -> None:
     def run(rank: int) -> int:
         with crew_of(f"sqlite://{tmp_path}/store", rank, 3) as crew:
@@ -74,6 +75,7 @@ def test_a_crew_trains_on_it_and_survives_a_kill(sqlite_package: Path, tmp_path:
     assert "SIGKILL" in ended.stderr
 
 
+@pytest.mark.slow
 def test_its_addresses_are_checked_and_named_as_all_others(sqlite_package: Path, tmp_path: Path) -> None:
     assert str(parse("sqlite:///a/b")) == "sqlite:///a/b"
     with pytest.raises(
@@ -107,6 +109,7 @@ def test_no_kind_owns_an_unknown_class_and_a_prefix_hides_the_barrier() -> None:
     assert not has_native_barrier(dist.HashStore())
 
 
+@pytest.mark.slow
 def test_reading_an_address_in_etcd_imports_neither_torch_nor_grpc() -> None:
     code = (
         "import sys; from coxless.stores.address import parse; parse('etcd://h/r')\n"

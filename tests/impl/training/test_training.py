@@ -119,6 +119,7 @@ def test_a_restarted_rank_receives_the_state(store: Any) -> None:
         assert [key for key in store.list_keys() if "epoch" in key] == []
 
 
+@pytest.mark.slow
 def test_the_first_that_is_left_deletes_the_addresses_of_the_dead(store: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     deleted: list[tuple[str, tuple[int, ...]]] = []
 
@@ -181,6 +182,7 @@ def test_when_the_source_dies_in_the_transfer_another_one_sends(store: Any) -> N
     assert_same_weights(runs[2:], 15, seed=100)
 
 
+@pytest.mark.slow
 def test_when_all_holders_are_lost_the_furthest_state_goes_on(store: Any, caplog: pytest.LogCaptureFixture) -> None:
     harbour = Harbour(store, 2)
     checkpoint: dict[str, Any] = {}

@@ -104,6 +104,7 @@ def test_foreign_things_are_refused() -> None:
         unpack('{"tensor": ["float32", 1]}', [])
 
 
+@pytest.mark.slow
 def test_state_arrives_bit_identical(store: Any) -> None:
     tree = {
         "half": torch.randn(5).half(),

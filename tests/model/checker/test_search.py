@@ -22,6 +22,7 @@ def test_two_phase_commit_has_the_known_number_of_states(
     assert result.stuck == 0
 
 
+@pytest.mark.slow
 def test_agrees_with_the_plain_search() -> None:
     for system in (TwoPhaseCommit(4), TwoPhaseCommit(4, "silent")):
         plain = naive_search(system)

@@ -29,6 +29,7 @@ def run_mutants(*arguments: str) -> Result:
     return CliRunner().invoke(mutants, arguments, prog_name="mutants", catch_exceptions=False)
 
 
+@pytest.mark.slow
 def test_what_holds_exits_with_0() -> None:
     result = run_check("two-phase-commit", "--ranks", "5")
     assert result.exit_code == 0

@@ -108,6 +108,7 @@ def test_a_store_that_tells_the_truth_remembers_nothing() -> None:
             assert not any(f"'{field}'" in text for field in itf.UNLESS_USUAL)
 
 
+@pytest.mark.slow
 def test_when_the_last_stale_read_is_spent_the_past_is_forgotten() -> None:
     system = hardened(2, 2, missing=(), stale_reads=1)
     spent = 0

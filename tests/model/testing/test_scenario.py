@@ -132,6 +132,7 @@ def test_a_copy_goes_its_own_way():
     assert scenario.advance().state.participants == (0, 1, 2)
 
 
+@pytest.mark.slow
 def test_a_saved_scenario_is_a_trace_that_names_its_calls(tmp_path):
     scenario = running().suspect(1).advance()
     opened = open_trace(str(scenario.save(tmp_path / "mine.itf.json")))

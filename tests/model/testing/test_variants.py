@@ -45,6 +45,7 @@ def test_a_variant_fails_as_the_mutant_that_makes_the_same_change(variants, guar
         model.run_hypothesis(output=tmp_path)
 
 
+@pytest.mark.slow
 def test_a_variant_that_changes_nothing_has_the_states_of_the_protocol():
     with pytest.warns(UserWarning, match="no run has taken the step .*restore_register"):
         assert Model(2, 2, variants=dict.fromkeys(NAMES, lambda step: step)).search() == Model(2, 2).search()
@@ -58,6 +59,7 @@ def test_the_protocols_own_operations_and_replies_pass_the_checks_of_a_variant()
     assert {"read_heartbeat", "arrive", "sign", "write_members", "await_full"} <= reach.taken.keys()
 
 
+@pytest.mark.slow
 def test_a_run_that_has_not_tested_the_variant_warns():
     with pytest.warns(UserWarning, match="no run has taken the step restore_register, so"):
         Model(variants=dict.fromkeys(["wake", "restore_register"], lambda step: step)).run_hypothesis(max_examples=3)

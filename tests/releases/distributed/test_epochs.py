@@ -122,6 +122,7 @@ def alone(seed: int) -> nn.Module:
     return net
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"no_sync": True}, {"scaled": True}])
 def test_a_ddp_script_trains_like_one_process(store: Any, options: Any) -> None:
     harbour = Harbour(store, 2)
@@ -159,6 +160,7 @@ def test_the_loss_of_a_rank_at_any_place_changes_no_update(store: Any, place: st
         assert script.counts == {epoch: [SAMPLES] for epoch in range(EPOCHS)}
 
 
+@pytest.mark.slow
 def test_a_sum_that_lacks_the_part_of_a_dead_rank_raises_and_is_never_seen(store: Any) -> None:
     harbour = Harbour(store, 2)
     script = Script(harbour, 0)
@@ -251,6 +253,7 @@ def test_uneven_batches_and_shards_are_accumulated_by_their_samples(
     same_as(net, [script.model.module for script in scripts])
 
 
+@pytest.mark.slow
 @pytest.mark.long_after_first
 @pytest.mark.parametrize("start", [1, 2])
 @pytest.mark.parametrize("loaded", [{0, 1}, {1}])
@@ -282,6 +285,7 @@ def test_batches_that_are_in_no_update_are_told(store: Any, caplog: pytest.LogCa
     assert caplog.text.count("the last 1 batches of epoch") == EPOCHS
 
 
+@pytest.mark.slow
 def test_the_last_batch_is_known_on_a_rank_that_comes_back(store: Any) -> None:
     """Scripts that accumulate ask for it: `if number % 2 == 0 or number == len(loader)`."""
     lengths: list[tuple[int, int]] = []
@@ -304,6 +308,7 @@ def test_the_last_batch_is_known_on_a_rank_that_comes_back(store: Any) -> None:
     assert lengths == [(n, i) for n in (first, *[whole] * (EPOCHS - 1)) for i in range(1, n + 1)]
 
 
+@pytest.mark.slow
 def test_ranks_that_load_other_batches_do_not_train_together(store: Any) -> None:
     harbour = Harbour(store, 2)
     other = Script(harbour, 1, batch_size=10)
@@ -317,6 +322,7 @@ def test_ranks_that_load_other_batches_do_not_train_together(store: Any) -> None
     same_as(alone(seed=10), [script.model.module])
 
 
+@pytest.mark.slow
 def test_a_rank_that_comes_back_to_another_epoch_does_not_go_on_with_the_old_loop(store: Any) -> None:
     def gets_a_later_state(place: str, epoch: int, script: Script) -> None:
         if place == "updated":

@@ -51,6 +51,7 @@ def test_from_a_checkpoint_a_program_makes_only_the_remaining_updates_and_ends_a
     running.assert_same(running.run(script, tmp_path, resume=True), running.last_updates(whole, left))
 
 
+@pytest.mark.slow
 def test_the_comparison_admits_rounding_but_no_lost_or_repeated_update() -> None:
     assert SCRIPTS
     for script in SCRIPTS:

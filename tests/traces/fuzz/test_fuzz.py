@@ -51,6 +51,7 @@ def test_a_guard_that_the_library_lacks_is_found_beside_the_model(
     assert CliRunner().invoke(replay, ["--target", "memory", str(path)]).exit_code == 0
 
 
+@pytest.mark.slow
 def test_a_seed_makes_the_same_runs_again_and_the_intact_library_does_what_the_model_does() -> None:
     first, second = (run("--target", "memory", "--seed", "5", "--max-examples", "3", "--steps", "60") for _ in "ab")
     assert first.exit_code == second.exit_code == 0

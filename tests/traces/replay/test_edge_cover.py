@@ -37,6 +37,7 @@ def test_every_edge_is_taken(way: Callable[[Graph], Iterable[Run]]) -> None:
     assert {edge for run in runs for edge in run} == set(graph.all_edges())
 
 
+@pytest.mark.slow
 def test_the_exact_cover_is_never_dearer() -> None:
     graph = state_graph(hardened(2, 1, crashes=1))
     exact, greedy = exact_cover(graph), list(greedy_cover(graph))

@@ -86,6 +86,7 @@ def test_the_harm_of_a_mutant_is_seen_from_outside(
         watched(system, itf.executed(system, trace).steps, store)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_the_whole_library_does_none(seed: int, store: Target) -> None:
     """The walks have suspicions, failed votes, crashes and second processes, but no store loss.

@@ -67,6 +67,7 @@ def test_there_is_a_trace_for_each_promise_that_a_stale_read_breaks() -> None:
     assert set(DAMAGE) == set(TRACES)
 
 
+@pytest.mark.slow
 def test_the_page_of_the_contract_names_each_trace_with_its_promise_and_its_length() -> None:
     rows = (FOLDER.parents[1] / "docs" / "reference" / "stores.md").read_text().splitlines()
     for each in stale.BROKEN:

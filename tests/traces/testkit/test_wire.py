@@ -75,6 +75,7 @@ def test_a_request_that_comes_in_pieces_is_one_request() -> None:
         parser.feed(b"GET / HTTP/1.1")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("how", "applied"),
     [

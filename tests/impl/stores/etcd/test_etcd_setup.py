@@ -212,6 +212,7 @@ def test_no_secret_is_ever_printed(guarded: LocalEtcd, caplog: pytest.LogCapture
 # -- limits
 
 
+@pytest.mark.slow
 def test_a_value_that_is_too_large_is_one_clear_error_and_the_store_goes_on(new_run: NewRun) -> None:
     store = EtcdStore(new_run())
     store.set("k", b"x" * (1 << 20))

@@ -72,6 +72,7 @@ def spoiled(track, _fault, value, trained):
     return loss
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("value", "trained", "warns"),
     [(math.nan, True, True), (math.nan, False, False), (-math.inf, True, False), (6e4, True, False)],

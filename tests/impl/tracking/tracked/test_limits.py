@@ -58,6 +58,7 @@ def test_what_cannot_be_restored_is_refused_at_once(things, named, error, words)
         alone(lambda: coxless.track(*things, **named))
 
 
+@pytest.mark.slow
 def test_track_works_once_in_an_elastic_function_and_its_loops_only_there():
     with pytest.raises(RuntimeError, match="name all state in one call"):
         alone(lambda: (coxless.track(), coxless.track()))
@@ -94,6 +95,7 @@ def test_a_loop_that_could_not_resume_is_refused_without_a_fault(loop, words):
         alone(lambda: loop(coxless.track(loader), loader))
 
 
+@pytest.mark.slow
 def test_each_thing_that_the_script_has_forgotten_is_told_once(warned, monkeypatch):
     monkeypatch.setattr(hooks, "LONG", 3)
 
@@ -174,6 +176,7 @@ def resumable(width=1, optimizer=True, loops=1, steps=2):
             fail_once()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "words"),
     [
@@ -188,6 +191,7 @@ def test_a_state_that_does_not_fit_the_next_call_ends_the_job(change, words):
         disturbed(lambda *_: resumable(**next(calls)), max_attempts=2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("failing", [8, 9])
 def test_a_write_through_data_is_undone_also_the_first_time(failing):
     def script(track, fault):
@@ -238,6 +242,7 @@ def test_objects_from_outside_of_the_function_resume():
     assert disturbed(script, *parts()) == script(untracked, calm, *parts())
 
 
+@pytest.mark.slow
 def test_a_thread_that_reads_a_tracked_loader_gets_its_batches_and_a_warning(warned):
     def script():
         coxless.track(loader := DataLoader(samples(), 8))

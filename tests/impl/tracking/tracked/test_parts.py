@@ -49,6 +49,7 @@ def test_it_goes_on_as_in_the_unmodified_script(script):
     assert disturbed(script) == script(untracked, calm)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("counted", [True, False], ids=["range", "loader"])
 def test_no_savepoint_lies_between_the_batches_of_an_update(counted):
     def script(track, fault):

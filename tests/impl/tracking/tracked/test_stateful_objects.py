@@ -155,6 +155,7 @@ def test_what_load_state_dict_uses_and_does_not_restore_is_named(warned):
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("warned")
 def test_a_survivor_does_not_go_on_with_a_context_variable_that_it_cannot_unset():
     phase = contextvars.ContextVar("phase")

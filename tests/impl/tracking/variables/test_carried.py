@@ -318,6 +318,7 @@ def copies_of_the_best_model(entry):
     return numbers, best_layer.weight.tolist(), best_state._metadata, type(best_model)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "function",
     [

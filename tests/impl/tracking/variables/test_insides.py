@@ -446,6 +446,7 @@ def test_an_environment_variable_is_named_if_the_script_spells_it_and_the_loop_c
     assert named(entry.warnings) == [f"os.environ[{name!r}]" for name in changed]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("mode", "most", "warns"), [("r+", 1 << 30, False), ("c", 1, False), ("r+", 1, True)])
 def test_a_mapped_file_is_carried_or_named(mode, most, warns, tmp_path, monkeypatch):
     def main(entry):

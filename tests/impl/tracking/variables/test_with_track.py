@@ -108,6 +108,7 @@ def test_attributes_that_the_loop_assigns_to_layers_and_datasets_are_carried(cap
     assert "a fault at" in caplog.text and "cannot carry" not in caplog.text and "other batches" not in caplog.text
 
 
+@pytest.mark.slow
 def test_a_function_that_the_loop_assigns_to_a_dataset_is_named_in_a_warning(caplog):
     disturbed(new_transform)
     assert "`loader.dataset.cache` (a function)" in caplog.text and "`model.activation` (a function)" in caplog.text
@@ -196,6 +197,7 @@ def with_an_average(track, fault, average):
             fault()
 
 
+@pytest.mark.slow
 def test_a_survivor_that_has_changed_a_large_tensor_from_outside_is_not_used_again():
     with pytest.raises(OSError, match="only 'coxless run' could restart it"):
         disturbed(with_an_average, torch.zeros(300_000))
@@ -266,6 +268,7 @@ def test_a_ddp_that_the_loop_has_made_comes_back_around_the_tracked_parameters(c
     assert "a fault at" in caplog.text and "cannot carry" not in caplog.text
 
 
+@pytest.mark.slow
 def test_another_wrapper_is_not_taken_for_a_copy_but_named_in_a_warning(caplog):
     disturbed(other_wrapper)
     assert "`model` (a new Sequential around parameters from before the loop)" in caplog.text

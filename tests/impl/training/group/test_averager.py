@@ -119,6 +119,7 @@ def test_a_failed_average_keeps_what_is_own_and_its_retry_has_the_bits_of_the_st
     assert all(other == first for other in others)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("steps", [0, 3])
 @pytest.mark.parametrize("reduce_dtype", [None, torch.bfloat16])
 def test_an_early_average_copies_the_means_and_keeps_them(store, steps, reduce_dtype):
@@ -145,6 +146,7 @@ def test_an_early_average_copies_the_means_and_keeps_them(store, steps, reduce_d
     run(store, 2, body)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 2])
 @pytest.mark.parametrize("early", [True, False])
 def test_a_further_average_adds_the_mean_of_what_is_new(store, size, early):

@@ -13,6 +13,7 @@ from tests.impl.training.ranks import with_groups
 pytestmark = pytest.mark.usefixtures("loopback")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [2, 3])
 @pytest.mark.parametrize("dtype", [torch.float64, torch.float32, torch.float16, torch.bfloat16])
 def test_all_get_the_bits_of_a_sum_in_their_order_step_after_step(store: Any, dtype: torch.dtype, size: int) -> None:

@@ -57,6 +57,7 @@ def test_an_evaluation_counts_each_sample_once_whoever_dies_in_it(store, dies, w
     assert [each for rank, each in enumerate(results) if rank != dies] == [{(253, 23, 12, 11)}] * (2 + (dies is None))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("inside", [False, True])
 def test_what_the_first_does_not_finish_is_done_by_the_next(store, inside):
     done = []
@@ -135,6 +136,7 @@ def test_an_evaluation_that_makes_no_sense_is_refused(store, function, dataset, 
         trainer.evaluate(function, dataset, batch_size=batch_size)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("breaks", [0, 1])
 def test_a_rank_that_breaks_alone_does_not_stop_the_others_and_that_is_told(store, caplog, breaks):
     def script(rank, trainer):

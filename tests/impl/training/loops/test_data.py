@@ -38,6 +38,7 @@ def test_the_parts_are_those_that_shard_takes_also_where_a_pass_ends(size: int) 
         assert (loading.weight, loading.whole()) == (cutting.weight, cutting.whole())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [0, 1])
 def test_rows_that_are_taken_at_once_are_those_that_come_one_by_one(workers: int) -> None:
     class Doubled(TensorDataset):  # type: ignore[misc]  # torch's types are not followed
@@ -79,6 +80,7 @@ def test_a_dataset_without_a_length_is_refused() -> None:
 # --- streams
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [0, 1])
 def test_a_stream_is_divided_by_position_and_goes_back_when_the_participants_change(workers: int) -> None:
     batches = Batches(Stream(), batch_size=4, num_workers=workers)

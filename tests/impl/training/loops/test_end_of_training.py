@@ -54,6 +54,7 @@ def test_an_evaluation_that_takes_longer_than_the_others_wait_is_not_repeated_fo
         assert "s at position 2, and the others wait 1 s: give DataParallel a longer timeout" in str(error)
 
 
+@pytest.mark.slow
 def test_attempts_that_fail_while_ranks_come_and_go_are_not_counted(store: Any) -> None:
     harbour = Harbour(store, 4)
 

@@ -39,6 +39,7 @@ class Sums(IterableDataset[Any]):  # type: ignore[misc]  # torch's types are not
         self.last, self.sum = state["last"], state["sum"]
 
 
+@pytest.mark.slow
 def test_every_rank_goes_on_with_the_next_batch_after_failed_steps_and_a_join(store: Any) -> None:
     taken: dict[int, set[tuple[float, ...]]] = {}
     streams: dict[DataParallel, Any] = {}

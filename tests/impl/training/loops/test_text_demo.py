@@ -33,6 +33,7 @@ def denied(first: History, second: History, usual: History) -> list[str]:
     return [check.claim for check in checks(UPDATES, EVERY, first, second, usual) if not check.holds]
 
 
+@pytest.mark.slow
 def test_all_claims_hold_when_all_is_well() -> None:
     assert denied(*story()) == []
 

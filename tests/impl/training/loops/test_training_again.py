@@ -74,6 +74,7 @@ def test_after_a_deadline(address: str) -> None:
     assert [iteration for *_, iteration in first.applied] == list(range(1, 7)), "and no iteration was wasted"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("who", [{0}, {0, 1}])
 def test_after_a_loop_that_was_left(address: str, who: set[int]) -> None:
     def body(number: int) -> Rank:

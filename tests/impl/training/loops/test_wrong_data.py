@@ -65,6 +65,7 @@ def test_a_stream_that_is_split_by_rank_is_refused_on_all_ranks_before_the_first
             raise error
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("loopback")
 def test_a_dataset_that_has_changed_before_a_restart_is_told(
     store: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture

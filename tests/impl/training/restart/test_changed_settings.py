@@ -64,6 +64,7 @@ def forget_the_set_up(folder):
         Checkpoints(folder).write(state, saved["trains"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("registers", [False, True])
 def test_changes_apply_from_the_checkpoint_on_and_only_once(job, caplog, registers):
     job(built(0.1, 0.5, 0.5), 4, registers=registers)
@@ -100,6 +101,7 @@ def test_a_new_rate_of_a_later_loop_is_told(job, caplog):
     assert "lr` (was 0.05, is 0.02). To change one of these, assign it" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("gamma", "rate"), [(None, 0.1), (0.5, 0.05)])
 def test_a_checkpoint_of_a_release_resumes_and_each_resume_names_the_old_value(job, tmp_path, caplog, gamma, rate):
     job(built(0.1, gamma=gamma), 3)
@@ -112,6 +114,7 @@ def test_a_checkpoint_of_a_release_resumes_and_each_resume_names_the_old_value(j
         caplog.clear()
 
 
+@pytest.mark.slow
 def test_a_restart_within_a_job_changes_nothing(job, caplog, monkeypatch):
     job(built(0.1), 4)
     monkeypatch.setenv("TORCHELASTIC_RESTART_COUNT", "1")
@@ -121,6 +124,7 @@ def test_a_restart_within_a_job_changes_nothing(job, caplog, monkeypatch):
     assert job(built(0.01), 6) == {5: (0.01, 0.5)}
 
 
+@pytest.mark.slow
 def test_a_rank_that_joins_applies_nothing_and_its_checkpoint_hides_nothing(job, store, tmp_path, caplog):
     def dies(step, group):
         if step.position == 2:

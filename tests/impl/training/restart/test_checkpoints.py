@@ -97,6 +97,7 @@ def test_a_process_that_dies_at_any_moment_of_saving_leaves_the_last_checkpoint_
     assert positions(folder) == [2]
 
 
+@pytest.mark.slow
 def test_a_full_disk_is_told_and_the_checkpoint_before_stays(tmp_path: Path) -> None:
     def work() -> None:
         checkpoints = Checkpoints(tmp_path)
@@ -114,6 +115,7 @@ def flipped(data: bytes, place: int) -> bytes:
     return data[:place] + bytes([data[place] ^ 1]) + data[place + 1 :]
 
 
+@pytest.mark.slow
 def test_no_damage_of_a_single_bit_gets_into_the_training(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     checkpoints = Checkpoints(tmp_path)
     checkpoints.write(state_at(1), TRAINS)

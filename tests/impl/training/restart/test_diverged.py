@@ -77,6 +77,7 @@ def test_a_checkpoint_that_cannot_be_read_just_now_is_not_deleted_for_a_diverged
     assert positions(tmp_path) == [1, 2]
 
 
+@pytest.mark.slow
 def test_the_training_continues_before_the_nan_if_it_can(tmp_path, caplog):
     checkpoints = Checkpoints(tmp_path, keep=2)
     for position in range(1, 6):

@@ -169,6 +169,7 @@ class Disk:
             write.update()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("takes", "waits"), [(1, False), (2, False), (3, True), (SLOW, True)])
 def test_the_death_of_all_ranks_costs_at_most_so_many_updates_also_while_a_checkpoint_is_written(
     store: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, takes: float, waits: bool
@@ -260,6 +261,7 @@ def test_when_a_rank_dies_while_it_saves_the_end_another_one_saves_it(
     assert positions(tmp_path / "1") == [TOTAL]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("own", [3, 7])
 def test_the_furthest_state_counts_whether_it_was_loaded_by_hand_or_not(store: Any, tmp_path: Path, own: int) -> None:
     job(store, [tmp_path], die(5, 0), every=1, keep=9)

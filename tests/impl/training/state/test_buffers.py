@@ -184,6 +184,7 @@ def caching(rank: int) -> tuple[nn.Module, torch.optim.Optimizer]:
     return model, torch.optim.SGD(model.parameters(), lr=0.05)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("inference", [False, True])
 def test_a_table_that_two_layers_share_and_that_came_on_the_way_is_shared_in_a_rank_that_joins(
     store: Any, inference: bool

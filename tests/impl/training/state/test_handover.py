@@ -55,6 +55,7 @@ def test_where_the_training_had_begun_only_a_state_that_somebody_trained_or_load
     assert (outcome.verdict, outcome.source.rank) == (Verdict.GO, 2)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("loopback")
 @pytest.mark.parametrize("position", [2, 40])
 def test_a_state_that_is_further_than_that_of_the_crew_is_not_dropped_without_a_word(store, caplog, position) -> None:

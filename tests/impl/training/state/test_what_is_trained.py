@@ -84,6 +84,7 @@ def test_another_order_of_parameters_is_told(store: Any) -> None:
     assert "the order is another one: parameter 'b' here stands where parameter 'a' does there" in message
 
 
+@pytest.mark.slow
 def test_a_rank_whose_buffers_are_in_another_order_is_refused(store: Any) -> None:
     """Each step they travel one after the other, without names."""
 
@@ -158,6 +159,7 @@ def test_a_layer_that_was_frozen_on_the_way_is_frozen_in_a_rank_that_joins(store
     assert len(third.positions) < TOTAL
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [2, 3])
 def test_a_layer_that_is_frozen_on_one_rank_alone_costs_that_rank(store: Any, size: int) -> None:
     def body(trainer: DataParallel, step: Step, rank: int) -> None:

@@ -137,6 +137,7 @@ def test_a_gradient_that_the_loop_body_changes_is_sent_as_it_is_in_the_end(store
     assert [run.positions for run in runs] == [list(range(TOTAL))] * 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "halve",
     [
@@ -179,6 +180,7 @@ def test_a_weight_that_comes_after_the_backward_pass_counts(store: Any) -> None:
     assert [run.positions for run in runs] == [list(range(TOTAL))] * 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("who", "factor"), [({0, 1}, 2), ({1}, 1 + 1e-9)])
 def test_weights_of_the_users_own_need_no_attempt_more(store: Any, who: set[int], factor: float) -> None:
     """Nobody knows what they come to before all have said theirs."""

@@ -208,6 +208,7 @@ def test_batches_that_are_skipped_on_purpose_are_no_lack_of_progress(store, capl
     assert not caplog.messages
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("size", "most", "pieces"),
     [(1, 4, [[3, 4, 4]]), (2, 5, [[3, 3], [5]]), (2, 2, [[1, 2, 2], [2, 2, 2]]), (3, 3, [[2, 2], [2, 2], [3]])],

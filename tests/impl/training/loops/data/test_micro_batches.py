@@ -20,6 +20,7 @@ class Encoding(UserDict):
         self.tokenizer = tokenizer
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("max_samples", [1, 2, 3, 4, 10, 11, 12])
 @pytest.mark.parametrize("sparse", [False, True])
 def test_the_mean_losses_of_the_pieces_give_the_gradient_of_the_whole_batch(max_samples, sparse):

@@ -42,6 +42,7 @@ def test_a_frozen_body_that_the_joiner_has_built_does_not_travel(store, traffic)
     assert sum(traffic.values()) < FROZEN / 10
 
 
+@pytest.mark.slow
 def test_a_frozen_weight_that_the_holders_have_written_through_data_travels(store):
     def body(trainer, step, rank):
         trainer.model(torch.ones(1, 6)).sum().backward()
@@ -54,6 +55,7 @@ def test_a_frozen_weight_that_the_holders_have_written_through_data_travels(stor
     assert ranks[2].model.body[7777] == 7777 + TOTAL
 
 
+@pytest.mark.slow
 @pytest.mark.long_after_first
 @pytest.mark.parametrize("who", [0, 1, 2], ids=["the source", "the second holder", "the joiner"])
 def test_a_transfer_that_breaks_half_way_is_repeated_and_costs_no_holder_an_update(store, monkeypatch, who):
