@@ -60,8 +60,9 @@ demo-finetune: $(VENV)/with-demo-finetune
 test: $(STAMP)
 	$(MAKE) --no-print-directory --keep-going -j 2 lint test-short
 
+# These tests hardly wait, so a third worker would only collect them once more.
 test-short: $(VENV)/compiled
-	$(GATE) --tier quick $(OPTIONS)
+	$(GATE) -n 2 --tier quick $(OPTIONS)
 
 test-gate: $(VENV)/compiled
 	$(GATE) --tier gate $(OPTIONS)
@@ -145,6 +146,7 @@ $(STAMP): pyproject.toml $(VENV)/created
 	$(PIP) --no-deps --upgrade --target $(VENV)/transformers-4.57 \
 		transformers==4.57.6 huggingface_hub==0.36.2 tokenizers==0.22.2 peft==0.17.1 datasets==4.3.0 httpx==0.28.1 httpcore==1.0.9
 	$(PIP) --no-deps --upgrade --target $(VENV)/timm timm==1.0.32
+	$(BIN)/python -c 'import torch._dynamo, lightning, peft, sklearn.datasets, transformers.trainer'  # compiles what is used
 	touch $@ $(VENV)/for-demo $(addprefix $(VENV)/with-,demo etcd demo-finetune)
 
 # Fills the bytecode caches once, or each worker would. The run itself reports an error of the collection.

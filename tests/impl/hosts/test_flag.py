@@ -25,7 +25,6 @@ print("result", weight.weight.item())
 """
 
 
-@pytest.mark.quick
 @pytest.mark.processes
 @pytest.mark.usefixtures("quick_processes")
 def test_a_loop_on_a_crew_of_hosts_survives_a_kill(machines, tmp_path):  # noqa: F811
