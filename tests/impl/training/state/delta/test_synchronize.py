@@ -105,6 +105,8 @@ def test_tied_weights_travel_once_and_tensors_that_only_the_receiver_ties_come_a
 def test_a_base_that_is_not_written_in_place_stays_as_it_was_and_saves_the_same_bytes(store, traffic, monkeypatch, why):
     own, writes = torch.zeros(64), []
     theirs = own.clone().index_fill_(0, torch.tensor(20), 1.0)
+    take = memory.Reserve.take  # new memory may hold the right zeros by chance
+    monkeypatch.setattr(memory.Reserve, "take", lambda *like: take(*like).fill_(7))
     monkeypatch.setattr(base, "STAGED_BYTES", 256 * (why == "small"))
     given = Base([own], lambda path: why != "not writable", None if why == "not allowed" else lambda: writes.append(1))
     (got,) = sent(store, {0: [theirs]}, {1: given})[1]
