@@ -7,9 +7,9 @@ There is no coordinator, and the job survives crashes.
             ...
             crew.vote(ok)
 
-`elastic` and `track` are for a script that exists, `coxless.training.DataParallel` is for a new loop. The folders build
-on each other: `protocol` decides, `stores` connects, `runtime` runs both under a training loop, and `launcher` and
-`training` use `runtime`. Start reading with `runtime/crew/`. docs/explanation/protocol.md describes the protocol.
+The main path is `coxless run` with `track` or a Trainer: `integrations`, `tracking`, `launcher` and `savepoints`. Start
+reading with `savepoints/`. It rests on `protocol`, `stores` and `runtime`. The other ways in lie above it, and it
+imports none of them: `reentry` (`elastic`), `training` (`DataParallel`) and `hosts`.
 """
 
 from importlib import import_module
@@ -34,10 +34,10 @@ if TYPE_CHECKING:
         UnfitStoreError,
     )
     from coxless.protocol.values import Member
+    from coxless.reentry.decorator import elastic
     from coxless.runtime.crew import Crew, join, join_from_env
     from coxless.runtime.iteration import Iteration
     from coxless.stores.connect import connect
-    from coxless.tracking.reentry.decorator import elastic
     from coxless.tracking.resumes.job import job_info
     from coxless.tracking.track import savepoint, track
 
@@ -71,7 +71,7 @@ _HOME = {
     "Iteration": "runtime.iteration",
     "Member": "protocol.values",
     "connect": "stores.connect",
-    "elastic": "tracking.reentry.decorator",
+    "elastic": "reentry.decorator",
     "job_info": "tracking.resumes.job",
     "savepoint": "tracking.track",
     "track": "tracking.track",

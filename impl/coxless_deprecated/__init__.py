@@ -47,12 +47,13 @@ MOVED_MODULES: Mapping[str, tuple[str, ...]] = {
     "coxless.training.average": ("coxless.training.group.gradients",),
     "coxless.training.background": ("coxless.training.group.pending_work",),
     _ELASTIC: (),
-    f"{_ELASTIC}.guard": ("coxless.tracking.reentry.guard.groups",),
+    f"{_ELASTIC}.guard": ("coxless.reentry.guard.groups",),
     f"{_ELASTIC}.loading": ("coxless.tracking.loading.cursor",),
     f"{_ELASTIC}.tracked": ("coxless.tracking.loops.state",),
     f"{_ELASTIC}.variables": (f"{_INTROSPECTION}.variables.carried",),
     "coxless.training.groups": ("coxless.training.group.epoch_group", "coxless.errors"),
     "coxless.training.sharding": ("coxless.training.data.sharding",),
+    "coxless.training.state.values": ("coxless._internal.state.values",),  # pickles name it
     "coxless.training.transfer": ("coxless.training.state.transfer", "coxless.errors"),
     "coxless_traces.validation": ("coxless_traces.validate.verdict",),
 }

@@ -1,4 +1,4 @@
 """The part behind `coxless run`. It starts the store and the ranks, restarts failed ranks, and marks dead processes.
 
-Start with `supervisor.py`. May import everything in the library but `coxless.training`.
+Start with `supervisor.py`.
 """

@@ -12,7 +12,6 @@ loops/          the tracked loops of a plain script
 loading/        data loaders that resume in mid-epoch
 resumes/        checks a resume, and helps the set-up that runs again
 resizing/       resumes with another number of ranks
-reentry/        `@coxless.elastic`
 
 The variables of the loops are carried by `_internal.introspection`.
 """

@@ -19,6 +19,7 @@ from coxless._internal.introspection.variables.uncarried import Uncarried
 from coxless._internal.pytorch.private import mark_stepped
 from coxless._internal.pytorch.switches import switches
 from coxless._internal.pytorch.timeouts import Timeouts
+from coxless._internal.state.values import Values
 from coxless._internal.trees.mapping import mapped
 from coxless.errors import StateMismatchError
 from coxless.runtime.config import COLLECTIVE_TIMEOUT, Settings
@@ -41,7 +42,6 @@ from coxless.tracking.state.ddp import Wrappers
 from coxless.tracking.state.objects import Objects
 from coxless.tracking.state.tensors import Saved, Tensors
 from coxless.tracking.state.things import Things, is_a
-from coxless.training.state.values import Values
 
 _LAST_SAVEPOINTS = 8
 """So many outermost loops end with a savepoint. A script with more of them has short ones."""

@@ -9,6 +9,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from coxless._internal.introspection.libraries import script_variables
 from coxless._internal.introspection.variables.attributes import Attributes
+from coxless._internal.state.values import Values
 from coxless.tracking.engine import SlotEngine
 from coxless.tracking.loops.engine import Tree
 from coxless.tracking.loops.feeds import Feed, Opened
@@ -17,7 +18,6 @@ from coxless.tracking.loops.loops import Loops
 from coxless.tracking.loops.position import with_parts, without_parts
 from coxless.tracking.session import Session
 from coxless.tracking.state.things import Things
-from coxless.training.state.values import Values
 
 POSITION = "marked"
 """The key of the framework's own state in a rank's tree."""

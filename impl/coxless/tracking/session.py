@@ -10,6 +10,7 @@ from typing import Any
 from coxless._internal.introspection.sites import Site
 from coxless._internal.introspection.variables.uncarried import Losses
 from coxless._internal.pytorch.switches import switches
+from coxless._internal.state.values import Values
 from coxless.errors import StateMismatchError
 from coxless.protocol.variables import variable
 from coxless.runtime.crew.launchers import be_represented, refuse_member
@@ -21,7 +22,6 @@ from coxless.tracking.resumes.files import atomic_saves, repeatable_deletions
 from coxless.tracking.state.ddp import Wrappers
 from coxless.tracking.state.objects import LARGE, size_of
 from coxless.tracking.state.things import Things
-from coxless.training.state.values import Values
 
 logger = logging.getLogger("coxless.tracking.track")
 

@@ -8,6 +8,7 @@ own: process groups that give up together (`open_group`), averaging (`average_gr
 from typing import TYPE_CHECKING
 
 import coxless_deprecated as deprecated
+from coxless._internal.state.values import Values
 from coxless._internal.trees.packing import pack, unpack
 from coxless.errors import (
     AttemptsFailedError,
@@ -32,7 +33,6 @@ from coxless.training.group.epoch_group import EpochGroup, open_group
 from coxless.training.group.gradients import average_gradients
 from coxless.training.group.pending_work import Background
 from coxless.training.state.transfer import broadcast_state
-from coxless.training.state.values import Values
 from coxless.training.trainer import DataParallel, Step
 
 __all__ = [

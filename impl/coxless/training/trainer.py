@@ -18,6 +18,8 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 import coxless_deprecated as deprecated
+from coxless._internal.state.scaler import Scaler
+from coxless._internal.state.values import Values
 from coxless.errors import TrainingFinishedError
 from coxless.runtime.config import COLLECTIVE_TIMEOUT, Settings, check_duration, duration_from_env
 from coxless.runtime.fault_injection import observers_of_training
@@ -37,9 +39,8 @@ from coxless.training.recorded_steps import RecordedSteps
 from coxless.training.requirements import OwnSteps, check_scheduled, check_trainable
 from coxless.training.restart.checkpoints import Checkpoints
 from coxless.training.restart.saver import Saver
-from coxless.training.state.several import Optimizers, Scaler, Schedulers, optimizers_of, schedulers_of
+from coxless.training.state.several import Optimizers, Schedulers, optimizers_of, schedulers_of
 from coxless.training.state.training_state import Stateful, TrainingState
-from coxless.training.state.values import Values
 from coxless.training.step import Observer, Step, all_observers
 
 __all__ = ["CrewLike", "DataParallel", "IterationLike", "Observer", "Step", "TrainingFinishedError"]

@@ -12,6 +12,7 @@ from coxless._internal.pytorch.private import (
     buffers_of,
     mark_stepped,
 )
+from coxless._internal.state.buffers import put_buffer
 from coxless._internal.trees import generators
 from coxless._internal.trees.mapping import copied
 from coxless.errors import StateMismatchError
@@ -20,7 +21,6 @@ from coxless.integrations.lightning.packages import stock
 from coxless.integrations.lightning.progress import Progress
 from coxless.savepoints.messages import STEP
 from coxless.tracking.state.things import is_a
-from coxless.training.state.buffers import put_buffer
 from coxless.training.state.optimizer_state import load_state
 from coxless_deprecated.checkpoints.released import Released, Tree
 from coxless_deprecated.checkpoints.trees import decode

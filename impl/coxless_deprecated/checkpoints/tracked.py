@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from coxless._internal.pytorch.dtensors import local
+from coxless._internal.state.placement import moved
 from coxless._internal.trees.mapping import mapped
 from coxless._internal.trees.pieces import content_key
 from coxless.errors import StateMismatchError
@@ -16,7 +17,6 @@ from coxless.savepoints import trees
 from coxless.tracking.resizing.old_ranks import moments
 from coxless.tracking.state.tensors import Tensors
 from coxless.tracking.state.things import Things
-from coxless.training.state.placement import moved
 from coxless.training.state.transfer import digest_of
 from coxless_deprecated.checkpoints.released import Released, Tree
 from coxless_deprecated.checkpoints.slots import placed, resume_from, tree_of

@@ -13,8 +13,8 @@ from typing import Any
 import torch
 from torch.utils.data import Dataset
 
+from coxless._internal.state.dataset_fingerprint import dataset_fingerprint
 from coxless.training.data.ahead import Ahead
-from coxless.training.data.fingerprint import dataset_fingerprint
 from coxless.training.data.loading import Part
 from coxless_deprecated.distributed.epochs import Epochs
 from coxless_deprecated.distributed.process_group import get_rank, get_world_size

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
+from coxless._internal.state.values import Values
 from coxless.cli import main
 from coxless.training.driver import step_effects
 from coxless.training.driver.attempt import sum_of
@@ -15,7 +16,6 @@ from coxless.training.driver.driver import Driver
 from coxless.training.driver.evaluation import Evaluation
 from coxless.training.machine.steps import counts
 from coxless.training.restart.saver import Saver
-from coxless.training.state.values import Values
 from coxless.training.trainer import DataParallel
 from coxless_traces.simulation.faults import Fault
 from coxless_traces.simulation.machine import scheduler

@@ -140,8 +140,8 @@ def main(preload: Sequence[str] = ()) -> None:
     """Run the server. In each new process, this returns when the function has returned."""
     gc.disable()  # what the imports make stays to the end
     import coxless
+    import coxless.reentry.decorator
     import coxless.runtime.crew
-    import coxless.tracking.reentry.decorator
     import coxless.tracking.track  # noqa: F401
 
     import_module("torch._dynamo")  # the first optimizer of a process imports it, which takes a second

@@ -54,7 +54,7 @@ _DATA = frozenset(
     | {"torch.distributed.algorithms.model_averaging", "graphlib", "xml.etree.ElementTree", "email.message"}
 )
 """The parts of `_MACHINERY` whose objects hold a script's state."""
-_OF_THE_DECORATOR = "coxless.tracking.reentry."
+_OF_THE_DECORATOR = "coxless.reentry."
 _INSTALLED = (sysconfig.get_path("stdlib"), "<frozen")
 
 _OF_A_MODULE = frozenset(vars(nn.Module())) - {"training"} | {

@@ -20,10 +20,10 @@ from coxless.cli.doctor.store import judge_latency, latency_of, open_store, room
 from coxless.errors import AddressError, CoxlessError, StoreUnreachableError
 from coxless.protocol.variables import set_default, variable
 from coxless.protocol.version import __version__
+from coxless.runtime.peers.links import INTERFACE, Address, Listener, own_host, unreachable
 from coxless.stores.address import is_local, parse
 from coxless.stores.server import StoreServer
 from coxless.stores.torch_stores import CONNECT_TIMEOUT, close_store
-from coxless.training.health.links import INTERFACE, Address, Listener, own_host, unreachable
 
 PROBE_LIMIT = 5.0
 """Seconds. A lost first packet is sent again after 1 s and after 3 s."""

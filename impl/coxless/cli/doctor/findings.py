@@ -6,7 +6,7 @@ from enum import StrEnum
 from itertools import combinations, groupby
 from typing import NamedTuple, TypeVar
 
-from coxless.training.health.links import INTERFACE, Address
+from coxless.runtime.peers.links import INTERFACE, Address
 
 K = TypeVar("K")
 _NAMED = 8

@@ -3,6 +3,7 @@
 evictions.py   who is alive, and is not waited for any longer
 culprits.py    who has to go when attempts keep failing
 stragglers.py  who is always late
+links.py       the probe of a link, and the listener that answers it
 releases.py    who has a release that cannot work with this one
 """
 

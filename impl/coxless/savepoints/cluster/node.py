@@ -14,6 +14,7 @@ import xxhash
 from coxless.errors import CoxlessError, SupersededError
 from coxless.protocol.text import printable
 from coxless.runtime.config import REJOIN_TIMEOUT
+from coxless.runtime.peers.links import Listener
 from coxless.savepoints import machine
 from coxless.savepoints.cluster import peers, transfer
 from coxless.savepoints.cluster.commits import Commits
@@ -27,7 +28,6 @@ from coxless.savepoints.cluster.rounds import ClusterRounds
 from coxless.savepoints.cluster.wire import Answer, Wire
 from coxless.savepoints.launcher.holdings import Holdings, Job
 from coxless.savepoints.messages import NEVER, Message
-from coxless.training.health.links import Listener
 
 logger = logging.getLogger(__name__)
 

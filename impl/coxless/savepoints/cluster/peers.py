@@ -6,11 +6,11 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
+from coxless.runtime.peers.links import Address, address_of_interface, own_host, unreachable
 from coxless.savepoints.cluster.records import Machine
 from coxless.savepoints.cluster.wire import Check, Wire
 from coxless.savepoints.messages import Message
 from coxless.stores.address import TcpAddress, host_and_port, is_loopback, parse
-from coxless.training.health.links import Address, address_of_interface, own_host, unreachable
 
 FAN_OUT = 8
 _PROBED = 32

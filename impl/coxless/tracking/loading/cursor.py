@@ -12,6 +12,7 @@ from torch.utils.data import DataLoader
 
 from coxless._internal.introspection.counting import resumed_batch
 from coxless._internal.introspection.libraries import Without
+from coxless._internal.state.dataset_fingerprint import dataset_fingerprint
 from coxless.errors import StateMismatchError
 from coxless.tracking.loading.anatomy import Anatomy, datasets_within, is_wrapper
 from coxless.tracking.loading.contents import Contents
@@ -29,7 +30,6 @@ from coxless.tracking.loading.sources import (
 )
 from coxless.tracking.loading.threads import Gate
 from coxless.tracking.loading.workers import MOVED, Stamps
-from coxless.training.data.fingerprint import dataset_fingerprint
 
 
 def resumable(loader: Iterable[Any], *, rank: int, size: int, full_size: int, warn: Callable[..., None]) -> Cursor:

@@ -9,9 +9,9 @@ from typing import Any, TypeVar
 
 from torch.utils.data import DataLoader
 
+from coxless._internal.state.values import Values
 from coxless.tracking.loops.iterators import Counted, Endless, Link
 from coxless.tracking.state.things import Things, is_thing
-from coxless.training.state.values import Values
 
 T = TypeVar("T")
 

@@ -11,11 +11,11 @@ from typing import Any
 
 from coxless._internal.introspection.libraries import script_variables
 from coxless._internal.introspection.variables.kinds import Kind, fields, kind_of
+from coxless._internal.state import hyperparameters
 from coxless.errors import StateMismatchError
 from coxless.savepoints.client import Client
 from coxless.tracking.loops.engine import Tree
 from coxless.tracking.state.things import Things
-from coxless.training.restart import hyperparameters
 
 _PATHS, _FILES, _FIELDS, _LONGEST = 64, 16, 512, 1024
 """The most folders and files that are remembered, the most strings among which they are sought, and their length."""

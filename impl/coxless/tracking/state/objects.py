@@ -8,13 +8,13 @@ from typing import Any, NamedTuple
 import torch
 from torch import nn
 
+from coxless._internal.state.placement import moved, paths_on_device
+from coxless._internal.state.values import Values
 from coxless._internal.trees import generators
 from coxless._internal.trees.mapping import copied, mapped
 from coxless._internal.trees.packing import pack
 from coxless.errors import StateMismatchError
 from coxless.tracking.state.things import Things, is_a
-from coxless.training.state.placement import moved, paths_on_device
-from coxless.training.state.values import Values
 
 LARGE = 1 << 20
 """Bytes of tensors. A larger object, such as an average of the weights, is copied only into savepoints."""

@@ -9,11 +9,11 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from coxless._internal.pytorch.script_hooks import ScriptHooks
+from coxless._internal.state.scaler import Scaler
 from coxless._internal.trees.mapping import copied
 from coxless.errors import StateMismatchError
 from coxless.tracking.state.parameters import Parameters
 from coxless.tracking.state.things import Things
-from coxless.training.state.several import Scaler
 
 
 class Settings:

@@ -8,13 +8,13 @@ from torch import Tensor, nn
 
 from coxless._internal.pytorch.dtensors import is_dtensor, local
 from coxless._internal.pytorch.private import buffers_of, non_persistent_buffers_of, own_parameters_of
+from coxless._internal.state.buffers import put_buffer
 from coxless._internal.trees.mapping import mapped
 from coxless.errors import StateMismatchError
 from coxless.savepoints import trees
 from coxless.savepoints.slots import Reader, Stored, tensor_of
 from coxless.tracking.state.parameters import Parameters, parameters_of
 from coxless.tracking.state.things import Things, is_a
-from coxless.training.state.buffers import put_buffer
 
 _ADVICE = "Build the same model in each start, or begin with an empty checkpoint folder"
 

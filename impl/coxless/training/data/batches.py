@@ -8,8 +8,8 @@ from typing import Any, Protocol
 
 from torch.utils.data import Dataset, IterableDataset
 
+from coxless._internal.state.dataset_fingerprint import dataset_fingerprint
 from coxless.training.data.ahead import Ahead
-from coxless.training.data.fingerprint import dataset_fingerprint
 from coxless.training.data.loading import Part
 from coxless.training.data.repeatable import Repeatable
 from coxless.training.data.sharding import numbers_in, places_of

@@ -11,6 +11,7 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, NamedTuple
 
+from coxless._internal.state.values import Values
 from coxless.errors import (
     AttemptsFailedError,
     CollectiveError,
@@ -45,7 +46,6 @@ from coxless.training.state.delta import Base
 from coxless.training.state.delta.replica import SizeHints, base_of
 from coxless.training.state.rollback import StepSnapshot
 from coxless.training.state.training_state import TrainingState
-from coxless.training.state.values import Values
 from coxless.training.step import Observer
 from coxless.training.update import Update
 

@@ -1,6 +1,5 @@
 """Gray failures: a rank that is alive and reaches the store, but with which the others cannot train.
 
-    links.py       the probe of a link, and the listener that answers it
     link_watch.py  whom this rank cannot reach, and since when
     evidence.py    the reports and evictions in the store
     verdict.py     what a rank does after a failed attempt, as pure functions

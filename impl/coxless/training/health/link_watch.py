@@ -11,7 +11,7 @@ from coxless.events import happened
 from coxless.protocol.notes import HealthReport
 from coxless.protocol.text import printable
 from coxless.protocol.values import Member
-from coxless.training.health import links
+from coxless.runtime.peers import links
 from coxless.training.health.evidence import Evidence
 
 logger = logging.getLogger(__name__)

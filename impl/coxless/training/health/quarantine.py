@@ -10,9 +10,9 @@ from coxless.errors import PeerUnreachableError, StoreUnreachableError
 from coxless.events import happened
 from coxless.protocol.notes import Eviction
 from coxless.runtime.config import Timing
+from coxless.runtime.peers.links import INTERFACE
 from coxless.training.health.evidence import Evidence
 from coxless.training.health.link_watch import LinkWatch
-from coxless.training.health.links import INTERFACE
 
 logger = logging.getLogger(__name__)
 

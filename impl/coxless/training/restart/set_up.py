@@ -12,9 +12,9 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from coxless._internal.pytorch.private import LAST_RATES, STEP_COUNT
+from coxless._internal.state.hyperparameters import Change, Path, Tree, assigned, leaves, listed, merged, name_of
 from coxless.protocol.text import printable
 from coxless.protocol.variables import variable
-from coxless.training.restart.hyperparameters import Change, Path, Tree, assigned, leaves, listed, merged, name_of
 from coxless.training.state.several import Optimizers, Schedulers, schedulers_of
 from coxless.training.state.training_state import TrainingState
 

@@ -12,6 +12,7 @@ from typing import Any
 
 import torch
 
+from coxless._internal.state.placement import ON_DEVICE
 from coxless._internal.trees.digests import alike
 from coxless.errors import (
     CollectiveError,
@@ -27,7 +28,6 @@ from coxless.training.state.delta.base import Base
 from coxless.training.state.delta.loaded import Received
 from coxless.training.state.delta.manifest import Path
 from coxless.training.state.delta.transfer import UnreceivedStateError, UnsendableStateError, synchronize
-from coxless.training.state.placement import ON_DEVICE
 from coxless.training.state.structure import Words, differences
 from coxless.training.state.training_state import TrainingState
 from coxless.training.state.transfer import broadcast_state

@@ -18,6 +18,9 @@ from coxless._internal.pytorch.private import (
     buffers_of,
     write_count,
 )
+from coxless._internal.state.placement import ON_DEVICE, moved, paths_on_device
+from coxless._internal.state.scaler import Scaler
+from coxless._internal.state.values import Values
 from coxless._internal.trees.digests import WHOLE, is_small, sampled_digest, slices_of, weights_digest
 from coxless._internal.trees.packing import pack
 from coxless.errors import StateMismatchError
@@ -25,10 +28,8 @@ from coxless.training.divergence.schedule import Schedule
 from coxless.training.state.buffers import Snapshot, all_owners, named_owners, not_persistent, put_buffers
 from coxless.training.state.contents import Contents
 from coxless.training.state.optimizer_state import load_state, state_of
-from coxless.training.state.placement import ON_DEVICE, moved, paths_on_device
-from coxless.training.state.several import Optimizers, Scaler, Schedulers, optimizers_of, step_schedulers
+from coxless.training.state.several import Optimizers, Schedulers, optimizers_of, step_schedulers
 from coxless.training.state.structure import Structure, cheap_key, loose_parameters, parameter_names, structure_of
-from coxless.training.state.values import Values
 
 logger = logging.getLogger(__name__)
 

@@ -13,10 +13,10 @@ import torch
 from torch.optim import lr_scheduler
 
 import coxless
-from coxless.tracking.reentry import decorator
-from coxless.tracking.reentry.unwinding import Reenter
+from coxless._internal.state.hyperparameters import listed, merged
+from coxless.reentry import decorator
+from coxless.reentry.unwinding import Reenter
 from coxless.tracking.resumes.files import atomic_saves
-from coxless.training.restart.hyperparameters import listed, merged
 from tests.impl.tracking.tracked.kit import _visits, calm, disturbed, network, outcome, seed, untracked, update
 from tests.tiers.older_torch.marks import needs_elastic
 

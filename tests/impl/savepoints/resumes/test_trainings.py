@@ -6,7 +6,7 @@ import torch
 
 import coxless
 from coxless.errors import StateMismatchError
-from coxless.tracking.reentry import results
+from coxless.reentry import results
 from tests.impl.tracking.tracked.kit import _visits, calm, disturbed, loss_of, outcome, parts, untracked, update
 from tests.tiers.older_torch.marks import needs_elastic
 

@@ -13,7 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import coxless
 from coxless._internal.pytorch.ddp_buckets import Buckets, bucketed_parameters
-from coxless.tracking.reentry.guard import broadcasts
+from coxless.reentry.guard import broadcasts
 
 STEPS = 5
 SMALL = {"bucket_cap_mb": 0.001}

@@ -9,7 +9,7 @@ from functools import cache
 import torch.distributed as dist
 
 from coxless.errors import CollectiveError
-from coxless.tracking.reentry.guard.groups import Groups
+from coxless.reentry.guard.groups import Groups
 
 _numbers = itertools.count()
 

@@ -11,8 +11,8 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 
-from coxless.tracking.reentry.guard.groups import Groups
-from coxless.tracking.reentry.unwinding import Reenter
+from coxless.reentry.guard.groups import Groups
+from coxless.reentry.unwinding import Reenter
 from tests.impl.tracking.guard.entries import (
     entry,
     failing,

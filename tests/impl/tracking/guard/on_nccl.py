@@ -7,10 +7,10 @@ from unittest import mock
 import torch
 import torch.distributed as dist
 
-from coxless.tracking.reentry.guard import groups as groups_module
-from coxless.tracking.reentry.guard.groups import Groups
-from coxless.tracking.reentry.guard.work import GuardedWork
-from coxless.tracking.reentry.unwinding import Reenter
+from coxless.reentry.guard import groups as groups_module
+from coxless.reentry.guard.groups import Groups
+from coxless.reentry.guard.work import GuardedWork
+from coxless.reentry.unwinding import Reenter
 from coxless.training.group.epoch_group import BACKENDS
 from coxless_traces.testkit.gpu import FakeNccl, gpu, synchronize
 from coxless_traces.testkit.gpu.device import DeviceTensor, numbers_of, selected_device

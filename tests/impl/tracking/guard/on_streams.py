@@ -13,8 +13,8 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 import coxless
-from coxless.tracking.reentry.guard import nccl
-from coxless.tracking.reentry.guard.gloo import GlooChannel
+from coxless.reentry.guard import nccl
+from coxless.reentry.guard.gloo import GlooChannel
 from coxless.training.group.epoch_group import BACKENDS
 from coxless_traces.testkit.gpu import FakeNccl, gpu
 from tests.impl.tracking.guard import scripts

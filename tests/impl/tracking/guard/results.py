@@ -6,8 +6,8 @@ from torch.distributed import init_process_group
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import Replicate, Shard, distribute_tensor
 
-from coxless.tracking.reentry.guard.groups import Groups
-from coxless.tracking.reentry.unwinding import Reenter
+from coxless.reentry.guard.groups import Groups
+from coxless.reentry.unwinding import Reenter
 from tests.impl.tracking.guard import scripts
 from tests.impl.tracking.guard.entries import entry, failing, meet, raised, rank, size, store
 

@@ -7,9 +7,9 @@ import pytest
 import torch
 from torch.distributed import distributed_c10d as c10d
 
-from coxless.tracking.reentry.guard.groups import Groups
-from coxless.tracking.reentry.guard.leftovers import Spares
-from coxless.tracking.reentry.unwinding import Reenter
+from coxless.reentry.guard.groups import Groups
+from coxless.reentry.guard.leftovers import Spares
+from coxless.reentry.unwinding import Reenter
 from tests.impl.tracking.guard import lifetimes, on_nccl, results, waits
 
 processes = pytest.mark.processes

@@ -6,7 +6,7 @@ from unittest import mock
 
 import pytest
 
-from coxless.tracking.reentry.guard.receipts import Lane, Operation
+from coxless.reentry.guard.receipts import Lane, Operation
 from tests.impl.tracking.guard import on_streams
 
 NO_WAIT_AND_NO_RECEIPT = (0, True)

@@ -1,8 +1,8 @@
 import pytest
 import torch
 
+from coxless.reentry import calls
 from coxless.tracking import session
-from coxless.tracking.reentry import calls
 
 
 @pytest.fixture

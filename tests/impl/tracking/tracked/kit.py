@@ -14,8 +14,8 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import coxless
 from coxless.protocol.variables import set_within
-from coxless.tracking.reentry.calls import Calls
-from coxless.tracking.reentry.options import Options
+from coxless.reentry.calls import Calls
+from coxless.reentry.options import Options
 
 
 def untracked(*_, **named):

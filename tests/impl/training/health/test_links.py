@@ -7,7 +7,7 @@ import pytest
 
 from coxless.errors import PeerUnreachableError
 from coxless.protocol.notes import HealthReport
-from coxless.training.health import links
+from coxless.runtime.peers import links
 
 
 @pytest.fixture

@@ -1,9 +1,9 @@
-"""Takes the place of `coxless.training.health.links`: the addresses of the ranks, and the probes between them."""
+"""Takes the place of `coxless.runtime.peers.links`: the addresses of the ranks, and the probes between them."""
 
 from collections.abc import Mapping
 from functools import partial
 
-from coxless.training.health import links
+from coxless.runtime.peers import links
 from coxless_traces.simulation.machine.scheduler import Process
 from coxless_traces.simulation.network.links import Network
 

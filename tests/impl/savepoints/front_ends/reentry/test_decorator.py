@@ -15,8 +15,8 @@ import torch.distributed as dist
 import coxless
 from coxless._internal.introspection.inputs import Inputs
 from coxless._internal.trees import generators
-from coxless.tracking.reentry import decorator, devices
-from coxless.tracking.reentry.unwinding import Reenter
+from coxless.reentry import decorator, devices
+from coxless.reentry.unwinding import Reenter
 from tests.impl.savepoints.front_ends.reentry import counter
 
 pytestmark = pytest.mark.usefixtures("loopback")

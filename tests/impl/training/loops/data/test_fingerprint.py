@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch.utils.data import ConcatDataset, Dataset, StackDataset, Subset, TensorDataset, random_split
 
-from coxless.training.data.fingerprint import dataset_fingerprint
+from coxless._internal.state.dataset_fingerprint import dataset_fingerprint
 
 
 class Own(Dataset):

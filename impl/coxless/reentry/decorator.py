@@ -17,13 +17,13 @@ from coxless._internal.introspection.inputs import Inputs
 from coxless._internal.pytorch.c10d import check_torch
 from coxless.errors import CoxlessError
 from coxless.protocol.variables import set_within, variable
+from coxless.reentry.calls import Calls
+from coxless.reentry.entry import run_alone
+from coxless.reentry.options import Options
 from coxless.runtime.config import Settings
 from coxless.runtime.crew.launchers import refuse_member
 from coxless.savepoints import messages
 from coxless.savepoints.client import NotProtectedError
-from coxless.tracking.reentry.calls import Calls
-from coxless.tracking.reentry.entry import run_alone
-from coxless.tracking.reentry.options import Options
 from coxless.tracking.session import current, is_attached, warn_once
 
 P = ParamSpec("P")

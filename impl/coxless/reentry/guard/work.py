@@ -17,9 +17,9 @@ import torch.distributed as dist
 from coxless._internal.introspection.frames import caller_of, function_of
 from coxless._internal.pytorch.private import RUNS_BACKWARD, after_backward, is_in_autograd_node, is_in_backward
 from coxless._internal.reasons import Death
-from coxless.tracking.reentry.guard.channel import BrokenTransferError, Channel, Transfer
-from coxless.tracking.reentry.guard.gloo import Collective
-from coxless.tracking.reentry.guard.supervisor import Supervisor
+from coxless.reentry.guard.channel import BrokenTransferError, Channel, Transfer
+from coxless.reentry.guard.gloo import Collective
+from coxless.reentry.guard.supervisor import Supervisor
 from coxless.training.group.nccl import on_device
 from coxless.training.group.sentinel import overdue
 from coxless.training.group.watch_schedule import WATCH_AFTER

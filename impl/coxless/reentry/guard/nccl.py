@@ -13,8 +13,7 @@ import torch.distributed as dist
 from coxless._internal.pytorch.c10d import dispatching, is_backend
 from coxless._internal.pytorch.error_texts import is_bad_argument, reason_of
 from coxless.protocol.variables import variable
-from coxless.stores.blocking_calls import start_in_torch
-from coxless.tracking.reentry.guard.channel import (
+from coxless.reentry.guard.channel import (
     POINT_TO_POINT,
     BrokenTransferError,
     Channel,
@@ -22,7 +21,8 @@ from coxless.tracking.reentry.guard.channel import (
     first_tensor,
     outputs_of,
 )
-from coxless.tracking.reentry.guard.receipts import Lane, Operation
+from coxless.reentry.guard.receipts import Lane, Operation
+from coxless.stores.blocking_calls import start_in_torch
 from coxless.training.group.epoch_group import EpochGroup
 from coxless.training.group.nccl import current_accelerator, make_current
 from coxless.training.group.pending_work import LONGEST_NAP

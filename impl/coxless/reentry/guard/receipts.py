@@ -14,7 +14,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from coxless.tracking.reentry.guard.channel import BrokenTransferError, Channel, Transfer
+from coxless.reentry.guard.channel import BrokenTransferError, Channel, Transfer
 from coxless.training.group.pending_work import poll
 
 

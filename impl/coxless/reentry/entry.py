@@ -16,16 +16,16 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from coxless.errors import CollectiveError, DivergedError, StateMismatchError
+from coxless.reentry.client import ElasticClient
+from coxless.reentry.guard.broadcasts import sparing_broadcasts
+from coxless.reentry.guard.groups import Groups
+from coxless.reentry.unwinding import Reenter
 from coxless.runtime.config import JOIN_TIMEOUT, duration_from_env
 from coxless.runtime.fault_injection import COLLECTIVE, VOTE, EventObserver
 from coxless.savepoints.launcher.faults import Raised
 from coxless.stores.torch_stores import close_store, fresh_clone
 from coxless.tracking.loops.hooks import warning_of_use
 from coxless.tracking.process import described
-from coxless.tracking.reentry.client import ElasticClient
-from coxless.tracking.reentry.guard.broadcasts import sparing_broadcasts
-from coxless.tracking.reentry.guard.groups import Groups
-from coxless.tracking.reentry.unwinding import Reenter
 from coxless.tracking.session import Session, current, warn_once
 
 _TRACK = "call coxless.track(model, optimizer, ...) before the loop, or import Trainer from coxless.integrations"

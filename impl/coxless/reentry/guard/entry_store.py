@@ -11,9 +11,9 @@ from typing import Any
 import torch.distributed as dist
 
 from coxless._internal.pytorch.error_texts import reason_of
+from coxless.reentry.guard.supervisor import Supervisor
 from coxless.stores.blocking_calls import Attempt
 from coxless.stores.torch_stores import close_store, fresh_clone, is_transient
-from coxless.tracking.reentry.guard.supervisor import Supervisor
 from coxless.training.group.watch_schedule import WATCH_EVERY
 
 _NAP = 0.01  # seconds between two looks for a key

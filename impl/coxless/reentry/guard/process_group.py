@@ -12,12 +12,12 @@ import torch
 import torch.distributed as dist
 
 from coxless._internal.pytorch.c10d import store_of
-from coxless.tracking.reentry.guard.channel import POINT_TO_POINT, BrokenTransferError, Channel, first_tensor
-from coxless.tracking.reentry.guard.nccl import NcclChannel
-from coxless.tracking.reentry.guard.stream_ordered import StreamOrderedWork, only_orders_stream
-from coxless.tracking.reentry.guard.supervisor import Supervisor
-from coxless.tracking.reentry.guard.work import BatchWork, GuardedWork
-from coxless.tracking.reentry.unwinding import Reenter
+from coxless.reentry.guard.channel import POINT_TO_POINT, BrokenTransferError, Channel, first_tensor
+from coxless.reentry.guard.nccl import NcclChannel
+from coxless.reentry.guard.stream_ordered import StreamOrderedWork, only_orders_stream
+from coxless.reentry.guard.supervisor import Supervisor
+from coxless.reentry.guard.work import BatchWork, GuardedWork
+from coxless.reentry.unwinding import Reenter
 
 LAST_CONFIRMATION = timedelta(seconds=10)
 """For so long a group that is destroyed while an exception is handled waits for the gradients that are on their way."""

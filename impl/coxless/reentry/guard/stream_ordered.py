@@ -23,9 +23,9 @@ import torch.distributed as dist
 from coxless._internal.introspection.frames import function_of, module_of, stack
 from coxless._internal.pytorch.c10d import OVERLAPPING_CALLERS, SENDS_DDP_BUFFERS
 from coxless._internal.pytorch.private import is_in_backward, wrapping_torch_save
-from coxless.tracking.reentry.guard.receipts import Operation
-from coxless.tracking.reentry.guard.supervisor import Supervisor
-from coxless.tracking.reentry.guard.work import GuardedWork
+from coxless.reentry.guard.receipts import Operation
+from coxless.reentry.guard.supervisor import Supervisor
+from coxless.reentry.guard.work import GuardedWork
 
 _FORWARDERS = frozenset(
     {__name__, f"{__package__}.process_group", "torch.distributed.distributed_c10d", "torch.distributed.c10d_logger"}

@@ -11,9 +11,9 @@ from contextlib import contextmanager
 from typing import NoReturn, Protocol
 
 from coxless.errors import CollectiveError
+from coxless.reentry.guard.channel import BrokenTransferError, Channel, Transfer
+from coxless.reentry.unwinding import Reenter
 from coxless.stores.blocking_calls import start_in_torch
-from coxless.tracking.reentry.guard.channel import BrokenTransferError, Channel, Transfer
-from coxless.tracking.reentry.unwinding import Reenter
 from coxless.training.group.epoch_group import Watch
 from coxless.training.group.pending_work import poll
 from coxless.training.group.sentinel import overdue

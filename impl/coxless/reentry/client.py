@@ -8,12 +8,12 @@ import xxhash
 from torch import Tensor
 
 from coxless.errors import CoxlessError
+from coxless.reentry.options import Options
+from coxless.reentry.unwinding import Reenter
 from coxless.savepoints import messages, trees
 from coxless.savepoints.client import Client, NotProtectedError, connected, parts_of
 from coxless.savepoints.messages import ABORTED, Message
 from coxless.savepoints.slots import tensor_of
-from coxless.tracking.reentry.options import Options
-from coxless.tracking.reentry.unwinding import Reenter
 
 _KEY = "elastic"
 

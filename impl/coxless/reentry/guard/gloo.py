@@ -15,8 +15,8 @@ import torch.distributed as dist
 
 from coxless._internal.pytorch.c10d import dispatching
 from coxless._internal.pytorch.error_texts import is_of_the_network, reason_of
+from coxless.reentry.guard.channel import POINT_TO_POINT, BrokenTransferError, Transfer, outputs_of
 from coxless.stores.blocking_calls import start_in_torch
-from coxless.tracking.reentry.guard.channel import POINT_TO_POINT, BrokenTransferError, Transfer, outputs_of
 from coxless.training.group.pending_work import Background, disconnect
 
 T = TypeVar("T")

@@ -15,16 +15,16 @@ from torch.distributed import HashStore, Store
 
 from coxless._internal.introspection.sites import Site
 from coxless.errors import AttemptsFailedError, CoxlessError, DivergedError, StateLostError
+from coxless.reentry import results
+from coxless.reentry.client import ElasticClient, park
+from coxless.reentry.devices import fault_of_device
+from coxless.reentry.entry import Entry
+from coxless.reentry.options import Options
+from coxless.reentry.unwinding import Reenter
 from coxless.runtime.crew.launchers import be_represented
 from coxless.runtime.fault_injection import observers_of_training
 from coxless.savepoints.messages import IN_CALL, IN_TRAINING, NEVER
 from coxless.stores.connect import connect
-from coxless.tracking.reentry import results
-from coxless.tracking.reentry.client import ElasticClient, park
-from coxless.tracking.reentry.devices import fault_of_device
-from coxless.tracking.reentry.entry import Entry
-from coxless.tracking.reentry.options import Options
-from coxless.tracking.reentry.unwinding import Reenter
 from coxless.tracking.session import go_on_without, warn_once
 from coxless.training.health.verdict import backoff
 
@@ -55,7 +55,7 @@ class Calls:
 
     def call_with_own_launcher(self, function: Callable[[], Any], name: str) -> Any:
         """As `call`, where no launcher keeps savepoints."""
-        from coxless.tracking.reentry.own_launcher import own_launcher  # most ranks never need these imports
+        from coxless.reentry.own_launcher import own_launcher  # most ranks never need these imports
 
         self.has_own_launcher = True
         with own_launcher(len(self._returned)) as self._address:

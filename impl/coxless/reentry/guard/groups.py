@@ -19,17 +19,17 @@ from coxless._internal.pytorch import c10d, compiled
 from coxless._internal.pytorch.error_texts import reason_of
 from coxless.errors import CollectiveError
 from coxless.protocol.variables import set_within, variable
+from coxless.reentry.guard.channel import Channel
+from coxless.reentry.guard.entry_store import EntryStore
+from coxless.reentry.guard.gloo import GlooChannel
+from coxless.reentry.guard.leftovers import leftovers
+from coxless.reentry.guard.nccl import NcclChannel, device_for
+from coxless.reentry.guard.process_group import GuardedGroup
+from coxless.reentry.guard.stream_ordered import StreamOrderedWork, before_torch_save
+from coxless.reentry.guard.supervisor import Supervisor
+from coxless.reentry.guard.work import BatchWork, GuardedFuture, GuardedWork
+from coxless.reentry.unwinding import Reenter
 from coxless.stores.blocking_calls import Attempt, leak_in_forks
-from coxless.tracking.reentry.guard.channel import Channel
-from coxless.tracking.reentry.guard.entry_store import EntryStore
-from coxless.tracking.reentry.guard.gloo import GlooChannel
-from coxless.tracking.reentry.guard.leftovers import leftovers
-from coxless.tracking.reentry.guard.nccl import NcclChannel, device_for
-from coxless.tracking.reentry.guard.process_group import GuardedGroup
-from coxless.tracking.reentry.guard.stream_ordered import StreamOrderedWork, before_torch_save
-from coxless.tracking.reentry.guard.supervisor import Supervisor
-from coxless.tracking.reentry.guard.work import BatchWork, GuardedFuture, GuardedWork
-from coxless.tracking.reentry.unwinding import Reenter
 from coxless.training.group.epoch_group import (
     BACKENDS,
     EpochGroup,
