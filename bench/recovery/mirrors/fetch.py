@@ -21,8 +21,7 @@ from coxless.savepoints.checkpoints import Saved
 from coxless.savepoints.cluster.records import Machine
 from coxless.savepoints.cluster.transfer import Transfers
 from coxless.savepoints.cluster.wire import Wire
-from coxless.savepoints.images import Image
-from coxless.savepoints.launcher.holdings import Held
+from coxless.savepoints.images import Held, Image
 from coxless.savepoints.launcher.memory import Memory
 from coxless.savepoints.trees import Flattened
 from coxless.savepoints.writer import Layout, Mapped

@@ -106,6 +106,12 @@ Exit code:
 )
 @click.option("--collective-timeout", metavar="SECONDS", help="How long a collective may take.")
 @click.option(
+    "--setup-timeout",
+    metavar="SECONDS",
+    help="With savepoints: a rank that has not come to its first tracked loop after so long hangs.  "
+    "[default: after a restart, 5 times the first set-up, and at least 60]",
+)
+@click.option(
     "--rejoin-timeout",
     metavar="SECONDS",
     help="How long the others wait for a rank that is being restarted, where they need it.  "

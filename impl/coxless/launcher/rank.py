@@ -14,6 +14,7 @@ from coxless.launcher.events import NEVER_JOINED, Kind, RestartPolicy
 from coxless.launcher.rank_process import RankProcess
 from coxless.launcher.watch.restarts import Restarts
 from coxless.runtime.crew.launchers import REPLACED, STACK_SIGNAL, Ending, read_ending
+from coxless.savepoints.launcher.faults import Raised, of_the_watchdog
 
 _READ_FILES_EVERY = 0.5
 """Seconds between two looks at what a process has told."""
@@ -70,6 +71,10 @@ class Rank:
         """Of its last process that has ended."""
         self.last_lines: deque[str] = deque(maxlen=100)
         """Of the stderr of its latest process."""
+        self.watchdog: Raised | None = None
+        """What NCCL's watchdog has said there."""
+        self._reaped: RankProcess | None = None
+        """Its last process, until its group is known to be empty."""
         self._pid: int | None = None
         self._ran = 0.0
         self._why_ended: str | None = None
@@ -91,11 +96,24 @@ class Rank:
             self._end_file.unlink()
         self._signals, self._regroups, self._why_ended = None, False, self._why_ended and ""
         self.last_lines.clear()
+        self.watchdog = None
         self.process = start(self._end_file)
         if self.restarts.count:
             self._report(Kind.RESTARTED, self.number, pid=self.process.pid, detail=self.process.origin)
         else:
             self._report(Kind.STARTED, self.number, pid=self.process.pid)
+
+    def printed(self, line: str) -> None:
+        """Take note of a line of its stderr. Any thread may call this."""
+        self.last_lines.append(line)
+        self.watchdog = self.watchdog or of_the_watchdog(line)
+
+    def abandon(self) -> None:
+        """Wait no longer for processes that have survived SIGKILL."""
+        if self.process is not None:
+            self.returncode = -signal.SIGKILL
+            self.process.forget()
+        self.process = self._reaped = None
 
     def check(self, grace: float) -> None:
         """Do what is due, except for a restart. `grace`: seconds between SIGTERM and SIGKILL."""
@@ -171,7 +189,7 @@ class Rank:
             return False
         if self.process is not process:
             return True
-        self.process = self.token = None
+        self.process, self.token, self._reaped = None, None, process
         code, number = _exit_status(process.returncode)
         tokens = process.tokens()
         self.joined |= bool(tokens)
@@ -212,17 +230,23 @@ class Rank:
             self._end(Kind.GAVE_UP)
             self._report(Kind.GAVE_UP, self.number, detail=detail)
 
-    # --- Where the ranks keep savepoints, `Starts` decides with these in place of `check`
+    # --- Where the ranks keep savepoints, `RankGroup` uses these in place of `check`
 
     def keeps_savepoints(self) -> None:
         """From now on the launcher is in the crew for this rank."""
         self.joined, self.restart_at, self._why_ended = True, None, ""
 
+    def leftovers(self) -> tuple[int, ...]:
+        """The processes that its last one has started, and that are killed but have not ended."""
+        if not (found := self._reaped.leftovers() if self._reaped else ()):
+            self._reaped = None
+        return found
+
     def report_hang(self, reason: str) -> None:
         """Say that the process is about to be killed."""
         self._report(Kind.HUNG, self.number, pid=self.process.pid if self.process else None, detail=reason)
 
-    def end_with_the_others(self, why: str = "the launcher ends all ranks together") -> None:
+    def end_with_the_others(self, why: str) -> None:
         """Kill the process, since its start has failed."""
         if self.process is not None and not self._why_ended:
             self._why_ended = why

@@ -217,6 +217,14 @@ class RankProcess:
                 self.returncode = self._process.wait()
             return self.returncode
 
+    def leftovers(self) -> tuple[int, ...]:
+        """After `poll` has killed its group: the processes that have not ended yet (Linux only)."""
+        try:
+            os.killpg(self.pid, 0)
+        except OSError:
+            return ()
+        return _living_in_group(self.pid)
+
     def is_exiting(self) -> bool:
         """Whether it can run no more code, although `poll` does not say so yet."""
         return is_exiting(self.pid)
@@ -271,7 +279,7 @@ class RankProcess:
         handler, and could overwrite the state that it saved with an older one.
         """
         with self._reaping:
-            if self.returncode is not None or not self._died_of(signal.SIGTERM) or not _lives_in_group(self.pid):
+            if self.returncode is not None or not self._died_of(signal.SIGTERM) or not _living_in_group(self.pid):
                 return False
             if not self._group_terminated:
                 self._group_terminated = True
@@ -322,11 +330,12 @@ def state_of(pid: int) -> str:
         return ""
 
 
-def _lives_in_group(group: int) -> bool:
-    """Whether a process of the group still runs."""
+def _living_in_group(group: int) -> tuple[int, ...]:
+    """The processes of the group that still run."""
+    found = []
     for stat in Path("/proc").glob("[0-9]*/stat"):
         with contextlib.suppress(OSError):  # the process has ended in between
-            state, _, of = stat.read_text().rpartition(")")[2].split()[:3]
+            state, _, of = stat.read_text(errors="replace").rpartition(")")[2].split()[:3]
             if int(of) == group and state not in "ZX":
-                return True
-    return False
+                found.append(int(stat.parent.name))
+    return tuple(found)

@@ -6,6 +6,7 @@ store server end too (Linux only). Processes that the ranks had started go on, a
 
 import contextlib
 import logging
+import math
 import os
 import shutil
 import signal
@@ -30,21 +31,17 @@ from coxless.launcher.rank_process import RankProcess, rank_environment, whole_e
 from coxless.launcher.signals import handling
 from coxless.launcher.standby.keeper import Keeper, check_command
 from coxless.launcher.standby.keeper import Standby as Standby  # public, but `import *` binds what it always has
-from coxless.launcher.watch.cluster_starts import ClusterStarts
-from coxless.launcher.watch.starts import ANY_LATER_STORE, Starts
+from coxless.launcher.watch.rank_group import ANY_LATER_STORE, RankGroup
 from coxless.launcher.watch.store_server import SupervisedServer
 from coxless.launcher.watch.watcher import Watcher
 from coxless.protocol.text import printable
 from coxless.protocol.variables import variable
-from coxless.runtime.config import JOIN_TIMEOUT, RESCUE, STALL_TIMEOUT, Settings
+from coxless.runtime.config import JOIN_TIMEOUT, RESCUE, Settings
 from coxless.runtime.crew.launchers import END_FILE, MEMBER_FILE
 from coxless.runtime.recording import Recorder, recorder_from_env
 from coxless.runtime.run_identity import wanted_run, without_run
 from coxless.savepoints import messages
-from coxless.savepoints.cluster.context import Ranks
-from coxless.savepoints.cluster.node import Node
-from coxless.savepoints.launcher.alone import Alone
-from coxless.savepoints.launcher.holdings import Job
+from coxless.savepoints.launcher.job import Job
 from coxless.savepoints.launcher.keeper import Keeper as SavepointKeeper
 from coxless.stores.address import normalized, parse
 from coxless_deprecated.signatures import with_max_restarts
@@ -67,8 +64,8 @@ _STANDBY_FOLDER = "standby"
 _PER_PROCESS = ("TORCHELASTIC_RESTART_COUNT", MEMBER_FILE, END_FILE, messages.ADDRESS)
 _PER_PLAN = ("MASTER_ADDR", *(f"{of}{name}" for of in ("", "ROLE_", "GROUP_") for name in ("RANK", "WORLD_SIZE")))
 _USES_SAVEPOINTS = "COXLESS_USES_SAVEPOINTS"
-_FOR_THE_SAVEPOINT = 0.8
-"""The share of the grace period in which the ranks may come to a last savepoint."""
+_TO_DIE = 10.0
+"""Seconds for which a stop waits after its SIGKILL."""
 _JOIN_TIMEOUT = timedelta(minutes=5)  # as that of `join`
 
 
@@ -167,7 +164,7 @@ class Supervisor:
         self._standby = standby
         self._keeper: Keeper | None = None
         self._savepoints: SavepointKeeper | None = None
-        self._starts: Starts | None = None
+        self._group: RankGroup | None = None
         """From when the script is known to keep savepoints."""
         self._stops = 0
         self._marker: DeadMarker | None = None
@@ -213,13 +210,12 @@ class Supervisor:
                 rescue, arguments = self._folder / _RESCUE_FOLDER, self.command[_script_at(self.command) + 1 :]
                 settings = self._settings
                 job = Job(*place, script, settings, rescue, self._report_savepoints, arguments, settings.drill())
-                self._savepoints = SavepointKeeper(job, Alone if alone else Node)
+                record = self._recorder.write if self._recorder else None
+                self._savepoints = SavepointKeeper(job._replace(grace=self._grace.total_seconds(), record=record))
             if self._standby is not None:
                 folder = self._folder / _STANDBY_FOLDER
                 self._keeper = Keeper(self._standby, self.command, folder, self._sample_environments, self._report)
             planned = self._protected() is not None
-            if not planned and (node := self._node) is not None:
-                node.context.move(Ranks.UNPLANNED)
             for rank in () if planned else self._ranks:
                 if self._stop_code is None:  # a signal may have stopped the run meanwhile
                     self._launch(rank)
@@ -243,25 +239,21 @@ class Supervisor:
         if self._keeper is not None and not self._closed:
             self._keeper.check()
         held = self._keeper is not None and self._keeper.worth_waiting
-        if (starts := self._protected()) is not None:
+        if (group := self._protected()) is not None:
             if not self._closed:
-                starts.check(self._grace.total_seconds(), held=held)
+                group.poll(standby_pending=held)
         else:
             self._check_ranks(self._watcher, held=held)
         return self._lost_the_store or all(state.ended is not None for state in self._ranks.values())
 
-    def _protected(self) -> Starts | None:
+    def _protected(self) -> RankGroup | None:
         savepoints, watcher = self._savepoints, self._watcher
-        if self._starts is None and savepoints and watcher and (savepoints.protects or watcher.keeps_savepoints):
+        if self._group is None and savepoints and watcher and (savepoints.protects or watcher.keeps_savepoints):
             assert self._forwarder is not None
-            savepoints.protect()
-            stall = self._settings.duration(STALL_TIMEOUT)
-            ranks, seconds = list(self._ranks.values()), None if stall is None else stall.total_seconds()
-            kind = Starts if self._node is None else ClusterStarts
-            self._starts = kind(ranks, savepoints, self._launch, self._forwarder.write, seconds)
-            if self._node is not None and self._keeper is not None:
+            self._group = RankGroup(list(self._ranks.values()), savepoints, self._launch, self._forwarder.write)
+            if self._moves and self._keeper is not None:
                 self._keeper.close()  # the next standby knows that the ranks can change
-        return self._starts
+        return self._group
 
     def _check_ranks(self, watcher: Watcher, *, held: bool) -> None:
         groups, grace = watcher.groups, self._grace.total_seconds()
@@ -299,7 +291,7 @@ class Supervisor:
                 self.start()
                 while self._stop_code is None and not self.poll():
                     self._forward_signals()
-                    time.sleep(_CALM_TICK if self._node and self._starts and self._starts.is_calm else _TICK)
+                    time.sleep(_CALM_TICK if self._moves and self._group and self._group.is_calm else _TICK)
             finally:
                 self.stop()
         assert self.exit_code is not None
@@ -329,8 +321,8 @@ class Supervisor:
         if self.running():
             self._report(Kind.STOPPING)
         since = time.monotonic()
-        if (starts := self._protected()) is not None:
-            starts.take_last(lambda: time.monotonic() - since >= _FOR_THE_SAVEPOINT * self._grace.total_seconds())
+        if (group := self._protected()) is not None:
+            group.take_last(lambda: self._grace.total_seconds())  # a second signal sets it to 0
         if self._savepoints is not None:
             self._savepoints.allow_sigterm()
         running = [(rank, state.process) for rank, state in self._ranks.items() if state.process is not None]
@@ -359,6 +351,7 @@ class Supervisor:
         return ALL_ENDED_WELL if well else SOME_RANK_FAILED
 
     def _wait_for_the_end(self, running: list[tuple[int, RankProcess]], since: float) -> None:
+        killed_at = math.inf
         while running:
             over = time.monotonic() - since >= self._grace.total_seconds()  # a second Ctrl-C sets the grace to 0
             running = [
@@ -367,9 +360,15 @@ class Supervisor:
                 if (not over and process.leaves_others()) or not self._ranks[rank].has_ended(process)
             ]
             if over and running:
-                self._had_to_kill = True
+                self._had_to_kill, killed_at = True, min(killed_at, time.monotonic())
                 for _, process in running:
                     process.signal(signal.SIGKILL, group=True)
+            while running and time.monotonic() - killed_at >= _TO_DIE:
+                rank, process = running.pop()
+                logger.error(
+                    "rank %d (pid %d) has survived SIGKILL for %g s, and is left behind", rank, process.pid, _TO_DIE
+                )
+                self._ranks[rank].abandon()
             self._forward_signals()
             time.sleep(_TICK)
 
@@ -386,9 +385,8 @@ class Supervisor:
         unsaved = False
         if self._savepoints is not None:
             finished = self._outcome() == ALL_ENDED_WELL
-            unsaved = self._savepoints.close(lambda: self._stops > 1, finished=finished)
-        if self._starts is not None:
-            self._starts.close()
+            self._savepoints.close(lambda: self._stops > 1, finished=finished)
+            unsaved = self._savepoints.rescued
         if self._marker is not None:
             # Nobody reads marks in a store server that is about to end. But a mark that is being written needs it
             # until then.
@@ -402,8 +400,8 @@ class Supervisor:
             self._forwarder.close()
         if self._savepoints is not None:
             self._savepoints.say_last_words()
-        if self._starts is not None and self._starts.reason:  # after the traceback
-            logger.error("the %s ends: %s", "launcher" if self._vacates else "job", printable(self._starts.reason))
+        if self._group is not None and self._group.reason:  # after the traceback
+            logger.error("the %s ends: %s", "launcher" if self._vacates else "job", printable(self._group.reason))
         if self._folder is not None:
             self._clean_up(self._folder, unsaved=unsaved)
 
@@ -472,20 +470,20 @@ class Supervisor:
         return Settings({**os.environ, **self._environment})
 
     @property
-    def _node(self) -> Node | None:
-        driver = self._savepoints and self._savepoints.driver
-        return driver if isinstance(driver, Node) else None
+    def _moves(self) -> bool:
+        """Whether the plans of several machines give the processes here their ranks."""
+        return self._group is not None and self.world_size > len(self._ranks)
 
     @property
     def _vacates(self) -> bool:
         """Whether the job goes on without this launcher."""
-        return self._node is not None and self._node.vacates
+        return self._savepoints is not None and self._savepoints.driver.state.ring.vacates
 
     @property
     def _numbers(self) -> range:
         """The ranks of the processes here. With savepoints they are lower while the job lacks a machine."""
         given = range(self._first_rank, self._first_rank + len(self._ranks))
-        return given if self._node is None else self._node.holdings.rounds.start.ranks
+        return self._savepoints.start.ranks if self._savepoints and self._moves else given
 
     @property
     def _lost_the_store(self) -> bool:
@@ -507,7 +505,7 @@ class Supervisor:
             rank=self._number_of(rank),
             local_rank=rank - self._first_rank,
             ranks=len(self._ranks),
-            world_size=self.world_size if self._node is None else self._node.holdings.rounds.start.world_size,
+            world_size=self._savepoints.start.world_size if self._savepoints and self._moves else self.world_size,
             restarts=self._ranks[rank].restarts.count,
             max_restarts=self._restart.max_restarts,
             store=store,
@@ -526,8 +524,8 @@ class Supervisor:
 
     def _sample_environments(self) -> list[dict[str, str]]:
         """Two processes of each rank: they differ in every variable in which any two processes may."""
-        moves = self._node is not None and self._starts is not None
-        later = ANY_LATER_STORE if moves or (self._savepoints is not None and self._node is None) else None
+        moves, alone = self._moves, self.world_size == len(self._ranks)
+        later = ANY_LATER_STORE if moves or (self._savepoints is not None and alone) else None
         varying = _PER_PROCESS + _PER_PLAN * moves
         return [
             whole_environment(self._environment_of(rank, store) | dict.fromkeys(varying, life))
@@ -540,7 +538,7 @@ class Supervisor:
         forwarder, folder = self._forwarder, self._folder
 
         def start(end_file: Path) -> RankProcess:
-            store = (self._starts and self._starts.store) or self.store_address
+            store = (self._group and self._group.store) or self.store_address
             environment = {END_FILE: str(end_file), **self._environment_of(rank, store)}
             return RankProcess(self._number_of(rank), self.command, environment, forwarder, folder, self._keeper)
 
@@ -548,7 +546,7 @@ class Supervisor:
 
     def _forward(self, rank: int, stream: str, line: str) -> None:
         if stream == "stderr" and rank in (numbers := self._numbers):
-            self._ranks[self._first_rank + numbers.index(rank)].last_lines.append(line[:1000])
+            self._ranks[self._first_rank + numbers.index(rank)].printed(line[:1000])
         self._on_line(rank, stream, line)
         if rank == self._first_rank and "environment variable MASTER_ADDR expected" in line:
             logger.warning("this store gives the ranks no MASTER_ADDR. If they call coxless.track(), add --savepoints")

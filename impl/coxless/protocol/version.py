@@ -2,5 +2,5 @@
 
 __version__ = "0.5.0"
 
-OLDEST_PEER = "0.4.0"
+OLDEST_PEER = "0.5.0"
 """The oldest release whose ranks can share a job with this one's. Ranks that differ in it refuse each other."""

@@ -23,6 +23,7 @@ from coxless.reentry.options import Options
 from coxless.reentry.unwinding import Reenter
 from coxless.runtime.crew.launchers import be_represented
 from coxless.runtime.fault_injection import observers_of_training
+from coxless.savepoints.calls import Timeout
 from coxless.savepoints.messages import IN_CALL, IN_TRAINING, NEVER
 from coxless.stores.connect import connect
 from coxless.tracking.session import go_on_without, warn_once
@@ -147,7 +148,7 @@ class Calls:
             client = self._client = ElasticClient(self._address, self.options)
             if not self.has_own_launcher:
                 be_represented()
-            client.call("timeout", seconds=self._timeout.total_seconds(), applied=True)
+            client.call(Timeout(self._timeout.total_seconds(), applied=True))
             try:
                 client.read_savepoint()
             except OSError:  # its machine is lost, so the launchers are about to make a new plan
@@ -181,17 +182,17 @@ class Calls:
     def _park(self, since: int, error: Exception | None) -> None:
         self._disconnect(leaves=False)
         answer = park(self._address, since)
-        if "start" in answer:
-            self._address = answer["start"]
+        if isinstance(answer, str):
+            self._address = answer
             if error is not None:
                 time.sleep(backoff(self._errors.count(self._errors[-1]), _LONGEST_BACKOFF))
             return
-        reason = answer["over"]
+        reason = answer.over
         if error is not None:
             if self.options.max_attempts > 1:
                 error.add_note(f"coxless: the job ends: {reason}")
             raise error
-        kind = StateLostError if answer.get("state_lost") else AttemptsFailedError if answer.get("failed") else None
+        kind = StateLostError if answer.state_lost else AttemptsFailedError if answer.failed else None
         raise (kind or CoxlessError)(f"the job ends: {reason}")
 
     def _disconnect(self, *, leaves: bool = True) -> None:

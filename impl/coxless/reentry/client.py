@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Mapping
 from contextlib import closing
+from dataclasses import replace
 from typing import Any
 
 import xxhash
@@ -11,8 +12,10 @@ from coxless.errors import CoxlessError
 from coxless.reentry.options import Options
 from coxless.reentry.unwinding import Reenter
 from coxless.savepoints import messages, trees
+from coxless.savepoints.calls import Ask, Call, Park, R, Unparked, Written, decode
 from coxless.savepoints.client import Client, NotProtectedError, connected, parts_of
-from coxless.savepoints.messages import ABORTED, Message
+from coxless.savepoints.codec import encode
+from coxless.savepoints.messages import ABORTED
 from coxless.savepoints.slots import tensor_of
 
 _KEY = "elastic"
@@ -23,12 +26,12 @@ class ElasticClient(Client):
 
     def __init__(self, address: str, options: Options) -> None:
         """Raises NotProtectedError."""
-        self._bound: dict[str, object] = {}
+        self._archives = False
         super().__init__(address, elastic=options.for_launcher())
-        self.store: str = self._welcome["store"]
-        self.name = xxhash.xxh3_64_hexdigest(self._welcome["name"].encode())
+        self.store: str = self._welcome.store
+        self.name = xxhash.xxh3_64_hexdigest(self._welcome.name.encode())
         """Of the start, equal on all ranks."""
-        self.iteration: int = self._welcome["iteration"]
+        self.iteration: int = self._welcome.iteration
         """It grows with each savepoint and each start."""
         self.position = 0
         """How many savepoints have led here."""
@@ -43,7 +46,7 @@ class ElasticClient(Client):
         self.after_savepoint: Callable[[], None] = lambda: None
         self._boundaries, self._archived_tick = 0, -1
         # The last one may still be on its way to the folder, so each covers half of the bound.
-        self._archive_every = max(options.every // 2, 1) if self._welcome["archives"] else messages.NEVER
+        self._archive_every = max(options.every // 2, 1) if self._welcome.archives else messages.NEVER
         self._patience = options.collective_timeout().total_seconds() / 2
         self._compare_every = 1 if self._every == 1 else options.savepoint_bound or messages.NEVER
 
@@ -62,22 +65,21 @@ class ElasticClient(Client):
         """Why no wait for another rank can end well, if that is so. Any thread may call this."""
         return "the launcher has ended this start" if self.row[ABORTED] else None
 
-    def reached(self, *, stepped: bool, wanted: bool, unfit: bool = False) -> bool:
+    def reached(self, *, stepped: bool, wanted: bool, unfit: bool = False, final: bool = False) -> bool:
         """As `Client.reached`, within the bounds of the options."""
         if self.row[ABORTED]:
             raise Reenter
         self._boundaries += not self.replays
-        archives = self._boundaries % self._archive_every == 0
-        self._bound = {"bound": [self._archived_tick, self._patience]} if archives else {}
+        archives = self._archives = self._boundaries % self._archive_every == 0
         wanted = wanted or archives or self._boundaries % self._compare_every == 0
-        return super().reached(stepped=stepped, wanted=wanted, unfit=unfit)
+        return super().reached(stepped=stepped, wanted=wanted, unfit=unfit, final=final)
 
     def save(self, tree: Mapping[str, Any], weights: Mapping[str, Tensor], place: object) -> list[Tensor]:
         """As `Client.save`."""
         if is_savepoint := self._grant is not None:
             self.before_savepoint()
-        if is_savepoint and self._bound:
-            self._bound, self._archived_tick = {"bound": [self.tick, 0.0]}, self.tick
+        if is_savepoint and self._archives:
+            self._archived_tick = self.tick
         own = {"calls": self.calls, "sites": self.sites, "position": self.position + 1}
         differing = super().save({**tree, _KEY: own}, weights, place)
         if is_savepoint:
@@ -86,21 +88,26 @@ class ElasticClient(Client):
             self.iteration += 1
         return differing
 
-    def call(self, kind: str, **fields: object) -> tuple[Message, list[int]]:
-        """As `Client.call`. The launcher ends a start by closing its connections."""
+    def exchange(self, call: Call[R]) -> tuple[R, list[int]]:
+        """As `Client.exchange`. The launcher ends a start by closing its connections."""
+        bounded: Call[Any] = call
+        if self._archives and isinstance(bounded, Ask):
+            bounded = replace(bounded, bound=(self._archived_tick, self._patience))
+        elif self._archives and isinstance(bounded, Written):
+            bounded = replace(bounded, owed=True)
         try:
-            return super().call(kind, **fields, **self._bound if kind in ("ask", "written") else {})
+            return super().exchange(bounded)
         except CoxlessError:
             raise Reenter from None
 
 
-def park(address: str, since: int) -> Message:
-    """Wait for the address of the next "start", or learn why the job is "over". since: see `server.Parked`."""
+def park(address: str, since: int) -> str | Unparked:
+    """Wait for the address of the next start, or learn why the job is over. since: see `Park`."""
     name, start, process = parts_of(address)
     try:
         with closing(connected(name)) as connection:
-            messages.send(connection, {"kind": "park", "call": 1, "start": start, "process": process, "since": since})
-            answer, _ = messages.receive(connection)
+            messages.send(connection, encode(Park(start, process, since)) | {"call": 1})
+            answer: Unparked = decode(messages.receive(connection)[0])
     except (NotProtectedError, OSError) as error:
-        return {"over": f"the launcher that keeps the savepoints is gone ({error})"}
-    return {"start": f"{name}/{answer['start']}/{process}"} if "start" in answer else {"over": "it has ended"} | answer
+        return Unparked(over=f"the launcher that keeps the savepoints is gone ({error})")
+    return answer if answer.start is None else f"{name}/{answer.start}/{process}"

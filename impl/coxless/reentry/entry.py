@@ -22,6 +22,7 @@ from coxless.reentry.guard.groups import Groups
 from coxless.reentry.unwinding import Reenter
 from coxless.runtime.config import JOIN_TIMEOUT, duration_from_env
 from coxless.runtime.fault_injection import COLLECTIVE, VOTE, EventObserver
+from coxless.savepoints.calls import Failed
 from coxless.savepoints.launcher.faults import Raised
 from coxless.stores.torch_stores import close_store, fresh_clone
 from coxless.tracking.loops.hooks import warning_of_use
@@ -182,7 +183,7 @@ class Entry:
         with suppress(Reenter):
             if isinstance(error, DivergedError):  # the savepoint has the different weights, so no attempt can help
                 self._client.refuse(raised.message)
-            self._client.call("raised", error=raised)
+            self._client.call(Failed(raised))
         _drop_variables(error)
 
     def _before_collective(self, name: str) -> None:

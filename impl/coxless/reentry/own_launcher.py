@@ -9,7 +9,6 @@ import os
 import signal
 import tempfile
 import threading
-import time
 import uuid
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -18,17 +17,14 @@ from pathlib import Path
 from coxless.events import happened
 from coxless.launcher.events import backoff
 from coxless.launcher.rank import Rank
-from coxless.launcher.watch.cluster_starts import ClusterStarts
 from coxless.launcher.watch.external import ExternalProcess
-from coxless.launcher.watch.starts import Starts
+from coxless.launcher.watch.rank_group import RankGroup
 from coxless.protocol.variables import path_variable, variable
 from coxless.runtime.config import RESCUE, Settings, world_from
 from coxless.runtime.crew.launchers import JOB_RUN_ID, JOB_STORE, meet_launcher
 from coxless.runtime.run_identity import wanted_run
-from coxless.savepoints.cluster.context import Ranks
-from coxless.savepoints.cluster.node import Node
-from coxless.savepoints.launcher.alone import Alone
-from coxless.savepoints.launcher.holdings import Job
+from coxless.savepoints.calls import Unparked
+from coxless.savepoints.launcher.job import Job
 from coxless.savepoints.launcher.keeper import Keeper
 from coxless.savepoints.messages import SIGNALLED
 from coxless.stores.connect import address_from_env, store_from_env
@@ -37,8 +33,6 @@ from coxless.stores.listening import bind, listen
 logger = logging.getLogger(__name__)
 
 _TICK = 0.01
-_GRACE = 8.0
-"""Seconds after SIGTERM in which the ranks may come to a last savepoint."""
 _LOOPBACK = "127.0.0.1"
 _CHANGED = "this process has changed objects that no savepoint restores, and only 'coxless run' could restart it"
 _served: list[object] = []
@@ -49,9 +43,7 @@ class OwnLauncher:
     """The launcher of one call of an elastic function."""
 
     def __init__(self, job: Job) -> None:
-        self.keeper = Keeper(job, Alone if job.world_size == 1 else Node)
-        if isinstance(self.keeper.driver, Node):
-            self.keeper.driver.context.move(Ranks.UNPLANNED)
+        self.keeper = Keeper(job)
         self._rank = Rank(job.ranks.start, backoff(0), lambda *_, **__: None)
         self._process = self._rank.process = ExternalProcess(os.getpid(), self._signal)
         self._leaves = threading.Event()
@@ -60,23 +52,23 @@ class OwnLauncher:
         self._thread.start()
 
     def _run(self) -> None:
-        keeper, kind = self.keeper, ClusterStarts if isinstance(self.keeper.driver, Node) else Starts
+        keeper = self.keeper
         while not keeper.protects and not self._leaves.wait(_TICK):
             pass
-        starts = kind([self._rank], keeper, _cannot_launch, lambda *_: None, None)
+        group = RankGroup([self._rank], keeper, _cannot_launch, lambda *_: None) if keeper.protects else None
         try:
-            while self._rank.ended is None and not self._leaves.wait(_TICK):
+            while group and self._rank.ended is None and not self._leaves.wait(_TICK):
                 if self.is_terminated or keeper.start.rows[0][SIGNALLED]:
-                    self.is_terminated, late = True, time.monotonic() + _GRACE
-                    starts.take_last(lambda: time.monotonic() > late)  # noqa: B023
+                    self.is_terminated = True
+                    group.take_last(lambda: keeper.driver.job.grace)
                     break
-                starts.check(_GRACE, held=False)
+                group.poll()
         finally:
-            starts.close()
             keeper.abort()
-            if keeper.close(lambda: False, finished=self._process.returncode == 0):
+            keeper.close(lambda: False, finished=self._process.returncode == 0)
+            if keeper.rescued:
                 logger.warning(
-                    "the training state is saved in %s: give that as the checkpoint", keeper.holdings.job.rescue
+                    "the training state is saved in %s: give that as the checkpoint", keeper.driver.job.rescue
                 )
             keeper.say_last_words()
 
@@ -84,7 +76,7 @@ class OwnLauncher:
         if number == signal.SIGKILL and self.keeper.start.rows[0][SIGNALLED]:
             self.is_terminated = True
         elif number == signal.SIGKILL and self.keeper.parked:
-            self.keeper.answer_parked({"over": _CHANGED})
+            self.keeper.unpark(Unparked(over=_CHANGED))
         elif number == signal.SIGKILL:
             logger.error("this rank has not left its elastic function after a fault, so it ends: start it again")
             os.kill(os.getpid(), number)

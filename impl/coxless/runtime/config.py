@@ -30,6 +30,7 @@ JOIN_TIMEOUT = "COXLESS_JOIN_TIMEOUT"
 REJOIN_TIMEOUT = "COXLESS_REJOIN_TIMEOUT"
 RESCUE = "COXLESS_RESCUE"
 SAVEPOINT_EVERY = "COXLESS_SAVEPOINT_EVERY"
+SETUP_TIMEOUT = "COXLESS_SETUP_TIMEOUT"
 STALL_TIMEOUT = "COXLESS_STALL_TIMEOUT"
 _TIMING_VARIABLES = {
     "heartbeat_interval": "COXLESS_HEARTBEAT_INTERVAL",
@@ -200,6 +201,7 @@ class Settings:
         """Check each variable, and that they fit together."""
         self.min_ranks(1, MOST_RANKS)
         self.duration(COLLECTIVE_TIMEOUT)
+        self.duration(SETUP_TIMEOUT)
         self.duration(REJOIN_TIMEOUT, zero=True)
         self.checkpoint()
         self.savepoint_every()

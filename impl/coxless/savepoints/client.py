@@ -1,6 +1,7 @@
 """A rank's side of the savepoints: it counts boundaries, and copies when the launcher says so."""
 
 import functools
+import json
 import os
 import re
 import socket
@@ -16,8 +17,9 @@ from torch import Tensor
 from coxless._internal.pytorch.dtensors import local
 from coxless.errors import CoxlessError
 from coxless.protocol.variables import variable
-from coxless.savepoints import messages, trainings, trees
-from coxless.savepoints.messages import BOUNDARY, DUE, IN_LOOP, PRIVATE, READY, RELEASED, SEGMENT, STEP, TICK, Message
+from coxless.savepoints import calls, messages, trainings, trees
+from coxless.savepoints.codec import encode
+from coxless.savepoints.messages import BOUNDARY, DUE, IN_LOOP, PRIVATE, READY, RELEASED, SEGMENT, STEP, TICK, Elastic
 from coxless.savepoints.resumed import resumed
 from coxless.savepoints.slots import Reader
 from coxless.savepoints.trainings import Earlier, Record, within
@@ -61,43 +63,45 @@ def connected(name: str) -> socket.socket:
 class Client:
     """For one start. Its methods are the training thread's, and raise CoxlessError if the launcher is gone."""
 
-    def __init__(self, address: str | None = None, **hello: object) -> None:
-        """Connect to the launcher. address: by default that of `messages.ADDRESS`. hello: more for it to know.
+    def __init__(self, address: str | None = None, *, only_asks: bool = False, elastic: Elastic | None = None) -> None:
+        """Connect to the launcher. address: by default that of `messages.ADDRESS`. only_asks: it does not train.
 
         Raises:
             NotProtectedError: There is none that keeps savepoints.
         """
         name, start, process = parts_of(address or variable(messages.ADDRESS, os.environ))
         self._socket, self._sent = connected(name), 0
-        place = {key: variable(key, os.environ) for key in ("RANK", "WORLD_SIZE")}
+        rank, size = (variable(key, os.environ) for key in ("RANK", "WORLD_SIZE"))
         with ExitStack() as unless_welcome:
             unless_welcome.callback(self._socket.close)
-            welcome, descriptors = self.call("hello", start=start, process=process, **place, **hello)
-            if "rank" not in welcome:
-                raise NotProtectedError(welcome["refusal"])
+            welcome, descriptors = self.exchange(calls.Hello(start, process, rank, size, only_asks, elastic))
+            if welcome.refusal:
+                raise NotProtectedError(welcome.refusal)
             unless_welcome.pop_all()
         self._welcome = welcome
         rows = messages.rows_of(descriptors[0])
         os.close(descriptors[0])
-        self.rank: int = welcome["rank"]
-        self.size: int = welcome["size"]
-        self.row: memoryview = rows[welcome["row"]]
-        self._neighbours = range(self.rank - welcome["row"], self.rank - welcome["row"] + len(rows))
+        self.rank: int = welcome.rank
+        self.size: int = welcome.size
+        self.row: memoryview = rows[welcome.row]
+        self._neighbours = range(self.rank - welcome.row, self.rank - welcome.row + len(rows))
         """The ranks of this machine. The launcher counts them from 0."""
-        self.full_size: int = welcome["full_size"]
+        self.full_size: int = welcome.full_size
         """The number of ranks when the job has all its machines."""
         self.tick: int = self.row[TICK]
         self.step: int = self.row[STEP]
-        self._latest: Sequence[Reader] = resumed(self.call, *welcome["resume"]) if "resume" in welcome else ()
+        self._latest: Sequence[Reader] = resumed(self.exchange, welcome.resume) if welcome.resume else ()
         self.resume: Sequence[Reader] = self._latest
         """The slots of all ranks, while this training has a savepoint to resume."""
-        self.resumed_number: int | None = welcome["resume"][0] if self.resume else None
+        self.resumed_number: int | None = welcome.resume.number if welcome.resume else None
         self.written: int | None = None
         """The number of the savepoint that the last call of `save` has written."""
-        self.restarted: bool = welcome["restarted"]
-        self.began: float = welcome["began"]
+        self.reads_remotely = welcome.reads_remotely
+        """Whether some ranks of this start read their savepoint from other machines."""
+        self.restarted: bool = welcome.restarted
+        self.began: float = welcome.began
         """The time.time() from which the set-up of this start has run."""
-        self.resumes = "resume" in welcome or "released" in welcome
+        self.resumes = bool(welcome.resume or welcome.released)
         self.training: str | None = None
         """The address of the present one."""
         self.replays = False
@@ -105,17 +109,17 @@ class Client:
         self.is_over = False
         """For `Record.is_over`."""
         self.earlier, self._first_tick = Earlier(self.rank, self.size), 0
-        self._drills_at = self.step + _DRILL if welcome["drills"] and not self.restarted else -1
-        self.released: str | None = welcome.get("released")
+        self._drills_at = self.step + _DRILL if welcome.drills and not self.restarted else -1
+        self.released: str | None = welcome.released
         """The checkpoint folder, if it has only what an earlier release has written."""
-        self._every: int = welcome["every"] or messages.NEVER
-        self._saves_first_step: bool = welcome["may_shrink"]
+        self._every: int = welcome.every or messages.NEVER
+        self._saves_first_step: bool = welcome.may_shrink
         """Only a savepoint tells fewer ranks the global batch size and the schedule."""
         self._owners: dict[str, int] = {}
         self._plan = -1
         """The version of `_owners`."""
-        self._slots: list[Mapped | None] = [None, None]
-        self._grant: Message | None = None
+        self._slots: dict[int, Mapped] = {}
+        self._grant: calls.Grant | None = None
         self._began = 0.0
         self._is_new, self._prepared = True, False
         self._prepare_at = self.step + (1 if self.resume else _SETTLED)
@@ -132,12 +136,12 @@ class Client:
     def record(self) -> Record:
         """That of the savepoint which this start resumes. Raises OSError if its machine is lost."""
         found = Record.of(self._latest[self.rank % len(self._latest)]) if self._latest else Record()
-        return found._replace(name=found.name or self._welcome["launch"])
+        return found._replace(name=found.name or self._welcome.launch)
 
     @property
     def is_new_launch(self) -> bool:
         """Whether another run of the command has written that savepoint, so that the user may have changed things."""
-        return bool(self.record.launch != self._welcome["launch"])
+        return bool(self.record.launch != self._welcome.launch)
 
     @property
     def saved_trainings(self) -> list[str]:
@@ -152,9 +156,10 @@ class Client:
         """Keep the last savepoint of the training before, and choose `resume`. saved: one of `saved_trainings`."""
         record = self.record
         if self.training is not None and self.training not in self.earlier.sizes:
-            last = self.call("last")[0]
-            is_its = last["tick"] >= self._first_tick
-            self.earlier.keep(self.training, resumed(self.call, *last["savepoint"]) if is_its else ())
+            last = self.call(calls.GetLast()).saved
+            self.earlier.keep(
+                self.training, resumed(self.exchange, last) if last and last.tick >= self._first_tick else ()
+            )
             self._prepared, self._prepare_at = False, self.step + _SETTLED
         self.training, self.replays, self.is_over = address, saved in record.earlier, False
         self.resume, self._first_tick = self._latest, self.tick + (not self._latest)
@@ -175,19 +180,20 @@ class Client:
         elif self._is_new:
             self._is_new, self.resume, self._latest, self.row[IN_LOOP] = False, (), (), 1
             self.of_release = None
-            self.call("running")
+            self.call(calls.Running())
 
     def refuse(self, reason: str) -> None:
         """Say why the job cannot train with this number of ranks. The launcher ends this process."""
-        self.call("refused", reason=reason)
+        self.call(calls.Refuse(reason))
 
-    def reached(self, *, stepped: bool, wanted: bool, unfit: bool = False) -> bool:
+    def reached(self, *, stepped: bool, wanted: bool, unfit: bool = False, final: bool = False) -> bool:
         """Count a boundary, and return whether `save` has to be called there.
 
         Args:
             stepped: There was a step since the last boundary.
             wanted: A savepoint is wanted here, even if none is due.
             unfit: None may be taken here.
+            final: The training ends with the one that is wanted, so the rank waits until it has a slot.
         """
         if self.replays:
             return False
@@ -198,7 +204,7 @@ class Client:
         wanted = wanted or (stepped and (self.step % self._every == 0 or (self.step == 1 and self._saves_first_step)))
         wanted = wanted or (stepped and self.step == self._drills_at)
         if (wanted or self.tick >= row[DUE]) and not unfit:
-            return self._ask(wanted=wanted) or self._has_to_prepare()
+            return self._ask(wanted=wanted, final=final) or self._has_to_prepare()
         if self._is_new:
             self.running()
         return self._has_to_prepare()
@@ -213,19 +219,19 @@ class Client:
         self.tick = self.row[TICK] = (self.tick // SEGMENT + 1) * SEGMENT
         self.row[IN_LOOP] = not outermost
 
-    def _ask(self, *, wanted: bool) -> bool:
+    def _ask(self, *, wanted: bool, final: bool) -> bool:
         self.running()
         if self._grant is not None:  # the script has caught an error of the last one
-            self.call("written", whole=False, reason=f"rank {self.rank} has raised an error in it")
+            self.call(calls.NotWritten(f"rank {self.rank} has raised an error in it"))
         if self.row[RELEASED]:  # the script's own handler of SIGTERM may be cutting its loops short
             self._grant = None
             return False
         self._began = time.perf_counter()
-        answer, _ = self.call("ask", tick=self.tick, step=self.step, plan=self._plan, wanted=wanted)
-        self._began += answer["waited"]
-        self._learn(answer)
-        self._grant = answer if "slot" in answer else None
-        self.step = self.row[STEP] = answer.get("step", self.step)  # with uneven inputs the ranks count differently
+        answer = self.call(calls.Ask(self.tick, self.step, self._plan, wanted, final))
+        self._began += answer.waited
+        self._learn(answer.owners)
+        self._grant = None if answer.slot is None else answer
+        self.step = self.row[STEP] = answer.step  # with uneven inputs the ranks count differently
         return self._grant is not None
 
     def save(self, tree: Mapping[str, Any], weights: Mapping[str, Tensor], place: object) -> list[Tensor]:
@@ -242,23 +248,23 @@ class Client:
         Raises:
             TypeError: The tree has something that cannot be saved.
         """
-        record = Record(self.record.name, self._welcome["launch"], self.training, self.earlier.sizes, self.is_over)
+        record = Record(self.record.name, self._welcome.launch, self.training, self.earlier.sizes, self.is_over)
         flat, self.written = trees.Flattened({**tree, trainings.KEY: record._asdict()}), None
         digests = self._survey(flat)
         flat.tensors |= self.earlier.tensors
         names = {key: name for key, each in weights.items() if (name := flat.name_of(each)) is not None}
         layout = Layout(flat, names, self.rank, self._owners)
         on_cuda = any(each.is_cuda for each in flat.tensors.values())
-        if (grant := self._grant) is not None:
-            if isinstance(slot := self._slot(grant["slot"], layout.size, pin=on_cuda), str):
-                self.call("written", whole=False, reason=slot)
+        if (grant := self._grant) is not None and grant.slot is not None:
+            if isinstance(slot := self._slot(grant.slot, layout.size, pin=on_cuda), str):
+                self.call(calls.NotWritten(slot))
             else:
                 slot.pin()
-                owned = layout.write(slot, grant["number"], digests)
+                owned = layout.write(slot, grant.number, digests)
                 shared = {name: (owner - self._neighbours.start, digest) for name, (owner, digest) in owned.items()}
-                facts = {"pause": time.perf_counter() - self._began, "size": layout.size, "plan": self._plan}
-                self.call("written", whole=True, shared=shared, place=place, **facts)
-                self.written = grant["number"]
+                pause = time.perf_counter() - self._began
+                self.call(calls.Written(shared, json.dumps(place), pause, layout.size, self._plan))
+                self.written = grant.number
             self._grant = None
         if self._has_to_prepare():
             self._prepared = True
@@ -274,44 +280,45 @@ class Client:
 
         waits: for the decision of an open round, up to some seconds.
         """
-        return int(self.call("committed", waits=waits)[0]["tick"])
+        saved = self.call(calls.GetCommitted(waits)).saved
+        return saved.tick if saved else -1
 
     def _survey(self, flat: trees.Flattened) -> dict[str, str]:
         """Have the launcher find owners for the tensors that it does not know yet. Returns their checksums."""
         if len(self._neighbours) == 1:
             return {}
         if self._plan < 0:
-            self._learn(self.call("plan")[0])
+            self._learn(self.call(calls.GetOwners()).owners)
         prefix, digests = f"[{SHARED!r}]", {}
         for name, tensor in flat.tensors.items():
             is_new = name not in self._owners and name.startswith(prefix)
             if is_new and local(tensor).nbytes >= _WORTH_SHARING and trees.may_be_replicated(tensor):
                 digests[name] = trees.digest(tensor, trees.described(name, tensor, PRIVATE, None))
         if digests or not self._prepared:
-            sizes = {name: [each, local(flat.tensors[name]).nbytes] for name, each in digests.items()}
-            answer, _ = self.call("survey", tick=self.tick, tensors=sizes, waits=bool(digests))
-            self._began += answer["waited"]
-            self._learn(answer)
+            sizes = {name: (each, local(flat.tensors[name]).nbytes) for name, each in digests.items()}
+            answer = self.call(calls.Survey(self.tick, sizes))
+            self._began += answer.waited
+            self._learn(answer.owners)
         return digests
 
-    def _learn(self, answer: Message) -> None:
-        if "owners" in answer:
-            self._plan, ranks = answer["plan"], self._neighbours
-            self._owners = {name: each if each == PRIVATE else ranks[each] for name, each in answer["owners"].items()}
+    def _learn(self, owners: calls.Owners | None) -> None:
+        if owners is not None:
+            self._plan, ranks = owners.version, self._neighbours
+            self._owners = {name: each if each == PRIVATE else ranks[each] for name, each in owners.ranks.items()}
 
     def _slot(self, number: int, size: int, *, pin: bool) -> Mapped | str:
         """The slot, with room for so many bytes; or why there is none."""
-        if (slot := self._slots[number]) is not None and slot.suits(size):
+        if (slot := self._slots.get(number)) is not None and slot.suits(size):
             return slot
         if self._toucher is not None:
             self._toucher.join()  # it would touch pages that are cut off
         if slot is not None:
-            slot.unpin()
-        self._slots[number] = slot = None
-        answer, descriptors = self.call("reserve", slot=number, size=size)
+            self._slots.pop(number).unpin()
+        slot = None
+        answer, descriptors = self.exchange(calls.Reserve(number, size))
         if not descriptors:
-            return str(answer["reason"])
-        self._slots[number] = slot = Mapped(descriptors[0], pin=pin and answer["in_memory"])
+            return answer.reason
+        self._slots[number] = slot = Mapped(descriptors[0], pin=pin and answer.in_memory)
         return slot
 
     def _touch(self, ready: list[Mapped | str], size: int) -> None:
@@ -322,14 +329,18 @@ class Client:
         finally:
             self.row[READY] = 1
 
-    def call(self, kind: str, **fields: object) -> tuple[Message, list[int]]:
-        """Send a message, and return the answer with its descriptors."""
+    def call(self, call: calls.Call[calls.R]) -> calls.R:
+        """Ask the launcher."""
+        return self.exchange(call)[0]
+
+    def exchange(self, call: calls.Call[calls.R]) -> tuple[calls.R, list[int]]:
+        """Ask the launcher, and return the answer with its descriptors."""
         self._sent += 1
         try:
-            messages.send(self._socket, {"kind": kind, "call": self._sent, **fields})
+            messages.send(self._socket, encode(call) | {"call": self._sent})
             while (reply := messages.receive(self._socket))[0]["call"] != self._sent:
                 pass  # a signal handler has raised an error in an earlier call
-            return reply
+            return calls.decode(reply[0]), reply[1]
         except ConnectionError as error:
             raise CoxlessError(f"the launcher that keeps the savepoints is gone ({error}): start again") from None
 
@@ -337,7 +348,7 @@ class Client:
         """Let go of the slots, which the launcher may cut or hand to another process."""
         if self._toucher is not None:
             self._toucher.join()
-        for slot in filter(None, self._slots):
+        for slot in self._slots.values():
             slot.unpin()
-        self._slots, self.resume, self._latest = [None, None], (), ()
+        self._slots, self.resume, self._latest = {}, (), ()
         self._socket.close()

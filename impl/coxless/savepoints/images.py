@@ -12,6 +12,7 @@ from typing import NamedTuple, Self
 import numpy as np
 
 from coxless.errors import CorruptStateError
+from coxless.savepoints.machine import Saved
 from coxless.savepoints.slots import Reader
 
 
@@ -79,3 +80,14 @@ class Remote(Reader):
         buffer = np.empty(length, np.uint8).data
         self._fill(offset, buffer)
         return buffer
+
+
+class Held(NamedTuple):
+    """The slots of one savepoint that are on this machine, by the ranks that one machine has run."""
+
+    saved: Saved
+    parts: dict[range, list[Image]]
+
+    def slot(self, rank: int) -> Image | None:
+        """That of a rank."""
+        return next((slots[rank - ranks.start] for ranks, slots in self.parts.items() if rank in ranks), None)

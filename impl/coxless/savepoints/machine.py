@@ -1,4 +1,4 @@
-"""The decisions about the two slots of each rank. It does no I/O, and reads no clock.
+"""The decisions about the slots of each rank. It does no I/O, and reads no clock.
 
 A savepoint is a *round*: each rank writes the same one of its slots at the same boundary of its loop, and then the
 launcher votes in one iteration of the crew. Three things hold whenever a process dies:
@@ -10,6 +10,21 @@ launcher votes in one iteration of the crew. Three things hold whenever a proces
 
 from dataclasses import dataclass, replace
 from enum import Enum, auto
+from typing import NamedTuple
+
+NEVER = (1 << 63) - 1
+"""A tick that no rank reaches."""
+
+
+class Saved(NamedTuple):
+    """A savepoint as all machines and the checkpoints name it."""
+
+    number: int
+    """The number in the headers of the slots."""
+    tick: int
+    step: int
+    """The updates so far."""
+    ranks: int
 
 
 class Phase(Enum):
@@ -37,7 +52,6 @@ class Savepoint:
     number: int
     """No two rounds of a launcher have the same."""
     slot: int
-    """0 or 1."""
     tick: int
     """The boundary at which it is taken. Later boundaries have higher ticks."""
 
@@ -66,6 +80,8 @@ class Ledger:
     """The slot from which a checkpoint is being written."""
     aborted: int = -1
     """On several machines: no savepoint of this start up to this tick can be committed any more."""
+    slots: int = 2
+    """Of each rank. With a third, savepoints go on while a checkpoint is written."""
 
 
 def ask(ledger: Ledger, rank: int, tick: int) -> tuple[Ledger, Answer]:
@@ -89,8 +105,14 @@ def ask(ledger: Ledger, rank: int, tick: int) -> tuple[Ledger, Answer]:
 
 
 def free_slot(ledger: Ledger) -> int:
-    """The slot that the next round writes."""
-    return 0 if ledger.committed is None else 1 - ledger.committed.slot
+    """The slot that the next round writes. It is the pinned one only if there is no other."""
+    free = [each for each in range(ledger.slots) if ledger.committed is None or each != ledger.committed.slot]
+    return next((each for each in free if each != ledger.pinned), free[0])
+
+
+def add_slot(ledger: Ledger) -> Ledger:
+    """Use a third slot whenever the other two are taken."""
+    return replace(ledger, slots=3)
 
 
 def passed(ledger: Ledger, rank: int, tick: int) -> Ledger:
@@ -157,10 +179,9 @@ def may_start(ledger: Ledger) -> bool:
     return ledger.round is None
 
 
-def pin(ledger: Ledger) -> Ledger:
-    """Keep the slot of the committed savepoint from being written, until `unpin`."""
-    assert ledger.committed is not None
-    return replace(ledger, pinned=ledger.committed.slot)
+def pin(ledger: Ledger, slot: int | None = None) -> Ledger:
+    """Keep a slot from being written, until `unpin`: by default that of the committed savepoint."""
+    return replace(ledger, pinned=ledger.committed.slot if slot is None and ledger.committed else slot)
 
 
 def unpin(ledger: Ledger) -> Ledger:

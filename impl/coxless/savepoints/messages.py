@@ -1,7 +1,8 @@
 """The socket and the shared page between a rank and its launcher.
 
 The socket is in Linux's abstract namespace, so it has no file. Both sides refuse a peer of another user. A message is
-JSON, and may carry file descriptors. The page spares the steps between two savepoints any system call.
+one of `calls` as JSON, and may carry file descriptors. The page spares the steps between two savepoints any system
+call.
 """
 
 import ctypes
@@ -13,13 +14,15 @@ import struct
 import time
 from collections.abc import Sequence
 from enum import StrEnum, auto
+from operator import itemgetter
 from typing import Any, NamedTuple
+
+from coxless.savepoints.machine import NEVER as NEVER
 
 ADDRESS = "COXLESS_SAVEPOINTS"
 """The variable with the socket's name, the number of the start and that of the process, with slashes between."""
 PRIVATE = -1
 """In place of a tensor's owner: no other rank has the same numbers, so it needs no checksum."""
-NEVER = (1 << 63) - 1
 SEGMENT = 1 << 32
 """A tick counts the tracked loops that have ended in these units, and the boundaries since then in ones. So ranks with
 uneven inputs have equal ticks again in the next loop."""
@@ -31,7 +34,11 @@ to ask for a savepoint, and whether SIGTERM may end it. So does a rank whose scr
 IN_CALL, ABORTED = range(8, 10)
 """Whether the rank is in an elastic function, and whether the launcher wants it to leave that."""
 IN_TRAINING = 10
-"""Whether the rank has called `track` or a Trainer in this start, and so is past the set-up."""
+"""Whether the rank has called `track` or a Trainer in this start."""
+PAST_SET_UP = 11
+"""Whether it has come to its first tracked loop."""
+STATUS = itemgetter(TICK, BOUNDARY, STEP, IN_LOOP, READY, SIGNALLED, IN_CALL, IN_TRAINING, PAST_SET_UP)
+"""Reads a row in the order of `lifecycle.events.RankStatus`."""
 _ROW = 128
 _CLOSE_ON_EXEC = 1
 

@@ -24,7 +24,9 @@ from coxless._internal.trees.mapping import mapped
 from coxless.errors import StateMismatchError
 from coxless.runtime.config import COLLECTIVE_TIMEOUT, Settings
 from coxless.savepoints import trees
+from coxless.savepoints.calls import Loaded, Timeout
 from coxless.savepoints.client import SHARED, Client
+from coxless.savepoints.messages import PAST_SET_UP
 from coxless.tracking import checks
 from coxless.tracking.loops.engine import OTHER_HOOKS, Moment, Tree, own_pass
 from coxless.tracking.loops.feeds import Feed, Opened
@@ -120,6 +122,8 @@ class SlotEngine:
         for feed in self.feeds.values():
             feed.on_batch = partial(self.check.batch, feed.name)
         self._restored.find()
+        if client.resume and client.reads_remotely:
+            client.call(Loaded())
         wrappers.follow(self.resumed and self.resumed["ddp"])
 
     @contextmanager
@@ -163,7 +167,7 @@ class SlotEngine:
 
     def _apply_timeouts(self) -> None:
         if (found := self._timeouts.apply()) is not None:
-            self._client.call("timeout", seconds=found[0], applied=found[1])
+            self._client.call(Timeout(*found))
 
     def _tracked_tensors(self) -> list[Tensor]:
         found: list[Tensor] = []
@@ -213,6 +217,7 @@ class SlotEngine:
 
     def _watch(self, place: tuple[int, str], carrier: Carrier) -> None:
         objects, client = carrier.baseline.objects, self._client
+        client.row[PAST_SET_UP] = 1
         with self._signals.undone():
             self._in_place.watch(*place, carrier.baseline)
         if not self.count:
@@ -235,7 +240,7 @@ class SlotEngine:
 
     # --- Saving
 
-    def reached(self, iterations: list[int], *, last: bool, wanted: bool = False) -> bool:
+    def reached(self, iterations: list[int], *, last: bool, wanted: bool = False, final: bool = False) -> bool:
         """Count a boundary. A step is an iteration with an update, or any iteration if nothing is optimized."""
         unfit = False
         if self.count < _FIRST_BOUNDARIES:
@@ -250,8 +255,8 @@ class SlotEngine:
         if stepped:
             self.check.step_ended()
         self._last_savepoints, self._client.is_over = self._last_savepoints + last, last
-        wanted |= last and self._last_savepoints <= _LAST_SAVEPOINTS
-        return self._client.reached(stepped=stepped, wanted=wanted, unfit=unfit)
+        final |= last and self._last_savepoints <= _LAST_SAVEPOINTS
+        return self._client.reached(stepped=stepped, wanted=wanted or final, unfit=unfit, final=final)
 
     def let_objects_run_the_loop(self) -> None:
         """Such an object goes on from the state that `track` has given it, and has more that its `state_dict` omits."""

@@ -88,6 +88,7 @@ class MarkedLoop:
         loop: tuple[Feed, Opened] | None = None,
         *,
         wanted: bool = False,
+        final: bool = False,
     ) -> None:
         """Mark a boundary, at which no gradients accumulate. It costs next to nothing unless a savepoint is due.
 
@@ -96,9 +97,10 @@ class MarkedLoop:
             position: Returns the framework's own state, as a tree of containers, numbers, strings and tensors.
             loop: The pass over a tracked loader that is open here.
             wanted: Take a savepoint even if none is due, as after the framework's own save and at the end.
+            final: This is the end, so the rank waits until a slow mirror or write has freed a slot.
         """
         self._saved_attributes = None
-        if self.engine.reached(place, last=False, wanted=wanted):
+        if self.engine.reached(place, last=False, wanted=wanted, final=final):
             _take(self.engine, position(), self._attributes, loop)  # `position` may refresh the roots
 
     def end(self) -> None:

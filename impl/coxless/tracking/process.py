@@ -15,8 +15,9 @@ import torch.distributed as dist
 from coxless._internal.introspection import frames
 from coxless._internal.introspection.frames import instruction
 from coxless._internal.introspection.libraries import place_in_script
-from coxless._internal.pytorch.error_texts import is_of_gloo
+from coxless._internal.pytorch.error_texts import is_of_gloo, is_own_error
 from coxless.errors import CoxlessError
+from coxless.savepoints.calls import Failed, Finished
 from coxless.savepoints.client import Client
 from coxless.savepoints.launcher.faults import Raised
 from coxless.savepoints.messages import RELEASED
@@ -52,7 +53,7 @@ class Process:
         """Returns whether the launcher has heard it."""
         self._has_raised = True
         try:
-            self._client.call("raised", error=described(error, text))
+            self._client.call(Failed(described(error, text)))
         except CoxlessError:
             return False
         return True
@@ -65,7 +66,7 @@ class Process:
             for each in self.at_exit:
                 each()
             if not self._has_raised and self._outermost and instruction(self._outermost).startswith("RETURN"):
-                self._client.call("finished")
+                self._client.call(Finished())
         except CoxlessError as error:
             if not self._has_raised:
                 self._tell(error.with_traceback(None), "".join(traceback.format_exception_only(error)))
@@ -75,7 +76,7 @@ def described(error: BaseException, text: str) -> Raised:
     """An error, as the launcher hears of it. text: its traceback."""
     place = place_in_script(error.__traceback__) or "its end"
     message = "".join(traceback.format_exception_only(error)).strip().partition(": ")[2].partition("\n")[0]
-    in_collective = any(map(is_of_a_collective, _chain(error)))
+    in_collective = any(is_of_a_collective(each) and not is_own_error(str(each)) for each in _chain(error))
     return Raised(type(error).__name__, message[:_LONGEST_MESSAGE], place, text, in_collective)
 
 

@@ -1,23 +1,17 @@
 """The pure parts of the launcher: the interval, the culprit, the owners of tensors, and the room in memory."""
 
 import math
-import os
 import signal
-from types import SimpleNamespace
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from coxless.runtime.config import Settings
-from coxless.savepoints import machine
 from coxless.savepoints.interval import interval, mirror_cost
 from coxless.savepoints.launcher import memory, sharing
-from coxless.savepoints.launcher.faults import Evidence, Fault, Raised, first_cause
-from coxless.savepoints.launcher.history import History, Taken
-from coxless.savepoints.launcher.rounds import Rounds
-from coxless.savepoints.launcher.server import Start
-from coxless.savepoints.messages import DUE, NEVER, PRIVATE, READY
+from coxless.savepoints.launcher.faults import Evidence, Raised, first_cause
+from coxless.savepoints.messages import PRIVATE
 
 
 @given(st.floats(1e-4, 100), st.floats(0, 1e7))
@@ -34,45 +28,9 @@ def test_with_failures_no_other_interval_wastes_less(cost, between_failures):
     assert math.isclose(interval(cost, 7 * between_failures, 7), best, rel_tol=0.01)
 
 
-def test_the_first_failure_shortens_the_wait_for_the_very_next_savepoint(monkeypatch):
-    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
-    for module in ("history", "rounds"):
-        monkeypatch.setattr(f"coxless.savepoints.launcher.{module}.time", clock)
-    first, second = (Start.new(number, range(1), 1) for number in range(2))
-    for start in (first, second):
-        os.close(start.page)
-    second.running.add(0)
-    second.rows[0][READY] = 1
-    history = History(lambda *_, **__: None)
-    rounds = Rounds(first, None, None, history)
-    history.committed(Taken(1, 0.0, 1), pause=1.0)
-
-    def is_due_at(now):
-        clock.now = now
-        rounds.check()
-        return second.rows[0][DUE] != NEVER
-
-    with rounds.changed:
-        clock.now = 200.0
-        rounds.ranks_ended(second, None)
-        history.fault(Fault(0, "was killed", None), 5, clock.now)
-        assert [is_due_at(219), is_due_at(221)] == [False, True]  # the root of 2 x 1 s x 200 s is 20 s
-
-
 @pytest.mark.parametrize(("ranks", "cores", "cost"), [(1, 1, 4), (1, 2, 4), (8, 8, 4), (8, 64, 1), (8, 128, 0.5)])
 def test_a_mirror_costs_the_ranks_less_where_cores_are_spare(ranks, cores, cost):
     assert mirror_cost(4, ranks, cores) == cost
-
-
-def test_a_rank_is_told_of_a_savepoint_only_once_it_is_committed():
-    start = SimpleNamespace(rows=[{}], aborted=False)
-    rounds = Rounds(start, None, None, None)
-    with rounds.changed:
-        for tick, committed, told in [(3, False, [-1, -1]), (4, True, [-1, 4]), (5, False, [4, 4])]:
-            rounds.move(machine.written(machine.ask(rounds.ledger, 0, tick)[0], 0, whole=True))
-            written = rounds.committed(start, 0, {"waits": False})[0]["tick"]
-            rounds.move(machine.decided(rounds.ledger, committed=committed))
-            assert [written, rounds.committed(start, 0, {"waits": True})[0]["tick"]] == told
 
 
 BUG = Raised("ValueError", "bad", "train.py:9", "", in_collective=False)

@@ -7,8 +7,8 @@ import pytest
 from click.testing import CliRunner
 
 from coxless.savepoints.cluster import blame, planning
-from coxless.savepoints.cluster.commits import Commits
 from coxless.savepoints.cluster.transfer import Transfers
+from coxless.savepoints.lifecycle import commits, control
 from coxless_traces.cli.simulate_command import simulate
 from coxless_traces.simulation.faults import Fault
 from coxless_traces.simulation.loops.savepoints.cluster import Flags
@@ -110,12 +110,12 @@ def test_a_seed_gives_the_same_run_each_time() -> None:
 
 
 PLANTED = {
-    "no mirror": (Commits._mirror, "self._mirrored in held.parts", "True", "a killed launcher", "no good cause"),
+    "no mirror": (commits.mirror_of, "current is None", "True", "a killed launcher", "no good cause"),
     "equal sizes count as equal bytes": (
         *(Transfers._pieces_of, "_digest(next(image.cut(each.offset, each.nbytes)), buffer)", "''"),
         *("a killed launcher", "has other bytes"),
     ),
-    "no last savepoint": (Commits._follow, "self._rounds.last_wanted", "False", "a spot notice", "SIGTERM has lost"),
+    "no last savepoint": (control._task, "state.rounds.last_wanted", "False", "a spot notice", "SIGTERM has lost"),
     "a forgotten commit": (planning._fall_back, "fallback.progress", "None", "all is lost", "from step 0"),
     "no trial": (blame.judge, "set(suspects) <= set(trial.suspects)", "True", "a bug of one rank", "is left out"),
 }

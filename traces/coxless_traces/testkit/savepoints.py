@@ -9,12 +9,11 @@ from pathlib import Path
 from coxless.launcher.events import backoff
 from coxless.launcher.rank import Rank
 from coxless.launcher.watch.external import ExternalProcess
-from coxless.launcher.watch.starts import Starts
-from coxless.runtime.config import SAVEPOINT_EVERY, STALL_TIMEOUT, Settings
+from coxless.launcher.watch.rank_group import RankGroup
+from coxless.runtime.config import SAVEPOINT_EVERY, Settings
 from coxless.runtime.crew.launchers import JOB_STORE
 from coxless.savepoints import messages
-from coxless.savepoints.launcher.alone import Alone
-from coxless.savepoints.launcher.holdings import Job
+from coxless.savepoints.launcher.job import Job
 from coxless.savepoints.launcher.keeper import Keeper
 from coxless_traces.testkit.faults import Told
 from coxless_traces.testkit.machines import RUN
@@ -31,12 +30,10 @@ class Savepoints:
         """environment: of the ranks. Unless it says otherwise, each step has a savepoint. send: a signal to a pid."""
         self._settings, self._send = Settings({SAVEPOINT_EVERY: "1"} | environment), send
         self.events: list[Told] = []
-        self._keeper = Keeper(
-            Job(range(ranks), ranks, store, RUN, "", self._settings, folder / "rescue", self._tell), Alone
-        )
+        self._keeper = Keeper(Job(range(ranks), ranks, store, RUN, "", self._settings, folder / "rescue", self._tell))
         self._processes: dict[int, ExternalProcess] = {}
         self._ranks: list[Rank] = []
-        self._starts: Starts | None = None
+        self._group: RankGroup | None = None
 
     @property
     def protects(self) -> bool:
@@ -46,19 +43,19 @@ class Savepoints:
     @property
     def is_over(self) -> bool:
         """Whether no rank is going to be started again."""
-        return self._starts is not None and all(rank.ended is not None for rank in self._ranks)
+        return self._group is not None and all(rank.ended is not None for rank in self._ranks)
 
     @property
     def failure(self) -> str:
         """Why the job has ended, if it has failed."""
-        return self._starts.reason if self._starts else ""
+        return self._group.reason if self._group else ""
 
     def environment(self, rank: int) -> dict[str, str]:
         """The variables of a rank's next process."""
         variables = {messages.ADDRESS: self._keeper.address(rank)}
-        if self._starts is not None and self._starts.store is not None:
-            host, _, port = self._starts.store.rpartition(":")
-            variables |= {"MASTER_ADDR": host, "MASTER_PORT": port, "COXLESS_STORE": self._starts.store, JOB_STORE: ""}
+        if self._group is not None and self._group.store is not None:
+            host, _, port = self._group.store.rpartition(":")
+            variables |= {"MASTER_ADDR": host, "MASTER_PORT": port, "COXLESS_STORE": self._group.store, JOB_STORE: ""}
         return variables
 
     def started(self, rank: int, pid: int) -> None:
@@ -70,29 +67,27 @@ class Savepoints:
         self._processes[rank].returncode = code
 
     def check(self, restarts: int, start: Callable[[int], None], write: Callable[[int, str, str], None]) -> None:
-        """Do what is due. start: gives a rank a new process. write: see `Starts`."""
+        """Do what is due. start: gives a rank a new process. write: see `RankGroup`."""
 
         def launch(number: int) -> None:
-            self._ranks[number].launch(Path(self._keeper.holdings.job.rescue).parent, lambda _: process_of(number))
+            self._ranks[number].launch(Path(self._keeper.driver.job.rescue).parent, lambda _: process_of(number))
 
         def process_of(number: int) -> ExternalProcess:
             start(number)
             return self._processes[number]
 
-        if self._starts is None:
-            policy, stall = backoff(restarts, first=timedelta(0)), self._settings.duration(STALL_TIMEOUT)
+        if self._group is None:
+            policy = backoff(restarts, first=timedelta(0))
             self._ranks = [Rank(number, policy, lambda *_, **__: None) for number in sorted(self._processes)]
             for rank in self._ranks:
                 rank.process = self._processes[rank.number]
-            self._starts = Starts(self._ranks, self._keeper, launch, write, stall.total_seconds() if stall else None)
-        self._starts.check(_GRACE, held=False)
+            self._group = RankGroup(self._ranks, self._keeper, launch, write)
+        self._group.poll()
 
     def close(self, *, finished: bool) -> None:
         """Write the last checkpoint. No rank may run."""
         deadline = time.monotonic() + _GRACE
         self._keeper.close(lambda: time.monotonic() > deadline, finished=finished)
-        if self._starts is not None:
-            self._starts.close()
 
     def _tell(self, name: str, rank: int | None, detail: str, **fields: object) -> None:
         self.events.append({"event": name, "rank": rank, **fields})

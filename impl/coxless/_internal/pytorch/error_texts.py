@@ -3,6 +3,8 @@
 import re
 
 NCCL_WATCHDOG = "Watchdog caught collective operation timeout"
+NCCL_WATCHDOG_ERROR = "watchdog thread terminated with exception: "
+_OWN = re.compile(r"(cuda|hip) (error|failure)|out of memory|NCCL error.*invalid (argument|usage)", re.IGNORECASE)
 _OF_GLOO = re.compile(r"gloo/|pair closure|Timed out waiting")
 _OF_THE_NETWORK = re.compile(
     r"gloo/transport/\w+/\w+\.(cc|h):\d+\] (?!.*\bvs\b)|Connection (closed|reset)|Timed out waiting|pair closure"
@@ -24,6 +26,11 @@ def is_of_the_network(message: str) -> bool:
 def is_bad_argument(message: str) -> bool:
     """Whether NCCL has refused the script's arguments."""
     return "invalid argument" in message.lower()
+
+
+def is_own_error(message: str) -> bool:
+    """Whether a backend's error is about this rank's device or arguments, so that no peer has caused it."""
+    return _OWN.search(message) is not None and "peer GPU" not in message
 
 
 def is_of_a_peer(message: str) -> bool:

@@ -169,10 +169,10 @@ class Fit:
     def _before_end(self, end: Callable[[], None]) -> None:
         if self.has_begun:
             self._is_wanted = True
-            self._reached(in_epoch=False)
+            self._reached(in_epoch=False, final=True)
         end()
 
-    def _reached(self, *, in_epoch: bool) -> None:
+    def _reached(self, *, in_epoch: bool, final: bool = False) -> None:
         trainer, earlier, self._updates = self._trainer, self._updates, self._count_updates()
         stepped = earlier != self._updates
         self._structure.check(thoroughly=not in_epoch)
@@ -184,7 +184,7 @@ class Fit:
             self._session.client.reached(stepped=stepped, wanted=False, unfit=True)
             return
         place, wanted = [trainer.current_epoch, trainer.global_step], self._is_wanted or bool(self._outputs.unnamed)
-        self._marked.reached(place, partial(self._position, in_epoch=in_epoch), wanted=wanted)
+        self._marked.reached(place, partial(self._position, in_epoch=in_epoch), wanted=wanted, final=final)
 
     def _position(self, *, in_epoch: bool) -> Tree:
         self._is_wanted = False

@@ -189,7 +189,9 @@ class Training:
         progress = self._progress
         place = [progress.epoch, progress.updates, progress.epoch_ended, progress.saves, progress.output is not None]
         loop = None if self._batches is None else self._batches.loop
-        self._loop.reached(list(map(int, place)), self._position, loop, wanted=wanted)
+        self._loop.reached(
+            list(map(int, place)), self._position, loop, wanted=wanted, final=wanted and progress.output is not None
+        )
 
     def _position(self) -> Any:
         trainer, progress = self._trainer, self._progress

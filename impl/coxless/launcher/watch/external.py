@@ -1,4 +1,4 @@
-"""A rank's process that something else than the supervisor has started, for `Starts`."""
+"""A rank's process that something else than the supervisor has started, for `RankGroup`."""
 
 import time
 from collections.abc import Callable
@@ -32,6 +32,10 @@ class ExternalProcess(RankProcess):
     def signal_main_thread(self, number: int) -> None:
         """As `signal`."""
         self.signal(number)
+
+    def leftovers(self) -> tuple[int, ...]:
+        """None that are known: it need not have a group of its own."""
+        return ()
 
     def tokens(self) -> list[str]:
         """None: its launcher is in the crew for it."""

@@ -160,7 +160,7 @@ def pieces(slot: Reader, offset: int, length: int) -> Iterator[memoryview]:
         yield slot.read(offset + start, min(PIECE_BYTES, length - start))
 
 
-def open_verified(path: Place, expected: Checksum, allocate: Callable[[int], int]) -> int:
+def open_verified(path: Place, expected: Checksum, allocate: Callable[[int], int], progress: Callable[[], None]) -> int:
     """Return a descriptor with the bytes of a file. Raises OSError, or ValueError if its checksum differs."""
     with ExitStack() as stack:
         with path.reading() if isinstance(path, Url) else path.open("rb", buffering=0) as file:
@@ -168,6 +168,7 @@ def open_verified(path: Place, expected: Checksum, allocate: Callable[[int], int
             stack.callback(os.close, descriptor)
             found, size = xxhash.xxh3_64(), 0
             while piece := file.read(PIECE_BYTES):
+                progress()
                 found.update(piece)
                 size += len(piece)
                 while piece and isinstance(path, Url):

@@ -8,10 +8,12 @@ import errno
 import json
 import logging
 import math
+import operator
 import os
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -69,11 +71,14 @@ class Folder:
         self._run_id = run_id
         self._warned: set[str] = set()
 
-    def take(self, passed_over: Mapping[str, str] = {}) -> Checkpoint | None:
+    def take(
+        self, passed_over: Mapping[str, str] = {}, progress: Callable[[], None] = lambda: None
+    ) -> Checkpoint | None:
         """Make the folder, take it over from any other job, and return its newest checkpoint. One machine calls this.
 
         Args:
             passed_over: The names of checkpoints that `open_part` has found damaged, each with the reason.
+            progress: As for `write_parts`: a checkpoint whose parts are whole may have to be committed.
 
         Raises:
             CheckpointError: The job cannot continue from the checkpoints, or cannot write.
@@ -100,7 +105,7 @@ class Folder:
                 claim = {"job": self.job, "run": self._run_id, "damaged": sorted(damaged)}
                 files.put(self.path, _OWNER, json.dumps(claim).encode())
             steps = self._list(damaged)  # anew: until the claim, another job could commit and prune
-            newest = self._newest(steps, passed_over)
+            newest = self._newest(steps, passed_over, progress)
             if known is None:  # later, it may be a write of another machine
                 for step in steps:
                     if not step.damage:  # debris may take the room that the first write needs
@@ -131,13 +136,16 @@ class Folder:
                 )
             time.sleep(0.2)
 
-    def open_part(self, name: str, ranks: range, allocate: Callable[[int], int]) -> list[int]:
+    def open_part(
+        self, name: str, ranks: range, allocate: Callable[[int], int], progress: Callable[[], None] = lambda: None
+    ) -> list[int]:
         """Return a verified descriptor of each of these ranks' slots, which the caller closes.
 
         Args:
             name: That of a `Checkpoint`.
             ranks: Any of its ranks.
             allocate: Returns a new descriptor with room for so many bytes. Slots at a URL are downloaded into these.
+            progress: As for `write_parts`.
 
         Raises:
             ValueError: The checkpoint is damaged.
@@ -151,7 +159,9 @@ class Folder:
             slots, descriptors = slots_of(found.manifest.parts), []
             with ExitStack() as opened:
                 for slot in (slots[rank] for rank in ranks):
-                    descriptors.append(files.open_verified(step.path / slot, found.manifest.files[slot], allocate))
+                    descriptors.append(
+                        files.open_verified(step.path / slot, found.manifest.files[slot], allocate, progress)
+                    )
                     opened.callback(os.close, descriptors[-1])
                 opened.pop_all()
         except ValueError:
@@ -166,6 +176,7 @@ class Folder:
         *,
         progress: Callable[[], None],
         released: Callable[[], None],
+        holds: bool = False,
     ) -> str | None:
         """Write those of these parts that are not there yet. If no other is missing, commit, and return the location.
 
@@ -174,39 +185,35 @@ class Folder:
             parts: The slots of each part, by its ranks.
             progress: Called every few MiB. What it raises cancels the write, and propagates.
             released: Called exactly once, also after an error, when the slots are no longer read.
+            holds: Keep the slots through the flush, at which a disk may turn out to be full.
 
         Raises:
-            OSError: The storage is full, or fails. The earlier checkpoints are still there.
+            OSError: The storage is full, or fails. The newest whole checkpoint is still there.
             CheckpointError: The folder is gone or belongs to another job, or a slot has changed.
         """
         try:
             with ExitStack() as holding:
                 holding.callback(released)
                 slots = {ranks: dict(zip(ranks, part, strict=True)) for ranks, part in parts.items()}
-                found = self._find(saved)
-                if found.manifest:
-                    return str(found.location)
-                whole = [*map(ranks_of, found.step.records(each for each in found.parts if ranks_of(each) in parts))]
-                missing = {catalogue.new_part(saved, ranks): slots[ranks] for ranks in parts if ranks not in whole}
+                holding.callback(slots.clear)
                 # Files give the weights back from the page cache, while a bucket would have to send them.
-                local = isinstance(self.path, Path)
-                if missing:
-                    self._write(saved, missing, progress, holding.close if local else lambda: None)
-                    found = self._find(saved)
-                held = {} if local else {rank: slot for part in slots.values() for rank, slot in part.items()}
-                if not found.manifest and not self._commit(found, held, progress):
-                    return None
+                copied = holding.close if isinstance(self.path, Path) and not holds else lambda: None
+                while True:
+                    try:
+                        found = self._complete(saved, slots, progress, copied)
+                        break
+                    except OSError as error:
+                        if error.errno not in (errno.ENOSPC, errno.EDQUOT) or not self._make_room(saved):
+                            raise
+                        if not slots and not self._written(self._find(saved)) >= parts.keys():
+                            raise  # the next write has the room
         except (CorruptStateError, ValueError) as error:
             raise CheckpointError(f"the savepoint of step {saved.step} cannot be written: {error}") from error
         except FileNotFoundError:
             self._check_owner()  # a job that takes over deletes this write as debris: name the cause
             raise
-        except OSError as error:
-            if error.errno in (errno.ENOSPC, errno.EDQUOT):  # abandoned parts may keep out the commit that prunes them
-                for step in self._list(self._check_owner()):
-                    if step.step < saved.step:
-                        self._delete(step, lambda each: not (each.manifest or cover(each.parts, each.saved.ranks)))
-            raise
+        if not found.manifest:
+            return None
         try:
             self._prune(found)
         except (OSError, CheckpointError) as error:
@@ -230,6 +237,51 @@ class Folder:
     def committed(self, saved: Saved) -> str | None:
         """The location of this savepoint, if it is whole. It is committed if need be. Raises as `write_parts` does."""
         return self.write_parts(saved, {}, progress=lambda: None, released=lambda: None)
+
+    def _written(self, found: Found) -> set[range]:
+        return set(map(ranks_of, found.step.records(found.parts)))
+
+    def _complete(
+        self,
+        saved: Saved,
+        slots: Mapping[range, Mapping[int, Reader]],
+        progress: Callable[[], None],
+        copied: Callable[[], None],
+    ) -> Found:
+        """Write the parts that are missing, and commit if no other is."""
+        if (found := self._find(saved)).manifest:
+            return found
+        whole = [*map(ranks_of, found.step.records(each for each in found.parts if ranks_of(each) in slots))]
+        if missing := {catalogue.new_part(saved, ranks): part for ranks, part in slots.items() if ranks not in whole}:
+            self._write(saved, missing, progress, copied)
+            found = self._find(saved)
+        if not found.manifest:
+            held = {rank: slot for part in slots.values() for rank, slot in part.items()}
+            self._commit(found, {} if isinstance(self.path, Path) else held, progress)
+        return found
+
+    def _make_room(self, saved: Saved) -> bool:
+        """Delete abandoned parts, or else the oldest checkpoint. Returns whether there is more room than before."""
+
+        def earlier() -> list[Found]:
+            found = (each for step in self._list(self._check_owner()) for each in step.found.values())
+            return sorted(
+                (each for each in found if each.order[:2] < (saved.step, saved.tick)), key=lambda each: each.order
+            )
+
+        before = earlier()
+        whole = [(each.manifest.non_finite, each) for each in reversed(before) if each.manifest]
+        newest, finite = (whole[0][1], min(whole, key=lambda each: each[0])[1]) if whole else (None, None)
+        doomed = [each for each in before if not (each.manifest or cover(each.parts, each.saved.ranks))]
+        if not doomed and newest is not None:
+            doomed = [each for each in before if each.order < newest.order and each is not finite][:1]
+            if doomed:
+                self._warn(
+                    f"{self.path} is full, so its oldest checkpoints make room for new ones. The newest whole one stays"
+                )
+        for each in doomed:
+            self._delete(each.step, partial(operator.is_, each))
+        return len(earlier()) < len(before)
 
     def _check_owner(self) -> set[str]:
         """Return the damaged parts. Raises CheckpointError unless the folder is this job's."""
@@ -257,14 +309,16 @@ class Folder:
         steps = [Step(self.path, name, damaged) for name in names if STEP.fullmatch(name)]
         return sorted(steps, key=lambda each: each.step, reverse=True)
 
-    def _newest(self, steps: list[Step], passed_over: Mapping[str, str]) -> Checkpoint | None:
+    def _newest(
+        self, steps: list[Step], passed_over: Mapping[str, str], progress: Callable[[], None]
+    ) -> Checkpoint | None:
         damage = []
         for step in steps:
             for found in sorted(step.found.values(), key=lambda each: each.order, reverse=True):
                 try:
                     if found.name in passed_over:
                         raise ValueError(passed_over[found.name])
-                    if manifest := found.manifest or self._commit(found, {}, lambda: None):
+                    if manifest := found.manifest or self._commit(found, {}, progress):
                         self._warn_of_weights(found, manifest)
                         return Checkpoint(found.name, found.saved, tuple(map(ranks_of, manifest.parts)))
                     if found.damage or step.damage:

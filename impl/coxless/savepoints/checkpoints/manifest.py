@@ -7,21 +7,11 @@ import xxhash
 
 from coxless.errors import CheckpointError
 from coxless.savepoints.checkpoints.files import Checksum
+from coxless.savepoints.machine import Saved as Saved
 
 FORMAT = 1
 """Increase it when earlier versions of this library could misread a checkpoint."""
 MANIFEST = "manifest.json"
-
-
-class Saved(NamedTuple):
-    """The savepoint that a checkpoint holds."""
-
-    number: int
-    """The number in the headers of the slots."""
-    tick: int
-    step: int
-    """The updates so far."""
-    ranks: int
 
 
 class NonFinite(NamedTuple):

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from coxless.savepoints.cluster.records import Failure, Past, Report, Trial
+from coxless.savepoints.launcher.faults import OF_A_COLLECTIVE
 
 _REMEMBERED = 32
 
@@ -39,15 +40,18 @@ def judge(past: Past, failures: Sequence[Failure], step: int) -> Verdict:
         if set(suspects) <= set(trial.suspects):
             return Verdict(noted._replace(errors=earlier), cause, broken=alike)
         if cause.identity or step == trial.step:
-            return Verdict(noted, cause, hopeless=f"also on another machine, {what}")
+            return Verdict(noted, cause, hopeless=f"also on another machine, {what}{cause.advice}")
     repeated, exhausted = cause.identity in past.errors, cause.delay is None
-    if (repeated or (exhausted and past.culprit == cause.member)) and 2 * len(suspects) <= past.machines:
+    may_be_broken = (
+        cause.lateness < OF_A_COLLECTIVE and 2 * len(suspects) <= past.machines
+    )  # else they have only waited
+    if (repeated or (exhausted and past.culprit == cause.member)) and may_be_broken:
         if trial is None or step != trial.step:  # trials use up no restart, so they need progress
             return Verdict(noted._replace(trial=None if trial else Trial(kind, suspects, step)), cause)
         if trial.suspects == suspects:  # a broken device need not fail in the same way each time
             return Verdict(noted._replace(errors=earlier), cause, broken=alike)
     if repeated:
-        return Verdict(noted, cause, hopeless=f"for the second time {what}")
+        return Verdict(noted, cause, hopeless=f"for the second time {what}{cause.advice}")
     return Verdict(noted, cause, hopeless=f"{what}, and has no restart left (--restarts)" * exhausted)
 
 

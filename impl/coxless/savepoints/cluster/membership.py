@@ -4,6 +4,7 @@ import json
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
+from dataclasses import replace
 from datetime import timedelta
 from typing import NamedTuple, TypeVar
 
@@ -11,13 +12,15 @@ from coxless.errors import CoxlessError, IterationTimeoutError, StoreUnreachable
 from coxless.metrics.counts import COUNTS
 from coxless.protocol import keys
 from coxless.protocol.values import parse_record
-from coxless.runtime.config import Timing, World
+from coxless.runtime.config import World
 from coxless.runtime.crew.crew import Crew, driver_of, in_call
 from coxless.runtime.iteration import Iteration
 from coxless.runtime.progress_check import moved_on
 from coxless.runtime.run_identity import Wanted, wanted_run
-from coxless.savepoints.cluster.records import decoded
-from coxless.savepoints.launcher.holdings import Job
+from coxless.savepoints.cluster.records import Ending, Machine, Outcome, Plan, Report, decoded
+from coxless.savepoints.launcher.driver import Driver
+from coxless.savepoints.lifecycle.effects import Vote
+from coxless.savepoints.lifecycle.events import Decision, View
 from coxless.stores.connect import connect
 from coxless.stores.connection import Connection
 from coxless.stores.torch_stores import close_store
@@ -30,6 +33,13 @@ PROGRESS = "savepoint step"
 """Published from the first commit until the job has finished."""
 FINISHED = "savepoints finished"
 """Published then: the job's name. A machine that comes back later must not train from its old savepoint."""
+STATUS = "savepoints"
+"""The name under which a launcher publishes what `coxless status` shows, every `PUBLISH_EVERY` seconds."""
+PUBLISH_EVERY = 0.5
+_SHOWN = 64
+"""`coxless status` gets so many machines."""
+_FOUNDING = timedelta(milliseconds=200)
+"""The crew need not wait for anybody, since the plans do."""
 _SLICE = timedelta(seconds=1)
 _HURRIED = 3.0
 """Seconds for which a launcher that is about to end waits for the store."""
@@ -50,28 +60,17 @@ class MissedTheEndError(Exception):
     """This launcher was taken for lost, and the others have finished the job."""
 
 
-class Decision(NamedTuple):
-    """How an iteration has ended. Unless this launcher has `missed` it, all that took part see the same."""
-
-    committed: bool
-    """All of its members have voted yes."""
-    same_members: bool
-    all_run: bool
-    """No member has said that its ranks have ended."""
-    missed: bool
-
-
 class Membership:
     """One thread uses it. A CoxlessError from it is final."""
 
-    def __init__(self, job: Job, timing: Timing, hurried: Callable[[], bool]) -> None:
-        """Join. hurried: whether the launcher is about to end."""
-        self._timeout, self._hurried = timing.timeout.total_seconds(), hurried
-        self._looked_at = 0.0
+    def __init__(self, launcher: Driver, me: Machine) -> None:
+        """Join."""
+        job, self._launcher, self._me = launcher.job, launcher, me
+        timing = replace(job.timing(), join_timeout=_FOUNDING, stall_timeout=None)
+        self._timeout = timing.timeout.total_seconds()
+        self._looked_at = self._published_at = 0.0
         self._between = ExitStack()
-        self.has_joiner = False
-        self.job = ""
-        """Its name, from the first start on."""
+        self.has_joiner = self._told_progress = False
         COUNTS.of_savepoints = True
         with ExitStack() as opened:
             store = self._retried(lambda: connect(job.store, timeout=timedelta(seconds=_HURRIED)))
@@ -80,44 +79,66 @@ class Membership:
             self.crew = self._retried(lambda: Crew(store, world, timing, run=run, of_hosts=True))
             opened.callback(self.crew.leave)
             self._driver = driver_of(self.crew)
-            self.iteration: Iteration
-            self.vote(ok=False)
-            self.crew.publish(SCRIPT, job.script)
+            self._present: Iteration
+            self.view: View
+            self.vote(Vote(ok=False))
+            # With an elastic function, a new launcher has to learn the options from its own ranks.
+            self.crew.publish(SCRIPT, job.script if launcher.state.config.attempts is None else "")
             self._opened = opened.pop_all()
 
     @property
-    def members(self) -> list[str]:
-        """Those of the present iteration. The first one makes the plans."""
-        return list(map(str, self.iteration.participants))
-
-    @property
-    def interval(self) -> float:
+    def _interval(self) -> float:
         """Seconds between two looks at the store."""
-        return min(0.2 + self.iteration.world_size / 200, 1.0)
+        return min(0.2 + self._present.world_size / 200, 1.0)
 
-    def vote(self, *, ok: bool, runs: bool = False) -> Decision:
-        """Wait for the end of the iteration. runs: despite a no, the ranks here go on."""
+    def vote(self, vote: Vote) -> Decision:
+        """Wait for the end of the iteration."""
+        ok, runs, start = vote.ok, vote.runs, self._launcher.state.ring.start
         self._between.close()
         if not ok:
             self.crew.expect_no_update()
-        self.iteration = new = self._retried(lambda: self.crew.advance(ok, holds=ok or runs, timeout=_SLICE))
-        if new.rejoined and self.job and self._retried(lambda: self.crew.published(FINISHED)) == self.job:
+        self._present = new = self._retried(lambda: self.crew.advance(ok, holds=ok or runs, timeout=_SLICE))
+        if new.rejoined and start and self._retried(lambda: self.crew.published(FINISHED)) == start.past.job:
             raise MissedTheEndError
         self._between.enter_context(in_call(self.crew))  # a long time between two savepoints is no hang
+        # The machine's name in the crew can change when the store has lost its data.
+        self.view = View(self._me._replace(member=str(new.me)), tuple(map(str, new.participants)), new.epoch)
         self.has_joiner = False
         complete = not (new.rejoined or new.left)
-        return Decision(complete and new.committed, complete and not new.joined, all(new.holders), new.rejoined)
+        return Decision(
+            complete and new.committed, complete and not new.joined, all(new.holders), new.rejoined, bool(new.joined)
+        )
 
     def look(self) -> None:
         """Raise VoteNeededError if a member has voted no or is gone, or the store was away. Cheap if called often."""
-        if time.monotonic() - self._looked_at >= self.interval:
+        is_first_commit = self._launcher.state.latest is not None and not self._told_progress
+        if is_first_commit or time.monotonic() - self._published_at >= PUBLISH_EVERY:
+            self._publish(ended=False)
+        if time.monotonic() - self._looked_at >= self._interval:
             needed = self._ask(self._needs_vote)
             self._looked_at = time.monotonic()
             if needed or self._driver.recover_first:
                 raise VoteNeededError
 
+    def _publish(self, *, ended: bool) -> None:
+        """Update the metrics. The first member also leaves the job's figures in the store."""
+        launcher, state, status = self._launcher, self._launcher.state, self._launcher.status()
+        self._published_at, self._told_progress = time.monotonic(), state.latest is not None
+        if self._present.index == 0:
+            status |= {
+                "member": self.view.me.member,
+                "ended": ended,
+                "world_size": state.ring.start and state.ring.start.past.size,
+                "full_size": launcher.job.world_size,
+                "machines": [str(each)[:80] for each in state.machines[:_SHOWN]],
+                "waiting": launcher.news.waiting[:400] or None,
+            }
+            self.crew.publish(STATUS, json.dumps(status))
+            if (latest := launcher.history.latest) is not None:
+                self.crew.publish(PROGRESS, str(latest.step))
+
     def _needs_vote(self, connection: Connection) -> bool:
-        iteration = self.iteration
+        iteration = self._present
         if (text := connection.read(keys.REGISTER)) is None:
             return True
         record = parse_record(text)
@@ -130,13 +151,16 @@ class Membership:
 
     def put(self, record: NamedTuple) -> None:
         """Leave a report or a plan for the members of this iteration."""
-        key, text = _key(type(record), str(self.iteration.me)), self._tag + json.dumps(record, separators=(",", ":"))
+        key, text = (
+            _key(type(record), str(self._present.me)),
+            self.iteration + json.dumps(record, separators=(",", ":")),
+        )
         self._ask(lambda connection: connection.set(key, text))
 
     def get(self, kind: type[T], member: str) -> T | None:
         """What a member has put in this iteration."""
         text = self._ask(lambda connection: connection.read(_key(kind, member))) or ""
-        return decoded(kind, text.removeprefix(self._tag)) if text.startswith(self._tag) else None
+        return decoded(kind, text.removeprefix(self.iteration)) if text.startswith(self.iteration) else None
 
     def progress(self) -> int | None:
         """See `PROGRESS`."""
@@ -144,8 +168,9 @@ class Membership:
         return int(text) if text.isdigit() and len(text) < 20 else None
 
     @property
-    def _tag(self) -> str:
-        return f"{self.iteration.epoch} {self.iteration.number} "
+    def iteration(self) -> str:
+        """The name of the present iteration, equal on all members."""
+        return f"{self._present.epoch} {self._present.number} "
 
     def _ask(self, question: Callable[[Connection], T]) -> T:
         try:
@@ -161,21 +186,30 @@ class Membership:
             except IterationTimeoutError:  # those who are missing are alive
                 answered = time.monotonic()
             except StoreUnreachableError:
-                if time.monotonic() - answered > (_HURRIED if self._hurried() else self._timeout):
+                hurried = self._launcher.state.leaving or self._launcher.state.ring.ending is not None
+                if time.monotonic() - answered > (_HURRIED if hurried else self._timeout):
                     raise
                 time.sleep(0.05)
 
-    def await_the_others(self) -> None:
+    def _await_the_others(self) -> None:
         """Wait a moment for them to leave."""
         deadline, is_dead = time.monotonic() + _HURRIED, self._driver.peers.is_dead
-        others = [each for each in self.iteration.participants if each != self.iteration.me]
+        others = [each for each in self._present.participants if each != self._present.me]
         with suppress(CoxlessError):
             while time.monotonic() < deadline and not self._driver.ask(lambda _: all(map(is_dead, others))):
                 time.sleep(0.02)
 
-    def leave(self, *kinds: type) -> None:
-        """Delete this member's records of these kinds, and leave."""
-        own = [_key(kind, str(self.iteration.me)) for kind in kinds]
+    def leave(self, ending: Ending | None) -> None:
+        """Delete this member's records, and leave. ending: of the job, if all members end it."""
+        if ending is not None:
+            self._publish(ended=True)
+            self.crew.publish(SCRIPT, "")
+            if ending.outcome is Outcome.FINISHED:
+                self.crew.publish(PROGRESS, "")
+                self.crew.publish(FINISHED, self._launcher.state.ring.past.job)
+            if self._present.index == 0:  # it may run the store
+                self._await_the_others()
+        own = [_key(kind, str(self._present.me)) for kind in (Report, Plan)]
         with suppress(CoxlessError):
             self._driver.ask(lambda connection: list(map(connection.delete, own)))
         with suppress(CoxlessError):

@@ -2,10 +2,11 @@
 
 import logging
 
-from coxless.savepoints.cluster.context import Context
 from coxless.savepoints.cluster.planning import parts_of
 from coxless.savepoints.cluster.records import Action, Machine, Plan
 from coxless.savepoints.launcher.faults import Fault
+from coxless.savepoints.launcher.history import History
+from coxless.savepoints.launcher.job import Job
 
 logger = logging.getLogger(__name__)
 
@@ -13,49 +14,59 @@ logger = logging.getLogger(__name__)
 class News:
     """It says each thing once."""
 
-    def __init__(self, context: Context) -> None:
-        self._context, self._report = context, context.holdings.job.report
+    def __init__(self, job: Job, history: History) -> None:
+        self._job, self._history, self._report = job, history, job.report
+        self.waiting = ""
+        """Why the job does not start."""
         self._running: dict[Machine, int] = {}
         """The machines of the last start that are still there, with their first ranks."""
         self._told_cause = False
         self._arguments: dict[str, Machine] = {}
         """The first machine that has had each digest of the script's arguments."""
 
-    def tell(self, plan: Plan) -> None:
-        """Report the events of a plan that counts."""
-        context = self._context
+    def tell(self, plan: Plan, step: int, since: float, *, first: bool) -> None:
+        """Report the events of a plan that counts.
+
+        Args:
+            plan: The plan.
+            step: Where the last start has ended.
+            since: From when it has made no progress, on time.monotonic().
+            first: This machine has taken part in no start.
+        """
         present, departures = {each.secret for each in plan.machines}, dict(plan.departures)
         fault = plan.cause and Fault(plan.cause.rank, plan.cause.reason, None)
         for machine in [each for each in self._running if each.secret not in present]:
-            first = self._running.pop(machine)
+            rank = self._running.pop(machine)
             self._report("machine_lost", None, f"{machine} is lost", host=machine.host)
-            fault = Fault(first, f"was lost with {machine}", None)
+            fault = Fault(rank, f"was lost with {machine}", None)
         for machine in self._running.keys() & plan.machines:
             if departures.get(machine.member):
                 fault = fault or Fault(self._running[machine], f"was left out with {machine}", None)
         if fault is not None and not self._told_cause:
             self._told_cause = True
-            step = plan.cause.step if plan.cause and context.start is None else context.step
-            with context.holdings.lock:
-                context.holdings.history.fault(fault, step, context.since)
+            self._history.fault(fault, plan.cause.step if plan.cause and first else step, since)
+        if first and plan.pause is not None and plan.action is not Action.WAIT:
+            self._history.inherit(*plan.pause)
         for machine in plan.machines:
             if (reason := departures.get(machine.member)) is not None:
                 self._running.pop(machine, None)
                 kept = f", and has handed over the savepoint of step {plan.saved.step}" if plan.saved else ""
                 text = f"{machine} is left out: {reason}" if reason else f"{machine} was told to stop{kept}"
                 self._report("machine_left", None, text, host=machine.host, reason=reason)
-        context.waiting = plan.note if plan.action is Action.WAIT else ""
+        self.waiting = plan.note if plan.action is Action.WAIT else ""
         if plan.action is Action.START:
             self._tell_start(plan)
-        elif context.waiting:
+        elif self.waiting:
             self._report("job_waiting", None, plan.note, reason=plan.note)
         elif plan.note:
             self._report("savepoint_lost", None, plan.note, reason=plan.note)
 
     def _tell_start(self, plan: Plan) -> None:
-        job, count, size = self._context.holdings.job, len(plan.machines), plan.past.size
+        job, count, size = self._job, len(plan.machines), plan.past.size
         self._running = {each: part.first for each, part in zip(plan.machines, parts_of(plan.machines), strict=True)}
         self._told_cause, step = False, plan.saved.step if plan.saved else 0
+        if job.alone:
+            return
         text = (
             f"{'1 machine starts' if count == 1 else f'{count} machines start'} {size} of {job.world_size} ranks from "
             f"step {step}{'' if plan.saved else ', since there is no savepoint and no checkpoint'}"

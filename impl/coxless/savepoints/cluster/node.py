@@ -1,200 +1,363 @@
-"""Commits the savepoints of a job that has several machines, and decides with their launchers what runs where."""
+"""The launcher's thread in the crew. It performs the blocking tasks of the state machine, one at a time."""
 
 import logging
+import os
 import socket
 import threading
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, closing
-from dataclasses import replace
-from datetime import timedelta
+from functools import partial
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 import xxhash
 
-from coxless.errors import CoxlessError, SupersededError
+from coxless.errors import CheckpointError, CorruptStateError, CoxlessError, SupersededError
 from coxless.protocol.text import printable
-from coxless.runtime.config import REJOIN_TIMEOUT
 from coxless.runtime.peers.links import Listener
-from coxless.savepoints import machine
-from coxless.savepoints.cluster import peers, transfer
-from coxless.savepoints.cluster.commits import Commits
-from coxless.savepoints.cluster.context import Contact, Context, Halt, Ranks
-from coxless.savepoints.cluster.ending import end_alone
-from coxless.savepoints.cluster.membership import FINISHED, PROGRESS, SCRIPT, Membership, MissedTheEndError
-from coxless.savepoints.cluster.planning import Limits, parts_of
-from coxless.savepoints.cluster.records import Action, Ending, Machine, Outcome, Plan, Report
-from coxless.savepoints.cluster.recovery import Recovery
-from coxless.savepoints.cluster.rounds import ClusterRounds
-from coxless.savepoints.cluster.wire import Answer, Wire
-from coxless.savepoints.launcher.holdings import Holdings, Job
-from coxless.savepoints.messages import NEVER, Message
+from coxless.savepoints.cluster import peers
+from coxless.savepoints.cluster.alone import Alone
+from coxless.savepoints.cluster.membership import Membership, MissedTheEndError, VoteNeededError
+from coxless.savepoints.cluster.messenger import POLL, Fingerprints, Messenger
+from coxless.savepoints.cluster.planning import Fallback
+from coxless.savepoints.cluster.records import Ending, Machine, Pause, Plan, Report
+from coxless.savepoints.cluster.wire import Wire
+from coxless.savepoints.interval import mirror_cost
+from coxless.savepoints.launcher.archiver import Archiver, Progress
+from coxless.savepoints.launcher.driver import Driver
+from coxless.savepoints.lifecycle import effects as do
+from coxless.savepoints.lifecycle import events as on
+from coxless.savepoints.lifecycle.state import Phase
+from coxless.savepoints.lifecycle.tasks import is_interrupted
+from coxless.stores.listening import bind, listen
 
 logger = logging.getLogger(__name__)
 
-_TIMING = {
-    "heartbeat_interval": timedelta(seconds=1),
-    "heartbeat_timeout": timedelta(seconds=10),
-    "patience": timedelta(milliseconds=250),
-    "join_timeout": timedelta(minutes=5),
-    "timeout": timedelta(minutes=10),
-}
-_REJOIN = timedelta(minutes=1)
-_FOUNDING = timedelta(milliseconds=200)
-"""The crew need not wait for anybody, since the plans do."""
-_WITHOUT_STATE = 5.0
-"""Seconds that a launcher which has no savepoint takes to leave."""
+T = TypeVar("T")
+
+LOOPBACK = "127.0.0.1"
+_SHORTEST_SILENCE = 5.0
+"""Seconds after which a connection to another launcher may break."""
+
+
+class Member(Protocol):
+    """A launcher's place in the crew: see `Membership`."""
+
+    has_joiner: bool
+
+    @property
+    def view(self) -> on.View:
+        """Who takes part in the present iteration."""
+
+    @property
+    def iteration(self) -> str:
+        """Its name, equal on all members."""
+
+    def vote(self, vote: do.Vote) -> on.Decision:
+        """Wait for its end."""
+
+    def look(self) -> None:
+        """Raise VoteNeededError if it cannot commit."""
+
+    def put(self, record: NamedTuple) -> None:
+        """Leave a report or a plan for its members."""
+
+    def get(self, kind: type[T], member: str) -> T | None:
+        """What a member has put."""
+
+    def progress(self) -> int | None:
+        """The step of a savepoint that the job has committed, if the store knows of one."""
+
+    def leave(self, ending: Ending | None) -> None:
+        """Leave the crew. ending: of the job, if all members end it."""
+
+
+class _InterruptedError(Exception):
+    """The state machine wants the task given up."""
 
 
 class Node:
-    """The keeper's `Driver` on one of several machines."""
+    """`start` runs its threads. A replay calls `perform` instead."""
 
-    def __init__(self, job: Job) -> None:
-        self.holdings = Holdings(job, ClusterRounds)
-        self.context = Context(self.holdings)
-        self.result: Ending | None = None
-        """How this launcher ends, once it has left the crew."""
-        self.vacates = False
-        """It has left, and the job goes on."""
-        self._thread = threading.Thread(target=self._run, name="coxless-commits", daemon=True)
-        self._contact: Contact | None = None
-        self._commits: Commits | None = None
+    member: Member
 
-    def begin(self) -> None:
-        """Join the crew."""
-        self._thread.start()
+    def __init__(self, driver: Driver) -> None:
+        self.messenger = Messenger(driver)
+        self.archiver = Archiver(driver, self.messenger.fill)
+        self._driver, self._opened = driver, ExitStack()
+        self._has_crew, self._checked_at = False, 0.0
+        self._bound: socket.socket | None = None
+        self._rendezvous: Any = None
+        """The store at which the ranks of a start meet, on its first machine."""
 
-    def has_chosen(self) -> bool:
-        """Whether the ranks run under a plan."""
-        return self.context.ranks is Ranks.UP
+    def start(self) -> None:
+        """Take part until the launcher has left."""
+        threads = {"commits": self._run, "notices": self.messenger.run}
+        for name, run in (threads if self._driver.job.alone else threads | {"link": self.messenger.watch_link}).items():
+            threading.Thread(target=self._guarded, args=(run,), name=f"coxless-{name}", daemon=True).start()
 
-    def fill(self, rank: int, offset: int, buffer: memoryview) -> None:
-        """Copy bytes of the savepoint that the ranks resume, from one of its keepers. Raises OSError."""
-        context, plan, contact = self.context, self.context.start, self._contact
-        assert plan is not None and plan.saved is not None and contact is not None
-
-        def check() -> None:
-            if context.halt is not None or context.start is not plan:
-                raise ConnectionError("the start is over")
-
-        keepers = next(each.keepers for each in plan.parts if rank in range(*each.part))
-        transfer.fill(contact.wire, plan.machines[keepers[0]], check, plan.saved.number, rank, offset, buffer)
-
-    def check(self) -> None:
-        """A machine that leaves cannot wait for the upload of an earlier savepoint."""
-        rounds, archiver = self.holdings.rounds, self.holdings.archiver
-        urgent = rounds.last_from != NEVER and not rounds.last_taken
-        if urgent and archiver is not None and machine.free_slot(rounds.ledger) == rounds.ledger.pinned:
-            archiver.give_up("a later savepoint needs its memory")
-
-    def halt(self, halt: Halt) -> None:
-        """End the present start, on all machines."""
-        with self.holdings.lock:
-            if self._commits is not None:
-                self._commits.halt(halt)
-            self.context.halted(Halt())
-
-    def leave(self) -> None:
-        """Hand the savepoint over, or end the job if no machine stays. No rank may write any more."""
-        with self.holdings.lock:
-            self.context.leaving = True
-            if self.holdings.archiver is not None:
-                self.holdings.archiver.hurried = True
-            self.halt(Halt())
-            self.context.move(Ranks.DOWN)
-
-    def close(self, cancelled: Callable[[], bool], *, finished: bool) -> None:
-        """Leave, and wait for that."""
-        self.leave()
-        deadline = time.monotonic() + _WITHOUT_STATE
-        while self._thread.is_alive() and not cancelled() and (self.context.copies or time.monotonic() < deadline):
-            self._thread.join(0.02)
-        if self.holdings.archiver is not None:  # a spare waits for this place, and the others have these parts
-            self.holdings.archiver.wait(lambda: cancelled() or time.monotonic() > deadline, 0)
+    def _guarded(self, run: Callable[[], None]) -> None:
+        """After a fault of the launcher itself the job ends with its state saved, and nothing waits for this thread."""
+        driver, reason = self._driver, "the launcher has a fault of its own: see above"
+        for _ in range(3):
+            try:
+                return run()
+            except Exception:
+                logger.exception("the launcher cannot keep the savepoints")
+                driver.dispatch(on.CrewLost(reason) if run == self._run else on.Fatal(reason))
+        return None
 
     def _run(self) -> None:
-        context, result = self.context, Ending(Outcome.FAILED, "the launcher has a fault of its own: see above")
+        driver = self._driver
+        while driver.state.ring.phase is not Phase.LEFT:
+            with driver.lock:
+                before, tasks = driver.state, driver.dispatch(on.CrewIdle())
+                if not tasks and (before.ring, before.rounds) == (driver.state.ring, driver.state.rounds):
+                    driver.lock.wait(POLL)
+            self.perform(tasks[0] if tasks else None)
+        self._leave(None)
+
+    def perform(self, task: do.CrewTask | None) -> None:
+        """Do a task and dispatch its end, or without one look at the crew."""
+        result: on.Event | None = None
         try:
-            with ExitStack() as opened:
-                result = self._take_part(opened)
+            if task is not None:
+                result = self._attempt(task)
+            elif self._has_crew:
+                self._look()
+        except _InterruptedError:
+            result = on.Interrupted()
+        except VoteNeededError:
+            result = on.VoteNeeded()
         except SupersededError:
-            result = Ending(Outcome.FAILED, "this machine was taken for lost, and another launcher runs its ranks")
-            self.vacates = True
+            reason = "this machine was taken for lost, and another launcher runs its ranks"
+            result = on.CrewLost(reason, superseded=True, obsolete=True)
         except MissedTheEndError:
-            reason = "this machine was taken for lost, and the others have finished without it"
-            result = context.ending or Ending(Outcome.FAILED, reason)
-        except Exception as error:  # whatever it is, the savepoint must not go with it
-            if isinstance(error, CoxlessError | OSError | ValueError):
-                result = context.ending or Ending(Outcome.FAILED, str(error))
-            else:
-                logger.exception("the launcher cannot keep the savepoints")
-            end_alone(context)
+            result = on.CrewLost(
+                "this machine was taken for lost, and the others have finished without it", obsolete=True
+            )
+        except (CoxlessError, OSError, ValueError) as error:
+            result = on.CrewLost(str(error))
+        if isinstance(result, on.CrewLost):
+            self._driver.journal("lost")
+            self._has_crew = False
+        if result is not None:
+            self._driver.dispatch(result)
+
+    def _attempt(self, task: do.CrewTask) -> on.TaskResult | None:
+        match task:
+            case do.Join():
+                self.member, self._has_crew = self._join(), True
+                return on.Joined(self.member.view)
+            case do.Vote():
+                return self._vote(task)
+            case do.SendReport():
+                self.put_report(task)
+                return self.await_records()
+            case do.SendPlan(plan):
+                self.member.put(plan)
+                return self._planned(plan)
+            case do.Leave(ending):
+                self._leave(ending)
+                return on.TaskDone()
+        try:
+            return self._transfer(task)
+        except CheckpointError as error:
+            return on.TaskFailed(str(error), on.Trouble.FATAL)
+        except (OSError, RuntimeError, CorruptStateError) as error:
+            if isinstance(error, CoxlessError) and not isinstance(error, CorruptStateError):
+                raise  # the crew's
+            return on.TaskFailed(str(error))
+
+    def _transfer(self, task: do.CrewTask) -> on.TaskResult | None:
+        archiver, me = self.archiver, self.member.view.me
+        match task:
+            case do.Send():
+                return on.TaskDone(self.messenger.send(task, self._check))
+            case do.Pull():
+                self._pull(task)
+                return None
+            case do.OpenFolder(past):
+                return on.FolderOpened(
+                    self._aside(partial(archiver.open, past, Fallback(progress=self.member.progress())))
+                )
+            case do.CheckFolder() if folder := archiver.folder:
+                self._aside(lambda _: folder.check_shared())
+            case do.Load(_, saved, parts):
+                try:
+                    held = self._driver.loaded = self._aside(partial(archiver.load, task))
+                except ValueError as error:
+                    return on.TaskFailed(printable(str(error)), on.Trouble.DAMAGED)
+                self._driver.journal("load", saved=saved, parts=parts)
+                return on.TaskDone(
+                    size=max((sum(slot.size for slot in each) for each in held.parts.values()), default=0)
+                )
+            case do.Probe(machines) if cut := peers.probe(peers.near(machines, me.member)):
+                raise ConnectionError(f"{next(iter(cut))} cannot be reached")
+            case do.Listen() if (bound := self._bound) is not None:
+                self._bound, self._rendezvous = None, listen(bound, me.address)
+        return on.TaskDone()
+
+    # --- The crew
+
+    def _join(self) -> Member:
+        driver, job = self._driver, self._driver.job
+        me = Machine("alone", job.ranks.start, len(job.ranks), printable(socket.gethostname()), LOOPBACK)
+        return Alone(job, me, driver.status) if job.alone else Membership(driver, self.listen_to_peers(me))
+
+    def listen_to_peers(self, me: Machine) -> Machine:
+        """Answer calls and probes from now on. Returns the machine with its address."""
+        job, silence = self._driver.job, max(self._driver.state.config.silence, _SHORTEST_SILENCE)
+        address, arguments = peers.own_address(job.store), xxhash.xxh3_64_hexdigest(ascii(job.arguments).encode())
+        wire = self.messenger.wire = self._opened.enter_context(closing(Wire(address, self.messenger.answer, silence)))
+        probes = self._opened.enter_context(closing(Listener(address))).address.port
+        return me._replace(address=address, port=wire.port, probe_port=probes, secret=wire.secret, arguments=arguments)
+
+    def _vote(self, vote: do.Vote) -> on.Decided:
+        journal, view = self._driver.journal, self.member.view
+        journal(
+            "vote",
+            iteration=self.member.iteration,
+            me=view.me.member,
+            members=view.members,
+            ok=vote.ok,
+            number=vote.number,
+        )
+        decision = self.member.vote(vote)
+        journal("decision", committed=decision.committed, same=decision.same_members, missed=decision.missed)
+        return on.Decided(decision, self.member.view)
+
+    def _look(self) -> None:
+        self.member.look()
+        if self.member.has_joiner and not self._driver.state.ring.has_joiner:
+            self._driver.dispatch(on.JoinerSeen())
+
+    def _check(self, moved: Callable[[], bool] = bool) -> None:
+        """Called often during a task. moved: whether it has made progress since the last call of that."""
+        driver = self._driver
+        if driver.clock() - self._checked_at >= POLL:
+            self._checked_at = driver.clock()
+            driver.dispatch(on.TaskMoved() if moved() else on.Tick())
+        if is_interrupted(driver.state) or driver.state.ring.phase is Phase.LEFT:
+            raise _InterruptedError
+        self._look()
+
+    def put_report(self, task: do.SendReport) -> None:
+        """Complete the report with the probes, the port of the rendezvous and the figures for the log."""
+        driver, me = self._driver, task.report.machine
+        self._bound, driver.loaded = self._bound or bind(me.address, 0), None
+        if not driver.job.alone:
+            self.messenger.wire.forget()
+        deadline, cut = (
+            time.monotonic() + driver.state.config.silence / 2,
+            peers.probe(peers.near(task.peers, me.member)),
+        )
+        while cut and time.monotonic() < deadline:
+            self._look()
+            time.sleep(0.2)
+            cut = peers.probe(list(cut))
+        with driver.lock:
+            state = driver.state
+            pause = state.ring.start and Pause(*driver.history.standstill(state.starts.step, state.starts.idle_since))
+        unreachable = tuple((each.member, how) for each, how in cut.items())
+        driver.journal("report", iteration=self.member.iteration, me=me.member)
+        self.member.put(
+            task.report._replace(unreachable=unreachable, rendezvous_port=self._bound.getsockname()[1], pause=pause)
+        )
+
+    def await_records(self) -> on.Reported | on.Planned:
+        """Wait for all reports on the first member, and for its plan on the others."""
+        me, members, _ = self.member.view
+        if members[0] == me.member:
+            return on.Reported(tuple(self._await(Report, each) for each in members))
+        return self._planned(self._await(Plan, members[0]))
+
+    def _await(self, kind: type[T], member: str) -> T:
+        pause = 0.002
+        while (record := self.member.get(kind, member)) is None:
+            self._check()
+            time.sleep(pause)
+            pause = min(1.3 * pause, POLL + len(self.member.view.members) / 400, 0.5)
+        return record
+
+    def _planned(self, plan: Plan) -> on.Planned:
+        if self.archiver.folder is not None:
+            self.archiver.folder.job = plan.past.job
+        self._driver.journal(
+            "plan",
+            iteration=self.member.iteration,
+            action=plan.ending.outcome if plan.ending else plan.action,
+            machines=[each.member for each in plan.machines],
+            saved=plan.saved,
+            departures=list(dict(plan.departures)),
+        )
+        return on.Planned(plan)
+
+    def _leave(self, ending: Ending | None) -> None:
+        self._has_crew = False
+        with self._opened:
+            if (member := vars(self).pop("member", None)) is not None:
+                member.leave(ending)
+
+    def close(self) -> None:
+        """End the rendezvous. No rank may run."""
+        self._rendezvous = None
+        if self._bound is not None:
+            self._bound.close()
+        self.archiver.close()
+
+    # --- Transfers
+
+    def _pull(self, task: do.Pull) -> None:
+        driver, messenger, spent = self._driver, self.messenger, time.process_time()
+        check = partial(self._check, messenger.wire.progress())
+
+        def allocate(nth: int, size: int) -> int:
+            if task.slot is None:
+                return driver.allocate(size)
+            with driver.lock:
+                return os.dup(driver.memory.reserve(len(driver.job.ranks) + nth, task.slot, size).descriptor)
+
+        driver.journal("pull", number=task.saved.number, part=task.part, slot=task.slot)
+        held, ranks = driver.held(task.saved), range(*task.part)
+        images = messenger.transfers.pull(messenger.wire, task.peer, held, ranks, allocate, check)
+        if task.slot is None:
+            messenger.swap_fingerprints(task.peer, Fingerprints(task.saved.number, wanted=task.part), check)
+        cost = mirror_cost(time.process_time() - spent, len(driver.job.ranks), len(os.sched_getaffinity(0)))
+        with driver.lock:  # so that no transition in between frees the part
+            driver.journal("pulled", number=task.saved.number, part=task.part)
+            driver.keep(task.saved, task.part, images)
+            driver.dispatch(on.TaskDone(cost=cost, size=sum(each.size for each in images)))
+
+    def _aside(self, work: Callable[[Progress], T]) -> T:
+        """Run a read of the checkpoint folder in a thread that can be left behind, since a file system may hang."""
+        outcome: list[T | Exception] = []
+        moved, abandoned = threading.Event(), threading.Event()
+
+        def progress() -> None:
+            moved.set()
+            if abandoned.is_set():
+                raise _InterruptedError
+
+        def run() -> None:
+            try:
+                outcome.append(work(progress))
+            except Exception as error:  # noqa: BLE001  (the waiting thread raises it)
+                outcome.append(error)
+
+        def has_moved() -> bool:
+            was = moved.is_set()
+            moved.clear()
+            return was
+
+        (thread := threading.Thread(target=run, name="coxless-disk", daemon=True)).start()
+        try:
+            thread.join(POLL)
+            while not outcome:
+                self._check(has_moved)
+                thread.join(POLL)
         finally:
-            context.halted(Halt())
-            context.copies, self.result = {}, result
-
-    def _take_part(self, opened: ExitStack) -> Ending:
-        context, job = self.context, self.holdings.job
-        timing, rejoin = job.settings.timing(**_TIMING), job.settings.duration(REJOIN_TIMEOUT, zero=True)
-        elastic, least = self.holdings.elastic, self.holdings.least_ranks
-        if elastic is not None:
-            job = job._replace(script="")  # a new launcher has to learn the options from its own ranks
-            rejoin = rejoin if elastic.wait is None else timedelta(seconds=elastic.wait)
-        times = timing.join_timeout, _REJOIN if rejoin is None else rejoin, timing.timeout
-        self.holdings.may_shrink = least < job.world_size
-        first, later, longer = (each.total_seconds() for each in times)
-        limits = Limits(job.world_size, least, first, later, longer, elastic is not None and elastic.start_over)
-        address, silence = peers.own_address(job.store), timing.heartbeat_timeout.total_seconds()
-        wire = opened.enter_context(closing(Wire(address, self._answer, max(silence, _WITHOUT_STATE))))
-        probes = opened.enter_context(closing(Listener(address)))
-        host, arguments = printable(socket.gethostname()), xxhash.xxh3_64_hexdigest(ascii(job.arguments).encode())
-        ports = wire.port, probes.address.port
-        me = Machine("", job.ranks.start, len(job.ranks), host, address, *ports, wire.secret, arguments)
-        timing = replace(timing, join_timeout=_FOUNDING, stall_timeout=None)
-        crew = Membership(job, timing, lambda: context.leaving or context.ending is not None)
-        opened.callback(crew.leave, Report, Plan)
-        contact = self._contact = Contact(context, crew, wire, me)
-        recovery = opened.enter_context(closing(Recovery(context, contact, limits, silence)))
-        while (plan := recovery.run()).action is Action.START:
-            crew.job = plan.past.job
-            self._start(plan, contact, silence).run()
-        if plan.ending is None:
-            self.vacates, reason = True, dict(plan.departures)[contact.me.member]
-            return Ending(Outcome.FAILED, f"this machine is left out: {reason}") if reason else Ending(Outcome.STOPPED)
-        contact.publish(ended=True)
-        crew.crew.publish(SCRIPT, "")
-        if plan.ending.outcome is Outcome.FINISHED:
-            crew.crew.publish(PROGRESS, "")
-            crew.crew.publish(FINISHED, plan.past.job)
-        if crew.iteration.index == 0:  # it may run the store
-            crew.await_the_others()
-        return plan.ending
-
-    def _start(self, plan: Plan, contact: Contact, silence: float) -> Commits:
-        context, ranks = self.context, parts_of(plan.machines)[plan.machines.index(contact.me)]
-        name = f"{plan.past.job} {plan.past.plans} {contact.crew.iteration.epoch}"
-        with self.holdings.lock:
-            before_error = plan.cause.boundary if plan.cause and plan.cause.identity else None
-            self.holdings.rounds.begin(name, range(*ranks), plan.past.size, before_error)
-            self.holdings.launch, self.holdings.restarted = plan.past.job, plan.pause is not None
-            context.start, self._commits = plan, Commits(context, contact, plan, silence)
-            if plan.rendezvous_port and not context.leaving:
-                context.halt = None
-                context.move(Ranks.DUE)
-            elif context.ranks is Ranks.UNPLANNED:
-                context.move(Ranks.UP)
-            return self._commits
-
-    def _answer(self, message: Message) -> Answer:
-        if message["kind"] == "fingerprints":  # a mirror is given them, and hands them on
-            with self.holdings.lock:
-                fingerprints, number = self.holdings.fingerprints, message["number"]
-                fingerprints.adopt(number, message.get("encoded", ""))
-                return {"encoded": fingerprints.encoded(number, range(*message.get("part", [0])))}, ()
-        if "start" not in message:
-            with self.holdings.lock:
-                held = self.context.copies.get(message["number"])
-                held = held and held._replace(parts=dict(held.parts))
-            return self.context.transfers.answer(held, message)
-        if self._commits is None:
-            raise ConnectionError("its ranks have not started")
-        return self._commits.answer(message), ()
+            abandoned.set()
+        if isinstance(result := outcome.pop(), Exception):
+            raise result
+        return result

@@ -5,12 +5,14 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from typing import TypeVar
 
 from coxless.runtime.peers.links import Address, address_of_interface, own_host, unreachable
 from coxless.savepoints.cluster.records import Machine
-from coxless.savepoints.cluster.wire import Check, Wire
-from coxless.savepoints.messages import Message
+from coxless.savepoints.cluster.wire import Check
 from coxless.stores.address import TcpAddress, host_and_port, is_loopback, parse
+
+T = TypeVar("T")
 
 FAN_OUT = 8
 _PROBED = 32
@@ -62,34 +64,31 @@ def within(seconds: float) -> Check:
     return check
 
 
-def all_reduce(
-    wire: Wire, machines: Sequence[Machine], place: int, message: Message, own: Callable[[], list[int]], check: Check
-) -> list[int]:
-    """Pass a message down a tree of the machines, and return the maxima of their answers.
+def children(machines: Sequence[Machine], place: int, root: int) -> list[Machine]:
+    """Those to which the machine at `place` passes a notice on, in a tree from its sender at `root`."""
+    count, first = len(machines), (place - root) % len(machines) * FAN_OUT + 1
+    return [machines[(root + each) % count] for each in range(first, min(first + FAN_OUT, count))]
 
-    Its root is `message["root"]`, and this machine has `place`. No machine calls more than `FAN_OUT` others.
 
-    Raises:
-        OSError: Some machine has not answered. The others may have got the message.
-    """
-    root, count = message["root"], len(machines)
-    first = (place - root) % count * FAN_OUT + 1
-    children = [machines[(root + each) % count] for each in range(first, min(first + FAN_OUT, count))]
-    answers, errors = [own()], []
+def call_all(machines: Sequence[Machine], call: Callable[[Machine], T]) -> list[T]:
+    """Call the machines at the same time. Raises OSError if one has not answered: the others may have."""
+    answers, errors = [], []
 
-    def call(child: Machine) -> None:
+    def attempt(machine: Machine) -> None:
         try:
-            answers.append(wire.call(child, message, check)["values"])
+            answers.append(call(machine))
         except OSError as error:
-            errors.append(f"{child}: {error}")
+            errors.append(f"{machine}: {error}")
 
-    threads = [threading.Thread(target=call, args=(each,), name="coxless-call", daemon=True) for each in children[1:]]
+    threads = [
+        threading.Thread(target=attempt, args=(each,), name="coxless-call", daemon=True) for each in machines[1:]
+    ]
     for thread in threads:
         thread.start()
-    if children:
-        call(children[0])
+    if machines:
+        attempt(machines[0])
     for thread in threads:
         thread.join()
     if errors:
         raise ConnectionError(errors[0])
-    return [max(column) for column in zip(*answers, strict=True)]
+    return answers

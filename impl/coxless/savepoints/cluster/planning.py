@@ -3,6 +3,7 @@
 - M1: The savepoint that is resumed was committed, and all its parts are there. No later one is both.
 - M2: When a plan is committed, each part is on two machines that stay, or on the only one.
 - M3: A job never starts from step 0 while a machine or the store knows of a committed savepoint.
+- M9: A job that ends or is stopped keeps its newest whole state, committed or not.
 """
 
 from collections import Counter
@@ -10,7 +11,6 @@ from collections.abc import Collection, Mapping, Sequence
 from itertools import accumulate
 from typing import NamedTuple
 
-from coxless.savepoints.checkpoints import Saved
 from coxless.savepoints.cluster.blame import Verdict, cut_off, judge
 from coxless.savepoints.cluster.records import (
     NO_CHECKPOINT,
@@ -25,9 +25,13 @@ from coxless.savepoints.cluster.records import (
     Report,
 )
 from coxless.savepoints.launcher.faults import OF_A_COLLECTIVE
+from coxless.savepoints.machine import Saved
 
 _AGAIN = 60.0
 """Seconds after which a job that waits says so again."""
+_SET_UPS = 5
+"""The set-up of a restart may take so many times as long as the first one, and at least `_SHORTEST_SET_UP` (s)."""
+_SHORTEST_SET_UP = 60.0
 
 
 class Limits(NamedTuple):
@@ -64,11 +68,13 @@ def plan(reports: Sequence[Report], limits: Limits, fallback: Fallback | None = 
     reports = sorted(reports, key=lambda each: each.machine.first_rank)
     latest, whole = savepoints_in(reports)
     cut = cut_off(reports)
-    verdict = _verdict(reports, limits, latest, excused=bool(cut))
+    verdict = _verdict(reports, limits, latest, excused=bool(cut) or any(each.broken for each in reports))
     past = verdict.past
     draft = Plan(Action.WAIT, past, tuple(each.machine for each in reports), latest, cause=verdict.cause)
     if (ending := _ending(reports, verdict)) is not None:
         return _end(draft, reports, ending)
+    if not cut and (candidate := candidate_in(reports)) is not None:
+        return Plan(Action.COMMIT, past_of(reports), draft.machines, candidate, uploads=_uploads(reports, candidate))
 
     waited, patience = max(each.waited for each in reports), limits.rejoin_timeout if past.size else limits.join_timeout
     left = patience + limits.timeout - waited
@@ -83,7 +89,7 @@ def plan(reports: Sequence[Report], limits: Limits, fallback: Fallback | None = 
     kept = whole or latest
     draft = draft._replace(saved=kept, parts=_spread(_sources(reports, kept, without=cut), stayers, 2))
     if departures:
-        return draft._replace(departures=tuple(departures.items()))
+        return draft._replace(departures=tuple(departures.items()), uploads=_uploads(reports, whole))
 
     size = sum(each.machine.ranks for each in reports)
     here = f"{size} of {limits.full} ranks have a machine"
@@ -97,7 +103,7 @@ def plan(reports: Sequence[Report], limits: Limits, fallback: Fallback | None = 
     if size < (past.size or limits.full) and waited < patience:
         note = f"{here}: unless more come within {patience - waited:.0f} s, the job goes on with these"
         return draft._replace(note=note, delay=patience - waited)
-    if whole is not None and whole == latest:
+    if whole is not None and whole == latest and _uploaded(reports, latest) is None:
         return _start(draft, reports, limits)
     return None if fallback is None else _fall_back(draft, reports, limits, fallback)
 
@@ -107,6 +113,27 @@ def savepoints_in(reports: Sequence[Report]) -> tuple[Saved | None, Saved | None
     known = sorted({copy.saved for each in reports for copy in each.copies if copy.committed}, key=_age, reverse=True)
     whole = (saved for saved in known if is_whole(saved, _sources(reports, saved)))
     return next(iter(known), None), next(whole, None)
+
+
+def candidate_in(reports: Sequence[Report]) -> Saved | None:
+    """The savepoint that all machines of the last start have written and not committed, with the first one's step."""
+    plans = _senior(reports).past.plans
+    found = {each.candidate.part: each.candidate for each in reports if each.candidate and each.past.plans == plans}
+    if len({(each.saved.number, each.place) for each in found.values()}) != 1:
+        return None
+    saved = found[min(found)].saved
+    return saved if is_whole(saved, found) else None
+
+
+def _uploads(reports: Sequence[Report], saved: Saved | None) -> tuple[tuple[Part, int], ...]:
+    parts = _spread(_sources(reports, saved), range(len(reports)), 1) if any(each.leaving for each in reports) else ()
+    return tuple((each.part, each.keepers[0]) for each in parts)
+
+
+def _uploaded(reports: Sequence[Report], latest: Saved | None) -> Saved | None:
+    """A savepoint after the last commit, whose hand-over was cut short."""
+    uploaded = max((each.uploaded for each in reports if each.uploaded), key=_age, default=None)
+    return uploaded if uploaded and (latest is None or _age(latest) < _age(uploaded)) else None
 
 
 def past_of(reports: Sequence[Report]) -> Past:
@@ -125,6 +152,12 @@ def parts_of(machines: Sequence[Machine]) -> list[Part]:
     """The ranks that each machine of a start runs."""
     stops = accumulate(each.ranks for each in machines)
     return [Part(stop - each.ranks, stop) for each, stop in zip(machines, stops, strict=True)]
+
+
+def reads_remotely(start: Plan) -> bool:
+    """Whether ranks of this start may need slots that their machine does not keep."""
+    is_resharded = [each.part for each in start.parts] != parts_of(start.machines)
+    return is_resharded and any(len(each.keepers) < len(start.machines) for each in start.parts)
 
 
 def _senior(reports: Sequence[Report]) -> Report:
@@ -181,6 +214,7 @@ def _departures(reports: Sequence[Report], verdict: Verdict) -> dict[str, str]:
         each.member: f"its ranks fail at each start, whichever it runs. Last, rank {each.rank} {each.reason}"
         for each in verdict.broken
     }
+    broken |= {each.machine.member: each.broken for each in reports if each.broken}
     return {each.machine.member: "" for each in reports if each.leaving} | _unlike(reports) | broken
 
 
@@ -189,9 +223,13 @@ def _fall_back(draft: Plan, reports: Sequence[Report], limits: Limits, fallback:
     step = latest.step if latest else fallback.progress
     how = "a machine and its mirror" if latest else "all machines"
     lost = "" if step is None else f"the savepoint of step {step} was lost with {how}"
+    note = lost
+    if whole == latest and (uploaded := _uploaded(reports, latest)) is not None:
+        step = uploaded.step
+        note = f"the savepoint of step {step} was lost, since a machine has ended during its hand-over: raise --grace"
     if fallback.saved is not None and (whole is None or _age(whole) < _age(fallback.saved)):
         parts = _spread(dict.fromkeys(fallback.parts, ()), range(len(reports)), 1)
-        note = lost if step is not None and step > fallback.saved.step else ""
+        note = note if step is not None and step > fallback.saved.step else ""
         return draft._replace(
             action=Action.LOAD, saved=fallback.saved, parts=parts, checkpoint=fallback.name, note=note
         )
@@ -201,7 +239,7 @@ def _fall_back(draft: Plan, reports: Sequence[Report], limits: Limits, fallback:
             "stopped or has failed names it in the log of its first machine. Or begin at step 0 with another --run-id"
         )
         return _end(draft, reports, Ending(Outcome.FAILED, reason))
-    return _start(draft._replace(saved=whole, note=lost), reports, limits)
+    return _start(draft._replace(saved=whole, note=note), reports, limits)
 
 
 def _start(draft: Plan, reports: Sequence[Report], limits: Limits) -> Plan:
@@ -227,13 +265,23 @@ def _start(draft: Plan, reports: Sequence[Report], limits: Limits) -> Plan:
         note=note,
         delay=(draft.cause.delay if draft.cause else None) or 0.0,
         rendezvous_port=0 if adopts else reports[0].rendezvous_port,
+        set_up=_set_up_limit(reports, limits),
+        uptime=max(each.uptime for each in reports),
     )
+
+
+def _set_up_limit(reports: Sequence[Report], limits: Limits) -> float:
+    """A new machine has cold caches, and a set-up that was overdue may only be slow."""
+    times = [each.set_up for each in reports]
+    usual = max(_SET_UPS * max(times), _SHORTEST_SET_UP) + limits.join_timeout * (not all(times))
+    return max(usual, *(2 * each.overrun for each in reports)) if any(times) else 0.0
 
 
 def _end(draft: Plan, reports: Sequence[Report], ending: Ending) -> Plan:
     latest, whole = savepoints_in(reports)
-    parts = _spread(_sources(reports, whole or latest), range(len(reports)), 1)
-    return draft._replace(action=Action.END, saved=whole or latest, parts=parts, ending=ending)
+    saved = candidate_in(reports) or whole or latest
+    parts = _spread(_sources(reports, saved), range(len(reports)), 1)
+    return draft._replace(action=Action.END, saved=saved, parts=parts, ending=ending)
 
 
 def _sources(

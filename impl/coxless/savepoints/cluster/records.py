@@ -2,11 +2,11 @@
 
 import json
 from enum import StrEnum, auto
-from types import UnionType
-from typing import Any, NamedTuple, TypeVar, get_args, get_origin
+from typing import NamedTuple, TypeVar
 
 from coxless.errors import CorruptStoreError
-from coxless.savepoints.checkpoints import Saved
+from coxless.savepoints.codec import typed
+from coxless.savepoints.machine import Saved
 
 T = TypeVar("T")
 
@@ -46,7 +46,16 @@ class Copy(NamedTuple):
     saved: Saved
     parts: tuple[Part, ...]
     committed: bool = True
-    """False: the machine has voted for it, and has missed the decision."""
+    """False: its round is open, or the machine has missed the decision."""
+
+
+class Candidate(NamedTuple):
+    """A round that was whole on a machine when the start ended. If it was on all, the next plan takes it over."""
+
+    saved: Saved
+    part: Part
+    place: str
+    """Where the script was."""
 
 
 class Failure(NamedTuple):
@@ -63,7 +72,9 @@ class Failure(NamedTuple):
     """The backoff (s) if it is the cause; None: the rank has no restart left."""
     step: int = 0
     boundary: int = 0
-    """The tick of the rank's last boundary."""
+    """The tick of the rank's last boundary before an error, at which the next start takes a savepoint; or 0."""
+    advice: str = ""
+    """Follows the reason if the job ends of it."""
 
 
 class Outcome(StrEnum):
@@ -87,7 +98,7 @@ class Ending(NamedTuple):
     @property
     def state_lost(self) -> bool:
         """Whether it ends because no savepoint or checkpoint is left."""
-        return NO_CHECKPOINT in self.reason  # launchers of 0.4.0 would refuse a record with another field
+        return NO_CHECKPOINT in self.reason
 
 
 class Trial(NamedTuple):
@@ -152,6 +163,16 @@ class Report(NamedTuple):
     damaged: tuple[tuple[str, str], ...] = ()
     rendezvous_port: int = 0
     pause: Pause | None = None
+    candidate: Candidate | None = None
+    uploaded: Saved | None = None
+    """A candidate whose hand-over has begun and not ended. The checkpoint folder may have it."""
+    broken: str = ""
+    """Why it can start no rank."""
+    set_up: float = 0.0
+    """Seconds that its first set-up has taken; 0 before that."""
+    overrun: float = 0.0
+    """The deadline (s) that its last set-up has exceeded."""
+    uptime: float = 0.0
 
 
 class Action(StrEnum):
@@ -161,6 +182,8 @@ class Action(StrEnum):
     WAIT = auto()
     LOAD = auto()
     """Read a checkpoint. The next plan finds it in memory."""
+    COMMIT = auto()
+    """Mirror the candidate. The next plan finds it committed."""
     END = auto()
 
 
@@ -194,38 +217,30 @@ class Plan(NamedTuple):
     rendezvous_port: int = 0
     """Of the first machine, where the ranks meet. 0: the ranks that run already go on."""
     pause: Pause | None = None
+    uploads: tuple[tuple[Part, int], ...] = ()
+    """During a hand-over: the place of the machine that writes each part to the checkpoint folder at once."""
+    set_up: float = 0.0
+    """The deadline (s) of the start's set-up; 0: none."""
+    uptime: float = 0.0
+    """Seconds for which the oldest launcher has run."""
 
-    def kept_by(self, machine: Machine) -> list[range]:
+    def kept_by(self, machine: Machine) -> tuple[Part, ...]:
         """The parts that a machine has to have."""
         place = self.machines.index(machine)
-        return [range(*each.part) for each in self.parts if place in each.keepers]
+        return tuple(each.part for each in self.parts if place in each.keepers)
 
-    def written_by(self, machine: Machine) -> list[range]:
+    def written_by(self, machine: Machine) -> tuple[Part, ...]:
         """Those that it writes to a checkpoint."""
-        return [range(*each.part) for each in self.parts if self.machines[each.keepers[0]] == machine]
+        return tuple(each.part for each in self.parts if self.machines[each.keepers[0]] == machine)
 
 
 def decoded(kind: type[T], text: str) -> T:
     """Undo `json.dumps` of a record. Raises CorruptStoreError."""
     try:
-        found: T = _typed(kind, json.loads(text))
+        found: T = typed(kind, json.loads(text))
     except (ValueError, RecursionError):
         raise CorruptStoreError(
             f"the store holds {text[:80]!r}, which is no {kind.__name__.lower()} of a launcher: run the same version "
             "of coxless on all machines, and no other program on this store"
         ) from None
     return found
-
-
-def _typed(kind: Any, value: object) -> Any:
-    if isinstance(kind, UnionType):  # with None
-        return None if value is None else _typed(get_args(kind)[0], value)
-    if isinstance(value, list) and get_origin(kind) is tuple:
-        kinds = get_args(kind)
-        pairs = zip(kinds[:1] * len(value) if kinds[-1] is ... else kinds, value, strict=True)
-        return tuple(_typed(*pair) for pair in pairs)
-    if isinstance(value, list) and hasattr(kind, "_fields"):
-        return kind(*(_typed(*pair) for pair in zip(kind.__annotations__.values(), value, strict=True)))
-    if type(value) is kind or (type(value), kind) in ((int, float), (str, Action), (str, Outcome)):
-        return kind(value)
-    raise ValueError(f"not a value of {kind}")

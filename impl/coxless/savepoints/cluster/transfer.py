@@ -1,6 +1,5 @@
 """Copies slots from another machine. A tensor whose bytes are on this one already is neither sent nor kept twice."""
 
-import operator
 import os
 import threading
 import weakref
@@ -13,9 +12,8 @@ import xxhash
 from coxless.errors import CorruptStateError
 from coxless.savepoints.cluster.records import Machine
 from coxless.savepoints.cluster.wire import Answer, Check, Wire
-from coxless.savepoints.images import Extent, File, Image
-from coxless.savepoints.launcher.holdings import Held
-from coxless.savepoints.messages import Message
+from coxless.savepoints.codec import Decoder, Json, encode, message
+from coxless.savepoints.images import Extent, File, Held, Image
 from coxless.savepoints.slots import ALIGNMENT, Stored
 
 _WORTH_A_DIGEST = 16 << 10
@@ -31,6 +29,34 @@ class Piece(NamedTuple):
     digest: str
 
 
+@message
+class Describe:
+    """Asks for a `Description` of a rank's slot of a savepoint."""
+
+    number: int
+    rank: int
+
+
+@message
+class Description:
+    """The bytes of a slot, and its tensors that need not be sent to a machine which has them."""
+
+    size: int
+    pieces: tuple[Piece, ...]
+
+
+@message
+class Read:
+    """Asks for raw bytes of a rank's slot, by offset and length."""
+
+    number: int
+    rank: int
+    spans: tuple[tuple[int, int], ...]
+
+
+_decode = Decoder(Describe, Description, Read)
+
+
 class Transfers:
     """Both sides of a copy. Any thread may call its methods, which raise OSError or CorruptStateError."""
 
@@ -38,13 +64,14 @@ class Transfers:
         self._pieces: weakref.WeakKeyDictionary[Image, list[Piece]] = weakref.WeakKeyDictionary()
         self._hashing = threading.Lock()
 
-    def answer(self, held: Held | None, message: Message) -> Answer:
-        """Answer "describe" or "read". held: what is here of the savepoint that is meant."""
-        if held is None or (image := held.slot(message["rank"])) is None:
+    def answer(self, held: Held | None, fields: Json) -> Answer:
+        """Answer `Describe` or `Read`. held: what is here of the savepoint that is meant."""
+        call: Describe | Read = _decode(fields)
+        if held is None or (image := held.slot(call.rank)) is None:
             raise ConnectionError("it no longer has that savepoint")
-        if message["kind"] == "describe":
-            return {"size": image.size, "pieces": self._pieces_of(image, held.saved.ranks)}, ()
-        return {}, [extent for span in message["spans"] for extent in image.cut(*map(operator.index, span))]
+        if isinstance(call, Describe):
+            return encode(Description(image.size, tuple(self._pieces_of(image, held.saved.ranks)))), ()
+        return {}, [extent for span in call.spans for extent in image.cut(*span)]
 
     def pull(
         self, wire: Wire, peer: Machine, held: Held, ranks: range, allocate: Callable[[int, int], int], check: Check
@@ -67,18 +94,17 @@ class Transfers:
         }
         images = []
         for nth, rank in enumerate(ranks):
-            slot = {"number": held.saved.number, "rank": rank}
-            described = wire.call(peer, {"kind": "describe", **slot}, check)
-            pieces = [Piece(*each) for each in described["pieces"]]
+            described: Description = _decode(wire.call(peer, encode(Describe(held.saved.number, rank)), check))
+            pieces = list(described.pieces)
             known = [each for each in pieces if each[1:] in here]
             # Each span begins on a multiple of the alignment, so that the tensors keep theirs in the file.
             ends = [0, *(each.offset + each.length for each in known)]
-            stops = [*(each.offset for each in known), described["size"]]
+            stops = [*(each.offset for each in known), described.size]
             spans = [
                 (end - end % ALIGNMENT, stop - end + end % ALIGNMENT) for end, stop in zip(ends, stops, strict=True)
             ]
             file = File(allocate(nth, sum(length for _, length in spans)))
-            wire.call(peer, {"kind": "read", "spans": spans, **slot}, check, _Appender(file))
+            wire.call(peer, encode(Read(held.saved.number, rank, tuple(spans))), check, _Appender(file))
             extents, position = [], 0
             for (start, length), end, piece in zip(spans, ends, [*known, None], strict=True):
                 extents.append(Extent(file, position + end - start, start + length - end))
@@ -107,7 +133,7 @@ def fill(wire: Wire, peer: Machine, check: Check, number: int, rank: int, offset
         nonlocal buffer
         buffer[: len(piece)], buffer = piece, buffer[len(piece) :]
 
-    wire.call(peer, {"kind": "read", "number": number, "rank": rank, "spans": [(offset, len(buffer))]}, check, sink)
+    wire.call(peer, encode(Read(number, rank, ((offset, len(buffer)),))), check, sink)
 
 
 class _Appender:

@@ -12,6 +12,7 @@ import struct
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 
 from coxless.errors import CoxlessError
 from coxless.savepoints.cluster.records import Machine
@@ -48,7 +49,7 @@ class Wire:
         self._answer, self._silence = answer, silence
         self._idle: dict[str, list[socket.socket]] = {}
         self._served: set[socket.socket] = set()
-        self._lock = threading.Lock()
+        self._lock, self._received = threading.Lock(), 0
         family = socket.AF_INET6 if ":" in address else socket.AF_INET
         self._listener = socket.create_server((address, 0), family=family, backlog=socket.SOMAXCONN)
         self._listener.settimeout(None)
@@ -69,7 +70,7 @@ class Wire:
                 connection.sendall(peer.secret.encode(), socket.MSG_NOSIGNAL)
             _send(connection, message, ())
             connection.settimeout(_SLICE)
-            answer = _receive(connection, check, sink)
+            answer = _receive(connection, check, partial(self._count, sink))
         except BaseException:
             connection.close()
             raise
@@ -78,6 +79,22 @@ class Wire:
         if "error" in answer:
             raise ConnectionError(str(answer["error"]))
         return answer
+
+    def _count(self, sink: Sink | None, piece: memoryview) -> None:
+        self._received += len(piece)
+        if sink is not None:
+            sink(piece)
+
+    def progress(self) -> Callable[[], bool]:
+        """A function that tells whether raw bytes have come since its last call."""
+        seen = self._received
+
+        def moved() -> bool:
+            nonlocal seen
+            before, seen = seen, self._received
+            return seen != before
+
+        return moved
 
     def forget(self) -> None:
         """Close the connections that wait for the next call."""

@@ -1,142 +1,179 @@
-"""Writes committed savepoints to a folder, in the background."""
+"""Performs a launcher's writes and reads of checkpoints."""
 
 import logging
 import threading
-import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from pathlib import Path
+from functools import partial
 
-from coxless.errors import CoxlessError
+from coxless.errors import CheckpointError, CoxlessError
 from coxless.protocol.text import printable
-from coxless.savepoints.checkpoints import Folder, Saved
-from coxless.savepoints.launcher.history import Report
+from coxless.savepoints.checkpoints import Folder, catalogue, files
+from coxless.savepoints.cluster.planning import Fallback
+from coxless.savepoints.cluster.records import Machine, Part, Past
+from coxless.savepoints.images import Held, Image, Remote
+from coxless.savepoints.launcher.driver import Driver, WriteEffect
+from coxless.savepoints.lifecycle import effects as do
+from coxless.savepoints.lifecycle import events as on
+from coxless.savepoints.lifecycle.checkpoints import write_of
+from coxless.savepoints.lifecycle.effects import Order, Target
+from coxless.savepoints.machine import Saved
 from coxless.savepoints.slots import Reader
 from coxless.stores.objects import Url
 
 logger = logging.getLogger(__name__)
 
-STALLED = 60.0
-"""Seconds without progress, after which a write is given up, so that its slot can be used again."""
-_STALLED_AT_A_STOP = 12.0
-"""A scheduler kills the launcher soon after its SIGTERM, and the rescue has to come before that."""
-_REST = 9
-"""After a write the disk rests so many times as long, since the writes take processor time from the training."""
-_RETRY = 10.0
-"""Seconds after a write that has failed."""
+Progress = Callable[[], None]
+Fill = Callable[[Machine, Progress, int, int, int, memoryview], None]
+"""As `transfer.fill`, without the wire."""
+_TELL_EVERY = 0.2
+"""Seconds between two reports of a write's progress."""
 
 
 class Archiver:
-    """One folder. One write runs at a time, in a thread of its own, which may hang as long as the file system does."""
+    """The checkpoint folder and the rescue folder. A write has its own thread, which hangs if the file system does."""
 
-    def __init__(self, path: Path | Url, run_id: str, report: Report) -> None:
-        self.folder, self._report = Folder(path, run_id), report
-        self.complete: Saved | None = None
-        """The latest one that is known to be whole in the folder."""
-        self._written: set[tuple[Saved, range]] = set()
-        """The parts of the last write that has succeeded."""
-        self.writing: Saved | None = None
-        """Of the last write that has begun."""
-        self.without_fingerprints: Saved | None = None
-        """Of the last write that has succeeded, until `add_fingerprints`."""
-        self._thread: threading.Thread | None = None
-        self._next_at = self._moved_at = 0.0
-        self.hurried = False
-        """The job is being stopped, or has failed."""
-        self.owed = self._reached = -1
-        """Ticks: a savepoint from the first on has to be written without a rest, and the second is written."""
-        self._failed = False
-        self._given_up = ""
-        self._release: list[Callable[[], None]] = []
-
-    def __str__(self) -> str:
-        return printable(str(self.folder.path))
+    def __init__(self, driver: Driver, fill: Fill) -> None:
+        job, place = driver.job, driver.job.settings.checkpoint()
+        self.folder = None if place is None else Folder(place, job.run_id)
+        self._rescue, self._has_rescue = Folder(job.rescue, job.run_id), False
+        self._driver, self._fill = driver, fill
+        self._discarded: Saved | None = None
+        driver.on_write = self._perform
 
     @property
     def address(self) -> str:
-        """The folder, as a rank can open it."""
-        path = self.folder.path
+        """The checkpoint folder, as a rank can open it."""
+        path = self._of(Target.CHECKPOINT).path
         return path.with_credentials() if isinstance(path, Url) else str(path)
 
-    def has(self, saved: Saved, parts: Iterable[range]) -> bool:
-        """Whether the folder is known to have these parts."""
-        return saved == self.complete or all((saved, each) in self._written for each in parts)
+    def _of(self, target: Target) -> Folder:
+        folder = self.folder if target is Target.CHECKPOINT else self._rescue
+        assert folder is not None
+        return folder
 
-    @property
-    def busy(self) -> bool:
-        """Whether a write runs."""
-        return self._thread is not None and self._thread.is_alive()
+    def _name(self, target: Target) -> str:
+        return printable(str(self._of(target).path))
 
-    @property
-    def is_due(self) -> bool:
-        """Whether the rest after the last write is over."""
-        return not self.busy and (time.monotonic() >= self._next_at or self.lags_behind(self.owed))
+    def _perform(self, effect: WriteEffect) -> None:
+        driver, report = self._driver, self._driver.job.report
+        match effect:
+            case do.BeginWrite(number, order) if order.fingerprints:
+                ranks = range(*driver.state.ring.part)
+                encoded = driver.fingerprints.encoded(order.saved.number, ranks)
+                self.spawn(effect, partial(self._add_fingerprints, number, order, ranks, encoded))
+            case do.BeginWrite(number, order):
+                driver.journal("write", write=number, target=order.target, saved=order.saved, parts=order.parts)
+                self.spawn(effect, partial(self._write, number, order, [driver.held(order.saved)]))
+            case do.TellWrite(order, seconds, str(location)):
+                text = f"checkpoint of step {order.saved.step}: {printable(location)}"
+                report("checkpoint_saved", None, text, position=order.saved.step, seconds=round(seconds, 3))
+            case do.TellWrite(order, failure=reason):
+                folder = self._name(order.target)
+                text = f"the checkpoint of step {order.saved.step} cannot be written to {folder}: {reason}"
+                report("checkpoint_failed", None, text, position=order.saved.step, reason=reason)
+                logger.error("%s", text)
+            case do.TellRescue():
+                self._tell_rescue(effect)
+            case do.DiscardBackup(saved):
+                self._discarded = saved
+            case do.Adopted(Saved(step=step)):
+                text = f"resuming the checkpoint of step {step} in {self._name(Target.CHECKPOINT)}"
+                report("checkpoint_loaded", None, text, position=step)
 
-    def lags_behind(self, tick: int) -> bool:
-        """Whether the folder works, and has got no savepoint from this tick on."""
-        return self._reached < tick and not self._failed
+    def _tell_rescue(self, effect: do.TellRescue) -> None:
+        saved, folder = effect.order.saved, self._name(Target.RESCUE)
+        ranks = sum(part.stop - part.first for part in effect.order.parts)
+        how = "copy these folders of all machines into one, and " * (ranks < saved.ranks) + "give that as --checkpoint"
+        if effect.backup:
+            text = "--grace may run out, so the state of step %d goes to %s, too. If this launcher is killed, %s"
+            logger.warning(text, saved.step, folder, how)
+        elif ranks < saved.ranks:
+            text = "%s has %d of the %d ranks of the savepoint of step %d. To go on, %s"
+            logger.error(text, folder, ranks, saved.ranks, saved.step, how)
+        elif not self._driver.job.alone:
+            logger.warning(
+                "this machine has saved the state of all. To go on, move it to a folder that all of them see"
+            )
 
-    def begin(self, saved: Saved, parts: Mapping[range, Sequence[Reader]], release: Callable[[], None]) -> None:
-        """Begin a write. It calls `release` once, when it reads the slots no longer."""
-        self._release, self._given_up, self._moved_at = [release], "", time.monotonic()
-        self.writing = saved
-        self._thread = threading.Thread(target=self._write, args=(saved, dict(parts)), name="coxless-disk", daemon=True)
-        self._thread.start()
+    def spawn(self, write: do.BeginWrite, work: Callable[[], None]) -> None:
+        """Run a write in the background."""
+        threading.Thread(target=work, name="coxless-disk", daemon=True).start()
 
-    def add_fingerprints(self, saved: Saved, ranks: range, encoded: str) -> None:
-        """Begin to write them beside their checkpoint. It counts as a write, so that no pruning comes between."""
+    def _add_fingerprints(self, number: int, order: Order, ranks: range, encoded: str) -> None:
+        with suppress(OSError, CoxlessError):  # a resume then says that it is not checked
+            if encoded:
+                self._of(order.target).add_fingerprints(order.saved, ranks, encoded.encode())
+        self._driver.dispatch(on.WriteEnded(number))
 
-        def write() -> None:
-            with suppress(OSError, CoxlessError):  # a resume then says that it is not checked
-                self.folder.add_fingerprints(saved, ranks, encoded.encode())
-
-        self.without_fingerprints, self._moved_at = None, time.monotonic()
-        self._thread = threading.Thread(target=write, name="coxless-disk", daemon=True)
-        self._thread.start()
-
-    def check(self) -> None:
-        """Give up a write that hangs while it has the slots."""
-        if self.busy and self._release and time.monotonic() - self._moved_at > STALLED:
-            logger.warning("the checkpoint folder %s has not answered for %g s", self, STALLED)
-            self.give_up(f"the folder has not answered for {STALLED:g} s")
-
-    def give_up(self, reason: str) -> None:
-        """Cancel the write, and free its slots at once."""
-        self._given_up = reason
-        self._released()
-
-    def wait(self, cancelled: Callable[[], bool], size: int) -> None:
-        """Wait for the write, unless it hangs. size: its bytes, which a flush sends without a sign of progress."""
-        patience = (_STALLED_AT_A_STOP if self.hurried else STALLED) + size / 1e7
-        while self._thread and self.busy and not cancelled() and time.monotonic() - self._moved_at < patience:
-            self._thread.join(0.02)
-
-    def _progress(self) -> None:
-        if self._given_up:
-            raise TimeoutError(self._given_up)
-        self._moved_at = time.monotonic()
-
-    def _released(self) -> None:
-        releases, self._release = self._release, []
-        while releases:
-            releases.pop()()
-
-    def _write(self, saved: Saved, parts: Mapping[range, Sequence[Reader]]) -> None:
-        began, rest = time.monotonic(), 0.0
+    def _write(self, number: int, order: Order, held: list[Held]) -> None:
+        """held: is emptied, so that the slots are free when the end is reported."""
+        driver, result = self._driver, on.WriteEnded(number, "the launcher has a fault of its own: see above")
         try:
-            path = self.folder.write_parts(saved, parts, progress=self._progress, released=self._released)
+            result = on.WriteEnded(number, location=self._write_parts(number, order, held.pop()))
         except (OSError, CoxlessError) as error:
-            rest, reason, self._failed = _RETRY, printable(str(error)), True
-            text = f"the checkpoint of step {saved.step} cannot be written to {self}: {reason}"
-            self._report("checkpoint_failed", None, text, position=saved.step, reason=reason)
-            logger.error("%s", text)
-        else:
-            self._written, self._reached, self._failed = {(saved, each) for each in parts}, saved.tick, False
-            self.without_fingerprints = saved
-            if path is not None and saved != self.complete:  # else the machine with the last part commits it
-                self.complete, seconds = saved, round(time.monotonic() - began, 3)
-                text = f"checkpoint of step {saved.step}: {printable(path)}"
-                self._report("checkpoint_saved", None, text, position=saved.step, seconds=seconds)
+            result = on.WriteEnded(number, printable(str(error)) or type(error).__name__)
         finally:
-            self._released()
-            self._next_at = time.monotonic() + max(rest, min(_REST * (time.monotonic() - began), 600.0))
+            with driver.lock:
+                driver.journal("wrote", write=number, ok=not result.failure, complete=result.location is not None)
+                driver.dispatch(result)
+
+    def _write_parts(self, number: int, order: Order, held: Held) -> str | None:
+        driver, folder, saved = self._driver, self._of(order.target), order.saved
+
+        def check() -> None:
+            if write_of(driver.state, number).cancelled:
+                raise TimeoutError("the write was cancelled")
+
+        def progress() -> None:
+            check()
+            if driver.clock() - write_of(driver.state, number).moved_at >= _TELL_EVERY:
+                driver.dispatch(on.WriteMoved(number))
+
+        def released() -> None:
+            driver.dispatch(on.WriteMoved(number, released=True))
+
+        def slots(part: Part) -> Sequence[Reader]:
+            if (peer := dict(order.remote).get(part)) is None:
+                return held.parts[range(*part)]
+            return [Remote(partial(self._fill, peer, check, saved.number, rank), saved.number) for rank in range(*part)]
+
+        if order.target is Target.RESCUE and not self._has_rescue:
+            folder.take()
+            self._has_rescue = True
+        parts = {range(*each): slots(each) for each in order.parts}
+        return folder.write_parts(saved, parts, progress=progress, released=released, holds=not order.periodic)
+
+    # --- Reading. These block, and raise OSError or CheckpointError
+
+    def open(self, past: Past, fallback: Fallback, progress: Progress) -> Fallback:
+        """Take the checkpoint folder over, and add its newest checkpoint to the fallback."""
+        if self.folder is None:
+            return fallback
+        self.folder.job = past.job
+        try:
+            found = self.folder.take(dict(past.damaged), progress)
+        except CheckpointError as error:
+            return fallback._replace(error=str(error))
+        if found is None:
+            return fallback
+        parts = tuple(Part(each.start, each.stop) for each in found.parts)
+        return fallback._replace(saved=found.saved, name=found.name, parts=parts)
+
+    def load(self, task: do.Load, progress: Progress) -> Held:
+        """Read parts of a checkpoint. Raises ValueError if it is damaged."""
+        driver, folder, held = self._driver, self._of(Target.CHECKPOINT), Held(task.saved, {})
+        for ranks in (range(*each) for each in task.parts):
+            descriptors = folder.open_part(task.name, ranks, driver.allocate, progress)
+            held.parts[ranks] = [Image.of_file(each, task.saved.number) for each in descriptors]
+            for encoded in folder.fingerprints(task.name, ranks):
+                with driver.lock:
+                    driver.fingerprints.adopt(task.saved.number, encoded)
+        return held
+
+    def close(self) -> None:
+        """Delete a backup that is not needed."""
+        if self._discarded is not None:
+            with suppress(OSError):
+                files.remove(self._rescue.path / catalogue.folder_of(self._discarded))
+                logger.warning("the state is safe, so its copy in %s is deleted", self._name(Target.RESCUE))

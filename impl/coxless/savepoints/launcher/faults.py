@@ -5,10 +5,19 @@ import signal
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from coxless._internal.pytorch.error_texts import NCCL_WATCHDOG, is_of_gloo, is_timeout
+from coxless._internal.pytorch.error_texts import (
+    NCCL_WATCHDOG,
+    NCCL_WATCHDOG_ERROR,
+    is_of_gloo,
+    is_own_error,
+    is_timeout,
+)
 
-_AFTER_A_TIMEOUT = 0.5
-"""Seconds in which the other ranks that have waited get their timeouts, too."""
+_AFTER_A_TIMEOUT = 0.5, 5.0
+"""Seconds in which the other ranks that have waited get their timeouts, too: with one suspect left, and with more."""
+_AFTER_THE_WATCHDOG = 10.0, 60.0
+"""The same with NCCL. There each rank times out by itself, while Gloo closes the connections."""
+_WATCHDOG = "NCCL's watchdog"
 _AFTER_A_CLOSE = 30.0
 """Seconds for a rank that has closed its group in a `finally` block to come out with its own error."""
 OF_A_COLLECTIVE = 5
@@ -72,7 +81,6 @@ class Fault(NamedTuple):
     hung: bool = False
     lateness: int = 0
     """Of the faults of several machines, the one with the lowest is the likeliest cause."""
-    raised: Raised | None = None
 
 
 def ended_well(seen: Evidence) -> bool:
@@ -85,26 +93,38 @@ def has_failed(seen: Evidence) -> bool:
     return bool(seen.raised or seen.hangs or seen.signalled) or (seen.code is not None and not ended_well(seen))
 
 
+def of_the_watchdog(line: str) -> Raised | None:
+    """The error that NCCL's watchdog reports in a line of stderr. After a timeout the process lives another minute."""
+    if NCCL_WATCHDOG in line:
+        return Raised("DistBackendError", NCCL_WATCHDOG, _WATCHDOG, "", in_collective=True)
+    if message := line.partition(NCCL_WATCHDOG_ERROR)[2]:
+        return Raised("DistBackendError", message[:300], _WATCHDOG, "", in_collective=not is_own_error(message))
+    return None
+
+
 def raised_in(lines: Sequence[str], code: int) -> Raised | None:
     """The error of a process that has not told the launcher, from the last lines of its stderr."""
     found, place = None, ""
     for line in (_PREFIX.sub("", each) for each in lines):
-        if code == -signal.SIGABRT and NCCL_WATCHDOG in line:
-            return Raised("DistBackendError", NCCL_WATCHDOG, "NCCL's watchdog", "", in_collective=True)
+        if code == -signal.SIGABRT and (told := of_the_watchdog(line)):
+            return told
         if frame := _FRAME.match(line):
             place = f"{frame[1]}:{frame[2]}"
         elif place and code == 1 and (error := _ERROR.fullmatch(line)):
             kind, message = error[1].rpartition(".")[2], (error[2] or "")[:300]
             in_collective = error[1].startswith("torch.distributed.Dist") or is_of_gloo(message)
-            found, place = Raised(kind, message, place, "", in_collective), ""
+            found, place = Raised(kind, message, place, "", in_collective and not is_own_error(message)), ""
     return found
 
 
-def first_cause(ranks: Sequence[Evidence], waited: float, first_rank: int = 0) -> Fault | None:
+def first_cause(
+    ranks: Sequence[Evidence], waited: float, first_rank: int = 0, others_silent: bool | None = None
+) -> Fault | None:
     """The culprit among the ranks of a start that has failed.
 
     waited: the seconds since the first failure. None: only collectives have failed, and their cause may still show.
     first_rank: the number in the job of what the evidence calls rank 0.
+    others_silent: whether another machine has a rank that runs and has not failed; None: there is no other.
     """
     failed = [each for each in ranks if has_failed(each)]
     own = [each for each in failed if each.raised is None or not each.raised.in_collective]
@@ -113,8 +133,10 @@ def first_cause(ranks: Sequence[Evidence], waited: float, first_rank: int = 0) -
         return _own_fault(seen)._replace(lateness=_lateness(seen))
     first = failed[0]
     assert first.raised is not None
-    patience = _AFTER_A_TIMEOUT if is_timeout(first.raised.message) else _AFTER_A_CLOSE
-    if waited < patience and any(each.code is None and not has_failed(each) for each in ranks):
+    silent = sum(each.code is None and not has_failed(each) for each in ranks)
+    is_unclear = silent > 1 if others_silent is None else others_silent
+    patience = (_AFTER_THE_WATCHDOG if first.raised.place == _WATCHDOG else _AFTER_A_TIMEOUT)[is_unclear]
+    if silent and waited < (patience if is_timeout(first.raised.message) else _AFTER_A_CLOSE):
         return None
     error = f"{first.raised.kind} at {first.raised.place}: {first.raised.message}"
     for seen in sorted(ranks, key=lambda each: each.code is not None):
@@ -124,7 +146,7 @@ def first_cause(ranks: Sequence[Evidence], waited: float, first_rank: int = 0) -
             reason = f"{what} (rank {first_rank + first.rank} has raised {error})"
             identity = what, first.raised.place, seen.step
             return Fault(seen.rank, reason, identity, first.raised.traceback, hung, OF_A_COLLECTIVE - 1)
-    return _own_fault(first)._replace(lateness=OF_A_COLLECTIVE, raised=first.raised)
+    return _own_fault(first)._replace(lateness=OF_A_COLLECTIVE)
 
 
 def with_remedy(fault: Fault, *, in_set_up: bool, is_repeated: bool) -> Fault:

@@ -1,14 +1,12 @@
-"""What has happened to the savepoints of a job: the figures for the interval, and the words for everybody else."""
+"""What has happened to the savepoints of a job, for the log, the events and `coxless status`."""
 
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from statistics import median_low
 from typing import Any, NamedTuple
 
 from coxless.metrics.catalogue import ITERATION, ITERATIONS, SAVEPOINT_AGE, SAVEPOINT_INTERVAL
 from coxless.metrics.counts import COUNTS
-from coxless.savepoints.interval import interval
 from coxless.savepoints.launcher.faults import Fault
 
 Report = Callable[..., None]
@@ -18,8 +16,6 @@ _SHOWN = 20
 _SHOWN_REASON = 200
 """And so many characters of each reason. One may take 12 bytes as JSON, and a published text has at most 64 KiB."""
 _RATE_SAMPLES = 20
-_SECOND_SAMPLE = 60.0
-"""Seconds until the second savepoint at most: the first pause may have been long by chance."""
 
 
 class Taken(NamedTuple):
@@ -80,53 +76,35 @@ class History:
 
     def __init__(self, report: Report) -> None:
         self._report = report
-        self._began = time.monotonic()
-        self._pauses: deque[float] = deque(maxlen=3)
-        self._mirrors: deque[float] = deque(maxlen=3)
         self.latest: Taken | None = None
         self._count = self._failures = 0
         self._faults: deque[dict[str, Any]] = deque(maxlen=_SHOWN)
         self._outage: _Outage | None = None
         self._inherited: _Outage | None = None
+        self._inherited_age = 0.0
         self._steps = _Steps()
         self.resumed_at = 0
         """The step of the savepoint that the present start has resumed."""
         self.last_cost = 0.0, 0
         """Of the last fault: the pause, and the steps that were repeated."""
-        self._refusal: str | None = None
+        self.refusal: str | None = None
         """Why the last round has failed, unless a later one was committed."""
-
-    @property
-    def pause(self) -> float:
-        """What a savepoint costs the slowest rank."""
-        return median_low(self._pauses) if self._pauses else 0.0
 
     @property
     def has_trained(self) -> bool:
         """Whether all ranks of some start have entered a tracked loop."""
         return self._steps.began is not None
 
-    def interval(self, *, restarts: bool = False) -> float:
-        """The time from the latest savepoint to the next. restarts: the ranks have ended, and `fault` may follow."""
-        cost = self.pause + (median_low(self._mirrors) if self._mirrors else 0.0)
-        seconds = interval(cost, time.monotonic() - self._began, max(self._failures, restarts))
-        return seconds if len(self._pauses) > 1 else min(seconds, _SECOND_SAMPLE)
-
-    def mirrored(self, seconds: float) -> None:
-        """The launcher has taken this processor time for a savepoint, which the ranks may have needed."""
-        self._mirrors.append(seconds)
-
     def committed(self, taken: Taken, pause: float) -> None:
         """The crew has committed a savepoint."""
-        self.latest, self._count, self._refusal = taken, self._count + 1, None
-        self._pauses.append(pause)
+        self.latest, self._count, self.refusal = taken, self._count + 1, None
         size = f"{taken.size / 2**20:.1f} MiB" if taken.size >= 2**20 else f"{taken.size / 2**10:.0f} KiB"
         text = f"savepoint at step {taken.step}: {size}, after a pause of {1e3 * pause:.1f} ms"
         self._report("savepoint_committed", None, text, position=taken.step, seconds=round(pause, 6), size=taken.size)
 
     def failed(self, step: int, reason: str) -> None:
         """A round has ended without a savepoint."""
-        self._refusal = reason[:_SHOWN_REASON]
+        self.refusal = reason[:_SHOWN_REASON]
         self._report("savepoint_failed", None, f"no savepoint at step {step}: {reason}", position=step, reason=reason)
 
     def fault(self, fault: Fault, step: int, since: float) -> None:
@@ -159,7 +137,11 @@ class History:
     def inherit(self, step: int, seconds: float, age: float) -> None:
         """This machine joins a job that has stood at a step for some seconds, with a savepoint of this age."""
         self._inherited = _Outage(time.monotonic() - seconds, step)
-        self.latest = self.latest and self.latest._replace(at=time.monotonic() - age)
+        self._inherited_age = age
+
+    def adopted(self, taken: Taken | None) -> None:
+        """The job goes on from a savepoint of other machines or of a checkpoint."""
+        self.latest, self._inherited_age = taken and taken._replace(at=taken.at - self._inherited_age), 0.0
 
     def running(self, step: int) -> None:
         """All ranks of a start train, from this step on."""
@@ -174,28 +156,26 @@ class History:
             text = f"all ranks have resumed at step {step}, after a pause of {pause:.1f} s: {again} repeated"
             self._report("savepoint_resumed", None, text, position=step, **facts)
 
-    def sample(self, positions: Sequence[int], every: int | None, first: int = 0) -> dict[str, Any]:
+    def sample(self, positions: Sequence[int], interval: float | None, first: int = 0) -> dict[str, Any]:
         """Update the metrics with each rank's present step, and return this part of `coxless status`.
 
-        every: the fixed number of steps between two savepoints. first: the lowest rank of this machine.
+        interval: between two savepoints, unless it is fixed in steps. first: the lowest rank of this machine.
         """
-        steps, latest, chosen = self._steps, self.latest, None if every else round(self.interval(), 3)
+        steps, latest = self._steps, self.latest
         steps.sample([max(step, latest.step if latest else 0) for step in positions], first)  # a new page has zeros
         if (since := latest.at if latest else steps.began) is not None:
             COUNTS.tell(SAVEPOINT_AGE, None, since)
-        if chosen is not None:
-            COUNTS.tell(SAVEPOINT_INTERVAL, None, chosen)
+        if interval is not None:
+            COUNTS.tell(SAVEPOINT_INTERVAL, None, interval)
         now = time.monotonic()
         return {
             "positions": list(steps.positions),
             "rate": steps.rate,
             "still": round(now - steps.moved_at, 3),
-            "every": every,
-            "interval": chosen,
+            "interval": interval,
             "latest": latest and {"position": latest.step, "age": round(now - latest.at, 3), "size": latest.size},
             "committed": self._count,
-            "refusal": self._refusal,
-            "pause": round(self.pause, 6),
+            "refusal": self.refusal,
             "failures": self._failures,
             "faults": list(self._faults),
             "restarting": self._outage and round(now - self._outage.since, 3),

@@ -58,7 +58,7 @@ class Memory:
         if old and size <= held <= _padded(size):
             return old
         size = _padded(size)
-        free = room() - sum(map(_untouched, self._slots.values()))
+        free = self.free()
         if old and old.in_memory and size - held <= max(free, 0):
             os.ftruncate(old.descriptor, size)
             return old
@@ -70,6 +70,10 @@ class Memory:
             self.put(rank, number, slot := self._file(size, free))
         return slot
 
+    def free(self) -> int:
+        """The bytes of memory that further slots may take."""
+        return room() - sum(map(_untouched, self._slots.values()))
+
     def detached(self, size: int) -> int:
         """The descriptor of a new file with room for so many bytes, which the caller closes. Raises OSError."""
         self.reserve(-1, 0, size)
@@ -79,7 +83,7 @@ class Memory:
         reason = "no folder on a disk was found"
         for folder in self._folders:
             try:
-                if _file_system(folder) in _IN_MEMORY:
+                if _mount_of(folder.resolve())[1] in _IN_MEMORY:
                     continue
                 with tempfile.TemporaryFile(dir=folder, prefix="coxless-slot-") as file:
                     os.posix_fallocate(file.fileno(), 0, size)  # else a full disk would be a SIGBUS in the rank
@@ -143,12 +147,18 @@ def _numbers(path: Path) -> dict[str, int]:
         return {}
 
 
-def _file_system(folder: Path) -> str:
-    """Its type, such as ext4."""
-    found, resolved = "", folder.resolve()
+def is_other_disk(folder: Path, other: Path | None) -> bool:
+    """Whether a folder is on a disk, and on another mount than the other. It touches neither: a mount may hang."""
+    mount = _mount_of(folder.absolute())
+    return mount[1] not in _IN_MEMORY and (other is None or mount != _mount_of(other.absolute()))
+
+
+def _mount_of(folder: Path) -> tuple[str, str]:
+    """The mount point of an absolute path, and its type, such as ext4."""
+    found = "", ""
     with suppress(OSError):
         for line in Path("/proc/self/mounts").read_text(errors="replace").splitlines():
             _, point, kind, *_ = line.split()
-            if resolved.is_relative_to(re.sub(r"\\([0-7]{3})", lambda octal: chr(int(octal[1], 8)), point)):
-                found = kind
+            if folder.is_relative_to(re.sub(r"\\([0-7]{3})", lambda octal: chr(int(octal[1], 8)), point)):
+                found = point, kind
     return found

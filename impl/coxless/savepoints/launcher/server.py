@@ -8,15 +8,16 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Self
+from typing import Any, Self
 
-from coxless.savepoints import messages
+from coxless.savepoints import calls, messages
+from coxless.savepoints.codec import encode
 from coxless.savepoints.launcher.faults import Raised
-from coxless.savepoints.messages import Message, Result
+from coxless.savepoints.messages import Result
 
 logger = logging.getLogger(__name__)
 
-Reply = tuple[Message, Sequence[int]]
+Reply = tuple[object, Sequence[int]]
 """An answer, and descriptors that are closed when it is sent."""
 
 
@@ -33,6 +34,8 @@ class Start:
     began: float = field(default_factory=time.time)
     attached: set[int] = field(default_factory=set)
     """The ranks that have called `track`."""
+    restarted: bool = False
+    """The job has had an earlier start. All machines agree in that."""
     begun: bool = False
     """Its savepoint is chosen."""
     running: set[int] = field(default_factory=set)
@@ -69,8 +72,8 @@ class Parked:
     """A process that has left its elastic function, and waits for the next start."""
 
     since: int
-    """It can call the function again only to resume a savepoint from this tick on; with -1, also none."""
-    answer: Message | None = None
+    """See `calls.Park`."""
+    answer: calls.Unparked | None = None
 
 
 @dataclass
@@ -84,7 +87,7 @@ class Peer:
 class Server:
     """Listens from its construction until `close`."""
 
-    def __init__(self, answer: Callable[[Peer, Message], Reply]) -> None:
+    def __init__(self, answer: Callable[[Peer, calls.Call[Any]], Reply]) -> None:
         """answer: called in the connection's thread. ConnectionError from it ends the connection."""
         self.name = f"coxless-savepoints-{os.urandom(12).hex()}"
         self._answer = answer
@@ -109,9 +112,9 @@ class Server:
         try:
             while messages.is_own_user(connection):
                 message, _ = messages.receive(connection)
-                answer, descriptors = self._answer(peer, message)
+                answer, descriptors = self._answer(peer, calls.decode(message))
                 try:
-                    messages.send(connection, answer | {"call": message["call"]}, descriptors)
+                    messages.send(connection, encode(answer) | {"call": message["call"]}, descriptors)
                 finally:
                     for descriptor in descriptors:
                         os.close(descriptor)

@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from torch.optim import Optimizer
 
+from coxless.savepoints.calls import Checked, Fingerprint, GetExpected
 from coxless.savepoints.client import Client
 from coxless.savepoints.messages import STEP, Result
 from coxless.tracking.resumes import fingerprint
@@ -92,7 +93,7 @@ class Check:
 
     def resumed(self, savepoint: int, rank: int, context: Context) -> None:
         """All is restored. rank: the one whose state this is."""
-        expected = self._client.call("expected", savepoint=savepoint, rank=rank)[0]["entries"]
+        expected = self._client.call(GetExpected(savepoint, rank)).entries
         if context.applied:
             expected = {key: each for key, each in expected.items() if key.startswith(_BATCH)}
         self._steps = [step := _Step(savepoint, is_own=not context.resized)]
@@ -139,12 +140,7 @@ class Check:
         comparison = self._comparison
         if comparison and comparison.step is step and (then := comparison.expected.pop(key, None)) is not None:
             self._compare(comparison, key, then, entry)
-        facts = {
-            "savepoint": step.savepoint,
-            "entries": {key: entry} if step.is_own else {},
-            "complete": key == _WEIGHTS,
-        }
-        if self._client.call("fingerprint", **facts)[0].get("drill"):
+        if self._client.call(Fingerprint(step.savepoint, {key: entry} if step.is_own else {}, key == _WEIGHTS)).drill:
             self._client.row[STEP] = self._client.step + 1  # the boundary is not counted yet
             os.kill(os.getpid(), signal.SIGKILL)
 
@@ -181,7 +177,7 @@ class Check:
             result, reason, _ = finding
             if comparison.context.changed:
                 reason = f"{reason.rstrip('.')}. The set-up has computed other values for {comparison.context.changed}"
-            self._client.call("checked", result=result, reason=reason[:1500])
+            self._client.call(Checked(result, reason[:1500]))
 
 
 def _why_unchecked(comparison: _Comparison) -> str:

@@ -14,8 +14,7 @@ from coxless.savepoints.checkpoints import Saved
 from coxless.savepoints.cluster.records import Machine
 from coxless.savepoints.cluster.transfer import Transfers, fill
 from coxless.savepoints.cluster.wire import Wire
-from coxless.savepoints.images import Image, Remote
-from coxless.savepoints.launcher.holdings import Held
+from coxless.savepoints.images import Held, Image, Remote
 from coxless.savepoints.slots import ALIGNMENT
 from coxless.savepoints.trees import Flattened
 from coxless.savepoints.writer import Layout, Mapped

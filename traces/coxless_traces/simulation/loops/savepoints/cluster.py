@@ -155,13 +155,15 @@ class Cluster:
 
         def hear(event: Event) -> None:
             logger.info("%s", event)
-            holdings: Any = supervisor._savepoints and supervisor._savepoints.holdings
-            if event.name == "savepoint_committed":
-                self.promises.committed(host, holdings.latest.saved.number)
+            state: Any = supervisor._savepoints and supervisor._savepoints.driver.state
+            if event.name == "savepoint_committed":  # at the end of a job the round stays open
+                self.promises.committed(
+                    host, (state.rounds.facts.saved if state.ring.together else state.latest).number
+                )
             elif event.name == "savepoint_failed":
                 self.promises.failed(host)
-            elif event.name == "checkpoint_saved" and holdings.archiver and holdings.archiver.complete:
-                self.promises.archived(holdings.archiver.complete.number)
+            elif event.name == "checkpoint_saved" and state.checkpoints.complete:
+                self.promises.archived(state.checkpoints.complete.number)
 
         supervisor = supervising.Supervisor(
             ["train.py"],
@@ -174,6 +176,7 @@ class Cluster:
             on_event=hear,
             environment={name: str(value) for name, value in variables.items() if value},
         )
+        host.state = lambda: supervisor._savepoints.driver.state if supervisor._savepoints else None
         host.launcher.handlers[signal.SIGTERM] = lambda *_: supervisor.request_stop()
         try:
             code = supervisor.run()
@@ -181,9 +184,9 @@ class Cluster:
             if not isinstance(error, StoreUnreachableError) and "is running already" not in str(error):
                 raise
             raise SystemExit(2) from None
-        self.promises.rescued |= supervisor._savepoints is not None and supervisor._savepoints.holdings.rescued
-        self.promises.ended(host, code, supervisor._starts.reason if supervisor._starts else "")
-        result = supervisor._node.result if supervisor._node else None
+        self.promises.rescued |= supervisor._savepoints is not None and supervisor._savepoints.rescued
+        self.promises.ended(host, code, supervisor._group.reason if supervisor._group else "")
+        result = supervisor._savepoints.driver.state.ring.result if supervisor._savepoints else None
         self.promises.is_over |= result is not None and result.outcome is Outcome.FINISHED  # despite a SIGTERM
         raise SystemExit(code)
 
@@ -205,6 +208,9 @@ class _Rank(SimulatedRank):
 
     def signal_main_thread(self, number: int) -> None:
         """It has no stack to print."""
+
+    def leftovers(self) -> tuple[int, ...]:
+        return ()
 
     def tokens(self) -> list[str]:
         return []

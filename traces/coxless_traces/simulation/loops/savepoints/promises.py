@@ -2,8 +2,10 @@
 
 import math
 from collections import Counter
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from coxless.savepoints.lifecycle.state import Launcher
 from coxless_traces.simulation.machine.scheduler import Process, Scheduler
 
 _HARMLESS = {"slow disk", "cut", "finish"}
@@ -33,6 +35,8 @@ class Host:
     failures: int = 0
     """Of savepoints, since the last commit and the last fault."""
     replaced_after: float = 1.0
+    state: Callable[[], Launcher | None] = lambda: None
+    """For aiming faults. No promise reads it."""
 
     @property
     def runs(self) -> bool:

@@ -9,8 +9,9 @@ import torch
 from torch import Tensor
 
 from coxless.errors import CoxlessError
-from coxless.savepoints import slots, trees
+from coxless.savepoints import calls, slots, trees
 from coxless.savepoints.client import SHARED, Client
+from coxless.savepoints.launcher.faults import Raised
 from coxless.savepoints.messages import RELEASED
 from coxless_traces.simulation.loops.savepoints.promises import Group, Host, Promises
 from coxless_traces.simulation.machine.scheduler import Process
@@ -68,11 +69,13 @@ class Script:
                 self._train(client, group, host)
             except (CollectiveError, OSError, _PlantedError) as error:
                 kind = str(error).partition(":")[0] if isinstance(error, _PlantedError) else type(error).__name__
-                client.call("raised", error=[kind, str(error), "train.py:1", "", isinstance(error, CollectiveError)])
+                client.call(
+                    calls.Failed(Raised(kind, str(error), "train.py:1", "", isinstance(error, CollectiveError)))
+                )
                 raise SystemExit(1) from None
             client.row[RELEASED] = 1
             group.finished += 1
-            client.call("finished")
+            client.call(calls.Finished())
         except CoxlessError as error:
             if "is gone" not in str(error):
                 raise
@@ -82,6 +85,8 @@ class Script:
         scheduler, chance, here = self._scheduler, self._scheduler.random, len(host.ranks)
         short = self._short is not None and client.rank // here == self._short % (client.size // here)
         position = self._resume(client)
+        if client.resume and client.reads_remotely:
+            client.call(calls.Loaded())
         self._promises.resumed(group, position)
         client.running()
         while position < self.last:
@@ -100,13 +105,13 @@ class Script:
             if position % EPOCH == _SHORT * short:
                 client.loop_ended(outermost=False)
             in_loop = not short or position % EPOCH < _SHORT
-            if in_loop and client.reached(stepped=True, wanted=position == self.last):
+            if in_loop and client.reached(stepped=True, wanted=position == self.last, final=position == self.last):
                 self._save(client, group, position)
         client.loop_ended(outermost=True)
 
     def _save(self, client: Client, group: Group, position: int) -> None:
         if client._grant is not None:
-            self._promises.written[client._grant["number"]] = group, position
+            self._promises.written[client._grant.number] = group, position
         self._scheduler.sleep(self._scheduler.random.uniform(0.0, 0.02))
         replicated, private = _state(position, client.rank)
         client.save({SHARED: [replicated, private], "position": position}, {}, [position])

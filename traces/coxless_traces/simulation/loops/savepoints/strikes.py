@@ -6,20 +6,14 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
+from coxless.savepoints.lifecycle.effects import Pull, Send, Vote
+from coxless.savepoints.lifecycle.state import Phase
 from coxless_traces.simulation.faults import Fault
 from coxless_traces.simulation.loops.savepoints.cluster import Cluster
 from coxless_traces.simulation.loops.savepoints.promises import Host
 from coxless_traces.simulation.network.links import RARE, Cut
 
-_PHASES = {
-    "end_together": "the ending",
-    "Recovery._fetch": "a fetch",
-    "Recovery.run": "a recovery",
-    "Transfers.pull": "a mirror's pull",
-    "Membership.vote": "a vote",
-    "Commits._lead": "a fence",
-    "Commits._commit": "a commit",
-}
+_IN_A_START: dict[type, str] = {Pull: "a mirror's pull", Vote: "a vote", Send: "a commit"}
 _SELDOM = {"a fetch": 0.1, "the ending": 0.03, "a recovery": 0.005}
 """The chance that a message counts as rare."""
 _NEVER_REPLACED = 20.0
@@ -28,7 +22,7 @@ _EVERYBODY = frozenset(range(1 << 12))
 
 
 class Strikes:
-    """Goes through the schedule. It counts only the messages of a launcher that is in one of the `_PHASES`."""
+    """Goes through the schedule. It counts only the messages of a launcher that is in some `_phase`."""
 
     def __init__(self, cluster: Cluster, faults: Sequence[Fault], tell: Callable[[str, Fault], object]) -> None:
         """tell: called with "done" or "left out", and the fault."""
@@ -179,10 +173,11 @@ class Strikes:
 
 
 def _phase(host: Host) -> str:
-    """What the launcher's thread in the crew is doing."""
-    thread = next((each.greenlet for each in host.launcher.tasks if each.name == "coxless-commits"), None)
-    frame, names = thread.gr_frame if thread else None, set()
-    while frame:
-        names.add(frame.f_code.co_qualname)
-        frame = frame.f_back
-    return next((phase for name, phase in _PHASES.items() if name in names), "")
+    """What the launcher is busy with, if anything."""
+    if (state := host.state()) is None:
+        return ""
+    if state.ring.phase in (Phase.WRITING, Phase.SECURING):
+        return "the ending"
+    if state.ring.phase in (Phase.REPORTING, Phase.PREPARING, Phase.WAITING):
+        return "a fetch" if isinstance(state.ring.task, Pull) else "a recovery"
+    return _IN_A_START.get(type(state.ring.task), "a fence" * (state.rounds.fenced_at is not None))

@@ -8,9 +8,7 @@ from typing import Any
 
 from coxless.savepoints import messages
 from coxless.savepoints.cluster import peers
-from coxless.savepoints.cluster.context import Context
 from coxless.savepoints.launcher import memory
-from coxless.savepoints.launcher.rounds import Facts
 from coxless.stores.listening import bind, listen
 from coxless_traces.simulation.loops.savepoints.sockets import End, Sockets
 from coxless_traces.simulation.machine.scheduler import Scheduler, called_by_torch
@@ -95,7 +93,4 @@ def standins(files: Files, sockets: Sockets) -> list[tuple[object, object]]:
         (peers.own_address, lambda _: "10.0.{}.{}".format(*divmod(network.ranks[scheduler.running()], 256))),
         (bind, lambda host, port: sockets.create_server((host, port))),
         (listen, lambda bound, host: bound),
-        # These two have the real clock as a default.
-        (Facts, lambda *given, **named: partial(Facts, at=scheduler.now)(*given, **named)),
-        (Context, lambda holdings: Context(holdings, since=scheduler.now)),
     ]

@@ -1,0 +1,287 @@
+"""What a rank asks its launcher. A `Call[R]` is answered by an `R`."""
+
+from typing import Any, Generic, NamedTuple, TypeVar
+
+from coxless.savepoints.codec import Decoder, message
+from coxless.savepoints.launcher.faults import Raised
+from coxless.savepoints.machine import Saved
+from coxless.savepoints.messages import Elastic, Result
+
+R = TypeVar("R")
+
+
+class Call(Generic[R]):
+    """A message from a rank."""
+
+
+class Owners(NamedTuple):
+    """By name, the local rank that copies a tensor which several have."""
+
+    version: int
+    ranks: dict[str, int]
+
+
+@message
+class Done:
+    """The answer that says nothing."""
+
+
+@message
+class Welcome:
+    """A rank's place in the start. The descriptor of the page comes with it, unless there is a `refusal`."""
+
+    refusal: str = ""
+    rank: int = 0
+    row: int = 0
+    size: int = 0
+    full_size: int = 0
+    every: int | None = None
+    may_shrink: bool = False
+    launch: str = ""
+    restarted: bool = False
+    drills: bool = False
+    began: float = 0.0
+    resume: Saved | None = None
+    reads_remotely: bool = False
+    released: str | None = None
+    store: str = ""
+    """Only an elastic function gets this, since it may hold a password."""
+    name: str = ""
+    iteration: int = 0
+    archives: bool = False
+
+
+@message
+class Hello(Call[Welcome]):
+    """The first message of a connection."""
+
+    start: str
+    process: int
+    rank: str | None
+    """As in the environment, and so is `world_size`."""
+    world_size: str | None
+    only_asks: bool
+    elastic: Elastic | None
+
+
+@message
+class Unparked:
+    """The number of the next start, or why the job is over."""
+
+    start: int | None = None
+    over: str = "it has ended"
+    failed: bool = False
+    state_lost: bool = False
+
+
+@message
+class Park(Call[Unparked]):
+    """In place of `Hello`: the process has left its elastic function, and waits for the next start."""
+
+    start: str
+    process: int
+    since: int
+    """It can call the function again only to resume a savepoint from this tick on; with -1, also none."""
+
+
+@message
+class Grant:
+    """Whether the rank writes a savepoint at its boundary."""
+
+    waited: float
+    step: int
+    slot: int | None
+    """None: it goes on without."""
+    number: int
+    owners: Owners | None
+
+
+@message
+class Ask(Call[Grant]):
+    """The rank is at a boundary. See `lifecycle.events.Asked`."""
+
+    tick: int
+    step: int
+    plan: int
+    wanted: bool
+    final: bool
+    bound: tuple[int, float] | None = None
+
+
+@message
+class Surveyed:
+    """The owners, and the seconds for which the rank has waited for the other surveys."""
+
+    owners: Owners
+    waited: float = 0.0
+
+
+@message
+class GetOwners(Call[Surveyed]):
+    """Asks for the owners that an earlier start has found."""
+
+
+@message
+class Survey(Call[Surveyed]):
+    """The checksum and the bytes of each tensor that has no owner yet."""
+
+    tick: int
+    tensors: dict[str, tuple[str, int]]
+
+
+@message
+class Descriptor:
+    """Comes with a file, or says why there is none."""
+
+    reason: str = ""
+    in_memory: bool = False
+
+
+@message
+class Reserve(Call[Descriptor]):
+    """Asks for a slot with room for so many bytes."""
+
+    slot: int
+    size: int
+
+
+@message
+class Written(Call[Done]):
+    """The rank's copy is complete."""
+
+    shared: dict[str, tuple[int, str]]
+    place: str
+    pause: float
+    size: int
+    plan: int
+    owed: bool = False
+    """The savepoint has to go to the checkpoint folder without a rest."""
+
+
+@message
+class NotWritten(Call[Done]):
+    """The rank's copy has failed."""
+
+    reason: str
+
+
+@message
+class Latest:
+    """The last committed savepoint."""
+
+    saved: Saved | None
+
+
+@message
+class GetCommitted(Call[Latest]):
+    """Asks from where a fault would resume."""
+
+    waits: bool
+    """For the decision of an open round, up to some seconds."""
+
+
+@message
+class GetLast(Call[Latest]):
+    """A training is over, and the rank waits for the decision of its last round."""
+
+
+@message
+class Extents:
+    """Where a slot lies in the descriptors: the index, offset and length of each piece. Empty: on another machine."""
+
+    pieces: tuple[tuple[int, int, int], ...]
+
+
+@message
+class Open(Call[Extents]):
+    """Asks for a rank's slot of the savepoint to resume."""
+
+    rank: int
+
+
+@message
+class Read(Call[Descriptor]):
+    """Asks for bytes of a slot on another machine."""
+
+    rank: int
+    offset: int
+    length: int
+
+
+@message
+class Loaded(Call[Done]):
+    """The rank has read its share of a savepoint, and waits while other ranks read theirs."""
+
+
+@message
+class Running(Call[Done]):
+    """The rank has resumed, or begun to train."""
+
+
+@message
+class Timeout(Call[Done]):
+    """The longest timeout of the script's collectives, and whether torch enforces it."""
+
+    seconds: float
+    applied: bool
+
+
+@message
+class Failed(Call[Done]):
+    """The script has raised an error."""
+
+    error: Raised
+
+
+@message
+class Refuse(Call[Done]):
+    """The script cannot train with this world size. No answer comes."""
+
+    reason: str
+
+
+@message
+class Finished(Call[Done]):
+    """The script has run to its last line."""
+
+
+@message
+class Noted:
+    """Whether `--drill` wants the rank to kill itself now."""
+
+    drill: bool = False
+
+
+@message
+class Fingerprint(Call[Noted]):
+    """What the rank has seen in the step after a savepoint."""
+
+    savepoint: int
+    entries: dict[str, Any]
+    complete: bool
+
+
+@message
+class Expected:
+    """The fingerprint of the first run."""
+
+    entries: dict[str, Any]
+
+
+@message
+class GetExpected(Call[Expected]):
+    """Asks for a rank's fingerprint of the step after a savepoint."""
+
+    savepoint: int
+    rank: int
+
+
+@message
+class Checked(Call[Done]):
+    """How the first step of the resume compares with the first run."""
+
+    result: Result
+    reason: str
+
+
+decode = Decoder(*globals().values())

@@ -1,0 +1,52 @@
+"""Typed messages and records as JSON. Decoding checks each value against its annotation."""
+
+from dataclasses import dataclass, is_dataclass
+from enum import Enum
+from types import UnionType
+from typing import Any, TypeVar, dataclass_transform, get_args, get_origin
+
+T = TypeVar("T")
+Json = dict[str, Any]
+
+
+@dataclass_transform(frozen_default=True)
+def message(kind: type[T]) -> type[T]:
+    """Make a class a frozen dataclass. Unlike tuples, messages of different kinds are never equal."""
+    return dataclass(frozen=True)(kind)
+
+
+def encode(value: object) -> Json:
+    """The fields of a message, with its kind."""
+    return {"kind": type(value).__name__.lower(), **vars(value)}
+
+
+class Decoder:
+    """Undoes `encode`, for some kinds of messages."""
+
+    def __init__(self, *kinds: Any) -> None:
+        self._kinds = {each.__name__.lower(): each for each in kinds if isinstance(each, type) and is_dataclass(each)}
+
+    def __call__(self, fields: Json) -> Any:
+        """Return the message. Further fields are ignored. Raises ValueError."""
+        try:
+            kind = self._kinds[fields["kind"]]
+            return kind(*(typed(field.type, fields[name]) for name, field in kind.__dataclass_fields__.items()))
+        except (KeyError, TypeError) as error:
+            raise ValueError(f"a message is unknown or incomplete: {error}") from None
+
+
+def typed(kind: Any, value: object) -> Any:
+    """Convert parsed JSON to a type. The contents of a dictionary are not checked. Raises ValueError."""
+    if type(value) is kind or (isinstance(value, dict) and get_origin(kind) is dict):
+        return value
+    if isinstance(kind, UnionType):  # with None
+        return None if value is None else typed(get_args(kind)[0], value)
+    if isinstance(value, list) and get_origin(kind) is tuple:
+        kinds = get_args(kind)
+        pairs = zip(kinds[:1] * len(value) if kinds[-1] is ... else kinds, value, strict=True)
+        return tuple(typed(*pair) for pair in pairs)
+    if isinstance(value, list) and hasattr(kind, "_fields"):
+        return kind(*(typed(*pair) for pair in zip(kind.__annotations__.values(), value, strict=True)))
+    if (type(value), kind) == (int, float) or (type(value) is str and isinstance(kind, type(Enum))):
+        return kind(value)
+    raise ValueError(f"not a value of {kind}")

@@ -1,0 +1,162 @@
+"""The end of a launcher: the newest whole state goes to the checkpoint folder, to a rescue folder, or to its peers."""
+
+from coxless.savepoints.cluster.notices import Halt
+from coxless.savepoints.cluster.planning import is_whole
+from coxless.savepoints.cluster.records import Ending, Machine, Outcome, Plan
+from coxless.savepoints.lifecycle import checkpoints, control, tasks
+from coxless.savepoints.lifecycle import effects as do
+from coxless.savepoints.lifecycle import events as on
+from coxless.savepoints.lifecycle.effects import CrewTask, Effects, Order, Target
+from coxless.savepoints.lifecycle.state import Launcher, Phase
+
+WITHOUT_STATE = 5.0
+"""Seconds that a launcher takes to leave if nothing depends on it."""
+
+
+def begin(state: Launcher, plan: Plan, me: Machine) -> Launcher:
+    """The plan ends the job. Each machine writes its parts, and then the first sees that they are all there."""
+    assert plan.ending is not None
+    if plan.ending.outcome is not Outcome.STOPPED:  # a machine that comes now can take that job over
+        state = state.with_ring(ending=plan.ending)
+    if state.config.checkpoints and plan.saved is not None and (parts := plan.written_by(me)):
+        state = state.with_checkpoints(order=Order(Target.CHECKPOINT, plan.saved, parts))
+    return state.with_ring(phase=Phase.WRITING, result=plan.ending, orders=())
+
+
+def depart(state: Launcher, reason: str, out: Effects) -> Launcher:
+    """The machines that stay have the savepoint. reason: why this one is left out; "" if it was stopped."""
+    result = Ending(Outcome.FAILED, f"this machine is left out: {reason}") if reason else Ending(Outcome.STOPPED)
+    return _leave(_discard_backup(state, out).with_ring(result=result, vacates=True))
+
+
+def crew_lost(state: Launcher, event: on.CrewLost) -> Launcher:
+    """This launcher cannot take part any more. Whatever the cause, the savepoint must not go with it."""
+    ring = state.ring
+    state = control.halted(state, Halt()).with_ring(task=None)
+    if ring.phase in (Phase.RESCUING, Phase.LEAVING, Phase.LEFT):
+        return state.with_ring(phase=Phase.LEFT) if isinstance(ring.task, do.Leave) else state
+    result = ring.ending if ring.ending and not event.superseded else Ending(Outcome.FAILED, event.reason)
+    state = state.with_ring(result=result, vacates=event.superseded)
+    return _leave(state) if event.obsolete else _rescue(state)
+
+
+def next_task(state: Launcher, out: Effects) -> Launcher:
+    """Try the next way to keep the state, vote, or leave."""
+    ring = state.ring
+    if ring.phase is Phase.LEAVING:
+        # After a hand-over a spare waits for this place, and the others have these parts.
+        is_late = ring.vacates and state.now - ring.since >= WITHOUT_STATE
+        if (checkpoints.running(state) or state.checkpoints.order) and not is_late:
+            return state
+        return tasks.begin(state, do.Leave(ring.result if ring.together else None), out)
+    if ring.phase is Phase.LEFT or state.checkpoints.order is not None:
+        return state
+    if orders := [each for each in ring.orders if not _is_kept(state, each)]:
+        return state.with_checkpoints(order=orders[0]).with_ring(orders=tuple(orders[1:]))
+    if ring.phase is Phase.WRITING:
+        return tasks.begin(state, do.Vote(ok=True), out)
+    wanted = _everything(state) if ring.phase is Phase.SECURING else _held(state)
+    out += [do.TellRescue(each) for each in wanted if _is_rescued(state, each)]
+    lost = [each for each in wanted if not _is_kept(state, each)]
+    if ring.phase is Phase.SECURING:
+        return tasks.begin(state, do.Vote(ok=not lost), out)
+    if lost and ring.result is not None:
+        text = f"the state of step {lost[0].saved.step} is lost, since no folder has taken it"
+        out.append(do.Warn(text))
+        state = state.with_ring(result=Ending(Outcome.FAILED, ring.result.reason or text))
+    return _leave(state)
+
+
+def task_ended(state: Launcher, task: CrewTask | None, result: on.TaskResult, out: Effects) -> Launcher:
+    """Take the result of a task."""
+    ring, facts = state.ring, state.rounds.facts
+    if isinstance(task, do.Leave):
+        return state.with_ring(phase=Phase.LEFT)
+    if not isinstance(result, on.Decided) or ring.plan is None or ring.phase is Phase.LEFT:
+        return state
+    if not result.decision.same_members or (ring.phase is Phase.WRITING and not result.decision.committed):
+        return state.with_ring(phase=Phase.REPORTING, result=None)
+    if ring.phase is Phase.WRITING:
+        completes = state.config.checkpoints and not state.checkpoints.failed
+        gather = _everything(state)
+        complete = [Order(Target.CHECKPOINT, each.saved, ()) for each in gather if completes]
+        return state.with_ring(phase=Phase.SECURING, orders=(*complete, *gather))
+    state = state.with_ring(together=True)
+    if not result.decision.committed:  # a ring of one has tried both folders
+        return _rescue(state) if ring.view.members[1:] else state.with_ring(phase=Phase.RESCUING)
+    if facts.confirmed and (saved := ring.plan.saved) is not None:
+        out += [do.Recount(facts.step, saved.step), do.Committed(saved, facts.at, facts.size, facts.pause)]
+    needs_backup = any(_is_rescued(state, each) for each in _everything(state))
+    return _leave(state if needs_backup else _discard_backup(state, out))
+
+
+def _is_wanted(state: Launcher) -> bool:
+    """After a success only a checkpoint folder asks for the state."""
+    ending = state.ring.ending
+    return state.config.checkpoints or ending is None or ending.outcome is not Outcome.FINISHED
+
+
+def _is_checkpointed(state: Launcher, order: Order) -> bool:
+    complete = state.checkpoints.complete
+    is_outdated = complete is not None and complete.tick > order.saved.tick
+    return is_outdated or checkpoints.has(state, order._replace(target=Target.CHECKPOINT))
+
+
+def _is_rescued(state: Launcher, order: Order) -> bool:
+    return checkpoints.has(state, order) and not _is_checkpointed(state, order)
+
+
+def _is_kept(state: Launcher, order: Order) -> bool:
+    return checkpoints.has(state, order) or _is_checkpointed(state, order)
+
+
+def _everything(state: Launcher) -> list[Order]:
+    """On the first member: the rescue of all parts of the plan's savepoint, wherever they are."""
+    plan, view = state.ring.plan, state.ring.view
+    if plan is None or plan.saved is None or view.members[0] != view.me.member or not _is_wanted(state):
+        return []
+    parts, here = tuple(each.part for each in plan.parts), state.parts_of(plan.saved)
+    remote = tuple((part, plan.machines[sources[0]]) for part, sources, _ in plan.parts if part not in here)
+    return [Order(Target.RESCUE, plan.saved, parts, remote)] * is_whole(plan.saved, parts)
+
+
+def _held(state: Launcher) -> list[Order]:
+    return held(state) if _is_wanted(state) else []
+
+
+def held(state: Launcher) -> list[Order]:
+    """The rescue of what this machine has, the newest first: of a confirmed round, and of the last commit."""
+    facts, uploaded = state.rounds.facts, state.ring.uploaded
+    committed = sorted(
+        (each for each in state.copies if each.committed and each.parts), key=lambda each: each.saved.tick
+    )
+    orders = [Order(Target.RESCUE, each.saved, each.parts) for each in committed[-1:]]
+    if facts.saved is not None and (facts.confirmed or len(state.machines) == 1):
+        saved = (
+            uploaded if uploaded and uploaded.number == facts.saved.number else facts.saved
+        )  # it has the plan's step
+        orders.insert(0, Order(Target.RESCUE, saved, (state.ring.part,)))
+    return orders
+
+
+def _rescue(state: Launcher) -> Launcher:
+    targets = list(Target) if state.config.checkpoints else [Target.RESCUE]
+    orders = tuple(each._replace(target=target) for each in _held(state) for target in targets)
+    return state.with_ring(phase=Phase.RESCUING, orders=orders)
+
+
+def _discard_backup(state: Launcher, out: Effects) -> Launcher:
+    if (backup := state.stop.backup) is None:
+        return state
+    for write in checkpoints.running(state):
+        state = checkpoints.cancel(state, write) if write.order.target is Target.RESCUE else state
+    out.append(do.DiscardBackup(backup))
+    own = state.checkpoints
+    written = frozenset(each for each in own.written if each[0] is not Target.RESCUE)
+    return state.with_checkpoints(
+        written=written, bare=None if own.bare and own.bare.target is Target.RESCUE else own.bare
+    )
+
+
+def _leave(state: Launcher) -> Launcher:
+    return control.halted(state, Halt()).with_ring(phase=Phase.LEAVING, since=state.now)

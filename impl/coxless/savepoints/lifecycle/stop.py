@@ -1,0 +1,92 @@
+"""A stop: the last savepoint, a backup if the grace runs short, and the warning of a grace that would."""
+
+from coxless.savepoints.cluster.notices import Halt
+from coxless.savepoints.cluster.records import Ending, Outcome
+from coxless.savepoints.lifecycle import checkpoints, control, ending, rounds
+from coxless.savepoints.lifecycle import effects as do
+from coxless.savepoints.lifecycle.effects import Effects, Target
+from coxless.savepoints.lifecycle.events import Polled
+from coxless.savepoints.lifecycle.state import QUICK, GroupPhase, Launcher, Phase
+
+_FOR_THE_SAVEPOINT = 0.8
+"""The share of the grace in which the ranks may come to a last savepoint."""
+_UNSAFE = (Phase.TRAINING, Phase.REPORTING, Phase.PREPARING, Phase.WRITING, Phase.SECURING, Phase.RESCUING)
+
+
+def requested(state: Launcher, grace: float) -> Launcher:
+    """Ask for a savepoint at the next step, at which the ranks wait."""
+    stop = state.stop._replace(since=min(state.stop.since, state.now), grace=grace)
+    return state._replace(stop=stop).with_rounds(last_wanted=True)
+
+
+def polled(state: Launcher, event: Polled, out: Effects) -> Launcher:
+    """Leave once that savepoint is taken, or cannot come in time. The supervisor then ends the ranks."""
+    run = state.group.phase is GroupPhase.RUNNING and all(each.code is None for each in event.processes)
+    if state.leaving or not run or event.raised or state.ring.halt is not None or rounds.last_is_over(state):
+        return leave(state)
+    copies = state.rounds.facts.last  # the copy has begun, and has the rest of the grace
+    if state.now - state.stop.since < (1.0 if copies else _FOR_THE_SAVEPOINT) * state.stop.grace:
+        return state
+    out.append(do.Warn("the ranks have not come to a savepoint within --grace, so the last one has to do"))
+    return leave(state)
+
+
+def leave(state: Launcher) -> Launcher:
+    """Hand the savepoint over, or end the job if no machine stays."""
+    state = state._replace(stop=state.stop._replace(leaving_at=min(state.stop.leaving_at, state.now)))
+    return control.halt(state, Halt())
+
+
+def give_up(state: Launcher, out: Effects) -> Launcher:
+    """End without waiting for the disk or the crew."""
+    for write in checkpoints.running(state):
+        state = checkpoints.cancel(state, write)
+        if not write.order.fingerprints:
+            out.append(do.TellWrite(write.order, state.now - write.began, None, "the launcher was told to end at once"))
+    result = state.ring.result or Ending(Outcome.STOPPED)
+    return state.with_checkpoints(order=None, bare=None).with_ring(phase=Phase.LEFT, result=result)
+
+
+def settle(state: Launcher, out: Effects) -> Launcher:
+    """Keep the deadlines of a stop. Before one, compare the measured times with the grace."""
+    if not state.leaving:
+        return _check_grace(state, out)
+    phase, waited = state.ring.phase, state.now - state.stop.leaving_at
+    if phase is Phase.UNPROTECTED or (phase is not Phase.LEFT and not state.copies and waited >= ending.WITHOUT_STATE):
+        return give_up(state, out)
+    if phase in _UNSAFE and waited >= QUICK and state.config.backs_up and state.stop.backup is None:
+        return _back_up(state, out)
+    return state
+
+
+def _back_up(state: Launcher, out: Effects) -> Launcher:
+    """Write this machine's parts to its own disk too, unless the checkpoint or the hand-over will end in time."""
+    stop = state.stop
+    seconds = checkpoints.write_time(state) if state.config.checkpoints else state.costs.mirror
+    if stop.leaving_at + seconds <= stop.since + stop.grace and state.now < stop.since + stop.grace / 2:
+        return state
+    for order in ending.held(state)[:1]:
+        rescues = any(each.order.target is Target.RESCUE for each in state.checkpoints.writes)
+        if not rescues and not any(checkpoints.has(state, order._replace(target=each)) for each in Target):
+            out.append(do.TellRescue(order, backup=True))
+            return checkpoints.begin(state._replace(stop=stop._replace(backup=order.saved)), order, out)
+    return state
+
+
+def _check_grace(state: Launcher, out: Effects) -> Launcher:
+    costs, grace = state.costs, state.config.grace
+    if state.ring.phase is not Phase.TRAINING or "grace" in state.said or len(costs.steps) < 3:
+        return state
+    step, pause = min(costs.steps), min(costs.pauses, default=0.0)
+    what, seconds = (
+        ("checkpoint", checkpoints.write_time(state)) if state.config.checkpoints else ("mirror", costs.mirror)
+    )
+    if (needed := max(step + pause + seconds, step / _FOR_THE_SAVEPOINT)) <= grace or not grace:
+        return state
+    parts = {"a step": step, "its savepoint": pause, f"the {what}": seconds}
+    times = ", ".join(f"{name} {each:.1f} s" for name, each in parts.items() if each >= 0.05)
+    text = (
+        f"a stop may lose steps: --grace is {grace:g} s, and saving takes at least {needed:.1f} s ({times}). Raise "
+        "--grace, and the time that your scheduler leaves between SIGTERM and SIGKILL"
+    )
+    return state.once("grace", out, do.Warn(text))
