@@ -64,7 +64,7 @@ class OwnLauncher:
                     break
                 group.poll()
         finally:
-            keeper.abort()
+            keeper.driver.abort_calls()
             keeper.close(lambda: False, finished=self._process.returncode == 0)
             if keeper.rescued:
                 logger.warning(

@@ -181,7 +181,10 @@ def may_start(ledger: Ledger) -> bool:
 
 def pin(ledger: Ledger, slot: int | None = None) -> Ledger:
     """Keep a slot from being written, until `unpin`: by default that of the committed savepoint."""
-    return replace(ledger, pinned=ledger.committed.slot if slot is None and ledger.committed else slot)
+    if slot is None:
+        assert ledger.committed is not None
+        slot = ledger.committed.slot
+    return replace(ledger, pinned=slot)
 
 
 def unpin(ledger: Ledger) -> Ledger:

@@ -101,8 +101,6 @@ class RankGroup:
                 self._ranks[rank].report_hang(reason)
                 process.signal_main_thread(STACK_SIGNAL)
                 process.signal(signal.SIGCONT)
-            case do.AbortCalls():
-                keeper.abort()
             case do.Abandon(rank):
                 self._ranks[rank].abandon()
             case do.Charge(rank):

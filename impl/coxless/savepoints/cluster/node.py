@@ -115,7 +115,7 @@ class Node:
                 if not tasks and (before.ring, before.rounds) == (driver.state.ring, driver.state.rounds):
                     driver.lock.wait(POLL)
             self.perform(tasks[0] if tasks else None)
-        self._leave(None)
+        self.leave(None)
 
     def perform(self, task: do.CrewTask | None) -> None:
         """Do a task and dispatch its end, or without one look at the crew."""
@@ -139,7 +139,6 @@ class Node:
         except (CoxlessError, OSError, ValueError) as error:
             result = on.CrewLost(str(error))
         if isinstance(result, on.CrewLost):
-            self._driver.journal("lost")
             self._has_crew = False
         if result is not None:
             self._driver.dispatch(result)
@@ -156,9 +155,9 @@ class Node:
                 return self.await_records()
             case do.SendPlan(plan):
                 self.member.put(plan)
-                return self._planned(plan)
+                return self.planned(plan)
             case do.Leave(ending):
-                self._leave(ending)
+                self.leave(ending)
                 return on.TaskDone()
         try:
             return self._transfer(task)
@@ -173,9 +172,11 @@ class Node:
         archiver, me = self.archiver, self.member.view.me
         match task:
             case do.Send():
+                if task.peer is not None:  # it is asked again and again until it has written
+                    self._check()
                 return on.TaskDone(self.messenger.send(task, self._check))
             case do.Pull():
-                self._pull(task)
+                self.pull(task)()
                 return None
             case do.OpenFolder(past):
                 return on.FolderOpened(
@@ -203,29 +204,21 @@ class Node:
     def _join(self) -> Member:
         driver, job = self._driver, self._driver.job
         me = Machine("alone", job.ranks.start, len(job.ranks), printable(socket.gethostname()), LOOPBACK)
-        return Alone(job, me, driver.status) if job.alone else Membership(driver, self.listen_to_peers(me))
+        if job.alone:
+            return Alone(job, me, driver.status)
+        return Membership(driver, self.listen_to_peers(me._replace(address=peers.own_address(job.store))))
 
     def listen_to_peers(self, me: Machine) -> Machine:
-        """Answer calls and probes from now on. Returns the machine with its address."""
+        """Answer calls and probes from now on. Returns the machine with its ports."""
         job, silence = self._driver.job, max(self._driver.state.config.silence, _SHORTEST_SILENCE)
-        address, arguments = peers.own_address(job.store), xxhash.xxh3_64_hexdigest(ascii(job.arguments).encode())
+        address, arguments = me.address, xxhash.xxh3_64_hexdigest(ascii(job.arguments).encode())
         wire = self.messenger.wire = self._opened.enter_context(closing(Wire(address, self.messenger.answer, silence)))
         probes = self._opened.enter_context(closing(Listener(address))).address.port
-        return me._replace(address=address, port=wire.port, probe_port=probes, secret=wire.secret, arguments=arguments)
+        return me._replace(port=wire.port, probe_port=probes, secret=wire.secret, arguments=arguments)
 
     def _vote(self, vote: do.Vote) -> on.Decided:
-        journal, view = self._driver.journal, self.member.view
-        journal(
-            "vote",
-            iteration=self.member.iteration,
-            me=view.me.member,
-            members=view.members,
-            ok=vote.ok,
-            number=vote.number,
-        )
-        decision = self.member.vote(vote)
-        journal("decision", committed=decision.committed, same=decision.same_members, missed=decision.missed)
-        return on.Decided(decision, self.member.view)
+        self._driver.journal.vote(self.member.iteration, self.member.view, vote)
+        return on.Decided(self.member.vote(vote), self.member.view)
 
     def _look(self) -> None:
         self.member.look()
@@ -260,7 +253,6 @@ class Node:
             state = driver.state
             pause = state.ring.start and Pause(*driver.history.standstill(state.starts.step, state.starts.idle_since))
         unreachable = tuple((each.member, how) for each, how in cut.items())
-        driver.journal("report", iteration=self.member.iteration, me=me.member)
         self.member.put(
             task.report._replace(unreachable=unreachable, rendezvous_port=self._bound.getsockname()[1], pause=pause)
         )
@@ -270,7 +262,7 @@ class Node:
         me, members, _ = self.member.view
         if members[0] == me.member:
             return on.Reported(tuple(self._await(Report, each) for each in members))
-        return self._planned(self._await(Plan, members[0]))
+        return self.planned(self._await(Plan, members[0]))
 
     def _await(self, kind: type[T], member: str) -> T:
         pause = 0.002
@@ -280,12 +272,14 @@ class Node:
             pause = min(1.3 * pause, POLL + len(self.member.view.members) / 400, 0.5)
         return record
 
-    def _planned(self, plan: Plan) -> on.Planned:
+    def planned(self, plan: Plan) -> on.Planned:
+        """The event for a plan that has come."""
         if self.archiver.folder is not None:
             self.archiver.folder.job = plan.past.job
         self._driver.journal(
             "plan",
             iteration=self.member.iteration,
+            me=self.member.view.me.member,
             action=plan.ending.outcome if plan.ending else plan.action,
             machines=[each.member for each in plan.machines],
             saved=plan.saved,
@@ -293,7 +287,8 @@ class Node:
         )
         return on.Planned(plan)
 
-    def _leave(self, ending: Ending | None) -> None:
+    def leave(self, ending: Ending | None) -> None:
+        """Leave the crew, and answer no more calls. Further calls do nothing."""
         self._has_crew = False
         with self._opened:
             if (member := vars(self).pop("member", None)) is not None:
@@ -308,7 +303,8 @@ class Node:
 
     # --- Transfers
 
-    def _pull(self, task: do.Pull) -> None:
+    def pull(self, task: do.Pull) -> Callable[[], None]:
+        """Copy a part. Returns the function that keeps it, and dispatches the end of the task."""
         driver, messenger, spent = self._driver, self.messenger, time.process_time()
         check = partial(self._check, messenger.wire.progress())
 
@@ -324,10 +320,14 @@ class Node:
         if task.slot is None:
             messenger.swap_fingerprints(task.peer, Fingerprints(task.saved.number, wanted=task.part), check)
         cost = mirror_cost(time.process_time() - spent, len(driver.job.ranks), len(os.sched_getaffinity(0)))
-        with driver.lock:  # so that no transition in between frees the part
-            driver.journal("pulled", number=task.saved.number, part=task.part)
-            driver.keep(task.saved, task.part, images)
-            driver.dispatch(on.TaskDone(cost=cost, size=sum(each.size for each in images)))
+
+        def keep() -> None:
+            with driver.lock:  # so that no transition in between frees the part
+                driver.journal("pulled", number=task.saved.number, part=task.part)
+                driver.keep(task.saved, task.part, images)
+                driver.dispatch(on.TaskDone(cost=cost, size=sum(each.size for each in images)))
+
+        return keep
 
     def _aside(self, work: Callable[[Progress], T]) -> T:
         """Run a read of the checkpoint folder in a thread that can be left behind, since a file system may hang."""

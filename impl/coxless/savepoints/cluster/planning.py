@@ -89,7 +89,10 @@ def plan(reports: Sequence[Report], limits: Limits, fallback: Fallback | None = 
     kept = whole or latest
     draft = draft._replace(saved=kept, parts=_spread(_sources(reports, kept, without=cut), stayers, 2))
     if departures:
-        return draft._replace(departures=tuple(departures.items()), uploads=_uploads(reports, whole))
+        is_begun = any(each.uploaded == whole for each in reports)
+        return draft._replace(
+            departures=tuple(departures.items()), uploads=() if is_begun else _uploads(reports, whole)
+        )
 
     size = sum(each.machine.ranks for each in reports)
     here = f"{size} of {limits.full} ranks have a machine"
@@ -233,8 +236,10 @@ def _fall_back(draft: Plan, reports: Sequence[Report], limits: Limits, fallback:
         return draft._replace(
             action=Action.LOAD, saved=fallback.saved, parts=parts, checkpoint=fallback.name, note=note
         )
-    if whole is None and ((lost and not limits.start_over) or fallback.error):
-        reason = fallback.error or (
+    # A job that has begun without a checkpoint needs none now, and may have left parts of one in a hand-over.
+    error = fallback.error if lost or not any(each.pause for each in reports) else ""
+    if whole is None and ((lost and not limits.start_over) or error):
+        reason = error or (
             f"{lost}, {NO_CHECKPOINT} with a folder that has one: a job that was "
             "stopped or has failed names it in the log of its first machine. Or begin at step 0 with another --run-id"
         )

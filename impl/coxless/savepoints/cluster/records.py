@@ -165,7 +165,7 @@ class Report(NamedTuple):
     pause: Pause | None = None
     candidate: Candidate | None = None
     uploaded: Saved | None = None
-    """A candidate whose hand-over has begun and not ended. The checkpoint folder may have it."""
+    """A candidate whose hand-over has begun. The checkpoint folder may have it."""
     broken: str = ""
     """Why it can start no rank."""
     set_up: float = 0.0

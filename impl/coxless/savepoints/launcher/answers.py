@@ -150,7 +150,6 @@ class Answers:
             event = on.Copied(rank, self._objection(rank, call), call.place, call.pause, call.size, call.owed)
         else:
             event = on.Copied(rank, call.reason)
-        driver.journal("copied", rank=rank, whole=not event.failure)
         driver.dispatch(event)
         self.wait(start, lambda: rank not in driver.state.rounds.held or start.released)
 

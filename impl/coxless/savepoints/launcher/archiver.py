@@ -69,6 +69,7 @@ class Archiver:
                 text = f"checkpoint of step {order.saved.step}: {printable(location)}"
                 report("checkpoint_saved", None, text, position=order.saved.step, seconds=round(seconds, 3))
             case do.TellWrite(order, failure=reason):
+                driver.journal("unwritten", saved=order.saved)
                 folder = self._name(order.target)
                 text = f"the checkpoint of step {order.saved.step} cannot be written to {folder}: {reason}"
                 report("checkpoint_failed", None, text, position=order.saved.step, reason=reason)
@@ -115,7 +116,7 @@ class Archiver:
             result = on.WriteEnded(number, printable(str(error)) or type(error).__name__)
         finally:
             with driver.lock:
-                driver.journal("wrote", write=number, ok=not result.failure, complete=result.location is not None)
+                driver.journal("wrote", write=number, complete=result.location is not None)
                 driver.dispatch(result)
 
     def _write_parts(self, number: int, order: Order, held: Held) -> str | None:

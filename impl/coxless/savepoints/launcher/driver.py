@@ -59,6 +59,7 @@ class Driver:
         """Make a transition. Returns the effects on processes and the tasks, which are the caller's to perform."""
         with self.lock:
             before, start = self.sample(), self.start
+            self.journal.event(event)
             self.state, effects = transition(before, event)
             after = self.state
             for write in before.checkpoints.writes:
@@ -66,6 +67,8 @@ class Driver:
                     each.pins and each.number == write.number for each in after.checkpoints.writes
                 ):
                     self.journal("release", write=write.number)
+            if any(isinstance(each, do.SendReport) for each in effects):
+                self.journal("report")
             answers = [self._perform(each) for each in effects if not isinstance(each, _FOR_THE_CALLER)]
             if after.copies is not before.copies:
                 self._free_dropped()
@@ -101,7 +104,7 @@ class Driver:
                     self.journal("grant", rank=rank, slot=effect.slot, number=effect.number, tick=tick)
             case do.OpenSlots(saved, part, slot):
                 slots = [self.memory.get(rank, slot) for rank in range(part.stop - part.first)]
-                self.journal("whole", saved=saved, part=part, slot=slot)
+                self.journal("whole", saved=saved)
                 self.keep(saved, part, [Image.of_file(os.dup(each.descriptor), saved.number) for each in slots if each])
             case do.DetachSlots():
                 self.journal("detach")
@@ -111,9 +114,11 @@ class Driver:
                     if row[messages.STEP] == old:
                         row[messages.STEP] = new
             case do.BeginStart(plan, part):
-                self.journal("start", name=self.state.ring.name, part=part, saved=self.state.latest)
+                self.journal("start", part=part, saved=self.state.latest)
                 self.start.ranks, self.start.world_size = range(*part), plan.past.size
                 self.start.restarted = plan.pause is not None or (self.job.alone and self.start.number > 0)
+            case do.AbortCalls():
+                self.abort_calls()
             case do.RetireStart():
                 self._retire(effect)
             case do.Committed(saved, at, size, pause):
@@ -134,6 +139,14 @@ class Driver:
                 assert isinstance(effect, WriteEffect)
                 self.on_write(effect)
         return None
+
+    def abort_calls(self) -> None:
+        """Have the ranks leave their elastic function."""
+        with self.lock:
+            self.start.aborted = True
+            for row in self.start.rows:
+                row[messages.ABORTED] = 1
+            self.lock.notify_all()
 
     def _retire(self, effect: do.RetireStart) -> None:
         ended = self.start

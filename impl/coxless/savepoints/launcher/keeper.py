@@ -11,7 +11,6 @@ from coxless.savepoints import calls
 from coxless.savepoints.checkpoints import Folder
 from coxless.savepoints.cluster.node import Node
 from coxless.savepoints.cluster.planning import reads_remotely
-from coxless.savepoints.launcher import journal
 from coxless.savepoints.launcher.answers import Answers
 from coxless.savepoints.launcher.driver import Driver
 from coxless.savepoints.launcher.faults import Raised
@@ -20,7 +19,7 @@ from coxless.savepoints.launcher.server import Parked, Peer, Reply, Server, Star
 from coxless.savepoints.lifecycle import events as on
 from coxless.savepoints.lifecycle.effects import Target
 from coxless.savepoints.lifecycle.state import Phase
-from coxless.savepoints.messages import ABORTED, BOUNDARY, IN_CALL, RELEASED, STEP, TICK, Elastic
+from coxless.savepoints.messages import BOUNDARY, IN_CALL, RELEASED, STEP, TICK, Elastic
 
 logger = logging.getLogger(__name__)
 
@@ -80,8 +79,6 @@ class Keeper:
             driver.dispatch(on.Protected(config, started))
             if is_new:
                 self.protects = True
-                facts = {"alone": job.alone, "checkpoints": config.checkpoints, "start_over": config.limits.start_over}
-                driver.journal("launcher", format=journal.FORMAT, first=job.ranks.start, **facts)
                 self._node.start()
 
     # --- In the threads of the ranks
@@ -190,14 +187,6 @@ class Keeper:
         with self._lock:
             self.start.released = True
             self.unpark(_STOPPING)
-
-    def abort(self) -> None:
-        """Have the ranks leave their elastic function."""
-        with self._lock:
-            self.start.aborted = True
-            for row in self.start.rows:
-                row[ABORTED] = 1
-            self._lock.notify_all()
 
     def unpark(self, answer: calls.Unparked, processes: Iterable[int] | None = None) -> None:
         """Answer these parked processes, or all."""

@@ -128,7 +128,8 @@ def _may_skip_mirror(state: Launcher) -> bool:
 
 
 def _wants_checkpoint(state: Launcher) -> bool:
-    unwritten = state.latest is not None and state.latest != state.checkpoints.complete
+    is_outdated = _may_finish(state) and state.rounds.facts.saved is not None
+    unwritten = state.latest not in (None, state.checkpoints.complete) and not is_outdated
     return state.ring.place == 0 and unwritten and not state.control.agreed and checkpoints.is_due(state)
 
 

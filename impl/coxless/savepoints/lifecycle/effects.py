@@ -74,6 +74,11 @@ class BeginStart:
 
 
 @message
+class AbortCalls:
+    """Have the ranks leave their elastic function."""
+
+
+@message
 class RetireStart:
     """Close the page and the connections of a start, and make a page for so many ranks."""
 
@@ -191,11 +196,6 @@ class DumpStacks:
 
     rank: int
     reason: str
-
-
-@message
-class AbortCalls:
-    """Have the ranks leave their elastic function."""
 
 
 @message
@@ -340,11 +340,22 @@ class SendFingerprints:
     peer: Machine
 
 
-ProcessEffect = StartRanks | Kill | DumpStacks | AbortCalls | Abandon | Charge | Retire | Dismiss | EndRanks
+ProcessEffect = StartRanks | Kill | DumpStacks | Abandon | Charge | Retire | Dismiss | EndRanks
 CrewTask = Join | Vote | Send | Pull | SendReport | OpenFolder | SendPlan | CheckFolder | Load | Probe | Listen | Leave
 ControlTask = Send | SendFingerprints
 Effect = (
-    (Granted | OpenSlots | DetachSlots | Recount | BeginStart | RetireStart | BeginWrite | DiscardBackup | MeasureRoom)
+    (
+        Granted
+        | AbortCalls
+        | OpenSlots
+        | DetachSlots
+        | Recount
+        | BeginStart
+        | RetireStart
+        | BeginWrite
+        | DiscardBackup
+        | MeasureRoom
+    )
     | (Committed | NotCommitted | Adopted | TellPlan | TellWrite | TellRescue | Warn)
     | (ProcessEffect | CrewTask | ControlTask)
 )

@@ -3,7 +3,7 @@
 from coxless.savepoints.cluster.notices import Halt
 from coxless.savepoints.cluster.planning import is_whole
 from coxless.savepoints.cluster.records import Ending, Machine, Outcome, Plan
-from coxless.savepoints.lifecycle import checkpoints, control, tasks
+from coxless.savepoints.lifecycle import checkpoints, commits, control, tasks
 from coxless.savepoints.lifecycle import effects as do
 from coxless.savepoints.lifecycle import events as on
 from coxless.savepoints.lifecycle.effects import CrewTask, Effects, Order, Target
@@ -75,6 +75,7 @@ def task_ended(state: Launcher, task: CrewTask | None, result: on.TaskResult, ou
     if not isinstance(result, on.Decided) or ring.plan is None or ring.phase is Phase.LEFT:
         return state
     if not result.decision.same_members or (ring.phase is Phase.WRITING and not result.decision.committed):
+        state = commits.missed(state, out) if result.decision.missed else state
         return state.with_ring(phase=Phase.REPORTING, result=None)
     if ring.phase is Phase.WRITING:
         completes = state.config.checkpoints and not state.checkpoints.failed

@@ -102,7 +102,7 @@ def _may_report(state: Launcher) -> bool:
     ring = state.ring
     is_whole = state.rounds.facts.saved is not None and all(each.member in ring.view.members for each in state.machines)
     orders = [state.checkpoints.order, *(each.order for each in checkpoints.running(state))]
-    if not is_whole and any(each and each.saved == ring.uploaded for each in orders):
+    if not is_whole and ring.uploaded != state.latest and any(each and each.saved == ring.uploaded for each in orders):
         return False  # only the folder can have that savepoint now, and the plan looks there
     return _are_down(state) or _is_unplanned(state)
 
@@ -182,11 +182,7 @@ def _prepare(state: Launcher, plan: Plan, out: Effects) -> Launcher:
 def _upload(state: Launcher, plan: Plan, me: Machine) -> Launcher:
     """Write the savepoint during a hand-over, which may outlast the grace of the machine that leaves."""
     parts = tuple(part for part, place in plan.uploads if plan.machines[place] == me)
-    own = state.checkpoints
-    begun = [own.order, *(each.order for each in checkpoints.running(state)), *own.written]
     if not (state.config.checkpoints and parts and plan.saved):
-        return state
-    if any(each and each[:2] == (Target.CHECKPOINT, plan.saved) for each in begun):
         return state
     return state.with_checkpoints(order=Order(Target.CHECKPOINT, plan.saved, parts))
 
@@ -201,7 +197,7 @@ def _accept(state: Launcher, plan: Plan, out: Effects) -> Launcher:
     ring, saved, report = state.ring, plan.saved, state.ring.report
     assert report is not None
     if plan.action is Action.COMMIT:  # the next plan judges the start
-        state = state.with_ring(failures=0, uploaded=None)
+        state = state.with_ring(failures=0)
         return rounds.commit(state, saved.step, out) if saved and state.rounds.facts.confirmed else state
     lost = ring.ran and not {each.secret for each in state.machines} <= {each.secret for each in plan.machines}
     if plan.cause is not None or lost or any(reason for _, reason in plan.departures):
@@ -222,7 +218,8 @@ def _accept(state: Launcher, plan: Plan, out: Effects) -> Launcher:
 
 def _wait(state: Launcher, plan: Plan, me: Machine) -> Launcher:
     """Meanwhile the savepoint goes to the checkpoint folder, since more machines may go."""
-    if state.config.checkpoints and plan.saved and planning.is_whole(plan.saved, [each.part for each in plan.parts]):
+    is_whole = plan.saved is not None and planning.is_whole(plan.saved, [each.part for each in plan.parts])
+    if state.config.checkpoints and plan.saved and is_whole and plan.written_by(me):
         state = state.with_checkpoints(order=Order(Target.CHECKPOINT, plan.saved, plan.written_by(me)))
     return state.with_ring(phase=Phase.WAITING, wait_until=state.now + plan.delay)
 

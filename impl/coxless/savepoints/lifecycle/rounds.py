@@ -98,7 +98,7 @@ def can_write_at(state: Launcher, tick: int) -> bool:
     """Whether this machine has written at this tick, or still can."""
     ledger = state.rounds.ledger
     if ledger.round is not None and ledger.round.savepoint.tick == tick:
-        return ledger.round.phase is not machine.Phase.FAILED
+        return ledger.round.phase is not machine.Phase.FAILED and tick > ledger.aborted
     return tick > ledger.aborted and all(each.tick <= tick for each in state.ranks)
 
 
