@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from coxless_model.testing.counterexamples import CounterexampleError
+    from coxless_model.testing.job_scenario import JobScenario, JobSnapshot
     from coxless_model.testing.model import Model
     from coxless_model.testing.reach import Reach
     from coxless_model.testing.scenario import Scenario
@@ -27,11 +28,23 @@ if TYPE_CHECKING:
     from coxless_model.testing.strategies import scenarios
     from coxless_model.testing.variants import ProtocolStep
 
-__all__ = ["CounterexampleError", "Model", "ProtocolStep", "Reach", "Scenario", "Snapshot", "scenarios"]
+__all__ = [
+    "CounterexampleError",
+    "JobScenario",
+    "JobSnapshot",
+    "Model",
+    "ProtocolStep",
+    "Reach",
+    "Scenario",
+    "Snapshot",
+    "scenarios",
+]
 
 # Imported at first use, so that the commands start without Hypothesis.
 _HOME = {
     "CounterexampleError": "counterexamples",
+    "JobScenario": "job_scenario",
+    "JobSnapshot": "job_scenario",
     "Model": "model",
     "ProtocolStep": "variants",
     "Reach": "reach",

@@ -10,12 +10,24 @@ from coxless_model.cli.values import COUNT, POSITIVE
 from coxless_model.runs import names
 from coxless_model.runs.configuration import BUDGETS, configured, protocols
 from coxless_model.runs.configuration import configuration as configuration_of
+from coxless_model.savepoints.mirrors.state import EDITION
+from coxless_model.savepoints.mirrors.system import PROTOCOL as MIRRORS
+from coxless_model.savepoints.mirrors.waits import GUARD_OF
+from coxless_model.savepoints.system import PROTOCOL as SAVEPOINTS
 from coxless_model.spec.mutants import EQUIVALENT, MUTANTS, Mutant, by_name
 
 GUARDS = {name: each.guard for each in (*MUTANTS, *EQUIVALENT) for name in (each.guard, each.name)}
-FAULTS = tuple(dict.fromkeys(budget for budgets in BUDGETS.values() for budget in budgets))
+FAULTS = (*dict.fromkeys(budget for budgets in BUDGETS.values() for budget in budgets), "stalls")
 USUAL = {"drawn": {"crashes": 1}, "hardened": {"crashes": 1, "restarts": 1}, "two-phase-commit": {}}
 """The faults that happen when none are asked for."""
+_FAULTS_OF = {
+    **{guard: {"stalls": 1} for guard in (*GUARD_OF.values(), "rescue", "await_final")},
+    **{guard: {"leaves": 1, "crashes": 1} for guard in ("look_in_folder", "keepers_stay", "leave_last")},
+    **{guard: {"suspicions": 1} for guard in ("only_committed", "detach_slots")},
+    **{guard: {"failed_votes": 1, "lost_replies": 1} for guard in ("same_tick", "repeat_abort")},
+    "follow_no": {"hangs": 1},
+}
+"""The same for the mutants of savepoints and mirrors that the usual faults do not show."""
 FAULT_HELP = {
     "crashes": "A process ends between two steps.",
     "restarts": "A crashed rank starts again.",
@@ -35,6 +47,7 @@ FAULT_HELP = {
     "link_faults": "Two ranks cannot reach each other.",
     "wrong_blames": "A rank steps aside that is not the culprit of a cut link.",
     "skews": "A live rank looks stale to one reader (drawn only).",
+    "stalls": "A transfer, a set-up or a killed rank makes no progress (savepoints and mirrors only).",
 }
 
 
@@ -81,6 +94,10 @@ def system_asked_for(what: str, options: dict[str, Any]) -> System:
     if _is_foreign(what):
         protocol, _, mutant = what.partition(":")
         configuration = {"protocol": protocol, "mutant": mutant, **bounds, "budgets": given}
+        if protocol == MIRRORS:
+            configuration["edition"] = EDITION
+        if not given and protocol in (MIRRORS, SAVEPOINTS) and (guard := names.find(mutant, _FAULTS_OF)):
+            configuration["budgets"] = _FAULTS_OF[guard]
     elif what in BUDGETS:
         given = given or dict(USUAL[what])
         bounds = {"ranks": 2, "iterations": 2} | bounds

@@ -95,13 +95,14 @@ def check(context: click.Context, /, what: str, **options: Any) -> None:
     If no fault is given, any one may happen. There `--crashes` counts SIGTERM too, and `--failed-votes` counts
     exceptions and failed collectives, transfers and saves. Its traces have no store, so only `replay` opens them.
 
-    `savepoints` is the model of savepoints, with P1 to P5; `savepoints:GUARD` is one of its mutants. `--iterations`
+    `savepoints` is the model of savepoints, with P1 to P6; `savepoints:GUARD` is one of its mutants. `--iterations`
     counts loop boundaries (3), `--failed-votes` failed copies and rounds that the launcher gives up, and
     `--store-losses` votes that are lost. If no fault is given, two crashes and one of each other fault may happen.
 
-    `mirrors` and `mirrors:GUARD` are savepoints on several machines, one for each rank, with M1 to M8. `--crashes` (2)
+    `mirrors` and `mirrors:GUARD` are savepoints on several machines, one for each rank, with M1 to M10. `--crashes` (2)
     counts lost machines, `--restarts` (1) replacements, `--suspicions` machines that are left behind, `--leaves`
-    hand-overs, `--hangs` failed ranks, `--failed-votes` failed copies, and `--lost-replies` lost aborts.
+    stops, `--hangs` failed ranks, `--failed-votes` failed copies, `--lost-replies` lost aborts, and `--stalls` waits
+    that see no progress.
 
     Exit code: 0 all properties hold, 1 violated, 2 wrong usage, 3 undetermined: a limit or Ctrl-C came first.
     """

@@ -12,6 +12,8 @@ from coxless_model.checker.system import System
 from coxless_model.pictures.scene import NotDrawable, refuse_undrawable
 from coxless_model.runs import itf
 from coxless_model.runs.opening import named_traces
+from coxless_model.spec.drawn import Drawn
+from coxless_model.spec.environment import Hardened
 
 
 def command_line(words: Iterable[str]) -> str:
@@ -49,12 +51,17 @@ def as_given(context: click.Context) -> str:
 
 
 def why_undrawable(system: System) -> str:
-    """Why `picture` and `explore` do not show its runs; empty if they do."""
+    """Why `picture` does not show its runs; empty if it does."""
     try:
         refuse_undrawable(system)
     except NotDrawable as error:
         return str(error)
     return ""
+
+
+def is_explorable(system: System) -> bool:
+    """Whether `explore` shows its runs."""
+    return isinstance(system, Drawn | Hardened) and not why_undrawable(system)
 
 
 def next_commands(source: str, system: System, *, after: str = "", replay_options: Sequence[str] = ()) -> Iterator[str]:
@@ -74,7 +81,7 @@ def next_commands(source: str, system: System, *, after: str = "", replay_option
     for label, words, possible in (
         ("To draw:", ["picture", trace, "-o", str(page)], drawable),
         ("To replay:", ["replay", *replay_options, trace], True),
-        ("To explore:", ["explore", f"{trace}@0"], drawable),
+        ("To explore:", ["explore", f"{trace}@0"], is_explorable(system)),
     ):
         if possible and words[0] != after:
             yield f"{label:12} {command_line(words)}"

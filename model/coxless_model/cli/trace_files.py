@@ -30,7 +30,7 @@ def opened_trace(given: str) -> Opened:
 
 
 def opened_to_show(given: str) -> Opened:
-    """The same, for `picture` and `explore`, which show only the store protocols, with a few ranks."""
+    """The same, for `picture` and `explore`, which do not show every system."""
     trace = opened_trace(given)
     if why := why_undrawable(trace.system):
         raise WrongInput(f"{trace.source}: {why}\nTo replay:   {command_line(['replay', argument(trace.source)])}")

@@ -5,12 +5,16 @@ from typing import Any, NamedTuple
 
 from coxless_model.checker.results import Trace
 from coxless_model.checker.system import Action, State, System, violations
+from coxless_model.pictures import jobs
 from coxless_model.pictures.knowledge import ENDS, known
 from coxless_model.pictures.lanes import lanes
 from coxless_model.pictures.remedies import remedy
+from coxless_model.pictures.step import Step as Step
 from coxless_model.pictures.words import key, operation, reply, shortened
 from coxless_model.runs.claims import OWN
 from coxless_model.runs.itf import Deviation, TraceFile, execute
+from coxless_model.savepoints.mirrors.system import Mirrors
+from coxless_model.savepoints.system import Savepoints
 from coxless_model.spec.drawn import Drawn
 from coxless_model.spec.environment import Hardened
 from coxless_model.spec.sickness import Cut
@@ -22,31 +26,6 @@ MOST_RANKS = 16
 
 class NotDrawable(ValueError):
     """A trace of which there is no picture; the message says why."""
-
-
-class Step(NamedTuple):
-    """One step of the trace."""
-
-    lane: int
-    """Whose step it is."""
-    said: str
-    """The store operation, or what happened to the process."""
-    reply: str = ""
-    sent: bool = False
-    """An arrow goes to the store."""
-    arrives: bool = True
-    """False: the operation is lost on its way."""
-    answered: bool = False
-    """An arrow comes back."""
-    returns: bool = True
-    """False: the reply is lost on its way."""
-    fault: str = ""
-    """What goes wrong in this step, besides."""
-    news: tuple[str, ...] = ()
-    """What the process knows from now on."""
-    ends: bool = False
-    """The process ends, or the store loses its data."""
-    begins: bool = False
 
 
 class Broken(NamedTuple):
@@ -76,9 +55,11 @@ class Scene(NamedTuple):
 
 def refuse_undrawable(system: System) -> None:
     """Raise NotDrawable if no run of the system has a picture."""
-    if not isinstance(system, Drawn | Hardened):
-        raise NotDrawable(f"only runs of the drawn and the hardened protocol have pictures, not those of {system.name}")
-    ranks = system.ranks if isinstance(system, Drawn) else system.setting.ranks
+    if not isinstance(system, Drawn | Hardened | Savepoints | Mirrors):
+        raise NotDrawable(
+            f"only runs of the store protocols and of savepoints have pictures, not those of {system.name}"
+        )
+    ranks = system.setting.ranks if isinstance(system, Hardened) else system.ranks
     if ranks > MOST_RANKS:
         raise NotDrawable(
             f"a picture has room for {MOST_RANKS} ranks, and this run has {ranks}: "
@@ -103,7 +84,7 @@ def scene_of(system: System, run: Trace, broken: str = "", wrong: str = "") -> S
     """What there is to draw of a run that has no title and no story.
 
     Args:
-        system: The drawn or the hardened protocol.
+        system: The drawn or the hardened protocol, or a model of savepoints.
         run: A run of it.
         broken: The property that the run breaks, if any.
         wrong: How it breaks it.
@@ -112,9 +93,11 @@ def scene_of(system: System, run: Trace, broken: str = "", wrong: str = "") -> S
         NotDrawable: It is another system, or has too many ranks.
     """
     refuse_undrawable(system)
+    marked = _broken(system, run, broken, wrong) if broken else None
+    if isinstance(system, Savepoints | Mirrors):
+        return Scene("A run of the model", "", "", *jobs.drawn(system, run), marked, None)
     placed = lanes(run)
     steps = tuple(step(lane, *each) for lane, each in zip(placed.acting, run.steps, strict=True))
-    marked = _broken(system, run, broken, wrong) if broken else None
     return Scene("A run of the model", "", "", placed.names, placed.store, steps, marked, None)
 
 

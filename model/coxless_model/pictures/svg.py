@@ -175,7 +175,7 @@ class _Frame:
         parts: list[str] = []
         messages = step.sent or step.answered
         above = wrapped(step.said, room) if step.sent or not step.answered else []
-        parts += texts(middle, y + 10, above, (("" if messages else "fault") + over).strip(), anchor)
+        parts += texts(middle, y + 10, above, (("" if messages or step.usual else "fault") + over).strip(), anchor)
         y += LINE * len(above)
         if not messages:
             dot = y - LINE * len(above) / 2
@@ -287,6 +287,7 @@ def _steps(scene: Scene, frame: _Frame, top: float, below: float) -> _Drawn:
             lines.append(line(x, alive.pop(step.lane), x, now, "lane"))
         if step.begins:
             alive[step.lane] = now
+        alive |= {lane: now for lane in step.starts if lane not in alive}
         y = bottom = drawn.bottom
         if scene.broken is not None and scene.broken.after == number:
             broken = scene.broken

@@ -10,6 +10,7 @@ from typing import Any
 from coxless_model.checker.system import System
 from coxless_model.runs import names
 from coxless_model.savepoints.ledger import GUARDS as SAVEPOINT_GUARDS
+from coxless_model.savepoints.mirrors.state import EDITION
 from coxless_model.savepoints.mirrors.state import GUARDS as MIRROR_GUARDS
 from coxless_model.savepoints.mirrors.system import PROTOCOL as MIRRORS
 from coxless_model.savepoints.mirrors.system import Mirrors
@@ -102,7 +103,11 @@ def configured(configuration: Configuration) -> System:
         if name in budgets or name in ("ranks", "iterations", "min_ranks", "lag"):
             _check_number(name, value)
     if protocol in _OF_SAVEPOINTS:
-        return _savepoints(protocol, str(given.pop("mutant", "")), {**given, **budgets})
+        edition = given.pop("edition", 1) if protocol == MIRRORS else None  # the traces of 0.4.0 name none
+        if type(edition or 0) is not int or edition not in (None, *range(1, EDITION + 1)):
+            raise ValueError(f"edition is {edition!r:.60}, and this coxless knows 1 to {EDITION}: upgrade it")
+        system = _savepoints(protocol, str(given.pop("mutant", "")), {**given, **budgets})
+        return system._replace(edition=edition or 1) if isinstance(system, Mirrors) else system
     if protocol not in BUDGETS:
         make: Callable[[str, Configuration], System] = entry_points(group=SYSTEMS)[protocol].load()
         return make(str(given.pop("mutant", "")), {**given, **budgets})

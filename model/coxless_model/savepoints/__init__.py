@@ -1,8 +1,8 @@
-"""`coxless check savepoints`: the ranks of one machine, their two slots each, and the launcher that commits them.
+"""`coxless check savepoints`: the ranks of one machine, their slots, and the launcher that commits them.
 
 ledger.py       the launcher's decisions, and the guards that a mutant may lack
 system.py       the steps of the ranks, the launcher, the crew and the checkpoint writer, and the faults
-properties.py   P1 to P5, L1, and the situations that a search has to reach
+properties.py   P1 to P6, L1, and the situations that a search has to reach
 state.py        the state, with the contents of the slots as a ghost
 mirrors/        the model of several machines
 """

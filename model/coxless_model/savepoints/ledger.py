@@ -23,11 +23,12 @@ GUARDS = {
     "await_decision": "P1",
     "choose_once": "L1",
     "read_first": "P2",
+    "await_final": "P6",
 }
 """Each guard, and the property that breaks without it."""
-DUTIES = ("choose_once", "read_first")
-"""The guards that are up to the callers. The launcher asks `may_start` once for all ranks of a start, and a rank reads
-before it asks."""
+DUTIES = ("choose_once", "read_first", "await_final")
+"""The guards that are up to the callers. The launcher asks `may_start` once for all ranks of a start, a rank reads
+before it asks, and it waits for its final savepoint."""
 OPEN, FAILED, VOTED = "open", "failed", "voted"
 WRITE, WAIT, SKIP = "write", "wait", "skip"
 
@@ -51,6 +52,7 @@ class Ledger(NamedTuple):
     rounds: int = 0
     pinned: int | None = None
     aborted: int = -1
+    slots: int = 2
 
 
 class Rules(NamedTuple):
@@ -64,12 +66,17 @@ class Rules(NamedTuple):
         assert guard in GUARDS
         return guard != self.missing
 
+    def free_slot(self, ledger: Ledger) -> int:
+        last = ledger.committed.slot if ledger.committed and self.has("other_slot") else None
+        usual = int(last == 0)
+        return min({0, 1, 2} - {last, ledger.pinned}) if ledger.slots > 2 else usual
+
     def ask(self, ledger: Ledger, rank: int, tick: int) -> tuple[Ledger, str]:
         last, now = ledger.committed, ledger.round
         if tick <= ledger.aborted:
             return ledger, SKIP
         if now is None:
-            slot = 1 - last.slot if last and self.has("other_slot") else 0
+            slot = self.free_slot(ledger)
             if slot == ledger.pinned and self.has("await_unpin"):
                 return ledger, WAIT
             if last and tick <= last.tick and self.has("skip_committed"):

@@ -30,7 +30,7 @@ def _resumes_last_commit(state: State) -> str | None:
     """
     for reader, savepoint in _readers(state):
         for rank, own in enumerate(state.ranks):
-            if (found := own.slots[savepoint.slot]) != Copy(savepoint.number, savepoint.tick):
+            if (found := (*own.slots, None)[savepoint.slot]) != Copy(savepoint.number, savepoint.tick):
                 return f"{reader} reads {savepoint}, and the slot of rank {rank} holds {found or 'nothing'}"
     return _noted(state, "P1")
 
@@ -62,12 +62,18 @@ def _wastes_no_round(state: State) -> str | None:
     return _noted(state, "P5")
 
 
+def _takes_the_final_one(state: State) -> str | None:
+    """However long a checkpoint takes, no rank gives up the savepoint at its last boundary for it."""
+    return _noted(state, "P6")
+
+
 INVARIANTS = (
     Invariant("P1", _resumes_last_commit),
     Invariant("P2", _reads_no_slot_in_writing),
     Invariant("P3", _keeps_last_commit),
     Invariant("P4", _saves_newer_state),
     Invariant("P5", _wastes_no_round),
+    Invariant("P6", _takes_the_final_one),
 )
 
 
@@ -106,6 +112,11 @@ def situations(ranks: int, ticks: int, budgets: Budgets) -> tuple[Situation, ...
         ("a yes that is not committed", budgets.store_losses, at("lose_vote", lambda *_: True)),
         ("a slot is reused", ticks > 2, at("void", reuses)),
         ("a wait for the pinned slot", ticks > 2, at("ask", waits_for_pin)),
+        (
+            "a third slot",
+            ticks > 2 and budgets.stalls,
+            at("seal", lambda state, action: state.ranks[action.rank].slots[2:]),
+        ),
         ("a crash during a write", crashes, at("crash", lambda state, action: state.ranks[action.rank].at == COPYING)),
         ("a crash between vote and decision", crashes, at("crash", undecided)),
         ("a crash during a resume", crashes > 1, at("crash", lambda state, action: state.ranks[action.rank].reads)),

@@ -37,6 +37,8 @@ class Budgets(NamedTuple):
     """A yes ends as not committed."""
     vetoes: int = 0
     """Another machine aborts a tick, or outvotes a yes. `mirrors/` has the reasons for what the ledger does then."""
+    stalls: int = 0
+    """A checkpoint takes so long that the launcher adds a third slot, or that a rank gives up its wait."""
 
 
 class Start(NamedTuple):

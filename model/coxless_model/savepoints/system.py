@@ -32,7 +32,9 @@ USUAL_FAULTS = Budgets(crashes=2, failed_votes=1, store_losses=1)
 """A crash during a resume is a second one."""
 NO_CHANGE = "no change"
 """The note of a call that the launcher refuses or ignores. It is a step, so that a replay makes the call too."""
-_UNPROMISED = frozenset({"crash", "fail_copy", "give_up", "lose_vote", "pass_by", "pin", "abort", "outvoted"})
+_UNPROMISED = frozenset(
+    {"crash", "fail_copy", "give_up", "lose_vote", "pass_by", "pin", "abort", "outvoted", "add_slot", "time_out"}
+)
 _BITS = 16
 """For the values of each field of the shared part."""
 
@@ -127,6 +129,15 @@ class Savepoints(NamedTuple):
             yield Step(*self._record(shared, _action(rank, "ask", answer), ledger, moves=told != local), told)
             if local.at == RUNNING:
                 yield Step(_action(rank, "pass_by"), shared, _next_tick(local))
+            elif answer == WAIT and ledger.round is None and shared.budgets.stalls:
+                yield from self._time_out(rank, _spend(shared, "stalls"), local)
+
+    def _time_out(self, rank: int, shared: Shared, local: Rank) -> Iterator[Step]:
+        if local.tick < self.ticks:
+            yield Step(_action(rank, "time_out"), shared, _next_tick(local))
+        elif not self.rules.has("await_final"):
+            wrong = "P6", "a rank ends without its final savepoint, since a checkpoint holds the slot"
+            yield Step(_action(rank, "time_out"), shared._replace(wrong=wrong), _next_tick(local))
 
     def _write(self, rank: int, shared: Shared, local: Rank) -> Iterator[Step]:
         if local.at == SEALED:
@@ -135,7 +146,7 @@ class Savepoints(NamedTuple):
             return
         assert local.writes is not None
         copy = None if local.at == TOLD else Copy(local.writes.number, local.tick)
-        slots = tuple(copy if slot == local.writes.slot else old for slot, old in enumerate(local.slots))
+        slots = (*local.slots[: local.writes.slot], copy, *local.slots[local.writes.slot + 1 :])
         name, at = ("seal", SEALED) if copy else ("void", COPYING)
         yield Step(_action(rank, name), shared, local._replace(slots=slots, at=at))
         if shared.budgets.failed_votes:
@@ -153,6 +164,11 @@ class Savepoints(NamedTuple):
         ledger = shared.ledger
         if shared.checkpoint:
             yield _action(ENVIRONMENT, "unpin"), shared._replace(ledger=ledger._replace(pinned=None), checkpoint=None)
+            if shared.budgets.stalls and ledger.slots == 2:
+                yield (
+                    _action(ENVIRONMENT, "add_slot"),
+                    _spend(shared, "stalls")._replace(ledger=ledger._replace(slots=3)),
+                )
         elif last := ledger.committed:
             yield (
                 _action(ENVIRONMENT, "pin"),

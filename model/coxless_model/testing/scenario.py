@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Self
 
 from coxless_model.checker.results import Trace
-from coxless_model.checker.system import ENVIRONMENT
+from coxless_model.checker.system import ENVIRONMENT, System
 from coxless_model.runs import itf
 from coxless_model.runs.configuration import MOST
 from coxless_model.spec.environment import Hardened
@@ -76,9 +76,11 @@ class Scenario:
         if to is not None and times is not None:
             raise ValueError(f"advance got both times={times!r} and to={to!r}: give one of them")
         if to is None:
-            target = self._iteration + (1 if times is None else _number("times", times, 1, MOST - 1 - self._iteration))
+            target = self._iteration + (
+                1 if times is None else checked_number("times", times, 1, MOST - 1 - self._iteration)
+            )
         else:
-            target = _number("to", to, self._iteration + 1, MOST - 1)
+            target = checked_number("to", to, self._iteration + 1, MOST - 1)
         fastest = () if first is None else (self._running(first),)
         strikes, self._strikes = self._strikes, []
         calls = [
@@ -153,12 +155,7 @@ class Scenario:
         Raises:
             ValueError: The scenario has variants, whose code a trace cannot hold, or the path is that of a picture.
         """
-        if Path(path).suffix.lower() in (".svg", ".html", ".png"):
-            raise ValueError(f"{str(path)!r} names a picture: save a *{itf.SUFFIX}, and draw it with `coxless picture`")
-        itf.write(Path(path), itf.trace_file(*self._finished(), title="a scenario", prose=repr(self)))
-        if why := why_unreadable(Path(path)):
-            warnings.warn(why, stacklevel=2)
-        return Path(path)
+        return save_scenario(path, *self._finished(), repr(self))
 
     def _finished(self) -> tuple[Hardened, Trace]:
         """The system and its run. Raises ValueError if a fault has yet to strike."""
@@ -167,7 +164,7 @@ class Scenario:
         return self._system, self._run.trace
 
     def _rank(self, rank: int) -> int:
-        return _number("the rank", rank, 0, self._system.setting.ranks - 1)
+        return checked_number("the rank", rank, 0, self._system.setting.ranks - 1)
 
     def _is_running(self, rank: int) -> bool:
         return bool(self._run.state.ranks[self._rank(rank)].processes)
@@ -206,7 +203,17 @@ class Scenario:
             raise counterexample(self._system, run.failure, self._output, origin)
 
 
-def _number(name: str, value: object, least: int, most: int) -> int:
+def save_scenario(path: Folder, system: System, trace: Trace, calls: str) -> Path:
+    """See `Scenario.save`."""
+    if Path(path).suffix.lower() in (".svg", ".html", ".png"):
+        raise ValueError(f"{str(path)!r} names a picture: save a *{itf.SUFFIX}, and draw it with `coxless picture`")
+    itf.write(Path(path), itf.trace_file(system, trace, title="a scenario", prose=calls))
+    if why := why_unreadable(Path(path)):
+        warnings.warn(why, stacklevel=3)
+    return Path(path)
+
+
+def checked_number(name: str, value: object, least: int, most: int) -> int:
     if type(value) is not int or not least <= value <= most:
         raise ValueError(f"{name} is {value!r:.60}: give an integer from {least} to {most}")
     return value

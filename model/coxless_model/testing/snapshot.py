@@ -6,7 +6,7 @@ from functools import partial
 from typing import Any
 
 from coxless_model.checker.search import DEADLOCK
-from coxless_model.checker.system import Invariant, State, Views
+from coxless_model.checker.system import Invariant, State, System, Views
 from coxless_model.runs import claims
 from coxless_model.spec.environment import Budgets, Hardened
 from coxless_model.spec.process import Process
@@ -60,6 +60,13 @@ def snapshot(system: Hardened, state: State) -> Snapshot:
 
 def invariant(system: Hardened, function: Property) -> Invariant:
     """The property as an invariant of the system. Raises TypeError or ValueError for what cannot be one."""
+    return invariant_of(system, function, partial(snapshot, system), _described)._replace(views=_VIEWS)
+
+
+def invariant_of(
+    system: System, function: Callable[[Any], object], view: Callable[[State], Any], described: Callable[[Any], str]
+) -> Invariant:
+    """The same for any system. view: what the property sees of a state. described: that in words, where it fails."""
     if not callable(function):
         raise TypeError(f"a property is a function of a Snapshot, not {function!r:.60}")
     name = _name(function)
@@ -67,25 +74,25 @@ def invariant(system: Hardened, function: Property) -> Invariant:
         raise ValueError(f"the name {name} is kept for the protocol's guarantees: rename your property")
 
     def check(state: State) -> str | None:
-        seen = snapshot(system, state)
+        seen = view(state)
         try:
             verdict = function(seen)
         except AssertionError as error:
             # pytest appends lines that explain the assertion.
-            return str(error).partition("\n")[0] or _described(seen)
+            return str(error).partition("\n")[0] or described(seen)
         except Exception as error:
             error.add_note(f"The property {name} raised this for {seen}")
             raise
         if verdict is None or verdict is True:
             return None
         if verdict is False:
-            return _described(seen)
+            return described(seen)
         if isinstance(verdict, str) and verdict:
             return verdict
         raise TypeError(f"the property {name} returned {verdict!r:.60}: return True, False or None, or use assert")
 
     check.__doc__ = function.__doc__ if hasattr(function, "__name__") else None
-    return Invariant(name, check, _VIEWS)
+    return Invariant(name, check)
 
 
 def _name(function: Any) -> str:

@@ -10,6 +10,7 @@ from enum import Enum, auto
 from random import Random
 
 from coxless_model.checker.system import Action, System
+from coxless_model.savepoints.mirrors.system import Mirrors
 from coxless_model.spec.environment import Hardened
 from coxless_model.spec.store import REGISTER
 from coxless_model.testing.run import Option, Run, budgets
@@ -23,6 +24,8 @@ PREEMPTIONS = ((0.0, 0.3), (0.2, 0.5), (0.4, 0.8))
 """Each burst has one of these pairs: the chance that it ends after a step, and after an operation on the register."""
 URGENCIES = (0.8, 0.3, 0.05)
 """In each run, a kind of fault has one of these: the chance that it strikes in a step in which it is due and can."""
+JOB_URGENCIES = (0.1, 0.03, 0.01, 0.01, 0.0)
+"""The same for a job of several machines. Its runs are longer, and most of its faults can strike in every step."""
 PATIENT, EAGER_CLEAN_UP, LATE_CLEAN_UP = 0.3, 0.5, 0.3
 """The shares of the bursts in which timeouts come last, deletions come first, and deletions come last."""
 
@@ -53,7 +56,7 @@ class Walk:
         self._visited = {run.state}
         self._stuck = False
         self._pending: set[str] = set()
-        self._urgency = {kind: chance.choice(URGENCIES) for kind in fault_kinds(run.system)}
+        self._urgency = {kind: chance.choice(_urgencies(run.system, kind)) for kind in fault_kinds(run.system)}
         if isinstance(run.system, Hardened) and chance.random() < CALM_STARTS:
             self._start_calmly(chance.randrange(run.system.setting.iterations))
 
@@ -129,6 +132,11 @@ class Walk:
         self._pending.discard(_kind(taken))
         self._visited.add(taken.after)
         return taken.action
+
+
+def _urgencies(system: System, kind: str) -> Sequence[float]:
+    is_rare = kind in ("restarts", "lost_replies", UNBUDGETED)
+    return JOB_URGENCIES if isinstance(system, Mirrors) and not is_rare else URGENCIES
 
 
 def _kind(option: Option) -> str:

@@ -3,7 +3,9 @@
 commits.py      a machine's steps during a start
 recovery.py     its steps between two starts
 planning.py     the plan that follows from the reports
-system.py       the crew, the checkpoint folder and the faults
-properties.py   M1 to M8, L1, and the situations that a search has to reach
+writes.py       checkpoints, and the last write
+waits.py        waits that see no progress, and their deadlines
+system.py       the crew and the faults
+properties.py   M1 to M10, L1, and the situations that a search has to reach
 state.py        the state, and the guards that a mutant may lack
 """

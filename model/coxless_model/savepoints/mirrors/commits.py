@@ -5,12 +5,16 @@ from itertools import combinations
 
 from coxless_model.savepoints.mirrors.state import (
     FAILED,
+    HALT,
     MIRRORED,
     NO,
+    PULL,
     PULLING,
     RECOVERING,
+    SET_UP,
     TRAINING,
     WHOLE,
+    Candidate,
     Copy,
     Decision,
     Job,
@@ -27,7 +31,7 @@ def subsets(machines: Sequence[int]) -> Iterator[tuple[int, ...]]:
 def rank_steps(job: Job, who: int, ticks: int) -> Iterator[Move]:
     """The rank goes on while its launcher votes, but waits at a boundary for the round before."""
     own = job.machines[who]
-    if (tick := own.passed + 1) > ticks:
+    if (tick := own.passed + 1) > ticks or own.stalled == SET_UP:
         return
     if job.budgets.failed_votes:
         yield move(who, "pass_by", job.spend("failed_votes").change(who, passed=tick), tick)
@@ -56,7 +60,7 @@ def launcher_steps(job: Job, who: int, missing: str) -> Iterator[Move]:
         yield move(who, "vote_yes", job.vote(who, own.round), own.round)
     elif own.phase == WHOLE:
         yield from _ask_for_slots(job, who, missing)
-    elif own.phase == PULLING:
+    elif own.phase == PULLING and own.stalled != PULL:
         copy = own.copy(job.saved_at(own.round))
         assert copy is not None
         copy = copy._replace(parts=copy.parts | {(job.ring.index(who) - 1) % len(job.ring)})
@@ -92,9 +96,30 @@ def _drop(job: Job, who: int, missing: str) -> Iterator[Move]:
     others = [each for each in job.ring if each != who and job.machines[each].at == TRAINING]
     for deaf in subsets(others if job.budgets.lost_replies else ()):
         after = job.change(who, untold=True) if deaf and missing != "repeat_abort" else dropped.vote(who, NO)
+        after = after.vote(who, NO) if job.edition > 1 else after
         for each in (who, *others):
             after = after if each in deaf else _abort(after, each, own.round)
         yield move(who, "lose_abort", after.spend("lost_replies"), deaf) if deaf else move(who, "abort", after)
+
+
+def against(job: Job, who: int, vote: str) -> Job:
+    """The vote interrupts a pull, which begins anew."""
+    own = job.machines[who]
+    if own.phase == PULLING and (copy := own.copy(job.saved_at(own.round))):
+        job = job.change(who, phase=WHOLE, copies=own.having(copy._replace(torn=False)))
+    return job.vote(who, vote)
+
+
+def halt(job: Job, who: int, ticks: int) -> Job:
+    """The machine ends its rank, and with that the start."""
+    return against(job.change(who, passed=ticks) if job.edition > 1 else job, who, HALT)
+
+
+def _recovering(job: Job, who: int, own: Machine, missing: str) -> Machine:
+    saved, part = job.saved_at(own.round), job.ring.index(who)
+    if own.phase in ("", FAILED) or job.edition == 1 or missing == "keep_candidate":
+        return own.becomes(RECOVERING, own.without(saved))
+    return own.becomes(RECOVERING, own.copies, candidate=Candidate(saved, part, job.ring[part - 1]))
 
 
 def learn(job: Job, who: int, decision: Decision, missing: str) -> Job:
@@ -104,5 +129,5 @@ def learn(job: Job, who: int, decision: Decision, missing: str) -> Job:
         own = own._replace(copies=own.having(copy) if missing == "drop_older" else (copy,), round=0, phase="")
         job = job._replace(progress=job.progress or who == job.members[0])
     if not decision.goes_on:
-        own = Machine(RECOVERING, own.without(job.saved_at(own.round)), own.leaving)
+        own = _recovering(job, who, own, missing)
     return job.put(who, own._replace(informed=True))

@@ -4,7 +4,20 @@ from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from typing import NamedTuple
 
-from coxless_model.savepoints.mirrors.state import FAIL, LOAD, START, STOP, WAIT, Job, Placed, Plan, Saved
+from coxless_model.savepoints.mirrors.state import (
+    COMMIT,
+    FAIL,
+    FINISH,
+    LOAD,
+    START,
+    STOP,
+    WAIT,
+    Job,
+    Machine,
+    Placed,
+    Plan,
+    Saved,
+)
 
 AT_ONCE, PATIENT, TRIAL = "at once", "patient", "trial"
 
@@ -14,6 +27,11 @@ class Report(NamedTuple):
     copies: tuple[tuple[Saved, frozenset[int], bool], ...]
     """Each with its parts, and whether it is known to be committed."""
     leaving: bool
+    candidate: tuple[Saved, frozenset[int]] | None = None
+    """With the parts that the machine has written itself."""
+    uploaded: Saved | None = None
+    ending: str = ""
+    broken: bool = False
 
 
 class Question(NamedTuple):
@@ -23,34 +41,71 @@ class Question(NamedTuple):
     mode: str
     checkpoint: Saved | None
     progress: bool
+    uploads: bool = True
+    """False in the first edition."""
 
 
 def question(job: Job, mode: str) -> Question:
-    machines = ((who, job.machines[who]) for who in job.members)
-    reports = tuple(Report(who, tuple(each[:3] for each in own.copies), own.leaving) for who, own in machines)
-    return Question(reports, mode, job.checkpoint.saved if job.checkpoint else None, job.progress)
+    reports = tuple(_report(who, job.machines[who]) for who in job.members)
+    return Question(reports, mode, job.checkpoint.saved if job.checkpoint else None, job.progress, job.edition > 1)
+
+
+def _report(who: int, own: Machine) -> Report:
+    copies, candidate = tuple(each[:3] for each in own.copies), own.candidate
+    written = (candidate.saved, frozenset({candidate.part})) if candidate else None
+    return Report(who, copies, own.leaving, written, own.uploaded, own.ending, own.broken)
+
+
+class Choices(NamedTuple):
+    """The savepoints that a plan can name."""
+
+    latest: Saved | None
+    """The last one that is known to be committed; `whole`: the last such one whose parts are all there."""
+    whole: Saved | None
+    candidate: Saved | None
+    """Written by all machines of the last start, and not committed."""
+    in_doubt: bool
+    """The folder may have a later one than `whole`."""
+
+
+def choices(reports: Sequence[Report], missing: str = "") -> Choices:
+    known = {saved for each in reports for saved, _, sure in each.copies if sure or missing == "only_committed"}
+    usable = (each for each in known if len(_sources(reports, each)) == each.ranks or missing == "only_whole")
+    latest, whole = max(known, default=None), max(usable, default=None)
+    written = [each.candidate for each in reports if each.candidate]
+    is_everywhere = len(dict(written)) == 1 and sum(len(parts) for _, parts in written) == written[0][0].ranks
+    later = any(each.uploaded and latest and each.uploaded > latest for each in reports) and missing != "look_in_folder"
+    return Choices(latest, whole, written[0][0] if is_everywhere else None, whole is None or whole != latest or later)
 
 
 @lru_cache(maxsize=1 << 14)
 def plan(asked: Question, missing: str = "") -> Plan:
     reports = asked.reports
     everybody = tuple(each.machine for each in reports)
-    known = {saved for each in reports for saved, _, sure in each.copies if sure or missing == "only_committed"}
-    usable = (each for each in known if len(_sources(reports, each)) == each.ranks or missing == "only_whole")
-    latest, whole = max(known, default=None), max(usable, default=None)
-    leavers = tuple(each.machine for each in reports if each.leaving)
-    kept, copies = whole or latest, 1 if missing == "two_keepers" else 2
+    latest, whole, candidate, in_doubt = choices(reports, missing)
+    leavers = tuple(each.machine for each in reports if each.leaving or each.broken)
+    kept, copies = candidate or whole or latest, 1 if missing == "two_keepers" else 2
+    writers = _spread(_sources(reports, kept), everybody, 1)
+    hands_over = asked.uploads and (candidate or whole) and any(each.leaving for each in reports)
+    uploads = tuple(each.keepers[0] for each in writers) if hands_over else ()
 
     def end(action: str) -> Plan:
-        return Plan(action, everybody, kept, _spread(_sources(reports, kept), everybody, 1))
+        return Plan(action, everybody, kept, writers)
 
-    if leavers == everybody:
+    if endings := {each.ending for each in reports if each.ending}:
+        return end(FINISH if FINISH in endings else FAIL)
+    if all(each.leaving for each in reports):
         return end(STOP)
+    if candidate:
+        return Plan(COMMIT, everybody, candidate, uploads=uploads)
+    if leavers == everybody:
+        return end(FAIL)
     if leavers or asked.mode == PATIENT:
         stayers = [each for each in everybody if each not in leavers or missing == "keepers_stay"]
-        return Plan(WAIT, everybody, kept, _spread(_sources(reports, kept), stayers, copies), leavers)
+        uploads = () if any(each.uploaded == whole for each in reports) else uploads
+        return Plan(WAIT, everybody, kept, _spread(_sources(reports, kept), stayers, copies), leavers, uploads)
     stored = None if missing == "use_checkpoint" else asked.checkpoint
-    if stored and (whole is None or (whole != latest and whole < stored)):
+    if stored and in_doubt and (whole is None or whole < stored):
         return Plan(LOAD, everybody, stored, _spread(dict.fromkeys(range(stored.ranks), ()), everybody, 1))
     if whole is None and (latest or (asked.progress and missing != "ask_store")):
         return end(FAIL)

@@ -3,14 +3,22 @@
 from collections.abc import Callable, Collection, Iterator
 
 from coxless_model.checker.system import Action, Goal, Invariant, Situation, State
+from coxless_model.savepoints.mirrors import waits
 from coxless_model.savepoints.mirrors.planning import TRIAL
 from coxless_model.savepoints.mirrors.state import (
+    COMMIT,
     FAIL,
+    FAILED,
+    FINISH,
+    KILL,
     LOAD,
+    PULL,
     PULLING,
+    SET_UP,
     START,
     STOP,
     WAIT,
+    WRITE,
     Budgets,
     Ghost,
     Job,
@@ -19,7 +27,7 @@ from coxless_model.savepoints.mirrors.state import (
 )
 
 
-def _is_whole(job: Job, saved: Saved) -> bool:
+def is_whole(job: Job, saved: Saved) -> bool:
     return len({part for who in job.present for part in job.machines[who].parts(saved)}) == saved.ranks
 
 
@@ -48,23 +56,43 @@ def after_planning(job: Job, plan: Plan) -> Ghost:
     """A job that waits for one replacement has not shrunk."""
     lacking = len(job.machines) - len(plan.machines) + len(plan.departures)
     resized = job.ghost.resized or lacking > (0 if plan.action == START else 1)
-    return job.ghost._replace(resized=resized, wrong=tuple(_flaws(job, plan)))
+    writers = tuple(who for who in plan.machines if job.machines[who].candidate and plan.action == COMMIT)
+    return job.ghost._replace(resized=resized, writers=writers, wrong=tuple(_flaws(job, plan)))
 
 
 def _flaws(job: Job, plan: Plan) -> Iterator[tuple[str, str]]:
     saved, ghost, stored = plan.saved, job.ghost, job.checkpoint
     known = {each.saved for who in job.present for each in job.machines[who].copies if each.committed}
-    best = max((each for each in known if _is_whole(job, each)), default=None)
+    best = max((each for each in known if is_whole(job, each)), default=None)
     if plan.action == START and (saved != best or (saved and saved not in ghost.commits)):
         yield "M1", f"{saved} is resumed, and the last whole commit is {best}"
     if plan.action == START and saved is None and (known or job.progress):
         yield "M3", f"the job starts from step 0, after {ghost.last}"
-    if ghost.last and ghost.tolerated >= 0 and (plan.action == FAIL or not saved or saved.tick < ghost.last.tick):
+    # A job also fails if its machines are broken, and then keeps its state.
+    gives_up = plan.action == FAIL and not any(
+        job.machines[who].broken or job.machines[who].ending for who in job.present
+    )
+    if ghost.last and ghost.tolerated >= 0 and (gives_up or not saved or saved.tick < ghost.last.tick):
         yield "M4", f"the plan is to {plan.action} with {saved}, and {ghost.last} should have survived"
     if plan.action == LOAD and not (stored and stored.saved == saved and len(stored.parts) == stored.saved.ranks):
         yield "M7", f"{saved} is loaded, and the folder has {stored}"
-    if stored and best is None and plan.action in (START, FAIL):
+    if stored and best is None and (plan.action == START or gives_up):
         yield "M7", f"the checkpoint of {stored.saved} is not used"
+    is_handed_over = stored and any(job.machines[who].uploaded == stored.saved for who in job.present)
+    if plan.action == START and stored and saved and saved < stored.saved and is_handed_over:
+        yield "M9", f"{saved} is resumed, and the hand-over has written {stored.saved}"
+
+
+def with_newest(job: Job, action: Action) -> Job:
+    """Keep `ghost.newest` after a step."""
+    newest, ring = job.ghost.newest, [job.machines[each] for each in job.ring]
+    if action.name in ("crash", "suspect"):
+        newest = 0
+    elif action.name == "write" and all(own.round == action.result and own.phase != FAILED for own in ring):
+        newest = ring[0].round
+    elif any(own.phase == FAILED and own.round == newest for own in ring):
+        newest = job.ghost.last.tick if job.ghost.last and job.ghost.tolerated >= 0 else 0
+    return job if newest == job.ghost.newest else job._replace(ghost=job.ghost._replace(newest=newest))
 
 
 def after_plan(job: Job, plan: Plan) -> Ghost:
@@ -80,6 +108,10 @@ def after_plan(job: Job, plan: Plan) -> Ghost:
                 ghost = ghost._replace(wrong=(("M2", f"part {part} stays only on the machines {sorted(have)}"),))
     elif plan.action == LOAD:
         ghost = ghost._replace(last=plan.saved, holders=frozenset(), tolerated=-1)
+        if plan.saved and plan.saved not in ghost.commits:  # a candidate is committed by its manifest
+            ghost = ghost._replace(commits=(*ghost.commits, plan.saved))
+    elif plan.saved and plan.action == COMMIT:
+        ghost = _restored(job, plan.saved, ghost.writers)._replace(commits=(*ghost.commits, plan.saved))
     return ghost
 
 
@@ -97,7 +129,7 @@ def _survives(state: State) -> str | None:
     Hand-overs, failures of ranks, and losses of machines that have joined since do not count.
     """
     ghost = state.shared.ghost
-    if ghost.tolerated >= 0 and not _is_whole(state.shared, ghost.last):
+    if ghost.tolerated >= 0 and not is_whole(state.shared, ghost.last):
         return f"a part of {ghost.last} is on no member"
     return dict(ghost.wrong).get("M4")
 
@@ -119,6 +151,31 @@ def _four_parts(state: State) -> str | None:
     return None
 
 
+def _keeps_newest(state: State) -> str | None:
+    """A job that ends or is stopped keeps its newest whole state, committed or not."""
+    job = state.shared
+    if job.ended and job.edition > 1:
+        kept = max((each.tick for each in (job.checkpoint and job.checkpoint.saved, job.rescued) if each), default=0)
+        last = job.ghost.last.tick if job.ghost.last and job.ghost.tolerated >= 0 else 0
+        if kept < (newest := max(job.ghost.newest, last)):
+            written = f"only tick {kept}" if kept else "nothing"
+            return f"the job has {job.outcome} at tick {newest}, and {written} is written"
+    return dict(job.ghost.wrong).get("M9")
+
+
+def no_endless_wait(ticks: int, missing: str) -> Invariant:
+    def check(state: State) -> str | None:
+        """Each wait either sees progress, or ends at a deadline that names it."""
+        for who, own in enumerate(state.shared.machines):
+            if own.stalled and not (
+                waits.is_in_vote(state.shared, who) or any(waits.deadline(state.shared, who, ticks, missing))
+            ):
+                return f"machine {who} waits for its {own.stalled} without a deadline"
+        return None
+
+    return Invariant("M10", check)
+
+
 def _ended(state: State) -> bool:
     """The job finishes, stops or fails with an error, unless no machine is left."""
     return bool(state.shared.ended)
@@ -133,6 +190,7 @@ INVARIANTS = (
     Invariant("M6", _nothing_torn),
     _noted("M7", "If no savepoint is whole, the checkpoint is loaded, and it has all its parts."),
     Invariant("M8", _four_parts),
+    Invariant("M9", _keeps_newest),
 )
 GOAL = Goal("L1", _ended, lambda state: not state.shared.present)
 
@@ -162,6 +220,19 @@ def situations(machines: int, ticks: int, budgets: Budgets) -> tuple[Situation, 
     def is_torn(job: Job, action: Action) -> bool:
         return any(each.torn for each in job.machines[action.rank].copies)
 
+    def takes_over(job: Job, _: Plan) -> bool:
+        return any(own.candidate for own in job.machines)
+
+    def cancels(before: State, action: Action, after: State) -> bool:
+        then, now = (each.shared.machines[action.rank].writes[:1] for each in (before, after))
+        return action.name == "read_plan" and bool(then and now) and then != now
+
+    def is_uploaded(job: Job, plan: Plan) -> bool:
+        return any(own.uploaded == plan.saved for own in job.machines)
+
+    def times_out(wait: str) -> Callable[..., bool]:
+        return at("deadline", lambda _, action: action.result == wait)
+
     crashes, leaves, missed = budgets.crashes, budgets.leaves, budgets.failed_votes and budgets.lost_replies
     both = crashes > 1 and (machines > 2 or budgets.restarts)
     possible = (
@@ -178,5 +249,12 @@ def situations(machines: int, ticks: int, budgets: Budgets) -> tuple[Situation, 
         ("a yes for a torn mirror", missed and ticks > 1 and machines > 2, at("vote_yes", is_torn)),
         ("a hand-over", leaves, plans(WAIT, lambda _, plan: len(plan.departures) == min(leaves, machines - 1))),
         ("all leave", leaves >= machines, plans(STOP)),
+        ("an end during a mirror", True, plans(FINISH, takes_over)),
+        ("a stop of all during a mirror", leaves >= machines, plans(STOP, takes_over)),
+        ("a hand-over during a mirror", leaves, plans(COMMIT, lambda _, plan: plan.uploads)),
+        ("a hand-over through the folder", leaves and crashes, plans(LOAD, is_uploaded)),
+        ("a last write during an upload", (leaves or budgets.stalls) and ticks > 1, cancels),
+        ("a rescue", budgets.stalls, lambda _, __, after: after.shared.rescued is not None),
+        *((f"the deadline of a {each}", budgets.stalls, times_out(each)) for each in (PULL, WRITE, KILL, SET_UP)),
     )
     return tuple(Situation(name, holds) for name, allowed, holds in possible[: None if machines > 1 else 1] if allowed)

@@ -21,6 +21,14 @@ GUARDS = {
     "manifest_last": "M7",
     "use_checkpoint": "M7",
     "drop_older": "M8",
+    "keep_candidate": "M9",
+    "await_write": "M9",
+    "rescue": "M9",
+    "look_in_folder": "M9",
+    "pull_deadline": "M10",
+    "write_deadline": "M10",
+    "kill_deadline": "M10",
+    "setup_deadline": "M10",
     "follow_no": "L1",
     "repeat_abort": "L1",
 }
@@ -31,6 +39,12 @@ WHOLE, PULLING, MIRRORED, FAILED = "whole", "pulling", "mirrored", "failed"
 # A vote is one of these, or the tick that a yes means. The crew does not see that tick.
 READY, NO, HALT, ADMIT = "ready", "no", "halt", "admit"
 START, WAIT, LOAD, STOP, FAIL = "start", "wait", "load", "stopped", "failed"
+COMMIT, FINISH = "commit", "finished"
+ENDINGS = (STOP, FAIL, FINISH)
+# What a machine may wait for in vain.
+PULL, WRITE, KILL, SET_UP = "mirror", "checkpoint", "kill", "set-up"
+EDITION = 2
+"""The first is that of the traces of 0.4.0: it has no candidates, no last write and no stalls."""
 
 
 class Saved(NamedTuple):
@@ -57,6 +71,15 @@ class Copy(NamedTuple):
         return f"parts {sorted(self.parts)} of {self.saved}{', undecided' * (not self.committed)}{', torn' * self.torn}"
 
 
+class Candidate(NamedTuple):
+    """A round that was whole on a machine when the start ended."""
+
+    saved: Saved
+    part: int
+    before: int
+    """The machine whose part it has to mirror."""
+
+
 class Machine(NamedTuple):
     at: str = ABSENT
     copies: tuple[Copy, ...] = ()
@@ -73,6 +96,22 @@ class Machine(NamedTuple):
     aborted: int = 0
     untold: bool = False
     """Some machine has not answered its abort."""
+    candidate: Candidate | None = None
+    has_plan: bool = False
+    """It has read the plan of this iteration."""
+    writes: tuple[Copy, ...] = ()
+    """The write that runs, and one that waits for it."""
+    uploaded: Saved | None = None
+    """A candidate whose hand-over has begun."""
+    ending: str = ""
+    """How the job ends, once that is certain."""
+    stalled: str = ""
+    broken: bool = False
+
+    def becomes(self, at: str, copies: tuple[Copy, ...], **fields: Any) -> "Machine":
+        """The machine in another phase, with only what outlives a start and a plan."""
+        kept = {name: getattr(self, name) for name in ("leaving", "writes", "ending", "stalled", "broken")}
+        return Machine(at, copies, **kept | fields)
 
     def copy(self, saved: Saved | None) -> Copy | None:
         return next((each for each in self.copies if each.saved == saved), None)
@@ -99,6 +138,11 @@ class Plan(NamedTuple):
     saved: Saved | None = None
     parts: tuple[Placed, ...] = ()
     departures: tuple[int, ...] = ()
+    uploads: tuple[int, ...] = ()
+    """During a hand-over: the machine that writes each part to the folder at once."""
+
+    def written_by(self, machine: int) -> frozenset[int]:
+        return frozenset(each.part for each in self.parts if each.keepers[0] == machine)
 
     def kept_by(self, machine: int) -> frozenset[int]:
         return frozenset(each.part for each in self.parts if machine in each.keepers)
@@ -124,6 +168,9 @@ class Budgets(NamedTuple):
     lost_replies: int = 0
     """Some machines miss an abort."""
     leaves: int = 0
+    """A machine gets SIGTERM."""
+    stalls: int = 0
+    """A mirror or a write stands still, a set-up hangs, or a rank survives SIGKILL."""
 
 
 class Ghost(NamedTuple):
@@ -139,6 +186,10 @@ class Ghost(NamedTuple):
     resized: bool = False
     wrong: tuple[tuple[str, str], ...] = ()
     """The properties that a step has violated, and how."""
+    writers: tuple[int, ...] = ()
+    """The machines that have written the candidate of the last plan."""
+    newest: int = 0
+    """The last tick that all machines have written, unless a machine was lost since, or that round has failed."""
 
 
 class Job(NamedTuple):
@@ -159,10 +210,17 @@ class Job(NamedTuple):
     progress: bool = False
     """The store says that a savepoint was committed."""
     upload: Copy | None = None
-    """The parts in the folder that have no manifest yet."""
+    """The parts in the folder that have no manifest yet, in the first edition."""
     checkpoint: Copy | None = None
     ended: bool = False
     ghost: Ghost = Ghost()
+    edition: int = EDITION
+    stored: tuple[Copy, ...] = ()
+    """The parts in the folder that have no manifest yet."""
+    unwritten: bool = False
+    """A write has failed."""
+    rescued: Saved | None = None
+    outcome: str = ""
 
     @property
     def present(self) -> tuple[int, ...]:
@@ -191,6 +249,8 @@ class Job(NamedTuple):
         if (plan := after.plan) and not self.plan:
             yield f"{plan.action}: {plan.saved or 'step 0'}"
             yield from (f"part {each.part} to the machines {list(each.keepers)}" for each in plan.parts)
+        if after.checkpoint and after.checkpoint != self.checkpoint:
+            yield f"checkpoint: {after.checkpoint.saved}"
         if after.decision and any(self.votes) and not any(after.votes):
             yield "it counts" if after.decision.counts else "it does not count"
 

@@ -9,20 +9,27 @@ from itertools import count
 from typing import Any, NamedTuple
 
 from coxless_model.checker.system import ENVIRONMENT, Action, Goal, Invariant, Situation, State, Step
-from coxless_model.savepoints.mirrors import commits, planning, properties, recovery
+from coxless_model.savepoints.mirrors import commits, planning, properties, recovery, waits, writes
 from coxless_model.savepoints.mirrors.state import (
     ABSENT,
     ADMIT,
     AWAY,
+    COMMIT,
+    EDITION,
+    ENDINGS,
     FAIL,
+    FAILED,
+    FINISH,
     HALT,
+    KILL,
+    LOAD,
     NO,
+    PULL,
     PULLING,
     RECOVERING,
+    SET_UP,
     START,
-    STOP,
     TRAINING,
-    WHOLE,
     Budgets,
     Copy,
     Decision,
@@ -36,7 +43,7 @@ from coxless_model.savepoints.mirrors.state import (
 PROTOCOL = "mirrors"
 USUAL_FAULTS = Budgets(crashes=2, restarts=1)
 _FAULTS = ("crash", "suspect", "leave", "fail_rank", "fail_write", "fail_pull", "fail_fetch", "pass_by", "lose_abort")
-_UNPROMISED = frozenset({*_FAULTS, "admit", "upload", "write_manifest"})
+_UNPROMISED = frozenset({*_FAULTS, "stall", "admit", "archive", "write_manifest"})
 _AGAINST = frozenset({NO, HALT, ADMIT})
 
 
@@ -49,6 +56,7 @@ class Mirrors(NamedTuple):
     budgets: Budgets = USUAL_FAULTS
     missing: str = ""
     """The guard that a mutant lacks."""
+    edition: int = EDITION
 
     @property
     def name(self) -> str:
@@ -57,11 +65,11 @@ class Mirrors(NamedTuple):
     @property
     def configuration(self) -> Mapping[str, Any]:
         bounds = {"ranks": self.ranks, "iterations": self.ticks, "budgets": self.budgets._asdict()}
-        return {"protocol": PROTOCOL, "mutant": self.missing, **bounds}
+        return {"protocol": PROTOCOL, "mutant": self.missing, "edition": self.edition, **bounds}
 
     @property
     def invariants(self) -> tuple[Invariant, ...]:
-        return properties.INVARIANTS
+        return (*properties.INVARIANTS, properties.no_endless_wait(self.ticks, self.missing))
 
     @property
     def situations(self) -> tuple[Situation, ...]:
@@ -72,33 +80,36 @@ class Mirrors(NamedTuple):
         return (properties.GOAL,)
 
     def initial(self) -> State:
-        size = self.ranks
-        return State(Job((Machine(RECOVERING),) * size, tuple(range(size)), ("",) * size, self.budgets), (None,))
+        machines, members = (Machine(RECOVERING),) * self.ranks, tuple(range(self.ranks))
+        return State(Job(machines, members, ("",) * self.ranks, self.budgets, edition=self.edition), (None,))
 
     def fair(self, action: Action) -> Hashable | None:
-        return None if action.name in _UNPROMISED else (action.rank, action.name)
+        is_unpromised = action.name in _UNPROMISED or (action.name == "upload" and self.edition == 1)
+        return None if is_unpromised else (action.rank, action.name)
 
     def local_steps(self, rank: int, shared: Job, local: None) -> tuple[Step, ...]:
         return ()
 
     def shared_steps(self, shared: Job) -> Iterator[Move]:
         if not shared.ended:
-            for action, after in (*self._steps(shared), *_faults(shared), *self._checkpoints(shared)):
-                yield action, _tidied(after)
+            faults = (*_faults(shared), *waits.stalls(shared, self.ticks))
+            for action, after in (*self._steps(shared), *faults, *self._checkpoints(shared)):
+                yield action, _tidied(properties.with_newest(after, action) if self.edition > 1 else after)
 
     def _steps(self, job: Job) -> Iterator[Move]:
         present = job.present
         doomed = present != job.members or (not _AGAINST.isdisjoint(job.votes) and self.missing != "follow_no")
         for who in present:
             own = job.machines[who]
+            yield from waits.deadline(job, who, self.ticks, self.missing) if own.stalled else ()
             if own.at == TRAINING:
                 yield from commits.rank_steps(job, who, self.ticks)
             if job.decision and not own.informed:
                 learn = commits.learn if own.at == TRAINING else recovery.learn
                 yield move(who, "learn", learn(job, who, job.decision, self.missing))
             elif not job.votes[who]:
-                if doomed:
-                    yield move(who, "vote_no", _against(job, who, NO))
+                if doomed and not (own.has_plan and job.plan and job.plan.action in ENDINGS):  # it writes first
+                    yield move(who, "vote_no", commits.against(job, who, NO))
                 if own.at == TRAINING:
                     yield from self._train(job, who)
                 elif job.plan and not job.decision:
@@ -111,23 +122,34 @@ class Mirrors(NamedTuple):
     def _train(self, job: Job, who: int) -> Iterator[Move]:
         yield from commits.launcher_steps(job, who, self.missing)
         if job.machines[who].leaving:
-            yield move(who, "halt", _against(job, who, HALT))
+            yield move(who, "halt", commits.halt(job, who, self.ticks))
         if job.budgets.hangs:
-            yield move(who, "fail_rank", _against(job.spend("hangs"), who, HALT)._replace(trial=True))
+            yield move(who, "fail_rank", commits.halt(job.spend("hangs"), who, self.ticks)._replace(trial=True))
         if who == job.ring[0]:
             if job.present == job.members and any(_joiners(job, job.members)):
-                yield move(who, "admit", _against(job, who, ADMIT))
-            if all(job.machines[each].passed == self.ticks and not job.machines[each].round for each in job.ring):
-                yield move(who, "finish", job._replace(ended=True))
+                yield move(who, "admit", commits.against(job, who, ADMIT))
+            if all(job.machines[each].passed == self.ticks for each in job.ring):
+                yield from self._finish(job, who)
+
+    def _finish(self, job: Job, who: int) -> Iterator[Move]:
+        """It does not wait for the mirrors of a round that all have written."""
+        ring = [job.machines[each] for each in job.ring]
+        if self.edition == 1:
+            yield from [move(who, "finish", job._replace(ended=True))] * (not any(own.round for own in ring))
+        elif len({own.round for own in ring}) == 1 and HALT not in job.votes:
+            is_healthy = all(own.phase != FAILED and own.stalled != SET_UP for own in ring)
+            yield from [move(who, "finish", commits.halt(job, who, self.ticks).change(who, ending=FINISH))] * is_healthy
 
     def _plan(self, job: Job) -> Iterator[Move]:
         """A report stays true until the plan, so reading them all is one step."""
         size = len(job.members)
         modes = {planning.PATIENT: job.patient and size < self.ranks, planning.TRIAL: job.trial and size > 1}
         for mode in (planning.AT_ONCE, *filter(modes.get, modes)):
-            plan = planning.plan(planning.question(job, mode), self.missing)
-            after = job._replace(plan=plan, patient=False, trial=False, ghost=properties.after_planning(job, plan))
-            yield move(job.members[0], "plan", after, mode)
+            plan = planning.plan(asked := planning.question(job, mode), self.missing)
+            if _are_ready(job, plan, planning.choices(asked.reports, self.missing)):
+                after = job._replace(plan=plan, ghost=properties.after_planning(job, plan))
+                after = after if plan.action == COMMIT else after._replace(patient=False, trial=False)
+                yield move(job.members[0], "plan", after, mode)
 
     # -- the crew
 
@@ -145,7 +167,9 @@ class Mirrors(NamedTuple):
         same = stayers == job.members and not joiners
         counts = stayers == job.members and _AGAINST.isdisjoint(job.votes) and (same or not job.plan)
         if counts:
-            job = _followed(job, job.plan) if job.plan else job._replace(ghost=properties.after_commit(job))
+            job = (
+                _followed(job, job.plan, self.missing) if job.plan else job._replace(ghost=properties.after_commit(job))
+            )
         for who in job.present:
             job = job.change(who, informed=False)
         for who in joiners:
@@ -160,19 +184,13 @@ class Mirrors(NamedTuple):
         )
 
     def _checkpoints(self, job: Job) -> Iterator[Move]:
-        """No step here is promised, which covers a job without a folder. By M4 it takes two losses to need one."""
-        if self.budgets.crashes + self.budgets.suspicions < 2:
+        """No periodic one is promised. It takes two losses to need one (M4), or a stop or a stall to meet one."""
+        is_needed = self.budgets.crashes + self.budgets.suspicions >= 2
+        if self.edition == 1:
+            yield from writes.of_the_first_edition(job, self.missing) if is_needed else ()
             return
-        upload, last = job.upload, job.checkpoint
-        for rank, who in enumerate(job.ring):
-            for copy in job.machines[who].copies if job.machines[who].at == TRAINING else ():
-                is_new = all(each is None or each.saved < copy.saved for each in (upload, last))
-                begun = Copy(copy.saved) if is_new and copy.saved.start == job.start else upload
-                if copy.committed and begun and begun.saved == copy.saved and rank in copy.parts - begun.parts:
-                    after = job._replace(upload=begun._replace(parts=begun.parts | {rank}))
-                    yield move(who, "upload", after, copy.saved.tick)
-        if upload and (len(upload.parts) == upload.saved.ranks or self.missing == "manifest_last"):
-            yield move(ENVIRONMENT, "write_manifest", job._replace(upload=None, checkpoint=upload))
+        yield from writes.uploads(job, self.missing)
+        yield from writes.periodic(job) if is_needed or self.budgets.leaves or self.budgets.stalls else ()
 
     def permute_shared(self, shared: Job, perm: tuple[int, ...]) -> Job:
         return shared
@@ -184,27 +202,42 @@ class Mirrors(NamedTuple):
         return action
 
 
-def _against(job: Job, who: int, vote: str) -> Job:
-    """The vote interrupts a pull, which begins anew."""
-    own = job.machines[who]
-    if own.phase == PULLING and (copy := own.copy(job.saved_at(own.round))):
-        job = job.change(who, phase=WHOLE, copies=own.having(copy._replace(torn=False)))
-    return job.vote(who, vote)
+def _are_ready(job: Job, plan: Plan, choices: planning.Choices) -> bool:
+    """Whether all have reported, and the first member can look into the folder if it has to."""
+    for own in (job.machines[who] for who in job.members):
+        is_left_to_the_folder = own.uploaded != choices.candidate and not any(
+            each.committed and each.saved == own.uploaded for each in own.copies
+        )
+        if own.stalled == KILL or (is_left_to_the_folder and any(each.saved == own.uploaded for each in own.writes)):
+            return False
+    return not (choices.in_doubt and plan.action in (START, LOAD, FAIL) and job.machines[job.members[0]].writes)
 
 
 def _joiners(job: Job, stayers: tuple[int, ...]) -> Iterator[tuple[int, ...]]:
-    for some in commits.subsets([who for who in range(len(job.machines)) if who not in stayers]):
+    for some in commits.subsets([who for who, own in enumerate(job.machines) if who not in stayers and not own.writes]):
         if sum(job.machines[who].at == ABSENT for who in some) <= job.budgets.restarts:
             yield some
 
 
-def _followed(job: Job, plan: Plan) -> Job:
-    job = job._replace(ghost=properties.after_plan(job, plan), ended=plan.action in (STOP, FAIL))
+def _followed(job: Job, plan: Plan, missing: str) -> Job:
+    job = job._replace(ghost=properties.after_plan(job, plan))
+    if plan.action in ENDINGS:  # the first member rescues what the folder has not taken
+        is_missing = plan.saved and not writes.is_stored(job, Copy(plan.saved, frozenset(range(plan.saved.ranks))))
+        rescues = plan.saved and is_missing and job.unwritten and properties.is_whole(job, plan.saved)
+        return job._replace(
+            ended=True, outcome=plan.action, rescued=plan.saved if rescues and missing != "rescue" else None
+        )
     if plan.action != START:
         return job
     # A start's number is used again when nothing refers to it, which merges states.
-    copies = (job.upload, job.checkpoint, *(each for own in job.machines for each in own.copies))
+    copies = (
+        job.upload,
+        job.checkpoint,
+        *job.stored,
+        *(each for own in job.machines for each in own.copies + own.writes),
+    )
     used = {each.saved.start for each in copies if each} | {each.start for each in job.ghost.commits}
+    used |= {own.uploaded.start for own in job.machines if own.uploaded}
     return job._replace(ring=plan.machines, start=next(each for each in count() if each not in used))
 
 
@@ -213,8 +246,8 @@ def _faults(job: Job) -> Iterator[Move]:
         if own.at != ABSENT and job.budgets.crashes:
             yield move(who, "crash", _lost(job.spend("crashes"), who, Machine()))
         if own.at in (RECOVERING, TRAINING):
-            if job.budgets.suspicions:
-                away = Machine(AWAY, own.copies, own.leaving, was_away=True)
+            if job.budgets.suspicions and not own.stalled:
+                away = own.becomes(AWAY, own.copies, was_away=True, uploaded=own.uploaded)
                 yield move(who, "suspect", _lost(job.spend("suspicions"), who, away))
             if job.budgets.leaves and not own.leaving:
                 yield move(who, "leave", job.spend("leaves").change(who, leaving=True))
@@ -226,9 +259,14 @@ def _lost(job: Job, who: int, rest: Machine) -> Job:
 
 def _tidied(job: Job) -> Job:
     """Without what nothing will read again."""
+    for who, own in enumerate(job.machines):
+        if (own.stalled == PULL and own.phase != PULLING) or (
+            own.stalled == SET_UP and (own.at != TRAINING or job.votes[who] in (HALT, ADMIT))
+        ):
+            job = job.change(who, stalled="")
     if job.decision and all(own.informed for own in job.machines):
-        held = {each.saved for own in job.machines for each in own.copies}
-        held.update(each.saved for each in (job.upload, job.checkpoint) if each)
+        held = {each.saved for own in job.machines for each in own.copies + own.writes}
+        held.update(each.saved for each in (job.upload, job.checkpoint, *job.stored) if each)
         ghost = job.ghost._replace(commits=tuple(sorted(held.intersection(job.ghost.commits))))
         job = job._replace(decision=None, plan=None, ghost=ghost)
     if job.ring and not job.decision and all(own.at != TRAINING for own in job.machines):

@@ -1,0 +1,290 @@
+"""A job with savepoints in the user's words: save, lose a machine, replace it, stop, recover."""
+
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import NamedTuple, Self
+
+from coxless_model.checker.results import Trace
+from coxless_model.checker.system import Action, State
+from coxless_model.runs import names
+from coxless_model.runs.configuration import MOST, MOST_MACHINES
+from coxless_model.savepoints.mirrors import planning
+from coxless_model.savepoints.mirrors.state import ABSENT, KILL, PULL, TRAINING, Budgets, Job
+from coxless_model.savepoints.mirrors.system import Mirrors
+from coxless_model.savepoints.mirrors.waits import GUARD_OF
+from coxless_model.testing.counterexamples import Folder, counterexample, folder_named
+from coxless_model.testing.run import Run, violation
+from coxless_model.testing.scenario import checked_number, save_scenario
+from coxless_model.testing.snapshot import invariant_of
+
+_CREW = ("learn", "halt", "vote_no", "admit", "drop", "abort", "plan", "read_plan", "vote_ready", "decide")
+_COPIES = ("refused", "begin_pull", "end_pull", "vote_yes", "fetch")
+
+
+class JobSnapshot(NamedTuple):
+    """A job in one state. Savepoints are counted from 1, and 0 stands for none."""
+
+    training: tuple[int, ...]
+    """The machines whose rank runs."""
+    savepoint: int
+    """The last committed one whose parts are all in the memory of the job's machines."""
+    copies: int
+    """On how many of them its rarest part is."""
+    checkpoint: int
+    """The newest savepoint that is whole in the checkpoint folder."""
+    rescued: int
+    """The one that is in the rescue folder."""
+    outcome: str
+    """ "finished", "stopped" or "failed"; empty while the job goes on."""
+
+
+def _snapshot(state: State) -> JobSnapshot:
+    job: Job = state.shared
+    whole = planning.choices(planning.question(job._replace(members=job.present), planning.AT_ONCE).reports).whole
+    parts = [part for who in job.present for part in job.machines[who].parts(whole)]
+    return JobSnapshot(
+        tuple(who for who in job.present if job.machines[who].at == TRAINING),
+        whole.tick if whole else 0,
+        min(map(parts.count, parts), default=0),
+        job.checkpoint.saved.tick if job.checkpoint else 0,
+        job.rescued.tick if job.rescued else 0,
+        job.outcome,
+    )
+
+
+class JobScenario:
+    """One run of a job with savepoints, which you write call by call. It begins with all machines training.
+
+    Each machine has one rank. The job has a checkpoint folder, and goes on with however many machines are left. Each
+    call changes the scenario and returns it, and M1 to M10 are checked after every step. A call that the job cannot
+    carry out raises ValueError, and leaves the scenario as it was.
+
+    Args:
+        machines: The size of the job, from 1 to 8.
+        output: The folder for the trace of a counterexample.
+    """
+
+    def __init__(self, machines: int, *, output: Folder = ".") -> None:
+        faults = Budgets(crashes=MOST, restarts=MOST, hangs=MOST, leaves=MOST, stalls=MOST)
+        self._system = Mirrors(checked_number("machines", machines, 1, MOST_MACHINES), MOST, faults)
+        self._output, self._run = folder_named(output), Run(self._system)
+        self._spares: frozenset[int] = frozenset()
+        self._calls: tuple[str, ...] = (f"JobScenario(machines={machines})",)
+        self._take_all(_CREW)
+
+    def __repr__(self) -> str:
+        return ".".join(self._calls)
+
+    @property
+    def state(self) -> JobSnapshot:
+        """The state that the job is in now."""
+        return _snapshot(self._run.state)
+
+    @property
+    def states(self) -> tuple[JobSnapshot, ...]:
+        """The first state, and the state after each step."""
+        return tuple(map(_snapshot, self._run.states))
+
+    def savepoint(self) -> Self:
+        """All ranks write a savepoint, unless one is begun. It is mirrored and committed."""
+        with self._call("savepoint()"):
+            self._require_health()
+            if not any(own.round for own in self._job.machines):
+                self._write()
+            self._take_all((*_CREW, *_COPIES))
+        return self
+
+    def begin_savepoint(self) -> Self:
+        """All ranks write a savepoint, and its mirrors begin. So the next call strikes during them."""
+        with self._call("begin_savepoint()"):
+            self._require_health()
+            self._write()
+        return self
+
+    def checkpoint(self) -> Self:
+        """The last savepoint goes to the checkpoint folder. If a checkpoint is begun, that one is completed."""
+        with self._call("checkpoint()"):
+            if not self._take_all(("upload",)):
+                self._archive()
+                self._take_all(("upload",))
+        return self
+
+    def begin_checkpoint(self) -> Self:
+        """The machines begin to write the last savepoint. That lasts until `checkpoint`, or until a plan needs it."""
+        with self._call("begin_checkpoint()"):
+            self._archive()
+        return self
+
+    def lose(self, machine: int) -> Self:
+        """The machine vanishes with its memory. The others notice in `recover`."""
+        with self._call(f"lose({machine!r})"):
+            self._take("crash", self._machine(machine), "it is gone already")
+        return self
+
+    def replace(self, machine: int) -> Self:
+        """A spare asks for the place of a machine. It joins in `recover`, once that place is free."""
+        with self._call(f"replace({machine!r})"):
+            own = self._job.machines[self._machine(machine)]
+            if own.at != ABSENT and not own.leaving and own.stalled != KILL:
+                raise ValueError(f"machine {machine} takes part: lose({machine}) or stop({machine}) first")
+            self._spares |= {machine}
+        return self
+
+    def stop(self, *machines: int) -> Self:
+        """These machines get SIGTERM, or all if none is named. They hand over or end the job in `recover`."""
+        with self._call(f"stop({', '.join(map(repr, machines))})"):
+            for who in machines or [each for each in self._job.present if not self._job.machines[each].leaving]:
+                self._take("leave", self._machine(who), "it is gone, or has got SIGTERM already")
+        return self
+
+    def fail_rank(self, machine: int) -> Self:
+        """The rank on this machine crashes. All ranks restart in `recover`."""
+        with self._call(f"fail_rank({machine!r})"):
+            self._take("fail_rank", self._machine(machine), "its rank does not run: recover() first")
+        return self
+
+    def stall(self, machine: int, wait: str = PULL) -> Self:
+        """A wait of the machine sees no progress, until its deadline in `recover`.
+
+        Args:
+            machine: The one that waits.
+            wait: "mirror" after `begin_savepoint`, "checkpoint" after `begin_checkpoint`, "set-up" before the first
+                savepoint of a start, or "kill": its rank fails, and survives SIGKILL.
+        """
+        with self._call(f"stall({machine!r}, {wait!r})"):
+            kind = names.named(str(wait), GUARD_OF, "wait")
+            self._take("stall", self._machine(machine), f"it is in no {kind} that could stall: begin one first", kind)
+        return self
+
+    def recover(self, *, copies: bool = True) -> Self:
+        """The job reacts to all faults so far, until it trains again or has ended. Deadlines pass if they have to.
+
+        Args:
+            copies: False: it goes only as far as it can while no copy between machines ends, as over a slow link.
+        """
+        with self._call("recover()" if copies else "recover(copies=False)"):
+            self._recover(_COPIES if copies else ())
+        return self
+
+    def finish(self) -> Self:
+        """The training ends at its last savepoint, also at a begun one, and the job writes that.
+
+        Savepoints that a fault has lost are repeated first.
+        """
+        with self._call("finish()"):
+            self._require_health()
+            actions, last = (
+                self._run.actions,
+                max([1, *(own.round for each in self._run.states for own in each.shared.machines)]),
+            )
+            self._system = self._system._replace(ticks=last)
+            self._run = Run(self._system)
+            for action in actions:
+                self._run.take(next(each for each in self._run.options() if each.action == action))
+            self._take_all(("finish", *_CREW, *_COPIES, "write"))
+            self._recover(_COPIES)
+        return self
+
+    def check(self, *properties: Callable[[JobSnapshot], bool | str | None]) -> Self:
+        """Check your own properties in every state so far, as `Scenario.check` does.
+
+        Raises:
+            CounterexampleError: One is violated. The run up to that state is saved.
+        """
+        invariants, trace = (
+            [invariant_of(self._system, each, _snapshot, "it fails for {}".format) for each in properties],
+            self._run.trace,
+        )
+        for steps, state in enumerate(trace.states):
+            for each in invariants:
+                if (wrong := each.check(state)) is not None:
+                    prefix = Trace(trace.states[: steps + 1], trace.actions[:steps])
+                    raise counterexample(
+                        self._system, violation(prefix, each.id, wrong), self._output, f"Found in {self}"
+                    )
+        return self
+
+    def save(self, path: Folder) -> Path:
+        """Write the scenario as a trace file for `coxless picture` and `replay`, and return its path.
+
+        Raises:
+            ValueError: The path is that of a picture.
+        """
+        return save_scenario(path, self._system, self._run.trace, repr(self))
+
+    @property
+    def _job(self) -> Job:
+        job: Job = self._run.state.shared
+        return job
+
+    def _machine(self, machine: int) -> int:
+        return checked_number("the machine", machine, 0, self._system.ranks - 1)
+
+    @contextmanager
+    def _call(self, call: str) -> Iterator[None]:
+        before = dict(vars(self))
+        self._run, self._calls = self._run.branch(), (*self._calls, call)
+        try:
+            if self._job.ended:
+                raise ValueError(f"the job has {self._job.outcome}")
+            yield
+        except ValueError as error:
+            if self._run.failure is None:
+                vars(self).update(before)
+                raise ValueError(f"{call}: {error}") from None
+        if self._run.failure is not None:
+            raise counterexample(self._system, self._run.failure, self._output, f"Found in {self}")
+
+    def _require_health(self) -> None:
+        job, ring = self._job, [self._job.machines[each] for each in self._job.ring]
+        if (
+            not ring
+            or any(job.votes)
+            or self._spares
+            or any(own.at != TRAINING or own.stalled or own.leaving for own in ring)
+        ):
+            raise ValueError("the job has yet to react to a fault or a spare: recover() first")
+
+    def _write(self) -> None:
+        for who in self._job.ring:
+            self._take("write", who, "its last savepoint is open: savepoint() first")
+        self._take_all(("begin_pull",))
+
+    def _archive(self) -> None:
+        self._require_health()
+        self._take(
+            "archive",
+            self._job.ring[0],
+            "it has no new savepoint, or is writing one: savepoint() or checkpoint() first",
+        )
+
+    def _recover(self, copies: Collection[str]) -> None:
+        if not self._job.present and not self._spares:
+            raise ValueError("no machine is left: replace() one")
+        while self._take_all((*_CREW, "deadline", *copies)) or (not self._job.ring and self._take_all(("upload",))):
+            pass
+
+    def _take(self, name: str, who: int, otherwise: str, result: str | None = None) -> None:
+        for each in self._run.options():
+            if (each.action.rank, each.action.name) == (who, name) and result in (None, each.action.result):
+                self._run.take(each)
+                return
+        raise ValueError(f"machine {who} cannot, since {otherwise}")
+
+    def _take_all(self, steps: tuple[str, ...]) -> bool:
+        """Take steps with these names while there are any, the earlier names first. Returns whether there were."""
+        count = len(self._run.actions)
+        while options := [
+            each for each in self._run.options() if each.action.name in steps and self._wants(each.action)
+        ]:
+            before = self._job.present
+            self._run.take(min(options, key=lambda each: steps.index(each.action.name)))
+            self._spares -= set(self._job.present) - set(before)
+        return len(self._run.actions) > count
+
+    def _wants(self, action: Action) -> bool:
+        joiners = tuple(sorted(self._spares - set(self._job.present)))
+        if action.name == "decide":
+            return bool(action.result == (self._job.present, joiners))
+        return bool(joiners) if action.name == "admit" else action.name != "plan" or action.result == planning.AT_ONCE
