@@ -9,7 +9,7 @@ import click
 from coxless_model.checker.results import Trace
 from coxless_model.checker.system import System
 from coxless_model.cli.bounds import GUARDS, bounds, spelled, system_asked_for
-from coxless_model.cli.next_commands import next_commands, why_undrawable
+from coxless_model.cli.next_commands import is_explorable, next_commands
 from coxless_model.cli.trace_files import opened_to_show
 from coxless_model.explorer.exploration import Exploration
 from coxless_model.explorer.other_side import Comparison, OtherSide
@@ -78,7 +78,7 @@ def explore(context: click.Context, /, what: str, begin: str | None, port: int, 
 
 
 def _explorable(system: System) -> System:
-    if why_undrawable(system):
+    if not is_explorable(system):
         raise click.UsageError(f"{system.name} cannot be explored; drawn, hardened and the mutants can")
     return system
 
@@ -103,6 +103,7 @@ def _trace_and_step(begin: str) -> tuple[Opened, int]:
     if not at or not step.isdecimal() or os.path.isfile(begin):
         name, step = begin, ""
     trace = opened_to_show(name)
+    _explorable(trace.system)
     last = len(trace.run.actions)
     if len(step) > 20 or int(step or last) > last:
         raise click.UsageError(f"{name!r} has {last} steps, and not {step:.40}")

@@ -15,6 +15,8 @@ from coxless_model import hypothesis_machine
 from coxless_model.cli.bounds import FAULTS, bounds, spelled, system_asked_for
 from coxless_model.cli.scope import bounds_in_words
 from coxless_model.cli.trace_files import WrongInput
+from coxless_model.savepoints.mirrors.system import PROTOCOL as MIRRORS
+from coxless_model.savepoints.mirrors.system import Mirrors
 from coxless_model.savepoints.system import PROTOCOL as SAVEPOINTS
 from coxless_model.savepoints.system import Savepoints
 from coxless_model.spec.environment import Hardened
@@ -29,13 +31,27 @@ from coxless_traces.training.savepoints.lockstep import Voter
 from coxless_traces.training.savepoints.runs import LockstepRun
 
 SIZES = {"ranks": 3, "iterations": 3}
-SAVEPOINT_SIZES = {"ranks": 3, "iterations": 8}
-SAVEPOINT_FAULTS = {"crashes": 10, "failed_votes": 3, "store_losses": 3}
-"""So many, because a random run spends several before its first commit."""
+OF_JOBS = {
+    SAVEPOINTS: ({"ranks": 3, "iterations": 8}, {"crashes": 10, "failed_votes": 3, "store_losses": 3, "stalls": 3}),
+    MIRRORS: (
+        {"ranks": 3, "iterations": 4},
+        {
+            "crashes": 2,
+            "restarts": 3,
+            "suspicions": 1,
+            "hangs": 1,
+            "failed_votes": 2,
+            "lost_replies": 1,
+            "leaves": 3,
+            "stalls": 2,
+        },
+    ),
+}
+"""Sizes and faults. So many, because a random run spends several before its first commit."""
 
 
 @click.command()
-@partial(subject_options, subjects="[hardened|savepoints|MUTANT]")
+@partial(subject_options, subjects="[hardened|savepoints|mirrors|MUTANT]")
 @click.option(
     "--max-examples",
     type=click.IntRange(1),
@@ -60,14 +76,14 @@ def hypothesis(
     to do what the model does. A run that fails is shrunk, and saved as a trace.
 
     Unless you say otherwise, there are 3 ranks and 3 iterations, and each fault that the protocol tolerates may happen
-    once. A mutant has its own bounds. `savepoints` and `savepoints:GUARD` have longer runs, with more faults.
+    once. A mutant has its own bounds. `savepoints`, `mirrors` and their mutants have longer runs, with more faults.
 
     Exit code: 0 no run failed, 1 one did, 2 wrong usage, or the store does not answer, 130 Ctrl-C.
     """
     opening = store_beside(kind, address)
     system = _subject(what, kind, options)
     seed = random.randrange(1_000_000) if options["seed"] is None else options["seed"]
-    usual = 1000 if (system.missing if isinstance(system, Savepoints) else system.setting.missing) else 25
+    usual = 1000 if (system.setting.missing if isinstance(system, Hardened) else system.missing) else 25
     profile = settings(hypothesis_machine.CI, max_examples=options["max_examples"] or usual)
     click.echo(f"{system.name}{'' if kind == MODEL else f', with the library on the store {kind}'}; seed {seed}")
     click.echo("\n".join(bounds_in_words(system)))
@@ -87,20 +103,23 @@ def hypothesis(
     context.exit(code)
 
 
-def _subject(what: str, kind: str, options: dict[str, Any]) -> Hardened | Savepoints:
-    if spelled(what).partition(":")[0] != SAVEPOINTS:
+def _subject(what: str, kind: str, options: dict[str, Any]) -> Hardened | Savepoints | Mirrors:
+    if (protocol := spelled(what).partition(":")[0]) not in OF_JOBS:
         return subject(what, kind, options, SIZES, hypothesis_machine.EVERY_FAULT)
-    usual = SAVEPOINT_SIZES | (SAVEPOINT_FAULTS if all(options[fault] is None for fault in FAULTS) else {})
+    sizes, faults = OF_JOBS[protocol]
+    usual = sizes | (faults if all(options[fault] is None for fault in FAULTS) else {})
     system = system_asked_for(what, options | {name: value for name, value in usual.items() if options[name] is None})
-    assert isinstance(system, Savepoints)
+    assert isinstance(system, Savepoints | Mirrors)
     if system.missing and kind != MODEL:
         raise click.UsageError(f"the library is not the mutant {what}, so they differ: leave out --target")
     return system
 
 
-def _new_runs(system: Hardened | Savepoints, store: Target | None, stack: ExitStack) -> Callable[[], Run]:
+def _new_runs(system: Hardened | Savepoints | Mirrors, store: Target | None, stack: ExitStack) -> Callable[[], Run]:
     if isinstance(system, Hardened):
         return partial(new_run, system, store)
     if store is None:
         return partial(Run, system)
+    if isinstance(system, Mirrors):
+        return partial(LockstepRun, system, with_crew(store))
     return partial(LockstepRun, system, stack.enter_context(Voter(with_crew(store))))

@@ -11,6 +11,7 @@ import click
 
 from coxless.errors import CoxlessError, StoreUnreachableError
 from coxless_model.checker.results import Trace
+from coxless_model.checker.system import successors
 from coxless_model.cli import report
 from coxless_model.cli.next_commands import argument, command_line, next_commands
 from coxless_model.cli.trace_files import WrongInput, opened_trace
@@ -19,6 +20,7 @@ from coxless_model.runs import claims, itf
 from coxless_model.runs.opening import Opened
 from coxless_model.savepoints.ledger import DUTIES
 from coxless_model.savepoints.mirrors.system import Mirrors
+from coxless_model.savepoints.mirrors.waits import GUARD_OF
 from coxless_model.savepoints.system import Savepoints
 from coxless_model.spec.drawn import Drawn
 from coxless_model.spec.environment import Hardened
@@ -34,9 +36,10 @@ from coxless_traces.replay.stale_store import VISIBLE
 from coxless_traces.replay.stale_store import damage as damage_of
 from coxless_traces.replay.targets import Target, Torch
 from coxless_traces.replay.words import mismatch_in_words, step_in_words
+from coxless_traces.training.savepoints.jobs.lockstep import JobLockstep
 from coxless_traces.training.savepoints.lockstep import Voter
 from coxless_traces.training.savepoints.plans import plan_differences
-from coxless_traces.training.savepoints.runs import first_mismatch
+from coxless_traces.training.savepoints.runs import Step, first_mismatch, replayed
 
 MOST_PROCESSES = 16
 """Each of them imports torch."""
@@ -82,7 +85,7 @@ def replay(
     For a trace of the naive protocol the command shows the damage on the store. Then it tries the same schedule on the
     hardened protocol. A trace of `coxless check training` needs no store: the library's training machine takes its
     steps. A trace of `coxless check savepoints` runs on the library's ledger, on slots in memory and on a crew of one.
-    Of a trace of `coxless check mirrors`, each plan is compared with the library's.
+    One of `mirrors` or of a `JobScenario` runs on real launchers, with their slots, mirrors and checkpoints.
 
     Exit code: 0 they agree, 1 they differ, 2 wrong usage, or a trace or store that cannot be used, 130 Ctrl-C.
     """
@@ -125,14 +128,14 @@ def _replay_any(trace: Opened, store: Callable[[], Target], *, processes: bool, 
         raise WrongInput(
             f"{source} has {len(run.states[0].ranks)} ranks, and --processes takes {MOST_PROCESSES}: leave it out"
         )
-    target = store() if isinstance(system, Drawn | Hardened | Savepoints) else None
+    target = store() if isinstance(system, Drawn | Hardened | Savepoints | Mirrors) else None
     click.secho(file.title, bold=True)
     click.echo(file.prose)
-    if isinstance(system, Mirrors):
+    if isinstance(system, Mirrors) and system.edition == 1:
         return _replay_plans(system, trace, quiet)
     if target is None:
         return _replay_without_store(trace, quiet)
-    if isinstance(system, Savepoints):
+    if isinstance(system, Savepoints | Mirrors):
         return _replay_savepoints(system, trace, target, quiet)
     if isinstance(system, Drawn):
         return _replay_drawn(system, file, run, target, quiet, raw)
@@ -170,14 +173,17 @@ def _replay_plans(system: Mirrors, trace: Opened, quiet: bool) -> int:
     if mutated := next(plan_differences(run, system), ""):
         click.echo(f"{mutated}\nThe library differs from the mutant, as it must")
     else:
-        click.echo("The library makes the same plans. The other steps are the launchers', which a replay does not run")
+        click.echo("The library makes the same plans. The trace is of 0.4.0, whose launchers took other steps")
     return int(bool(file.broken) and not system.missing)
 
 
-def _replay_savepoints(system: Savepoints, trace: Opened, store: Target, quiet: bool) -> int:
+def _replay_savepoints(system: Savepoints | Mirrors, trace: Opened, store: Target, quiet: bool) -> int:
     _, file, _, run = trace
-    with Voter(with_crew(store)) as voter:
-        mismatch = first_mismatch(system.ranks, run.steps, voter)
+    if isinstance(system, Mirrors):
+        mismatch = replayed(JobLockstep(system.ranks, with_crew(store)), _with_deadlines(system, run))
+    else:
+        with Voter(with_crew(store)) as voter:
+            mismatch = first_mismatch(system.ranks, run.steps, voter)
     if not quiet:
         report.to_console(report.table(run))
     if file.broken:
@@ -188,11 +194,21 @@ def _replay_savepoints(system: Savepoints, trace: Opened, store: Target, quiet: 
     if system.missing in DUTIES:
         click.echo(f"{system.missing} is a duty of the machine's callers, which a replay does not run")
         return 0
+    if system.missing in GUARD_OF.values() and not mismatch:
+        click.echo("The library ends that wait at its deadline, and so differs from the mutant, as it must")
+        return 0
     if first_difference(file, run) is None:
         click.echo(f"With the guard {system.missing} the model takes the same steps")
         return int(bool(mismatch))
     click.echo("The library differs from the mutant, as it must" if mismatch else "The library lacks the guard too")
     return int(not mismatch)
+
+
+def _with_deadlines(system: Mirrors, run: Trace) -> list[Step]:
+    """The steps of a run, and after them the deadline that its mutant lacks."""
+    last, intact = run.states[-1], system._replace(missing="")
+    deadlines = ((last, *each) for each in successors(intact, last) if each[0].name == "deadline")
+    return [*run.steps, *[each for each in deadlines if GUARD_OF[str(each[1].result)] == system.missing][:1]]
 
 
 def _in_processes(store: Target) -> NewReplica:

@@ -41,7 +41,7 @@ def validate(context: click.Context, folder: Path, prefix: Path | None, as_json:
 
     FOLDER may hold the files of several machines and of several runs. Each run is judged, and the worst verdict counts.
     The files may be compressed (.gz, .bz2, .xz). A line names each part of the training that could not be checked.
-    Of a job with savepoints, the launcher's crew is judged, and whether each restart resumed the last savepoint.
+    Of a job with savepoints, the launchers' crew is judged, and each slot write, mirror, vote, commit and resume.
 
     \b
     Exit code:

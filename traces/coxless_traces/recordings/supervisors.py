@@ -84,7 +84,7 @@ def _read(name: str, lines: Iterable[tuple[int, dict[str, Any]]], log: Superviso
             if fields["t"] == "full":
                 log.flaws.append(Flaw(name, number, f"{FULL}: nothing more was recorded (COXLESS_TRACE_LIMIT)"))
                 continue
-            if fields["t"] == "savepoints":  # see savepoints.py
+            if fields["t"] in ("savepoints", "job"):  # see savepoints.py, and validate/jobs
                 continue
             if fields["t"] != "event":
                 raise TypeError(f"unknown kind of line {fields['t']!r}")

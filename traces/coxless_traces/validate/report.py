@@ -24,6 +24,8 @@ def report(verdict: Verdict, seconds: float, replay: str = "") -> Iterator[str]:
         yield f"  this run: {run.word}"
     if not verdict.runs:
         yield from _of_run(verdict, f"{seconds:.1f} s, ", replay)
+    if verdict.launchers and verdict.holds:
+        yield f"the models of savepoints and mirrors allow each step of {verdict.launchers}"
     yield f"verdict: {verdict.word}"
 
 
@@ -41,7 +43,8 @@ def _of_run(verdict: Verdict, took: str, replay: str) -> Iterator[str]:
     elif verdict.admitted:
         suspected = f", {verdict.wrong_suspicions} wrong suspicions inferred" if verdict.wrong_suspicions else ""
         recorded = " that was recorded" if verdict.undetermined else ""
-        yield f"{verdict.explained} lines: the model could have done all of it{recorded} ({effort}{suspected})"
+        lines = "lines of the crew" if verdict.launchers else "lines"
+        yield f"{verdict.explained} {lines}: the model could have done all of it{recorded} ({effort}{suspected})"
     else:
         yield f"{verdict.explained} of {verdict.lines} lines explained ({effort}): {verdict.why}"
         yield from _unexplained(verdict, replay)

@@ -35,6 +35,7 @@ from coxless_traces.training.recorded import check_updates
 from coxless_traces.translation import UNLISTED
 from coxless_traces.validate.alone import impossible_line
 from coxless_traces.validate.cut_short import cut_short, with_open_end
+from coxless_traces.validate.jobs.together import check_journals
 from coxless_traces.validate.prefix import prefix_of
 from coxless_traces.validate.search import Result, first_unexplained, lines_explained, lines_of, possible_lines, search
 from coxless_traces.validate.search_node import PLENTY, Run, run_of
@@ -43,6 +44,7 @@ ADMITTED, REJECTED, UNREADABLE, UNDETERMINED, STORE_AT_FAULT = range(5)
 WORDS = ("admitted", "rejected", "unreadable", "undetermined", "the store's fault")
 """By exit code."""
 _WORST_FIRST = (REJECTED, STORE_AT_FAULT, UNREADABLE, UNDETERMINED, ADMITTED)
+_NO_JOURNAL = "the launchers have written no journal: only their crew is checked, and which savepoint was resumed"
 _DAMAGED = "a file is damaged or missing, so nothing is claimed: copy the folder again, or record the run again"
 
 
@@ -86,6 +88,8 @@ class Verdict(NamedTuple):
     """The updates are the savepoints of an elastic function, not steps of an optimizer."""
     unchecked: tuple[str, ...] = ()
     """Why the training was not checked, or a part of it. The exit code does not depend on that."""
+    launchers: str = ""
+    """Of a job with savepoints: what was checked against the models of savepoints and mirrors."""
 
     @property
     def holds(self) -> bool:
@@ -135,9 +139,11 @@ def _of_a_launcher(crew: Verdict, files: list[RecordedLines], flaws: list[Flaw])
     """The verdict on a job with savepoints, from that on its launcher's crew and from the supervisors' files."""
     jobs = jobs_in(files, flaws)
     flaws += [*supervisors_of(files).flaws, *wrong_resumes(jobs, complete=crew.holds)]
-    unchecked = ("the ranks record nothing: only the launcher's crew is checked, and which savepoint was resumed",)
+    journals = check_journals(files)
+    flaws += journals.flaws
+    unchecked = () if journals.summary else (_NO_JOURNAL,)
     runs = tuple(run._replace(unchecked=unchecked) for run in crew.runs)
-    verdict = crew._replace(flaws=(*crew.flaws, *flaws), unchecked=unchecked, runs=runs)
+    verdict = crew._replace(flaws=(*crew.flaws, *flaws), unchecked=unchecked, runs=runs, launchers=journals.summary)
     if any(flaw.damaged for flaw in flaws):
         return verdict._replace(unreadable=True, why=_DAMAGED, runs=())
     if any(flaw.open_end for flaw in flaws):

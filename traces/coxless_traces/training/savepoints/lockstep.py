@@ -63,7 +63,7 @@ class Lockstep:
         """rules: the machine, or a mutant of it."""
         self._voter, self._machine = voter, rules
         self._ledger = rules.Ledger(ranks)
-        self._files = [[memory_file("slot") for _ in range(2)] for _ in range(ranks)]
+        self._files = [[memory_file("slot") for _ in range(3)] for _ in range(ranks)]
         for file in (file for pair in self._files for file in pair):
             os.ftruncate(file, SLOT_BYTES)
         self._writes: dict[int, machine.Savepoint] = {}
@@ -84,11 +84,11 @@ class Lockstep:
             result = self._launcher_step(action)
         else:
             result = self._rank_step(action.name, action.rank, before.ranks[action.rank].tick)
-        _compare("the result", result, action.result)
-        _compare("the ledger", _in_model_terms(self._ledger), after.shared.ledger)
+        compare("the result", result, action.result)
+        compare("the ledger", _in_model_terms(self._ledger), after.shared.ledger)
         if action.name in ("void", "seal"):
             for slot, copy in enumerate(after.ranks[action.rank].slots):
-                _compare(f"the header of slot {slot}", self._number_in(action.rank, slot), copy and copy.number)
+                compare(f"the header of slot {slot}", self._number_in(action.rank, slot), copy and copy.number)
 
     def _rank_step(self, name: str, rank: int, tick: int) -> object:
         rules = self._machine
@@ -113,7 +113,7 @@ class Lockstep:
             case "crash" | "kill":
                 self._reads.pop(rank, None)
             case _:
-                assert name == "pass_by", name
+                assert name in ("pass_by", "time_out"), name
         return None
 
     def _launcher_step(self, action: Action) -> object:
@@ -141,6 +141,8 @@ class Lockstep:
                 self._ledger = rules.fail(self._ledger)
             case "ranks_ended":
                 self._ledger = rules.ranks_ended(self._ledger)
+            case "add_slot":
+                self._ledger = rules.add_slot(self._ledger)
             case "pin":
                 self._ledger = rules.pin(self._ledger)
                 self._begin_read(ENVIRONMENT, self._ledger.committed)
@@ -190,10 +192,10 @@ class Lockstep:
         for own in sealed if reader == ENVIRONMENT else (sealed[reader],):
             for stored in own.index.tensors.values():
                 expected = [*Copy(savepoint.number, savepoint.tick), stored.owner]
-                _compare(f"the tensor {stored.name!r}", slots.tensor_of(sealed, stored).tolist(), expected)
+                compare(f"the tensor {stored.name!r}", slots.tensor_of(sealed, stored).tolist(), expected)
 
 
-def _compare(what: str, library: object, expected: object) -> None:
+def compare(what: str, library: object, expected: object) -> None:
     if library != expected:
         raise Mismatch(f"{what} is {library} in the library, and {expected} in the model")
 
@@ -204,4 +206,4 @@ def _in_model_terms(ledger: Any) -> model.Ledger:
 
     last, now = ledger.committed, ledger.round
     now = now and model.Round(savepoint(now.savepoint), now.phase.name.lower(), now.writing, now.whole)
-    return model.Ledger(last and savepoint(last), now, ledger.rounds, ledger.pinned, ledger.aborted)
+    return model.Ledger(last and savepoint(last), now, ledger.rounds, ledger.pinned, ledger.aborted, ledger.slots)

@@ -1,10 +1,21 @@
 """Gives the library's planner the questions that come up in the model of several machines."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 
 from coxless.savepoints.checkpoints import Saved
 from coxless.savepoints.cluster import planning
-from coxless.savepoints.cluster.records import Copy, Failure, Machine, Part, Past, Plan, Report
+from coxless.savepoints.cluster.records import (
+    Candidate,
+    Copy,
+    Ending,
+    Failure,
+    Machine,
+    Outcome,
+    Part,
+    Past,
+    Plan,
+    Report,
+)
 from coxless_model.checker.results import Trace
 from coxless_model.savepoints.mirrors import state as model
 from coxless_model.savepoints.mirrors.planning import PATIENT, TRIAL, Question, plan, question
@@ -26,7 +37,8 @@ def plan_differences(run: Trace, system: Mirrors) -> Iterator[str]:
 
 def difference(asked: Question, system: Mirrors) -> str:
     """How the two plans differ; empty if they do not."""
-    real, expected = _in_model_terms(_library_plan(asked, system.ranks)), plan(asked, system.missing)
+    real, expected = in_model_terms(_library_plan(asked, system.ranks)), plan(asked, system.missing)
+    real = real if asked.uploads else real._replace(uploads=())
     return "" if real == expected else f"the plan is {real} in the library, and {expected} in the model"
 
 
@@ -41,8 +53,12 @@ def _library_plan(asked: Question, machines: int) -> Plan:
             leaving=leaving,
             waited=0.0 if asked.mode == PATIENT else _TIMEOUT,
             failure=None if rank else Failure(str(who), rank, _ERROR, _ERROR),
+            ending=Ending(Outcome(ending)) if ending else None,
+            candidate=candidate and Candidate(_saved(candidate[0]), _parts(candidate[1])[0], ""),
+            uploaded=uploaded and _saved(uploaded),
+            broken="a rank has survived SIGKILL" * broken,
         )
-        for rank, (who, copies, leaving) in enumerate(asked.reports)
+        for rank, (who, copies, leaving, candidate, uploaded, ending, broken) in enumerate(asked.reports)
     ]
     fallback = planning.Fallback(progress=1 if asked.progress else None)
     if stored := asked.checkpoint:
@@ -60,14 +76,23 @@ def _parts(parts: Iterable[int]) -> tuple[Part, ...]:
     return tuple(Part(_RANKS * each, _RANKS * (each + 1)) for each in parts)
 
 
-def _in_model_terms(real: Plan) -> model.Plan:
+def _model_saved(real: Saved) -> model.Saved:
+    return model.Saved(real.tick, real.number % _STARTS, real.ranks // _RANKS)
+
+
+def in_model_terms(real: Plan, saved: Callable[[Saved], model.Saved] = _model_saved) -> model.Plan:
+    """The library's plan for machines of one size. saved: translates its savepoint."""
+    size = real.machines[0].ranks
+    numbers = {each.member: each.first_rank // size for each in real.machines}
+
     def named(places: Iterable[int]) -> tuple[int, ...]:
-        return tuple(int(real.machines[each].member) for each in places)
+        return tuple(numbers[real.machines[each].member] for each in places)
 
     return model.Plan(
         str(real.ending.outcome if real.ending else real.action),
         named(range(len(real.machines))),
-        real.saved and model.Saved(real.saved.tick, real.saved.number % _STARTS, real.saved.ranks // _RANKS),
-        tuple(model.Placed(each.part.first // _RANKS, named(each.sources), named(each.keepers)) for each in real.parts),
-        tuple(int(member) for member, _ in real.departures),
+        real.saved and saved(real.saved),
+        tuple(model.Placed(each.part.first // size, named(each.sources), named(each.keepers)) for each in real.parts),
+        tuple(sorted(numbers[member] for member, _ in real.departures)),
+        named(place for _, place in real.uploads),
     )
