@@ -126,7 +126,9 @@ def simulate(
             raise click.UsageError(f"{ranks} ranks cannot be shared evenly among {hosts} hosts: take --ranks {even}.")
     if loop == SAVEPOINTS:
         if validated:
-            raise click.UsageError("the model cannot judge the recordings of --loop savepoints: leave out --validate.")
+            raise click.UsageError(
+                "--loop savepoints always validates its launchers, and never their crew: leave out --validate."
+            )
         if context.get_parameter_source("minutes") is click.core.ParameterSource.DEFAULT:
             minutes = 0.5
     elif loop != "numbers" and ranks > BATCH:

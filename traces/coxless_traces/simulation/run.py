@@ -22,6 +22,7 @@ from coxless_traces.simulation.director import Director
 from coxless_traces.simulation.faults import Fault
 from coxless_traces.simulation.loops import LOOPS
 from coxless_traces.simulation.loops.savepoints.cluster import Cluster, Flags
+from coxless_traces.simulation.loops.savepoints.sizes import Size
 from coxless_traces.simulation.loops.savepoints.strikes import Strikes
 from coxless_traces.simulation.machine.generators import OwnGenerators
 from coxless_traces.simulation.machine.scheduler import Killed, Scheduler
@@ -87,7 +88,7 @@ def run(
     scheduler, outcome = Scheduler(seed), Outcome(seed)
     pace = scheduler.random.choice(PACES)
     world = World(scheduler, lambda *at: main(LOOPS[setup.loop], *at), setup, pace=pace, ends=seconds, folder=folder)
-    cluster = Cluster(world, Flags.of(seed)) if setup.loop == SAVEPOINTS else None
+    cluster = Cluster(world, Flags.of(seed), Size.of(seed)) if setup.loop == SAVEPOINTS else None
 
     def tell(what: str, fault: Fault) -> None:
         outcome.log.append(f"{scheduler.now:9.3f} {what}: {fault}")

@@ -309,6 +309,8 @@ class Stop(NamedTuple):
     since: float = math.inf
     grace: float = 0.0
     leaving_at: float = math.inf
+    empty_at: float = math.inf
+    """From when the launcher has been leaving without any state."""
     backup: Saved | None = None
     """What was sent to the rescue folder, in case that the grace runs out."""
 

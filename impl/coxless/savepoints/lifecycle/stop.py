@@ -1,5 +1,7 @@
 """A stop: the last savepoint, a backup if the grace runs short, and the warning of a grace that would."""
 
+import math
+
 from coxless.savepoints.cluster.notices import Halt
 from coxless.savepoints.cluster.records import Ending, Outcome
 from coxless.savepoints.lifecycle import checkpoints, control, ending, rounds
@@ -52,7 +54,9 @@ def settle(state: Launcher, out: Effects) -> Launcher:
     if not state.leaving:
         return _check_grace(state, out)
     phase, waited = state.ring.phase, state.now - state.stop.leaving_at
-    if phase is Phase.UNPROTECTED or (phase is not Phase.LEFT and not state.copies and waited >= ending.WITHOUT_STATE):
+    empty_at = math.inf if state.copies else min(state.stop.empty_at, state.now)
+    state = state._replace(stop=state.stop._replace(empty_at=empty_at))
+    if phase is Phase.UNPROTECTED or (phase is not Phase.LEFT and state.now - empty_at >= ending.WITHOUT_STATE):
         return give_up(state, out)
     if phase in _UNSAFE and waited >= QUICK and state.config.backs_up and state.stop.backup is None:
         return _back_up(state, out)

@@ -1,5 +1,6 @@
 """The lines of a launcher's journal. docs/reference/formats.md says what each means."""
 
+import json
 from collections.abc import Mapping
 from types import SimpleNamespace
 from typing import Any
@@ -7,6 +8,7 @@ from typing import Any
 from coxless.savepoints.cluster.records import Part
 from coxless.savepoints.codec import typed
 from coxless.savepoints.machine import Saved
+from coxless_traces.recordings.files import RecordedLines
 
 KIND = "job"
 FORMAT = 1
@@ -59,3 +61,8 @@ def ranks_in(*parts: Part) -> frozenset[int]:
     if not all(0 <= each.first < each.stop <= MOST_RANKS for each in parts):
         raise ValueError(f"no job has the parts {parts}")
     return frozenset(rank for each in parts for rank in range(*each))
+
+
+def record_to(file: RecordedLines, kind: str, **fields: object) -> None:
+    """Add a line to a recording in memory, as a file would give it back."""
+    file.lines.append((len(file.lines) + 1, json.loads(json.dumps({"t": kind, **fields}))))

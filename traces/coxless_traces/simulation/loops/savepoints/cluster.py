@@ -20,12 +20,17 @@ from coxless.launcher.events import Event, RestartPolicy
 from coxless.launcher.rank_process import RankProcess
 from coxless.runtime import config
 from coxless.savepoints.cluster.records import Outcome
+from coxless.savepoints.launcher.job import Job
 from coxless.savepoints.launcher.keeper import Keeper
+from coxless_traces.recordings.files import RecordedLines
 from coxless_traces.simulation.loops.savepoints import system
 from coxless_traces.simulation.loops.savepoints.promises import Host, Promises
 from coxless_traces.simulation.loops.savepoints.script import Script
+from coxless_traces.simulation.loops.savepoints.sizes import STRETCH, Size, slow_storage
 from coxless_traces.simulation.loops.savepoints.sockets import Sockets
 from coxless_traces.simulation.world import RUN, SimulatedRank, World
+from coxless_traces.validate.jobs.lines import record_to
+from coxless_traces.validate.jobs.together import check_journals
 
 logger = logging.getLogger("coxless.simulation")
 
@@ -67,21 +72,27 @@ class Flags(NamedTuple):
 class Cluster:
     """It uses the store and the network of a world."""
 
-    def __init__(self, world: World, flags: Flags) -> None:
+    def __init__(self, world: World, flags: Flags, size: Size | None = None) -> None:
         self.world, self.flags, self.scheduler = world, flags, world.scheduler
+        self.size, self.stretch = size, STRETCH if size else 1
+        self._journals: list[RecordedLines] = []
         self.places = world.setup.hosts or world.setup.ranks
         self.ranks = world.setup.ranks // self.places
         """Of each machine."""
         self.hosts: list[Host] = []
         self.promises = Promises(self.scheduler, self.hosts, checkpoints=flags.checkpoints)
-        self.script = Script(world.network, self.promises, flags.step, flags.short)
-        self.files = system.Files(self.scheduler)
+        self.script = Script(world.network, self.promises, flags.step, flags.short, size)
+        self.files = system.Files(self.scheduler, size.seconds_per_byte(self.ranks) if size else 0.0)
         self.sockets = Sockets(world.network, self.files.dup)
         self.standins = [
-            *system.standins(self.files, self.sockets),
+            *system.standins(self.files, self.sockets, size),
             (RankProcess, partial(_Rank, self)),
-            (Keeper, Keeper),
+            (Keeper, self._keeper),
         ]
+
+    def _keeper(self, job: Job) -> Keeper:
+        self._journals.append(file := RecordedLines(self.scheduler.running().name, "supervisor", -1, 0, []))
+        return Keeper(job._replace(record=partial(record_to, file)))
 
     @contextlib.contextmanager
     def resources(self) -> Iterator[None]:
@@ -93,6 +104,8 @@ class Cluster:
             folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="coxless-simulate-"))
             stack.enter_context(patch.object(tempfile, "tempdir", folder))
             stack.enter_context(patch.object(supervising, "_TICK", _TICK))
+            if self.size is not None:
+                stack.enter_context(slow_storage(self.size, self.ranks, self.scheduler))
             stack.callback(self.files.close_all)
             yield
 
@@ -103,7 +116,9 @@ class Cluster:
     def watch(self) -> list[str]:
         """Run the job to its end, or until something is wrong."""
         scheduler, promises = self.scheduler, self.promises
-        logger.info("%s", self.flags)
+        logger.info("%s, %s", self.flags, self.size or "a tiny state")
+        patience = STANDS_STILL + (5 * self.size.upload if self.size else 0.0)
+        promises.reached.update(["real size"] * (self.size is not None))
         for place in range(self.places):
             self.start(place)
         # A replacement that comes too late cannot tell the end of a job from its beginning.
@@ -111,10 +126,10 @@ class Cluster:
             scheduler.run(scheduler.now + 1.0)
             if wrong := self.world.errors() + promises.wrong:
                 return wrong
-            calm, group = max(self.world.ends, promises.calm), promises.group
+            calm, group = max(self.world.ends * self.stretch, promises.calm), promises.group
             if promises.committed_at > calm and group.commits > 1 and set(group.hosts) == set(self.running):
                 self.script.finish()
-            if scheduler.now > calm + STANDS_STILL:
+            if scheduler.now > calm + patience:
                 return [
                     f"the job does not end: {group.size} ranks have last committed at {promises.committed_at:.0f} s"
                 ]
@@ -124,6 +139,10 @@ class Cluster:
             for each in late:
                 if each.runs or each in set(promises.group.hosts) - set(group.hosts):
                     promises.say(f"{each.launcher.name} has missed the end of the job, and goes on")
+        promises.wrong += [
+            f"{each.file}, line {each.line} of its journal: {each.what}"
+            for each in check_journals(self._journals).flaws
+        ]
         return self.world.errors() + promises.wrong
 
     def start(self, place: int) -> None:
@@ -174,6 +193,7 @@ class Cluster:
             run_id=RUN,
             restart=RestartPolicy(1 << 20, lambda _: timedelta(seconds=0.1)),
             on_event=hear,
+            grace=timedelta(seconds=self.size.grace if self.size else 10.0),
             environment={name: str(value) for name, value in variables.items() if value},
         )
         host.state = lambda: supervisor._savepoints.driver.state if supervisor._savepoints else None

@@ -148,8 +148,8 @@ class Promises:
         if self.reached["finish"] and not self.harmed:
             if failed := [each.launcher.name for each in group.hosts if each.launcher.code and not each.stopped]:
                 self.say(f"the job has finished, and {failed[0]} says that it has failed")
-            if self._checkpoints and self._archived < self._committed:
-                self.say(f"the job has finished, and position {self._committed} has no checkpoint")
+            if self._checkpoints and self._archived < group.position:
+                self.say(f"the job has finished, and position {group.position} has no checkpoint")
         elif not self.harmed and group.finished < group.size and self._archived < self._committed and not self.rescued:
             self.say(f"no machine was lost, and position {self._committed} is in no folder")
 

@@ -1,6 +1,7 @@
 """The script of a rank: steps in lockstep, on a state that follows from the position and the rank."""
 
 import math
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -14,6 +15,7 @@ from coxless.savepoints.client import SHARED, Client
 from coxless.savepoints.launcher.faults import Raised
 from coxless.savepoints.messages import RELEASED
 from coxless_traces.simulation.loops.savepoints.promises import Group, Host, Promises
+from coxless_traces.simulation.loops.savepoints.sizes import STRETCH, Size
 from coxless_traces.simulation.machine.scheduler import Process
 from coxless_traces.simulation.network.links import Network
 
@@ -29,6 +31,17 @@ class CollectiveError(RuntimeError):
     """As Gloo's."""
 
 
+class _SizedClient(Client):
+    """It tells the launcher the size that its slot stands for."""
+
+    bytes = 0
+
+    def exchange(self, call: calls.Call[Any]) -> tuple[Any, list[int]]:
+        return super().exchange(
+            replace(call, size=self.bytes) if self.bytes and isinstance(call, calls.Written) else call
+        )
+
+
 def _state(position: int, rank: int) -> tuple[Tensor, Tensor]:
     """The replicated and the private one."""
     return torch.from_numpy(_NUMBERS + position), torch.from_numpy(_NUMBERS * (rank + 2) - position)
@@ -37,10 +50,10 @@ def _state(position: int, rank: int) -> tuple[Tensor, Tensor]:
 class Script:
     """What all processes of the script have in common."""
 
-    def __init__(self, network: Network, promises: Promises, step: float, short: int | None) -> None:
+    def __init__(self, network: Network, promises: Promises, step: float, short: int | None, size: Size | None) -> None:
         """step: its time (s). short: the machine with fewer inputs."""
         self._network, self._scheduler, self._promises = network, network.scheduler, promises
-        self._step, self._short = step, short
+        self._step, self._short, self._size = min(step * STRETCH, 5.0) if size else step, short, size
         self._groups: dict[str, Group] = {}
         self._furthest = 0
         self.last = math.inf
@@ -64,7 +77,8 @@ class Script:
         me.at_end.append(partial(self._wake, group))
         try:
             self._collective(group, math.inf)
-            client = Client()
+            client = _SizedClient()
+            client.bytes = self._size.gigabytes * 10**9 // len(host.ranks) if self._size else 0
             try:
                 self._train(client, group, host)
             except (CollectiveError, OSError, _PlantedError) as error:
@@ -112,7 +126,7 @@ class Script:
     def _save(self, client: Client, group: Group, position: int) -> None:
         if client._grant is not None:
             self._promises.written[client._grant.number] = group, position
-        self._scheduler.sleep(self._scheduler.random.uniform(0.0, 0.02))
+        self._scheduler.sleep(self._scheduler.random.uniform(0.0, 0.02) + (self._size.pause if self._size else 0.0))
         replicated, private = _state(position, client.rank)
         client.save({SHARED: [replicated, private], "position": position}, {}, [position])
 

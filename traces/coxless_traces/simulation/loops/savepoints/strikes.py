@@ -33,7 +33,7 @@ class Strikes:
         """When the store last came back without its data."""
         self._latest: tuple[str, ...] = ()
         for fault in faults:
-            self._scheduler.call_at(fault.at, partial(self._aim, fault, fault.message))
+            self._scheduler.call_at(fault.at * cluster.stretch, partial(self._aim, fault, fault.message))
 
     def situation(self) -> tuple[str, ...]:
         """The kinds of the last two faults, unless all are over."""
@@ -160,6 +160,15 @@ class Strikes:
             elif not host.stopped:
                 host.stopped = True
                 self._scheduler.send_signal(host.launcher, signal.SIGTERM)
+                if (size := self._cluster.size) is not None and len(self._promises.group.hosts) > 1:
+                    self._scheduler.call_at(self._scheduler.now + size.grace, partial(self._end_grace, host))
+
+    def _end_grace(self, host: Host) -> None:
+        """SIGKILL follows a notice that has come alone. Several need more time than the grace has."""
+        if host.runs and self._promises.group.faults == ["notice"] and not self._promises.group.finished:
+            self._promises.reached["kill at the end of the grace"] += 1
+            host.harmed = self._scheduler.now
+            self._scheduler.kill(host.launcher)
 
     def _cut(self, host: Host, others: list[Host] | None, over: float) -> None:
         numbers = self._network.ranks

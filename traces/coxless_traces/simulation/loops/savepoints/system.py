@@ -10,6 +10,7 @@ from coxless.savepoints import messages
 from coxless.savepoints.cluster import peers
 from coxless.savepoints.launcher import memory
 from coxless.stores.listening import bind, listen
+from coxless_traces.simulation.loops.savepoints.sizes import PIECE, Size
 from coxless_traces.simulation.loops.savepoints.sockets import End, Sockets
 from coxless_traces.simulation.machine.scheduler import Scheduler, called_by_torch
 from coxless_traces.simulation.machine.standins import Os, Threading, Time
@@ -22,8 +23,10 @@ _PACKET = 8 << 10
 class Files(Os):
     """`os`. The descriptors are real, and those of killed processes stay open until `close_all`."""
 
-    def __init__(self, scheduler: Scheduler) -> None:
+    def __init__(self, scheduler: Scheduler, seconds_per_byte: float) -> None:
+        """seconds_per_byte: of a mirror, if the state has a real size."""
         super().__init__(os, scheduler)
+        self._seconds_per_byte = seconds_per_byte
         self.slow = False
         self._open: set[int] = set()
         self._swept: set[int] = set()
@@ -46,8 +49,9 @@ class Files(Os):
             os.close(descriptor)
 
     def sendfile(self, end: End, descriptor: int, offset: int, length: int) -> int:
-        self._scheduler.sleep(0.001)
-        end.sendall(data := os.pread(descriptor, min(length, _PACKET), offset))
+        length = min(length, PIECE if self._seconds_per_byte else _PACKET)
+        self._scheduler.sleep(0.001 + length * self._seconds_per_byte)
+        end.sendall(data := os.pread(descriptor, length, offset))
         return len(data)
 
     def fsync(self, descriptor: int) -> None:
@@ -78,7 +82,7 @@ class _Contended(Condition):
         return super().__enter__()
 
 
-def standins(files: Files, sockets: Sockets) -> list[tuple[object, object]]:
+def standins(files: Files, sockets: Sockets, size: Size | None) -> list[tuple[object, object]]:
     """What the library has to find in place of its own."""
     network, scheduler, memory_file = sockets.network, sockets.network.scheduler, messages.memory_file
     threads: Any = Threading(threading, scheduler)
@@ -89,7 +93,8 @@ def standins(files: Files, sockets: Sockets) -> list[tuple[object, object]]:
         (threading, threads),
         (time, _Clocks(time, scheduler)),
         (memory_file, lambda name: files.noted(memory_file(name))),
-        (memory.room, lambda: 1 << 40),
+        (memory.room, lambda: 1 << (40 if size is None or size.has_room else 30)),
+        (memory.is_other_disk, lambda *_: True),
         (peers.own_address, lambda _: "10.0.{}.{}".format(*divmod(network.ranks[scheduler.running()], 256))),
         (bind, lambda host, port: sockets.create_server((host, port))),
         (listen, lambda bound, host: bound),
