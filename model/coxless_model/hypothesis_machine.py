@@ -26,7 +26,7 @@ from coxless_model.spec.environment import Budgets, Hardened
 from coxless_model.testing.counterexamples import CounterexampleError, Folder, counterexample, folder_named
 from coxless_model.testing.reach import Reach, count, nothing_yet
 from coxless_model.testing.run import Failure, Run
-from coxless_model.testing.shrink import shrunk
+from coxless_model.testing.shrink import in_a_smaller_job, shrunk
 from coxless_model.testing.walk import Pace, Walk, fault_kinds
 
 CI = settings(
@@ -195,6 +195,6 @@ class Machine(RuleBasedStateMachine):
         # Hypothesis runs a failing example again, and one shrinking serves for both.
         if self._reported is not None and self._reported[0] == failure.trace:
             return self._reported[1]
-        error = counterexample(run.system, shrunk(failure, self._new_run), self._folder, ORIGIN)
+        error = counterexample(*in_a_smaller_job(run.system, shrunk(failure, self._new_run)), self._folder, ORIGIN)
         type(self)._reported = failure.trace, error
         return error

@@ -77,7 +77,10 @@ def width(words: str, size: float = SIZE) -> float:
 def wrapped(words: str, room: float) -> list[str]:
     """The text in lines that fit into the room."""
     lines: list[str] = []
-    for word in words.split():
+    # The calls of a scenario are one word.
+    for word in (
+        part for each in words.split() for part in (each.replace(").", ") .") if width(each) > room else each).split()
+    ):
         if lines and width(f"{lines[-1]} {word}") <= room:
             lines[-1] += f" {word}"
         else:

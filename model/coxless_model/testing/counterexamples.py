@@ -9,10 +9,12 @@ from coxless_model.checker.results import Trace
 from coxless_model.checker.system import System, describe
 from coxless_model.cli.next_commands import next_commands, quoted, why_undrawable
 from coxless_model.explorer.view import said, who
+from coxless_model.pictures import jobs
 from coxless_model.pictures.scene import scene_of
 from coxless_model.pictures.svg import svg
 from coxless_model.pictures.words import shortened
 from coxless_model.runs import files, itf
+from coxless_model.savepoints.mirrors.system import Mirrors
 from coxless_model.spec.environment import Hardened
 from coxless_model.testing.run import Failure
 
@@ -114,6 +116,12 @@ def _steps(system: System, trace: Trace) -> Iterator[str]:
     skipped = max(len(trace.actions) - SHOWN, 0)
     if skipped:
         yield f"      ({skipped} earlier steps)"
+    if isinstance(system, Mirrors):
+        lanes, _, steps = jobs.drawn(system, trace)
+        yield from (
+            f"{number:4}  {lanes[each.lane]}: {each.said}" for number, each in enumerate(steps[skipped:], skipped + 1)
+        )
+        return
     for number, (before, action, after) in enumerate(trace.steps[skipped:], start=skipped + 1):
         words = f"{who(action)}: {said(before, action, after)}" if isinstance(system, Hardened) else describe(action)
         yield f"{number:4}  {words}"

@@ -1,12 +1,18 @@
 """Finds a small part of a list, or of a run, that still fails, by delta debugging (Zeller, Hildebrandt 2002)."""
 
 from collections.abc import Callable, Sequence
+from itertools import product
 from typing import TypeVar
 
-from coxless_model.checker.system import Action
-from coxless_model.testing.run import Failure, Option, Run
+from coxless_model.checker.results import Limits
+from coxless_model.checker.search import explore
+from coxless_model.checker.system import Action, System
+from coxless_model.savepoints.mirrors.state import Budgets
+from coxless_model.savepoints.mirrors.system import Mirrors
+from coxless_model.testing.run import Failure, Option, Run, budgets, violation
 
 T = TypeVar("T")
+_SEARCHED = Limits(states=4000)
 
 
 def smallest(items: Sequence[T], fails: Callable[[tuple[T, ...]], bool], over: Callable[[], bool]) -> tuple[T, ...]:
@@ -66,6 +72,25 @@ def shrunk(failure: Failure, new_run: Callable[[], Run], over: Callable[[], bool
         length = len(best.trace.actions)
         smallest(best.trace.actions, fails, over)
     return best
+
+
+def in_a_smaller_job(system: System, failure: Failure) -> tuple[System, Failure]:
+    """A shorter run of fewer machines or savepoints that violates the same property, if a brief search finds one.
+
+    Leaving steps out gains little in a job, since each decision needs a step of each machine.
+    """
+    if not (isinstance(system, Mirrors) and failure.broken):
+        return system, failure
+    first, last = (budgets(failure.trace.states[each]) for each in (0, -1))
+    spent = {name: most - last[name] for name, most in first.items() if most > last[name]}
+    faults = dict.fromkeys((Budgets(), *(Budgets(**{name: 1}) for name in spent), Budgets(**spent)))
+    sizes = range(min(system.ranks, 2), min(system.ranks, 3) + 1), range(1, min(system.ticks, 2) + 1)
+    for ranks, ticks, allowed in product(*sizes, faults):
+        small = system._replace(ranks=ranks, ticks=ticks, budgets=allowed)
+        for found in explore(small, limits=_SEARCHED, properties=[failure.broken]).counterexamples:
+            if len(found.trace.actions) < len(failure.trace.actions):
+                return small, violation(found.trace, failure.broken, found.wrong)
+    return system, failure
 
 
 def _repeated(actions: Sequence[Action], new_run: Callable[[], Run]) -> Failure | None:

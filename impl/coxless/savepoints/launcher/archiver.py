@@ -87,7 +87,7 @@ class Archiver:
         ranks = sum(part.stop - part.first for part in effect.order.parts)
         how = "copy these folders of all machines into one, and " * (ranks < saved.ranks) + "give that as --checkpoint"
         if effect.backup:
-            text = "--grace may run out, so the state of step %d goes to %s, too. If this launcher is killed, %s"
+            text = "--grace may run out: the state of step %d is being written to %s. If this launcher is killed, %s"
             logger.warning(text, saved.step, folder, how)
         elif ranks < saved.ranks:
             text = "%s has %d of the %d ranks of the savepoint of step %d. To go on, %s"

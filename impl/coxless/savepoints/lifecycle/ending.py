@@ -81,7 +81,13 @@ def task_ended(state: Launcher, task: CrewTask | None, result: on.TaskResult, ou
         completes = state.config.checkpoints and not state.checkpoints.failed
         gather = _everything(state)
         complete = [Order(Target.CHECKPOINT, each.saved, ()) for each in gather if completes]
-        return state.with_ring(phase=Phase.SECURING, orders=(*complete, *gather))
+        # Its own parts first: if the grace runs out meanwhile, the others' backups have the rest.
+        own = [
+            each._replace(parts=parts, remote=())
+            for each in gather
+            if each.remote and (parts := state.parts_of(each.saved))
+        ]
+        return state.with_ring(phase=Phase.SECURING, orders=(*complete, *own, *gather))
     state = state.with_ring(together=True)
     if not result.decision.committed:  # a ring of one has tried both folders
         return _rescue(state) if ring.view.members[1:] else state.with_ring(phase=Phase.RESCUING)

@@ -69,12 +69,13 @@ def _back_up(state: Launcher, out: Effects) -> Launcher:
     seconds = checkpoints.write_time(state) if state.config.checkpoints else state.costs.mirror
     if stop.leaving_at + seconds <= stop.since + stop.grace and state.now < stop.since + stop.grace / 2:
         return state
-    for order in ending.held(state)[:1]:
-        rescues = any(each.order.target is Target.RESCUE for each in state.checkpoints.writes)
-        if not rescues and not any(checkpoints.has(state, order._replace(target=each)) for each in Target):
-            out.append(do.TellRescue(order, backup=True))
-            return checkpoints.begin(state._replace(stop=stop._replace(backup=order.saved)), order, out)
-    return state
+    order = next(iter(ending.held(state)), None)
+    if order is None or checkpoints.has(state, order._replace(target=Target.CHECKPOINT)):
+        return state
+    out.append(do.TellRescue(order, backup=True))
+    state = state._replace(stop=stop._replace(backup=order.saved))
+    rescues = any(each.order.target is Target.RESCUE for each in state.checkpoints.writes)
+    return state if rescues or checkpoints.has(state, order) else checkpoints.begin(state, order, out)
 
 
 def _check_grace(state: Launcher, out: Effects) -> Launcher:
