@@ -1,14 +1,16 @@
 """Savepoints that outlive the process: each rank copies its state into host memory that the launcher owns.
 
-machine.py      which slot is written, when a savepoint is committed, and which one is resumed. Start here
+lifecycle/      the launcher's state machine. Start here
+machine.py      its ledger: which slot is written, when a savepoint is committed, and which one is resumed
 interval.py     how often savepoints are taken
 slots.py        the format of a slot, and images.py a slot in several files or on another machine
 trees.py        a tree of values and tensors, as the index and the tensors of a slot
 messages.py     the socket and the shared page between a rank and its launcher
+calls.py        what a rank asks there, and codec.py the JSON of all typed messages
 client.py       a rank's side, with writer.py and resumed.py
 checkpoints/    committed savepoints on disk
-launcher/       the launcher's side
-cluster/        several machines: mirrors, and who runs which ranks
+launcher/       the state machine's drivers for ranks, memory and disk
+cluster/        the planner, and the drivers for the crew and the other launchers
 
 docs/explanation/architecture.md explains it.
 """

@@ -9,14 +9,18 @@ from coxless_model import hypothesis_machine
 from coxless_model.checker.results import Trace
 from coxless_model.runs import names
 from coxless_model.runs.opening import open_trace
+from coxless_model.savepoints.mirrors.state import EDITION
+from coxless_model.savepoints.mirrors.system import Mirrors
 from coxless_model.spec.environment import Hardened
 from coxless_model.testing.counterexamples import Folder, counterexample, folder_named
+from coxless_model.testing.job_scenario import JobScenario
 from coxless_model.testing.model import Model
 from coxless_model.testing.reach import Reach
-from coxless_model.testing.run import option
+from coxless_model.testing.run import Run, option
 from coxless_model.testing.scenario import Scenario
 from coxless_traces.fuzz.run import LockstepRun
-from coxless_traces.replay.targets import NAMES, Target, target
+from coxless_traces.replay.targets import NAMES, Target, Torch, target
+from coxless_traces.training.savepoints import runs as jobs
 
 
 class Library:
@@ -52,8 +56,11 @@ class Library:
         self._target = None
         self._stack.close()
 
-    def replay(self, scenario: Scenario | str | os.PathLike[str], *, output: Folder | None = None) -> int:
+    def replay(self, scenario: Scenario | JobScenario | str | os.PathLike[str], *, output: Folder | None = None) -> int:
         """Let the library take the steps of a scenario, or of a trace file, and return their number.
+
+        A `JobScenario` runs on real launchers, with their slots, mirrors and checkpoints. That needs Linux, and the
+        store "tcp" or "etcd".
 
         Args:
             scenario: A scenario, the path of a trace, or a name from `coxless trace --list`.
@@ -65,9 +72,9 @@ class Library:
             StoreUnreachableError: The store does not answer.
         """
         system, trace = _run_of(scenario)
-        usual = scenario._output if isinstance(scenario, Scenario) else "."
+        usual = scenario._output if isinstance(scenario, Scenario | JobScenario) else "."
         folder = folder_named(usual if output is None else output)
-        with closing(LockstepRun(_unchanged(system), self._opened())) as run:
+        with closing(self._lockstep(system)) as run:
             for before, action, after in trace.steps:
                 run.take(option(system, before, action, after))
                 # The trace of a violated guarantee goes on to its end: what counts is that the library follows it.
@@ -92,18 +99,29 @@ class Library:
         profile = hypothesis_machine.own_profile(max_examples)
         return hypothesis_machine.check(system, profile, output, seed=seed, new_run=new_run)
 
+    def _lockstep(self, system: Hardened | Mirrors) -> Run:
+        if isinstance(system, Hardened):
+            return LockstepRun(_unchanged(system), self._opened())
+        if not isinstance(store := self._opened(), Torch) or store.address is None:
+            raise ValueError(f"the launchers of a job cannot share the store {self._store!r}: take 'tcp' or 'etcd'")
+        return jobs.LockstepRun(system, store)
+
     def _opened(self) -> Target:
         if self._target is None:
             raise RuntimeError("this Library is not open: write `with Library() as library:`")
         return self._target
 
 
-def _run_of(scenario: Scenario | str | os.PathLike[str]) -> tuple[Hardened, Trace]:
+def _run_of(scenario: Scenario | JobScenario | str | os.PathLike[str]) -> tuple[Hardened | Mirrors, Trace]:
+    if isinstance(scenario, JobScenario):
+        return scenario._system, scenario._run.trace
     if isinstance(scenario, Scenario):
         return scenario._finished()
     if not isinstance(scenario, str | os.PathLike):
         raise TypeError(f"replay takes a Scenario or the path of a trace, not {scenario!r:.60}")
     source, _, system, trace = open_trace(os.fspath(scenario))
+    if isinstance(system, Mirrors) and system.edition == EDITION and not system.missing:
+        return system, trace
     if not isinstance(system, Hardened):
         raise ValueError(
             f"{source} is a run of the model {system.name!r}, not of the library's protocol: take `coxless replay`"

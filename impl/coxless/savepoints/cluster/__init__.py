@@ -1,12 +1,11 @@
-"""Savepoints of a job on several machines. Their launchers are a crew, and each mirrors the slots of the one before.
+"""The launchers of a job are a crew, and each mirrors the slots of the one before. One machine is a ring of one.
 
 planning.py     what the job does after a fault: which machines run, from which savepoint. Start here
 blame.py        whether a failure is a bug of the script, or a broken machine
 records.py      the reports and plans that go through the store
-node.py         a launcher's thread: recovery.py between two starts, commits.py during one, and ending.py
-context.py      what these share with each other and with the supervisor
-rounds.py       how the ranks of all machines come to one boundary
-membership.py   the launcher's place in the crew
+node.py         the thread for the state machine's blocking tasks
+messenger.py    the thread for its notices, and notices.py their types
+membership.py   the launcher's place in the crew, and alone.py in a crew of one
 wire.py         calls between launchers, and peers.py their addresses and links
 transfer.py     copying slots from another machine
 news.py         the log and the events

@@ -1,14 +1,14 @@
-"""The launcher's side of the savepoints.
+"""The drivers of `savepoints.lifecycle` on one machine.
 
 keeper.py       what the supervisor uses: the starts of the job, and its end. Start here
-rounds.py       drives the machine: answers the ranks, and says when a savepoint is due
-server.py       the socket, with a thread for each rank
+driver.py       holds the state and the slots, dispatches events, and performs effects
+job.py          the state machine's configuration
+server.py       the socket, with a thread for each rank, and answers.py their calls
+journal.py      records what the launcher does, for `coxless validate`
 history.py      the figures and words for the log, the events and `coxless status`
 fingerprints.py keeps what the ranks have seen after a savepoint, and verdicts.py tells how a resume compares
 memory.py       makes the slots, in memory or as files
 sharing.py      which rank copies a tensor that several have
-holdings.py     the last savepoint, and its ways to a checkpoint and back
-alone.py        commits on one machine, and committer.py is its place in the crew
 archiver.py     writes checkpoints in the background
 faults.py       whose fault ended a start, and whether another start can help
 """
