@@ -177,7 +177,9 @@ def _verdict(reports: Sequence[Report], limits: Limits, latest: Saved | None, *,
     ran = [each for each in reports if each.ran and each.past.plans == past.plans]
     past = past._replace(plans=past.plans + 1)
     if excused or len(ran) < past.machines or any(each.leaving for each in ran):
-        return Verdict(past._replace(trial=None))  # without a machine, the ranks of the others fail in any way
+        # Without a machine, the ranks of the others fail in any way. Only a broken one's own error says something.
+        cause = next((each.failure for each in ran if each.broken and each.failure), None)
+        return Verdict(past._replace(trial=None), cause=cause)
     if refusal := next((each.refusal for each in ran if each.refusal), ""):
         verdict = Verdict(past, hopeless=refusal)
     else:
