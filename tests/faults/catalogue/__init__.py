@@ -3,6 +3,7 @@
 from tests.faults.catalogue import (
     in_distributed,
     in_launcher,
+    in_lifecycle,
     in_protocol,
     in_runtime,
     in_runtime_support,
@@ -25,4 +26,5 @@ FAULTS: tuple[Fault, ...] = (
     *in_training_state.FAULTS,
     *in_distributed.FAULTS,
     *in_savepoints.FAULTS,
+    *in_lifecycle.FAULTS,
 )

@@ -5,6 +5,7 @@ from tests.faults.fault import Fault
 MODEL = "traces/training/test_savepoints.py::"
 DECISIONS = "impl/savepoints/test_decisions.py::"
 FOLDER = "impl/savepoints/checkpoints/test_folder.py::"
+PARTS_ON_DISK = "impl/savepoints/checkpoints/test_machines.py::"
 BLAME = "impl/savepoints/machines/test_blame.py::"
 SHAPES = "impl/tracking/tracked/test_shapes.py::"
 PARTS = "impl/tracking/tracked/test_parts.py::"
@@ -22,7 +23,7 @@ LIGHTNING = "impl/savepoints/front_ends/test_lightning.py::"
 # fmt: off
 FAULTS: tuple[Fault, ...] = (
     Fault("savepoints.machine:free_slot",
-        "1 - ledger.committed.slot", "ledger.committed.slot",
+        "each != ledger.committed.slot", "True",
         "a kill during a savepoint tears the last committed one",
         (f"{MODEL}test_the_library_takes_every_transition_of_the_model",)),
     Fault("savepoints.machine:ask",
@@ -36,7 +37,7 @@ FAULTS: tuple[Fault, ...] = (
     Fault("savepoints.machine:decided",
         "ledger.round.savepoint if committed else ledger.committed", "ledger.round.savepoint",
         "a job resumes from a savepoint that was voted down",
-        (f"{DECISIONS}test_a_rank_is_told_of_a_savepoint_only_once_it_is_committed",)),
+        (f"{MODEL}test_the_library_takes_every_transition_of_the_model",)),
     Fault("savepoints.interval:interval",
         "MOST if failures else BUDGET", "MOST",
         "savepoints take a tenth of the time of a job that never fails",
@@ -57,6 +58,10 @@ FAULTS: tuple[Fault, ...] = (
         "self.sizes[name] != manifest.files[name].size", "False",
         "a checkpoint with a truncated slot counts as whole",
         (f"{FOLDER}test_a_damaged_checkpoint_is_named_and_passed_over_and_alone_it_is_an_error",)),
+    Fault("savepoints.checkpoints.folder:Folder._make_room",
+        "each.order < newest.order and each is not finite", "True",
+        "a full disk loses its only whole checkpoint",
+        (f"{PARTS_ON_DISK}test_a_full_disk_keeps_the_newest_checkpoints_and_always_a_whole_finite_one",)),
     Fault("savepoints.checkpoints.manifest:Manifest.decoded",
         'content.pop("xxh3_64") != _hash_of(content)', "False",
         "a damaged manifest is believed",

@@ -274,13 +274,17 @@ def test_a_spare_gets_the_lost_part_and_a_mirror_while_the_waiting_job_writes_a_
 
 
 def test_a_joiner_costs_no_step_and_the_others_wait_while_it_reads_its_shard():
-    job = Job(3, every=2, least=2, tick=1.0).to_step(3)
+    job = Job(3, every=5, least=2, tick=2.0).to_step(6)
     job[2].alive = False
-    job.to_step(6).add(2).reading = 150.0
+    job.to_step(11).add(2).reading = 400.0
     job[0].reading = job[1].reading = 0.0
-    assert restarted(job)[0].starts[1:] == [(2, 2), (job.furthest, 3)] and "has joined" in job[0].warnings
-    assert not job.run(140)[0].ranks[0].status.running
-    assert job.run(15)[0].ranks[0].status.running and job[0].causes == []
+    assert (
+        restarted(job)[0].starts[1:] == [(5, 2), (job.furthest, 3)]
+        and job.furthest < 15
+        and "has joined" in job[0].warnings
+    )
+    assert not job.run(390)[0].ranks[0].status.running
+    assert job.run(20)[0].ranks[0].status.running and job[0].causes == []
 
 
 def test_the_ranks_do_not_wait_for_one_that_reads_nothing():
@@ -335,4 +339,4 @@ def test_an_elastic_function_goes_on_without_a_rank_that_has_no_restart_left():
     job[0].ranks[0].hangs = True
     assert restarted(job)[0].starts[1] == (3, 2) and job[0].times(do.Kill)[1] - job[0].times(do.Kill)[0] == 10.0
     job.to_step(7)[0].ranks[0].kill()
-    assert job.to_the_end().rescued == [6]
+    assert job.to_the_end(within=20).rescued == [6] and len(job[0].effects(do.Retire)) == 1

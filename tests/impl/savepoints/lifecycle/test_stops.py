@@ -62,13 +62,13 @@ def test_whenever_all_are_stopped_the_last_step_is_in_a_folder(machines, at, mir
 
 
 def test_the_plan_waits_for_the_parts_that_the_other_machines_still_write():
-    job = Job(2, upload=3.0, least=1).to_step(8)
+    job = Job(3, upload=3.0, least=1).to_step(8)
     job.mirror = 100.0
     job[1].stop()
-    job.until(lambda: job[1].state.checkpoints.writes)[0].write = lambda: None
+    job.until(lambda: job[1].state.checkpoints.writes)[2].write = lambda: None
     job.run(5)[1].alive = False
-    del job.run(5)[0].write
-    assert job.until(lambda: job[0].starts[1:])[0].starts[1] == (9, 1)
+    del job.run(20)[2].write
+    assert job.until(lambda: job[0].starts[1:])[0].starts[1] == (9, 2)
 
 
 def test_a_hand_over_that_nothing_fits_falls_back_and_says_why():
