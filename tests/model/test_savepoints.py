@@ -21,12 +21,13 @@ long = pytest.mark.long
 ONE_TICK = Savepoints(2, 1, Budgets(crashes=2, failed_votes=1, store_losses=1))
 TWO_TICKS = Savepoints(2, 2, Budgets(crashes=1, failed_votes=1))
 THREE_TICKS = Savepoints(2, 3, Budgets(crashes=1))
-ALONE = Savepoints(1, 3, Budgets(crashes=1))
+ALONE = Savepoints(1, 3, Budgets(crashes=1, stalls=1))
 SEARCHED = (ONE_TICK, ALONE, TWO_TICKS, THREE_TICKS, Savepoints(2, 2, Budgets(vetoes=2)))
 BOUNDS = {
     "other_slot": ALONE,
     "await_unpin": ALONE,
     "read_first": ALONE,
+    "await_final": ALONE,
     "wait_if_ahead": TWO_TICKS,
     "skip_if_behind": TWO_TICKS,
     "skip_if_closed": TWO_TICKS,
@@ -63,7 +64,7 @@ def test_every_property_holds_and_every_situation_is_reached(system):
 
 def test_the_searched_bounds_allow_all_situations():
     allowed = {each.name for system in SEARCHED for each in system.situations}
-    assert allowed == {each.name for each in Savepoints().situations}
+    assert allowed == {each.name for each in Savepoints(2, 3, Budgets(*[2] * len(Budgets._fields))).situations}
     assert allowed >= {
         "a crash during a write",
         "a crash during a resume",

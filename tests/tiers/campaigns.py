@@ -43,7 +43,9 @@ CAMPAIGNS = {
     "protocol": Campaign("impl/protocol/ impl/runtime/ impl/failures/ impl/stores/"),
     "training": Campaign("impl/training/ impl/hosts/ releases/distributed/ traces/training/"),
     "releases": Campaign("releases/"),
-    "model": Campaign("model/ traces/training/test_savepoints.py traces/training/test_mirrors.py"),
+    "model": Campaign(
+        "model/ traces/training/test_savepoints.py traces/training/test_mirrors.py traces/training/test_jobs.py"
+    ),
     "proof": Campaign(
         "model/proof/ model/cli/test_prove.py",
         inputs=(

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from coxless.runtime.config import Settings
 from coxless.savepoints.interval import interval, mirror_cost
 from coxless.savepoints.launcher import memory, sharing
-from coxless.savepoints.launcher.faults import Evidence, Raised, first_cause
+from coxless.savepoints.launcher.faults import Evidence, Raised, first_cause, raised_in
 from coxless.savepoints.messages import PRIVATE
 
 
@@ -58,6 +58,21 @@ def test_a_rank_that_has_closed_its_group_gets_time_to_come_out_with_its_error()
     seen = [Evidence(0, 5, raised=CLOSED), Evidence(1, 5)]
     assert first_cause(seen, 5) is None
     assert first_cause(seen, 60).hung
+
+
+@pytest.mark.parametrize(
+    ("message", "is_own"),
+    [
+        ("NCCL error in: NCCLUtils.cpp:94, unhandled cuda error", True),
+        ("NCCL error in: ProcessGroupNCCL.cpp:3690, invalid usage", True),
+        ("NCCL error: remote process exited or there was a network error", False),
+        ("CUDA error: Invalid access of peer GPU memory over nvlink or a hardware error", False),
+    ],
+)
+def test_an_error_of_nccl_is_the_ranks_own_only_if_no_peer_can_have_caused_it(message, is_own):
+    traceback = ['  File "train.py", line 9, in <module>', f"torch.distributed.DistBackendError: {message}"]
+    abort = [f"[Rank 0] Process group watchdog thread terminated with exception: {message}"]
+    assert raised_in(traceback, 1).in_collective == raised_in(abort, -signal.SIGABRT).in_collective != is_own
 
 
 def test_an_error_is_the_same_on_any_rank_but_not_at_another_step_and_a_kill_never_is():

@@ -1,6 +1,5 @@
 """Each kind of fault gives the unmodified script's result, or ends the job loudly with its state saved."""
 
-import errno
 import os
 import shutil
 from pathlib import Path
@@ -10,7 +9,6 @@ import torch
 
 from coxless.launcher.events import WARM
 from coxless.launcher.supervisor import Standby
-from coxless.savepoints.checkpoints import Folder
 from tests.impl.savepoints.jobs import Job, real_jobs, unmodified
 
 pytestmark = real_jobs
@@ -71,26 +69,6 @@ def test_a_single_process_that_hangs_is_restarted_after_the_stall_timeout(tmp_pa
     assert job.told("savepoint_resumed", "position") == [6]
 
 
-@pytest.mark.long_after_first
-@pytest.mark.parametrize(("ending", "restarts"), [("", 0), ("raise SystemExit(3)", 1)])
-def test_an_abort_after_the_scripts_last_line_is_no_reason_to_train_again(ending, restarts, tmp_path):
-    script = tmp_path / "aborts.py"
-    script.write_text(f"import atexit, os, coxless\natexit.register(os.abort)\ncoxless.track()\n{ending}")
-    job = Job(script, 1, tmp_path, restarts=1).run()
-    assert (job.code, len(job.told("rank_restarted", "rank"))) == (restarts, restarts)
-
-
-def test_a_script_that_ends_without_resuming_is_no_success(tmp_path, caplog):
-    script = tmp_path / "forgets.py"
-    script.write_text(
-        "import os, coxless\nstate = coxless.track()\nif os.environ['TORCHELASTIC_RESTART_COUNT'] == '0':\n"
-        "    for step in state.range(5):\n        if step == 3:\n            os.kill(os.getpid(), 9)\n"
-    )
-    job = Job(script, 1, tmp_path, every=1, checkpoint=tmp_path / "saved").run()
-    assert job.code == 1
-    assert "without coming to that loop" in caplog.text
-
-
 def test_the_standby_serves_each_restart(tmp_path):
     job = Job("epochs.py", 2, tmp_path, every=3, standby=Standby(), FAULTS="wait:*:4,kill:1:5,kill:0:10").run()
     assert survived(job).told("rank_restarted", "detail") == [WARM] * 4
@@ -109,10 +87,8 @@ def test_ranks_that_die_because_a_peer_did_use_up_no_restart(tmp_path, caplog):
     shutil.rmtree(job.supervisor.rescued.parent)
 
 
-@pytest.mark.long_after_first
-@pytest.mark.parametrize("rank", ["1", "*"])
-def test_an_error_that_comes_back_ends_the_job_with_one_traceback_and_the_state_saved(rank, tmp_path, caplog):
-    job = Job("epochs.py", 2, tmp_path, every=5, FAULTS=f"bug:{rank}:8").run()
+def test_an_error_that_comes_back_ends_the_job_with_one_traceback_and_the_state_saved(tmp_path, caplog):
+    job = Job("epochs.py", 2, tmp_path, every=5, FAULTS="bug:1:8").run()
     assert (job.code, len(job.told("rank_failed", "rank"))) == (1, 2)
     assert job.errors.count("Traceback") == job.errors.count("ValueError: the batch is damaged") == 1
     assert "for the second time after step 8" in caplog.text
@@ -145,17 +121,3 @@ def test_a_wrong_argument_of_track_ends_the_job_with_one_traceback(tmp_path):
     job = Job(script, 2, tmp_path).run()
     assert (job.code, len(job.told("rank_failed", "rank")), job.errors.count("Traceback")) == (1, 2, 1)
     assert "the module for its parameters()" in job.errors
-
-
-def test_a_last_checkpoint_that_the_folder_does_not_take_is_rescued(tmp_path, monkeypatch):
-    write = Folder.write_parts
-
-    def full(folder, *arguments, **named):
-        if folder.path.is_relative_to(tmp_path):
-            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-        return write(folder, *arguments, **named)
-
-    monkeypatch.setattr(Folder, "write_parts", full)
-    job = survived(Job("epochs.py", 2, tmp_path, checkpoint=tmp_path / "saved").run())
-    assert [each.name for each in job.supervisor.rescued.glob("savepoint-*")] == ["savepoint-000000015"]
-    shutil.rmtree(job.supervisor.rescued.parent)

@@ -12,6 +12,7 @@ from coxless.savepoints.lifecycle import commits, control
 from coxless_traces.cli.simulate_command import simulate
 from coxless_traces.simulation.faults import Fault
 from coxless_traces.simulation.loops.savepoints.cluster import Flags
+from coxless_traces.simulation.loops.savepoints.sizes import Size
 from coxless_traces.simulation.run import Outcome
 from coxless_traces.simulation.sweep import Task
 from coxless_traces.simulation.world import Setup
@@ -25,8 +26,8 @@ PAIRS = Setup(4, "etcd", "savepoints", hosts=2)
 PLAIN = Flags(step=0.4, every=3, checkpoints=False, elastic=False, short=None, declared=True)
 
 
-def job(*faults: Fault, setup: Setup = THREE, **flags) -> Task:
-    seed = next(seed for seed in count() if Flags.of(seed) == PLAIN._replace(**flags))
+def job(*faults: Fault, setup: Setup = THREE, large: bool = False, **flags) -> Task:
+    seed = next(seed for seed in count() if (Flags.of(seed), bool(Size.of(seed))) == (PLAIN._replace(**flags), large))
     return Task(seed, setup, faults[-1].at + 1.0, faults)
 
 
@@ -38,6 +39,7 @@ def run_all(tasks: list[Task]) -> list[Outcome]:
     return [each.run() for each in tasks]
 
 
+LARGE = {"large": True, "checkpoints": True, "setup": THREE._replace(ranks=2)}
 CASES = {
     "a killed launcher": (struck("kill supervisor"), {"resume from a mirror", "finish"}),
     "a late replacement": (struck("lose host", 19.0, elastic=True, setup=PAIRS), {"shrink", "growth", "finish"}),
@@ -53,6 +55,9 @@ CASES = {
     "a lost mirror": (struck("kill neighbours", checkpoints=True), {"resume of an older checkpoint", "finish"}),
     "all is lost": (struck("kill all"), {"loss reported"}),
     "an empty store": (struck("lose store"), {"finish"}),
+    "a notice at a real size": (job(Fault(20.0, "notice", 1, 1.0), **LARGE), {"hand-over", "finish"}),
+    "SIGTERM to all at a real size": (job(Fault(20.0, "preempt", 1, 1.0), **LARGE), {"kill at the end of the grace"}),
+    "a loss at a real size": (job(Fault(20.0, "lose host", 1, 1.0), **LARGE), {"resume from a mirror", "finish"}),
 }
 
 

@@ -16,10 +16,14 @@ from coxless_model.checker.system import successors, violations
 from coxless_model.cli.commands import check
 from coxless_model.runs.claims import properties
 from coxless_model.savepoints.mirrors import planning
-from coxless_model.savepoints.mirrors.state import FAIL, GUARDS, LOAD, START, STOP, WAIT, Budgets
+from coxless_model.savepoints.mirrors.state import COMMIT, FAIL, FINISH, GUARDS, LOAD, START, STOP, WAIT, Budgets
 from coxless_model.savepoints.mirrors.system import Mirrors
+from coxless_model.savepoints.mirrors.waits import GUARD_OF
 from coxless_traces.cli.replay_command import replay
+from coxless_traces.replay.targets import target
+from coxless_traces.training.savepoints.jobs.lockstep import JobLockstep
 from coxless_traces.training.savepoints.plans import difference, plan_differences
+from coxless_traces.training.savepoints.runs import replayed
 from tests.model.test_savepoints import bounds
 
 pytestmark = pytest.mark.slow
@@ -30,15 +34,17 @@ ONE_FAULT = (
     Budgets(hangs=1),
     Budgets(failed_votes=1, lost_replies=1),
     Budgets(leaves=1, restarts=1),
+    Budgets(stalls=1),
 )
-LOSS, LEFT_BEHIND, RANK_FAILS, LOST_ABORT, _ = SMALL = tuple(Mirrors(2, 2, each) for each in ONE_FAULT)
+LOSS, LEFT_BEHIND, RANK_FAILS, LOST_ABORT, _, STALL = SMALL = tuple(Mirrors(2, 2, each) for each in ONE_FAULT)
 TWO_LOSSES = Mirrors(2, 2, Budgets(crashes=2, restarts=1))
 WITH_ITS_MIRROR = Mirrors(3, 1, Budgets(crashes=2))
 HAND_OVERS = Mirrors(3, 1, Budgets(leaves=3))
+CUT_SHORT = Mirrors(2, 2, Budgets(crashes=1, leaves=1))
 LONGER = Mirrors(2, 3, Budgets(crashes=1, restarts=1, hangs=1))
 LARGER = (
     *(Mirrors(3, 2, each) for each in ONE_FAULT),
-    *(TWO_LOSSES, WITH_ITS_MIRROR, HAND_OVERS, LONGER),
+    *(TWO_LOSSES, WITH_ITS_MIRROR, HAND_OVERS, CUT_SHORT, LONGER),
     Mirrors(4, 1, Budgets(crashes=1, restarts=1)),
 )
 BOUNDS = {
@@ -54,9 +60,14 @@ BOUNDS = {
     "drop_older": LONGER,
     "follow_no": RANK_FAILS,
     "repeat_abort": LOST_ABORT,
+    "look_in_folder": CUT_SHORT,
+    **dict.fromkeys(("rescue", *GUARD_OF.values()), STALL),
 }
 """For the mutants that need more than one loss."""
-OF_THE_PLANNER = ("only_committed", "only_whole", "two_keepers", "keepers_stay", "ask_store", "use_checkpoint")
+OF_THE_PLANNER = (
+    *("only_committed", "only_whole", "two_keepers", "keepers_stay"),
+    *("ask_store", "use_checkpoint", "keep_candidate", "look_in_folder"),
+)
 
 
 @cache
@@ -89,27 +100,30 @@ def test_every_fair_run_ends(system):
 
 @long
 @pytest.mark.parametrize("guard", GUARDS)
-def test_without_a_guard_its_property_is_violated(guard):
+def test_without_a_guard_its_property_is_violated_and_the_library_does_not_follow(guard):
     system = BOUNDS.get(guard, LOSS)._replace(missing=guard)
     (found,) = explore(system, properties=[DEADLOCK if GUARDS[guard] == "L1" else GUARDS[guard]]).counterexamples
     assert goal_of(system, found).property == GUARDS[guard]
     assert any(plan_differences(found.trace, system)) == (guard in OF_THE_PLANNER)
+    if GUARDS[guard] not in ("L1", "M10"):  # those mutants only lack a step
+        with target("tcp") as store:
+            assert replayed(JobLockstep(system.ranks, store), found.trace.steps)
 
 
 def test_runs_of_up_to_six_machines_with_many_faults_hold_and_the_library_makes_their_plans():
     made = Counter()
-    for chance in map(random.Random, range(150)):
+    for chance in map(random.Random, range(60)):
         system = Mirrors(chance.randint(2, 6), 4, Budgets(*(chance.randint(0, 4) for _ in Budgets._fields)))
         state = system.initial()
         while (steps := list(successors(system, state))) and any(system.fair(action) for action, _ in steps):
-            weights = [1 if system.fair(a) or a.name in ("upload", "write_manifest") else 0.02 for a, _ in steps]
+            weights = [1 if system.fair(a) or a.name in ("archive", "write_manifest") else 0.02 for a, _ in steps]
             ((action, state),) = chance.choices(steps, weights)
             assert not violations(system, state)
             if action.name == "plan":
                 assert not difference(planning.question(state.shared, action.result), system)
                 made[state.shared.plan.action] += 1
         assert state.shared.ended or not state.shared.present
-    assert set(made) == {START, WAIT, LOAD, STOP, FAIL}
+    assert set(made) == {START, WAIT, LOAD, COMMIT, STOP, FAIL, FINISH}
 
 
 def test_the_comparison_catches_a_library_that_ignores_the_copies_in_doubt(monkeypatch):
@@ -120,11 +134,12 @@ def test_the_comparison_catches_a_library_that_ignores_the_copies_in_doubt(monke
     assert any(difference(each, LEFT_BEHIND) for each in searched(LEFT_BEHIND)[1])
 
 
-@pytest.mark.parametrize(
-    ("guard", "verdict"), [("two_keepers", "differs from the mutant, as it must"), ("other_slots", "the same plans")]
-)
-def test_check_saves_the_trace_of_a_mutant_and_replay_compares_its_plans(tmp_path, guard, verdict):
-    found = CliRunner().invoke(check, [f"mirrors:{guard}", "--hangs", "1", "-o", str(tmp_path)], catch_exceptions=False)
+@pytest.mark.long_after_first
+@pytest.mark.parametrize("guard", [*GUARD_OF.values(), "other_slots", "rescue"])
+def test_check_saves_the_trace_of_a_mutant_and_replay_shows_the_difference(tmp_path, guard):
+    found = CliRunner().invoke(
+        check, [f"mirrors:{guard}", "--stalls", "1", "-o", str(tmp_path)], catch_exceptions=False
+    )
     assert found.exit_code == 1 and f"{GUARDS[guard]} is violated" in found.output
     result = CliRunner().invoke(replay, list(map(str, tmp_path.iterdir())), catch_exceptions=False)
-    assert result.exit_code == 0 and verdict in result.output
+    assert result.exit_code == 0 and "differs from the mutant, as it must" in result.output

@@ -30,6 +30,7 @@ SMALL = (
     Savepoints(2, 1, Budgets(crashes=1)),
     Savepoints(2, 1, Budgets(failed_votes=1, store_losses=1)),
     Savepoints(1, 2, Budgets(vetoes=2)),
+    Savepoints(1, 3, Budgets(stalls=1)),
 )
 LARGER = (Savepoints(2, 1, Budgets(crashes=2)), Savepoints(2, 2, Budgets(crashes=1)))
 

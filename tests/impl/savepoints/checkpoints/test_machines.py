@@ -12,6 +12,7 @@ import tempfile
 import threading
 import traceback
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 from urllib.parse import quote
 
@@ -173,6 +174,20 @@ def test_abandoned_parts_make_room_on_a_full_disk(folder, save):
     with pytest.raises(OSError, match="No space"):
         save(folder, 3, progress=full)
     assert names(folder.path) == named(1, 4)
+
+
+@pytest.mark.parametrize(
+    ("room", "diverges", "kept"), [(3, 9, (4, 5, 6)), (2, 9, (5, 6)), (1, 9, (1,)), (3, 3, (2, 5, 6))]
+)
+def test_a_full_disk_keeps_the_newest_checkpoints_and_always_a_whole_finite_one(folder, save, room, diverges, kept):
+    def write():
+        if len(names(folder.path)) > room:
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    for step in range(1, 7):
+        with suppress(OSError):
+            save(folder, step, value=math.nan if step >= diverges else None, progress=write)
+    assert names(folder.path) == named(*kept) and resumed(folder.path)[0] == kept[-1]
 
 
 def test_taking_the_folder_again_does_not_disturb_a_write(folder, save):

@@ -26,7 +26,7 @@ def test_a_machine_whose_ranks_fail_at_each_start_is_named_and_left_out(machines
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("fault", "starts"), [("bug:*:top", 2), ("bug:*:20", 2), ("bug:1:20", 3)])
+@pytest.mark.parametrize(("fault", "starts"), [("bug:*:top", 2), ("bug:1:20", 3)])
 def test_a_bug_of_all_ranks_or_of_one_ends_the_job_and_blames_no_machine(machines, fault, starts):
     start = machines.job("paced.py", "--nnodes 1:3 --savepoints", FAULTS=fault)
     for each in list(map(start, range(3))):

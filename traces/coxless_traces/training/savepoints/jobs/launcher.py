@@ -36,7 +36,7 @@ _SETTINGS = {config.SAVEPOINT_EVERY: "1", config.MIN_RANKS: "1", config.SETUP_TI
 
 def contents(slot: Reader) -> list[int]:
     """The step and the rank that `SteppedLauncher.write` has put into a slot."""
-    return slot.tensor(*slot.index.tensors).tolist()
+    return list(map(int, slot.tensor(*slot.index.tensors)))
 
 
 class SteppedLauncher:

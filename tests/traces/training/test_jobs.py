@@ -1,0 +1,125 @@
+"""Real launchers follow the model of jobs. Replay and validation each notice a library that does not."""
+
+import copy
+import re
+from functools import partial
+
+import pytest
+from hypothesis import settings
+
+from coxless.savepoints import machine
+from coxless.savepoints.lifecycle import commits, ending
+from coxless_model import CounterexampleError, JobScenario, hypothesis_machine
+from coxless_model.savepoints.mirrors.state import Budgets
+from coxless_model.savepoints.mirrors.system import Mirrors
+from coxless_traces import Library
+from coxless_traces.recordings.files import RecordedLines
+from coxless_traces.training.savepoints.jobs.lockstep import JobLockstep
+from coxless_traces.training.savepoints.runs import LockstepRun, covering_runs, replayed
+from coxless_traces.validate.jobs.lines import record_to
+from coxless_traces.validate.jobs.together import check_journals
+from tests.model.test_job_scenario import STORIES, story
+from tests.traces.simulation.mutants import Mutant
+
+pytestmark = pytest.mark.slow
+MANY_FAULTS = Mirrors(3, 4, Budgets(2, 3, suspicions=1, hangs=1, failed_votes=2, lost_replies=1, leaves=3, stalls=2))
+
+
+@pytest.fixture(scope="module")
+def library():
+    with Library("tcp") as opened:
+        yield opened
+
+
+def journals_of(library, machines, steps):
+    files = []
+
+    def recorder():
+        files.append(RecordedLines(f"launcher{len(files)}", "supervisor", -1, 0, []))
+        return partial(record_to, files[-1])
+
+    assert replayed(JobLockstep(machines, library._opened(), recorder), steps) == ""
+    return files
+
+
+def test_the_launchers_follow_each_story_and_their_journals_are_admitted(library):
+    for name in STORIES:
+        assert check_journals(journals_of(library, 3, story(name)._run.trace.steps)).flaws == [], name
+
+
+def test_one_machine_is_a_ring_of_one_and_a_saved_trace_replays_too(library, tmp_path):
+    job = JobScenario(1).savepoint().checkpoint().savepoint().lose(0).replace(0).recover().finish()
+    assert library.replay(job.save(tmp_path / "job.itf.json")) == len(job.states) - 1
+    with Library("memory") as other, pytest.raises(ValueError, match="take 'tcp'"):
+        other.replay(job)
+
+
+def test_they_follow_the_runs_of_hypothesis_which_reach_each_kind_of_fault(library, tmp_path):
+    profile, new_run = (
+        settings(hypothesis_machine.CI, max_examples=2),
+        partial(LockstepRun, MANY_FAULTS, library._opened()),
+    )
+    reach = hypothesis_machine.check(MANY_FAULTS, profile, tmp_path, seed=1, new_run=new_run)
+    assert all(reach.taken[each] for each in ("crash", "leave", "fail_rank", "deadline", "upload", "fetch"))
+    assert reach.situations["a hand-over during a mirror"] and reach.situations["an end during a mirror"]
+
+
+@pytest.mark.long
+def test_hypothesis_reaches_each_situation_but_one_that_needs_the_search(tmp_path):
+    reach = hypothesis_machine.check(MANY_FAULTS, hypothesis_machine.own_profile(60), tmp_path, seed=1)
+    missed = {each.name for each in MANY_FAULTS.situations if not reach.situations[each.name]}
+    assert missed <= {"a yes for a torn mirror"}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("faults", [Budgets(crashes=1), Budgets(hangs=1), Budgets(leaves=1), Budgets(stalls=1)])
+def test_they_take_every_transition_of_two_machines(library, faults):
+    for run in covering_runs(Mirrors(2, 1, faults)):
+        assert check_journals(journals_of(library, 2, run)).flaws == []
+
+
+@pytest.mark.parametrize(
+    ("function", "old", "new"),
+    [
+        (machine.free_slot, "each != ledger.committed.slot", "True"),
+        (commits.mirror_of, "current is None", "True"),
+        (ending.begin, "state.config.checkpoints", "False"),
+    ],
+)
+def test_the_replay_catches_a_planted_bug(library, tmp_path, function, old, new):
+    with Mutant(function, old, new, None).applied(), pytest.raises(CounterexampleError, match="the library differs"):
+        library.replay(story("a stop in a mirror"), output=tmp_path)
+
+
+@pytest.fixture(scope="module")
+def recorded(library):
+    job = JobScenario(3).savepoint().savepoint().lose(1).replace(1).recover().savepoint().finish()
+    return journals_of(library, 3, job._run.trace.steps)
+
+
+@pytest.mark.parametrize(
+    ("what", "change", "complaint"),
+    [
+        ("grant", {"slot": 0}, "P3"),
+        ("pull", {"slot": 0}, "M6"),
+        ("copied", {"whole": False}, "P1"),
+        ("pulled", None, "M[24]"),
+        ("decision", {"committed": False}, "M1"),
+        ("resume", {"saved": None}, "P1"),
+        ("wrote", {"complete": False}, "M9"),
+        ("holds", {"copies": []}, "M[45]"),
+        ("grant", {"slot": "0"}, "not understood"),
+        ("launcher", {"format": 2}, "upgrade it"),
+    ],
+)
+def test_a_journal_with_a_wrong_step_is_rejected(recorded, what, change, complaint):
+    files = copy.deepcopy(recorded)
+    for file in files:
+        kept = [(number, line) for number, line in file.lines if change or line["what"] != what]
+        file.lines[:] = [(number, line | change if line["what"] == what else line) for number, line in kept]
+    assert re.search(complaint, check_journals(files).flaws[0].what)
+
+
+def test_without_the_journal_of_one_machine_nothing_is_claimed(recorded):
+    assert check_journals(recorded).flaws == []
+    assert {each.open_end for each in check_journals(recorded[1:]).flaws} == {True}
