@@ -26,6 +26,8 @@ URGENCIES = (0.8, 0.3, 0.05)
 """In each run, a kind of fault has one of these: the chance that it strikes in a step in which it is due and can."""
 JOB_URGENCIES = (0.1, 0.03, 0.01, 0.01, 0.0)
 """The same for a job of several machines. Its runs are longer, and most of its faults can strike in every step."""
+SLOW_UPLOADS = 0.5
+"""The share of a job's runs in which a checkpoint is complete only when nothing else can happen."""
 PATIENT, EAGER_CLEAN_UP, LATE_CLEAN_UP = 0.3, 0.5, 0.3
 """The shares of the bursts in which timeouts come last, deletions come first, and deletions come last."""
 
@@ -57,6 +59,7 @@ class Walk:
         self._stuck = False
         self._pending: set[str] = set()
         self._urgency = {kind: chance.choice(_urgencies(run.system, kind)) for kind in fault_kinds(run.system)}
+        self._slow_uploads = isinstance(run.system, Mirrors) and chance.random() < SLOW_UPLOADS
         if isinstance(run.system, Hardened) and chance.random() < CALM_STARTS:
             self._start_calmly(chance.randrange(run.system.setting.iterations))
 
@@ -115,7 +118,8 @@ class Walk:
         """The steps that lead to a new state: those without a fault, and the faults of these kinds."""
         left = budgets(self.run.state) if faults else {}
         offered = self.run.options([kind for kind in faults if left.get(kind)])
-        return [each for each in offered if _kind(each) in ("", *faults) and each.after not in self._visited]
+        options = [each for each in offered if _kind(each) in ("", *faults) and each.after not in self._visited]
+        return [each for each in options if not (self._slow_uploads and each.action.name == "upload")] or options
 
     def _preferences(self, chance: Random) -> list[Callable[[Action], bool]]:
         preferences: list[Callable[[Action], bool]] = [_is_patient] if chance.random() < PATIENT else []

@@ -56,7 +56,7 @@ CASES = {
     "all is lost": (struck("kill all"), {"loss reported"}),
     "an empty store": (struck("lose store"), {"finish"}),
     "a notice at a real size": (job(Fault(20.0, "notice", 1, 1.0), **LARGE), {"hand-over", "finish"}),
-    "SIGTERM to all at a real size": (job(Fault(20.0, "preempt", 1, 1.0), **LARGE), {"kill at the end of the grace"}),
+    "SIGTERM to all at a real size": (job(Fault(20.0, "preempt", 1, 1.0), **LARGE), {"hand-over", "finish"}),
     "a loss at a real size": (job(Fault(20.0, "lose host", 1, 1.0), **LARGE), {"resume from a mirror", "finish"}),
 }
 
@@ -120,7 +120,10 @@ PLANTED = {
         *(Transfers._pieces_of, "_digest(next(image.cut(each.offset, each.nbytes)), buffer)", "''"),
         *("a killed launcher", "has other bytes"),
     ),
-    "no last savepoint": (control._task, "state.rounds.last_wanted", "False", "a spot notice", "SIGTERM has lost"),
+    "no last savepoint": (
+        *(control._task, "state.rounds.last_wanted", "False"),
+        *("a notice at a real size", "SIGTERM has lost"),
+    ),
     "a forgotten commit": (planning._fall_back, "fallback.progress", "None", "all is lost", "from step 0"),
     "no trial": (blame.judge, "set(suspects) <= set(trial.suspects)", "True", "a bug of one rank", "is left out"),
 }

@@ -66,7 +66,7 @@ BOUNDS = {
 """For the mutants that need more than one loss."""
 OF_THE_PLANNER = (
     *("only_committed", "only_whole", "two_keepers", "keepers_stay"),
-    *("ask_store", "use_checkpoint", "keep_candidate", "look_in_folder"),
+    *("ask_store", "use_checkpoint", "look_in_folder"),
 )
 
 

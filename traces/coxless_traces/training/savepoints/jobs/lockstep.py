@@ -80,6 +80,9 @@ class JobLockstep:
         if job.ended:
             self._end(job)
             return
+        if (actor := self._launchers.get(action.rank)) is not None:
+            is_gone = job.machines[action.rank].at == model.ABSENT
+            compare(f"whether machine {action.rank} leaves", actor.state.ring.vacates, is_gone)
         for who, own in enumerate(job.machines):
             if own.at == model.ABSENT:
                 self._crash(who)
@@ -114,6 +117,8 @@ class JobLockstep:
         for saved, _, _ in state.copies:
             for ranks, (slot,) in launcher.driver.held(saved).parts.items():
                 compare(f"part {ranks.start} on machine {who}", contents(slot), [saved.step, ranks.start])
+        is_torn = any(each.torn and each.committed for each in own.copies)
+        compare(f"whether a commit on machine {who} is torn", False, is_torn)  # each part has just been read
 
     # --- The crew
 
@@ -149,13 +154,12 @@ class JobLockstep:
             counts = decision.committed and (decision.same_members or not self._before.plan)
             compare("whether the iteration counts", counts, job.decision.counts)
 
-    def _learn(self, who: int, _: Any, job: model.Job) -> None:
+    def _learn(self, who: int, *_: Any) -> None:
         launcher = self._launchers[who]
         self._end_pull(who)
         if launcher.state.group.phase is GroupPhase.DUE:
             launcher.wait(lambda: launcher.poll() is GroupPhase.RUNNING, "start the rank")
             launcher.driver.journal("resume", rank=0, saved=launcher.state.latest)
-        compare(f"whether machine {who} leaves", launcher.state.ring.vacates, job.machines[who].at == model.ABSENT)
 
     # --- During a start
 
@@ -347,7 +351,8 @@ class JobLockstep:
             compare("the outcome", ending and str(ending.outcome), job.outcome)
             self._launchers[who].driver.journal("left", outcome=job.outcome, cancelled=False)
         compare("the checkpoint", _newest(self._folder / "checkpoints"), job.checkpoint and job.checkpoint.saved)
-        if job.rescued or not job.unwritten:  # after a failed write the library does not ask that folder again
+        is_written = job.checkpoint and self._before.plan and job.checkpoint.saved == self._before.plan.saved
+        if not (job.unwritten and is_written):  # after a failed write the library does not ask that folder again
             compare("the rescued state", _newest(leader.rescue), job.rescued)
 
 
