@@ -10,36 +10,36 @@ from coxless_model.savepoints.mirrors.system import Mirrors
 from coxless_model.savepoints.system import Savepoints
 
 _OF_A_MACHINE = {
-    "write": "its rank writes tick {}",
+    "write": "writes savepoint {}",
     "begin_pull": "begins its mirror",
     "end_pull": "has its mirror",
     "drop": "drops the aborted round",
     "fetch": "copies part {}",
-    "archive": "has all write tick {} to the folder",
-    "upload": "has written its parts of tick {}",
+    "archive": "has all write savepoint {} to the folder",
+    "upload": "has written its parts of savepoint {}",
     "write_manifest": "the manifest is written",
 }
 _FAULTS_OF_A_MACHINE = {
     "crash": "is lost",
     "suspect": "is taken for lost",
     "leave": "gets SIGTERM",
-    "pass_by": "its rank passes tick {}",
-    "fail_write": "the copy of tick {} fails",
+    "pass_by": "its rank passes savepoint {}",
+    "fail_write": "the copy of savepoint {} fails",
     "fail_pull": "its mirror fails",
-    "refused": "the machine before it lacks that tick",
+    "refused": "the machine before it lacks that savepoint",
     "stall": "its {} stands still",
     "deadline": "gives its {} up at the deadline",
 }
 _VOTES = {
-    "vote_yes": "yes to tick {}",
-    "vote_ready": "yes to the plan",
-    "vote_no": "no",
-    "abort": "aborts the round: no",
-    "lose_abort": "its abort is lost: no",
-    "fail_fetch": "its copy fails: no",
-    "halt": "stops its rank: no",
-    "fail_rank": "its rank fails: no",
-    "admit": "a machine wants to join: no",
+    "vote_yes": "votes for savepoint {}",
+    "vote_ready": "votes for the plan",
+    "vote_no": "votes no",
+    "abort": "aborts the round, so it votes no",
+    "lose_abort": "its abort is lost, so it votes no",
+    "fail_fetch": "its copy fails, so it votes no",
+    "halt": "stops its rank, so it votes no",
+    "fail_rank": "its rank fails, so it votes no",
+    "admit": "a machine wants to join, so it votes no",
     "finish": "all ranks have finished",
 }
 _PLANS = {mirrors.START: "start from", mirrors.WAIT: "wait with", mirrors.LOAD: "load", mirrors.COMMIT: "commit"}
@@ -89,12 +89,14 @@ def _of_a_job(order: list[int], before: State, action: Action, after: State) -> 
         said += "".join(f"; machine {each} joins" for each in joiners)
         return step._replace(said=said, usual=True, starts=tuple(map(order.index, joiners)))
     if name == "plan":
-        what = f"tick {now.plan.saved.tick}" if now.plan.saved else "step 0"
+        what = f"savepoint {now.plan.saved.tick}" if now.plan.saved else "step 0"
         return step._replace(said=f"plan: {_PLANS.get(now.plan.action, 'end with')} {what}", sent=True)
     if name in ("learn", "read_plan"):
         reply = "the plan" if name == "read_plan" else "the decision" + ", and leaves" * ends
         return step._replace(said=f"learns {reply}", reply=reply, answered=True)
     said = (_OF_A_MACHINE | _FAULTS_OF_A_MACHINE | _VOTES)[name].format(action.result)
+    if name == "begin_pull":
+        said = f"pulls from machine {then.ring[then.ring.index(who) - 1]}"
     return step._replace(said=said, sent=name in _VOTES, usual=name in _OF_A_MACHINE)
 
 
@@ -102,11 +104,11 @@ def _news(then: mirrors.Job, now: mirrors.Job, who: int) -> Iterator[str]:
     if who != ENVIRONMENT and now.machines[who].copies != then.machines[who].copies:
         for copy in (each for each in now.machines[who].copies if each.parts):
             parts = f"part{'s' * (len(copy.parts) > 1)} {', '.join(map(str, sorted(copy.parts)))}"
-            yield f"tick {copy.saved.tick}: {parts}{' (open)' * (not copy.committed)}{' (torn)' * copy.torn}"
+            yield f"savepoint {copy.saved.tick}: {parts}{' (open)' * (not copy.committed)}{' (torn)' * copy.torn}"
     if now.checkpoint and now.checkpoint != then.checkpoint:
-        yield f"checkpoint of tick {now.checkpoint.saved.tick}"
+        yield f"checkpoint of savepoint {now.checkpoint.saved.tick}"
     if now.outcome:
-        yield f"the job has {now.outcome}" + (f", tick {now.rescued.tick} is rescued" if now.rescued else "")
+        yield f"the job has {now.outcome}" + (f", savepoint {now.rescued.tick} is rescued" if now.rescued else "")
 
 
 def _of_one_machine(order: list[int], before: State, action: Action, after: State) -> Step:

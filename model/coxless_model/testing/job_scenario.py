@@ -10,7 +10,7 @@ from coxless_model.checker.system import Action, State
 from coxless_model.runs import names
 from coxless_model.runs.configuration import MOST, MOST_MACHINES
 from coxless_model.savepoints.mirrors import planning
-from coxless_model.savepoints.mirrors.state import ABSENT, KILL, PULL, TRAINING, Budgets, Job
+from coxless_model.savepoints.mirrors.state import ABSENT, KILL, PULL, SET_UP, TRAINING, WRITE, Budgets, Job
 from coxless_model.savepoints.mirrors.system import Mirrors
 from coxless_model.savepoints.mirrors.waits import GUARD_OF
 from coxless_model.testing.counterexamples import Folder, counterexample, folder_named
@@ -20,6 +20,12 @@ from coxless_model.testing.snapshot import invariant_of
 
 _CREW = ("learn", "halt", "vote_no", "admit", "drop", "abort", "plan", "read_plan", "vote_ready", "decide")
 _COPIES = ("refused", "begin_pull", "end_pull", "vote_yes", "fetch")
+_NO_SUCH_WAIT = {
+    PULL: "no mirror of it is moving: that takes two machines, and begin_savepoint()",
+    WRITE: "no write of it is moving: begin_checkpoint() first",
+    SET_UP: "its rank is in no set-up: that lasts from a start until the next savepoint",
+    KILL: "it has yet to react to a fault: recover() first",
+}
 
 
 class JobSnapshot(NamedTuple):
@@ -28,7 +34,8 @@ class JobSnapshot(NamedTuple):
     training: tuple[int, ...]
     """The machines whose rank runs."""
     savepoint: int
-    """The last committed one whose parts are all in the memory of the job's machines."""
+    """The last committed one whose parts are all in the memory of the job's machines. A job that ends writes a
+    begun one without a commit, so that shows only in `checkpoint` or `rescued`."""
     copies: int
     """On how many of them its rarest part is."""
     checkpoint: int
@@ -105,6 +112,8 @@ class JobScenario:
     def checkpoint(self) -> Self:
         """The last savepoint goes to the checkpoint folder. If a checkpoint is begun, that one is completed."""
         with self._call("checkpoint()"):
+            if any(own.stalled == WRITE for own in self._job.machines):
+                raise ValueError("a write stands still: recover() first")
             if not self._take_all(("upload",)):
                 self._archive()
                 self._take_all(("upload",))
@@ -119,7 +128,7 @@ class JobScenario:
     def lose(self, machine: int) -> Self:
         """The machine vanishes with its memory. The others notice in `recover`."""
         with self._call(f"lose({machine!r})"):
-            self._take("crash", self._machine(machine), "it is gone already")
+            self._take("crash", self._machine(machine), "the job has had too many losses")
         return self
 
     def replace(self, machine: int) -> Self:
@@ -135,7 +144,7 @@ class JobScenario:
         """These machines get SIGTERM, or all if none is named. They hand over or end the job in `recover`."""
         with self._call(f"stop({', '.join(map(repr, machines))})"):
             for who in machines or [each for each in self._job.present if not self._job.machines[each].leaving]:
-                self._take("leave", self._machine(who), "it is gone, or has got SIGTERM already")
+                self._take("leave", self._machine(who), "it has got SIGTERM already")
         return self
 
     def fail_rank(self, machine: int) -> Self:
@@ -154,7 +163,7 @@ class JobScenario:
         """
         with self._call(f"stall({machine!r}, {wait!r})"):
             kind = names.named(str(wait), GUARD_OF, "wait")
-            self._take("stall", self._machine(machine), f"it is in no {kind} that could stall: begin one first", kind)
+            self._take("stall", self._machine(machine), _NO_SUCH_WAIT[kind], kind)
         return self
 
     def recover(self, *, copies: bool = True) -> Self:
@@ -163,6 +172,8 @@ class JobScenario:
         Args:
             copies: False: it goes only as far as it can while no copy between machines ends, as over a slow link.
         """
+        if not isinstance(copies, bool):
+            raise TypeError(f"copies is True or False, not {copies!r:.60}")
         with self._call("recover()" if copies else "recover(copies=False)"):
             self._recover(_COPIES if copies else ())
         return self
@@ -174,10 +185,8 @@ class JobScenario:
         """
         with self._call("finish()"):
             self._require_health()
-            actions, last = (
-                self._run.actions,
-                max([1, *(own.round for each in self._run.states for own in each.shared.machines)]),
-            )
+            actions = self._run.actions
+            last = max([1, *(own.round for each in self._run.states for own in each.shared.machines)])
             self._system = self._system._replace(ticks=last)
             self._run = Run(self._system)
             for action in actions:
@@ -192,10 +201,8 @@ class JobScenario:
         Raises:
             CounterexampleError: One is violated. The run up to that state is saved.
         """
-        invariants, trace = (
-            [invariant_of(self._system, each, _snapshot, "it fails for {}".format) for each in properties],
-            self._run.trace,
-        )
+        invariants = [invariant_of(self._system, each, _snapshot, "it fails for {}".format) for each in properties]
+        trace = self._run.trace
         for steps, state in enumerate(trace.states):
             for each in invariants:
                 if (wrong := each.check(state)) is not None:
@@ -253,11 +260,9 @@ class JobScenario:
 
     def _archive(self) -> None:
         self._require_health()
-        self._take(
-            "archive",
-            self._job.ring[0],
-            "it has no new savepoint, or is writing one: savepoint() or checkpoint() first",
-        )
+        writes = any(own.writes for own in self._job.machines)
+        why = "one is begun: checkpoint() completes it" if writes else "it has no new savepoint: savepoint() first"
+        self._take("archive", self._job.ring[0], why)
 
     def _recover(self, copies: Collection[str]) -> None:
         if not self._job.present and not self._spares:
@@ -270,6 +275,8 @@ class JobScenario:
             if (each.action.rank, each.action.name) == (who, name) and result in (None, each.action.result):
                 self._run.take(each)
                 return
+        if self._job.machines[who].at == ABSENT:
+            otherwise = f"it is gone already: replace({who}) and recover() first"
         raise ValueError(f"machine {who} cannot, since {otherwise}")
 
     def _take_all(self, steps: tuple[str, ...]) -> bool:

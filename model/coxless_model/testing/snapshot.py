@@ -68,7 +68,7 @@ def invariant_of(
 ) -> Invariant:
     """The same for any system. view: what the property sees of a state. described: that in words, where it fails."""
     if not callable(function):
-        raise TypeError(f"a property is a function of a Snapshot, not {function!r:.60}")
+        raise TypeError(f"a property is a function of the job's state, not {function!r:.60}")
     name = _name(function)
     if name == DEADLOCK or not claims.is_own(system, name):
         raise ValueError(f"the name {name} is kept for the protocol's guarantees: rename your property")

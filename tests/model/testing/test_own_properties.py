@@ -126,7 +126,7 @@ def deadlock(job):
         ({"crashes": -1}, ValueError, "crashes is -1"),
         ({"ranks": "2"}, ValueError, "ranks has to be a number"),
         ({"properties": rank_1_stays}, TypeError, "give a list of functions"),
-        ({"properties": ["S1"]}, TypeError, "a property is a function of a Snapshot, not 'S1'"),
+        ({"properties": ["S1"]}, TypeError, "a property is a function of the job's state, not 'S1'"),
         ({"properties": [S1]}, ValueError, "rename your property"),
         ({"properties": [deadlock]}, ValueError, "rename your property"),
     ],
