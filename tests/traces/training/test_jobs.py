@@ -106,6 +106,7 @@ def recorded(library):
         ("pulled", None, "M[24]"),
         ("decision", {"committed": False}, "M1"),
         ("resume", {"saved": None}, "P1"),
+        ("resume", {"rank": 5}, "P1"),
         ("wrote", {"complete": False}, "M9"),
         ("holds", {"copies": []}, "M[45]"),
         ("grant", {"slot": "0"}, "not understood"),
@@ -118,6 +119,13 @@ def test_a_journal_with_a_wrong_step_is_rejected(recorded, what, change, complai
         kept = [(number, line) for number, line in file.lines if change or line["what"] != what]
         file.lines[:] = [(number, line | change if line["what"] == what else line) for number, line in kept]
     assert re.search(complaint, check_journals(files).flaws[0].what)
+
+
+@pytest.mark.parametrize("what", ["whole", "commit", "resume"])
+def test_so_is_one_that_gives_a_savepoint_another_step(recorded, what):
+    files = copy.deepcopy(recorded)
+    next(line for _, line in files[0].lines if line["what"] == what and line["saved"])["saved"][2] = 7
+    assert "step 7 " in check_journals(files).flaws[0].what
 
 
 def test_without_the_journal_of_one_machine_nothing_is_claimed(recorded):

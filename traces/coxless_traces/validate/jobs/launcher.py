@@ -45,6 +45,8 @@ class Journal:
         self.votes: list[Line] = []
         self.commits: list[tuple[int, Line, tuple[str, ...]]] = []
         """The line and the vote of each, with the members of its start."""
+        self.named: list[tuple[int, Saved]] = []
+        """The lines that name a savepoint with its final step, which is that of the first machine."""
         self.plans: list[Followed] = []
         self.kept: dict[int, frozenset[int]] = {}
         """By the line of a plan that counts: the ranks of its savepoint that were here at the vote."""
@@ -79,6 +81,9 @@ class Journal:
         self.line = number
         self.counts[line.what] += 1
         getattr(self, f"_on_{line.what}")(line)
+        is_final = line.what in ("commit", "load", "start", "resume") or (line.what == "whole" and 0 in self._own)
+        if is_final and line.saved is not None:
+            self.named.append((number, line.saved))
 
     def _on_launcher(self, line: Line) -> None:
         self.job = line
@@ -228,6 +233,7 @@ class Journal:
         self._rules, self._ledger = Rules(len(self._own)), Ledger(saved and Savepoint(0, 0, saved.tick))
 
     def _on_resume(self, line: Line) -> None:
+        require(0 <= line.rank < len(self._own), "P1", f"rank {line.rank} resumes, and takes no part in the start")
         resumed = f"the savepoint of step {line.saved.step}" if line.saved else "nothing"
         is_latest = (line.saved and identity(line.saved)) == self._latest
         require(is_latest, "P1", f"rank {line.rank} of this machine resumes {resumed}, and not the last committed one")

@@ -4,6 +4,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
+from coxless.savepoints.machine import Saved
 from coxless_model.savepoints.mirrors import planning
 from coxless_model.savepoints.mirrors import state as model
 from coxless_traces.recordings.files import CUT_SHORT, Flaw, RecordedLines
@@ -37,6 +38,7 @@ def check_journals(files: Sequence[RecordedLines]) -> Checked:
     if not flaws:
         crews = [[each] for each in journals if each.job.alone] + [[each for each in journals if not each.job.alone]]
         flaws += [flaw for crew in crews for flaw in (*_votes(crew), *_plans(crew))]
+        flaws += _names(journals)
     counts = sum((each.counts for each in journals), Counter[str]())
     steps = ", ".join(f"{counts[what]} {name}" for what, name in _COUNTED.items())
     return Checked(flaws, f"{len(journals)} launcher{'s' * (len(journals) > 1)}: {steps}" if journals else "")
@@ -59,6 +61,18 @@ def _followed(file: RecordedLines, flaws: list[Flaw]) -> Journal | None:
             flaws.append(Flaw(file.name, number, f"not understood: {error!r}", damaged=True))
             break
     return journal
+
+
+def _names(journals: Sequence[Journal]) -> Iterator[Flaw]:
+    """A savepoint has one tick and step, wherever it is written, committed, loaded or resumed."""
+    first: dict[int, tuple[Saved, str]] = {}
+    for journal in journals:
+        for line, saved in journal.named:
+            known, where = first.setdefault(saved.number, (saved, f"line {line} of {journal.file}"))
+            if saved != known:
+                here, there = (f"step {each.step} (tick {each.tick}, {each.ranks} ranks)" for each in (saved, known))
+                yield Flaw(journal.file, line, f"the model cannot do this: P1: {here} is {there} in {where}")
+                return
 
 
 def _votes(journals: Sequence[Journal]) -> Iterator[Flaw]:
