@@ -9,11 +9,12 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
+from coxless._internal.stacks import STACK_SIGNAL
 from coxless.launcher.dead_marks import DeadMarker
 from coxless.launcher.events import NEVER_JOINED, Kind, RestartPolicy
 from coxless.launcher.rank_process import RankProcess
 from coxless.launcher.watch.restarts import Restarts
-from coxless.runtime.crew.launchers import REPLACED, STACK_SIGNAL, Ending, read_ending
+from coxless.runtime.crew.launchers import REPLACED, Ending, read_ending
 from coxless.savepoints.launcher.faults import Raised, of_the_watchdog
 
 _READ_FILES_EVERY = 0.5

@@ -4,18 +4,21 @@ import os
 import shutil
 import signal
 
+import pytest
+
 from coxless.launcher.rank_process import RankProcess
 from coxless.savepoints.checkpoints import Folder
 from coxless.savepoints.lifecycle import hangs
-from tests.impl.savepoints.jobs import Job, real_jobs
+from tests.impl.savepoints.jobs import Job
 from tests.tiers.polling import until
 
-pytestmark = real_jobs
+pytestmark = pytest.mark.processes
+quick = pytest.mark.usefixtures("quick_processes")
 SCRIPT = """
 import os, signal, sys, time, coxless
 rank, start, total = int(os.environ["RANK"]), int(os.environ["TORCHELASTIC_RESTART_COUNT"]), 0
-state = coxless.track()
 {set_up}
+state = coxless.track()
 for step in state.range(8):
     total += step
     if (step, start) == (5, 0):
@@ -30,6 +33,7 @@ def job_with(folder, ranks, fault, set_up="", **given):
     return Job(script, ranks, folder, every=1, **given)
 
 
+@quick
 def test_savepoints_and_a_resume_go_on_during_a_write_and_the_last_step_is_written(tmp_path, monkeypatch):
     job, write = job_with(tmp_path, 1, DIES, checkpoint=tmp_path / "saved"), Folder._write
 
@@ -44,6 +48,7 @@ def test_savepoints_and_a_resume_go_on_during_a_write_and_the_last_step_is_writt
 
 
 def test_a_set_up_that_hangs_after_a_restart_shows_its_stack_and_is_restarted(tmp_path, monkeypatch):
+    # These processes import coxless themselves, which installs the handler for the stacks.
     # The deadline passes once the rank is in its hang, however long its imports have taken.
     monkeypatch.setattr(hangs, "set_up_limit", lambda state: 0.1 if state.starts.begun == 2 and hung() else 1e9)
     job = job_with(tmp_path, 1, DIES, "if start == 1: print('hangs', flush=True); time.sleep(600)")
@@ -52,9 +57,10 @@ def test_a_set_up_that_hangs_after_a_restart_shows_its_stack_and_is_restarted(tm
         return (0, "stdout", "hangs") in job.lines
 
     assert (job.run().code, job.results) == (0, {0: "result 28"})
-    assert "has not ended its set-up" in job.told("rank_failed", "reason")[1] and "line 5 in <module>" in job.errors
+    assert "has not ended its set-up" in job.told("rank_failed", "reason")[1] and "line 4 in <module>" in job.errors
 
 
+@quick
 def test_a_rank_whose_watchdog_reports_an_error_and_that_survives_sigkill_is_named(tmp_path, monkeypatch, caplog):
     line = "Process group watchdog thread terminated with exception: CUDA error: uncorrectable ECC error"
     job, survivors = job_with(tmp_path, 1, f"print({line!r}, file=sys.stderr); time.sleep(600)"), set()

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from coxless import Iteration, StoreUnreachableError
+from coxless._internal.stacks import STACK_SIGNAL
 from coxless.launcher.events import RestartPolicy
 from coxless.launcher.output import OutputForwarder
 from coxless.launcher.rank_process import RankProcess, state_of
@@ -21,7 +22,7 @@ from coxless.launcher.watch import claims
 from coxless.protocol import keys
 from coxless.protocol.notes import ENDED, HUNG, Eviction, parse_as
 from coxless.runtime.config import REJOIN_TIMEOUT
-from coxless.runtime.crew.launchers import STACK_SIGNAL, meet_launcher
+from coxless.runtime.crew.launchers import meet_launcher
 from coxless.savepoints.launcher.keeper import Keeper
 from coxless.stores.connect import connect
 from coxless_traces.simulation.disk import Disk

@@ -4,11 +4,11 @@ import signal
 import time
 from collections.abc import Callable, Sequence
 
+from coxless._internal.stacks import STACK_SIGNAL
 from coxless.errors import CoxlessError
 from coxless.launcher.events import Kind
 from coxless.launcher.rank import Rank
 from coxless.launcher.rank_process import state_of
-from coxless.runtime.crew.launchers import STACK_SIGNAL
 from coxless.savepoints.calls import Unparked
 from coxless.savepoints.launcher import faults
 from coxless.savepoints.launcher.keeper import Keeper

@@ -5,16 +5,15 @@ It writes to files that the supervisor has named: they can be read when the stor
 
 import atexit
 import contextlib
-import faulthandler
 import functools
 import json
 import logging
 import os
-import signal
 import sys
 from pathlib import Path
 from typing import NamedTuple
 
+from coxless._internal.stacks import print_stacks_on_request
 from coxless.errors import (
     CollectiveError,
     IncompleteSumError,
@@ -32,8 +31,6 @@ MEMBER_FILE = "COXLESS_MEMBER_FILE"
 END_FILE = "COXLESS_END_FILE"
 JOB_STORE, JOB_RUN_ID = "COXLESS_JOB_STORE", "COXLESS_JOB_RUN_ID"
 """`coxless run --sharded` names the crew of hosts by these. COXLESS_STORE and COXLESS_RUN_ID are of the host then."""
-STACK_SIGNAL: int = signal.SIGRTMIN + 7 if hasattr(signal, "SIGRTMIN") else signal.SIGIO
-"""Makes a supervised rank print the stacks of its threads. SIGUSR1 and SIGUSR2 belong to the script."""
 
 OWN, OTHERS, REPLACED = "own", "others", "replaced"
 """The causes of an end: the process itself, as far as is known; other ranks or the store; a newer process."""
@@ -113,8 +110,7 @@ def refuse_member() -> None:
 def be_represented() -> None:
     """The launcher keeps this process's savepoints, and votes for it. It may ask for the stacks."""
     _represented[:] = [True]
-    with contextlib.suppress(OSError, ValueError, RuntimeError):  # the script has closed it
-        faulthandler.register(STACK_SIGNAL, file=2, all_threads=True)
+    print_stacks_on_request()
 
 
 def meet_launcher() -> None:
@@ -133,8 +129,7 @@ def meet_launcher() -> None:
 
 @functools.cache
 def _expect_supervisor() -> None:
-    # faulthandler needs no GIL, and no Python code has to run.
-    faulthandler.register(STACK_SIGNAL, file=2, all_threads=True)
+    print_stacks_on_request()
     atexit.register(_tell_uncaught_error, os.getpid())
 
 

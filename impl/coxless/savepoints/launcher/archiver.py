@@ -90,12 +90,11 @@ class Archiver:
             text = "--grace may run out: the state of step %d is being written to %s. If this launcher is killed, %s"
             logger.warning(text, saved.step, folder, how)
         elif ranks < saved.ranks:
-            text = "%s has %d of the %d ranks of the savepoint of step %d. To go on, %s"
+            text = "%s has %d of the %d ranks of the savepoint of step %d. To go on from that step, %s"
             logger.error(text, folder, ranks, saved.ranks, saved.step, how)
         elif not self._driver.job.alone:
-            logger.warning(
-                "this machine has saved the state of all. To go on, move it to a folder that all of them see"
-            )
+            text = "this machine has saved step %d of all ranks. Move it to a folder that all machines see"
+            logger.warning(text, saved.step)
 
     def spawn(self, write: do.BeginWrite, work: Callable[[], None]) -> None:
         """Run a write in the background."""

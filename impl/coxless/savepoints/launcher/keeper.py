@@ -225,7 +225,12 @@ class Keeper:
         history, folder, steps = self.driver.history, self._node.archiver.folder, self.driver.state.starts.steps
         if (saved := history.latest) is None and finished and folder is not None and folder.released:
             return  # it has resumed at its end: an update would have brought a savepoint
-        if steps > (saved.step if saved else 0):
+        committed = saved.step if saved else 0
+        written = max((each.step for _, each, _ in self.driver.state.checkpoints.written), default=0)
+        if committed < steps <= written:  # it has ended without the crew
+            text = "this machine has written its part of step %d. If another has not, a job goes on from step %d"
+            logger.warning(text, written, committed)
+        elif steps > committed:
             why = f"a later one has failed ({history.refusal}), and " * bool(history.refusal) + _NO_FINAL_ONE
             logger.warning(
                 "the ranks have come to step %d, and %s: %s",

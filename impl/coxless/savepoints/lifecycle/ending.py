@@ -93,7 +93,11 @@ def task_ended(state: Launcher, task: CrewTask | None, result: on.TaskResult, ou
         return _rescue(state) if ring.view.members[1:] else state.with_ring(phase=Phase.RESCUING)
     if facts.confirmed and (saved := ring.plan.saved) is not None:
         out += [do.Recount(facts.step, saved.step), do.Committed(saved, facts.at, facts.size, facts.pause)]
-    needs_backup = any(_is_rescued(state, each) for each in _everything(state))
+    if state.checkpoints.failed and ring.plan.saved is not None and ring.view.members[0] != ring.view.me.member:
+        out.append(
+            do.Warn(f"the log of {ring.plan.machines[0]} says where the state of step {ring.plan.saved.step} is")
+        )
+    needs_backup = state.checkpoints.failed or any(_is_rescued(state, each) for each in _everything(state))
     return _leave(state if needs_backup else _discard_backup(state, out))
 
 

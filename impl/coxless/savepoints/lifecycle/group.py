@@ -159,7 +159,9 @@ def _begin_end(state: Launcher, fault: Fault | None, event: Polled, out: Effects
         out.append(do.AbortCalls())
     if fault is None or not fault.hung:
         return state
-    if event.processes[fault.rank].code is None and state.ranks[fault.rank].attached:
+    if hangs.is_overdue(fault):  # any of these may keep the others waiting
+        out += [do.DumpStacks(rank, f"it is still in its {stage}") for rank, stage in hangs.late(state, event).items()]
+    elif event.processes[fault.rank].code is None and state.ranks[fault.rank].attached:
         for rank in () if is_elastic else range(len(state.ranks)):  # or a stopped rank would train on with them
             state = state if rank == fault.rank else _kill(state, do.Kill(rank), out)
         out.append(do.DumpStacks(fault.rank, f"it {fault.reason}"))

@@ -80,6 +80,12 @@ def _stage(state: Launcher, status: RankStatus) -> str:
     return RESUME if status.past_set_up else SET_UP
 
 
+def late(state: Launcher, event: Polled) -> dict[int, str]:
+    """The living ranks that do not train yet, each with its stage."""
+    alive = (rank for rank, each in enumerate(event.processes) if each.code is None)
+    return {rank: stage for rank in alive if (stage := _stage(state, state.ranks[rank]))}
+
+
 def set_up_limit(state: Launcher) -> float:
     """Seconds that the ranks may take until their first tracked loop."""
     plan = state.ring.start
@@ -92,15 +98,16 @@ def overdue(state: Launcher, event: Polled, out: Effects) -> tuple[Launcher, Fau
     waited, elsewhere = state.now - max(group.began, group.any_read_at), halt is not None and halt.overdue
     if plan is None or (waited <= limit and not elsewhere):
         return state, None
-    alive = [rank for rank, each in enumerate(event.processes) if each.code is None]
     # A resume may read all data again that the training has read.
     for stage, seconds in ((SET_UP, limit), (RESUME, limit + plan.uptime if plan.set_up else math.inf)):
-        if not (late := [rank for rank in alive if _stage(state, state.ranks[rank]) == stage]):
+        if not (ranks := [rank for rank, own in late(state, event).items() if own == stage]):
             continue
-        rank = min(late, key=lambda each: (not event.processes[each].stopped, state.ranks[each].attached))
+        rank = min(ranks, key=lambda each: (not event.processes[each].stopped, state.ranks[each].attached))
         if waited > seconds or elsewhere:
             reason = f"has not ended its {stage} within {min(seconds, waited):.0f} s"
-            reason += ", and may be waiting for another rank" * (len(late) > 1 or len(state.machines) > 1)
+            reason += ", and may be waiting for another rank: compare their stacks" * (
+                len(ranks) > 1 or len(state.machines) > 1
+            )
             lateness = faults.OF_A_COLLECTIVE - 1 - (stage == SET_UP)
             return state, Fault(rank, reason, (stage, state.saved_step), hung=True, lateness=lateness)
         text = f"rank {state.ring.part.first + rank} has not resumed after {limit:.0f} s: it may be skipping its data"

@@ -41,7 +41,7 @@ def timeout_of(state: Launcher) -> str:
     """Why the running task has exceeded its deadline; "" if it has not."""
     task, limit = state.ring.task, max(state.config.limits.timeout, NAMED_AFTER)
     if isinstance(task, (*_TRANSFERS, do.Send)) and state.now - state.ring.moved_at > limit:
-        return f"the wait for {name_of(task)} has seen no progress in {limit:g} s (--advance-timeout)"
+        return f"the wait for {name_of(task)} has seen no progress in {limit:g} s (--advance-timeout, at least 60 s)"
     return ""
 
 

@@ -203,6 +203,11 @@ def test_the_first_set_up_has_no_limit_but_that_of_the_flag(given, faults):
     assert len(Job(set_up=200.0, tick=5.0, **given).run(220)[0].causes) == faults
 
 
+def test_each_rank_that_is_still_in_its_set_up_shows_its_stacks():
+    job = Job(2, ranks=2, set_up=STALLS, setup_timeout=5.0).run(8)
+    assert [[dump.rank for dump in each.effects(do.DumpStacks)] for each in job] == [[0, 1], [0, 1]]
+
+
 def test_a_set_up_that_hangs_on_all_machines_blames_none():
     job = Job(2, least=1, tick=2.0).to_step(2)
     job[0].set_up = job[1].set_up = STALLS

@@ -133,6 +133,12 @@ def test_at_a_stop_a_folder_that_hangs_is_given_up_in_time_for_the_rescue():
     assert job.to_the_end(within=16).rescued == [3]
 
 
+def test_then_the_other_machines_keep_their_backups_and_name_the_first():
+    job = Job(2, every=100, upload=STALLS, backs_up=True, grace=20.0).to_step(2)
+    preempt(job)
+    assert job[1].result and job.folders[Target.RESCUE, job[1].name] and "the log of machine 0" in job[1].warnings
+
+
 def test_a_launcher_without_state_does_not_wait_for_the_others():
     job = Job(2, every=100).to_step(1)
     job[0].take_part = lambda: None

@@ -1,0 +1,20 @@
+"""Lets the launcher ask a rank for the stacks of its threads."""
+
+import contextlib
+import faulthandler
+import os
+import signal
+
+STACK_SIGNAL: int = signal.SIGRTMIN + 7 if hasattr(signal, "SIGRTMIN") else signal.SIGIO
+"""SIGUSR1 and SIGUSR2 belong to the script."""
+
+
+def print_stacks_on_request() -> None:
+    """From now on `STACK_SIGNAL` prints them. That needs no GIL, and no Python code has to run."""
+    with contextlib.suppress(OSError, ValueError, RuntimeError):  # the script has closed stderr
+        faulthandler.register(STACK_SIGNAL, file=2, all_threads=True)
+
+
+def is_supervised() -> bool:
+    """Whether `coxless run` has started this process."""
+    return "COXLESS_RESCUE" in os.environ  # equal for all ranks, so the standby may still preload coxless
