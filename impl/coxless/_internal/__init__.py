@@ -6,4 +6,5 @@ trees/          encodes, copies and hashes trees of values, tensors and RNG stat
 state/          parts of a training state that all front ends keep
 patching.py     replaces an attribute for a while
 reasons.py      why a step cannot complete, as types
+stacks.py       lets the launcher ask a rank for its stacks
 """

@@ -4,12 +4,13 @@ import contextlib
 import functools
 import os
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import click
 from click.core import ParameterSource
 
+from coxless.cli.log import Log
 from coxless.cli.parameters import VariableOption
 from coxless.launcher.placement import torchrun_flags
 from coxless.protocol.text import printable
@@ -121,7 +122,13 @@ def _count(device: str) -> int:
 
 @contextlib.contextmanager
 def placed(
-    placement: "Placement", variables: Mapping[str, str] | None = None, *, quiet: bool = False, spares: bool = False
+    placement: "Placement",
+    variables: Mapping[str, str] | None = None,
+    *,
+    quiet: bool = False,
+    spares: bool = False,
+    command: Sequence[str] = (),
+    log: Log | None = None,
 ) -> Iterator["Place"]:
     """Print the notes of a placement, and meet the other launchers: see `rendezvous.met`.
 
@@ -130,14 +137,16 @@ def placed(
         variables: those that the ranks will get in addition to the environment.
         quiet: print only the notes.
         spares: whether a launcher beyond --nnodes waits for a place. Otherwise it is refused.
+        command: that of the ranks.
+        log: prints the lines.
     """
     from coxless.launcher.rendezvous import met
 
     def say(line: str) -> None:
-        click.echo(f"[coxless] {printable(line)}", err=True)
+        (log or Log()).say(printable(line))
 
     for note in placement.notes:
         say(note)
     environ = {**os.environ, **(variables or {})}
-    with met(placement, environ, (lambda line: None) if quiet else say, with_spares=spares) as place:
+    with met(placement, environ, (lambda line: None) if quiet else say, with_spares=spares, command=command) as place:
         yield place

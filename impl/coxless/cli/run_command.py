@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 import click
 
 from coxless.cli.checkpoint_folder import hint_about
+from coxless.cli.log import Log
 from coxless.cli.parameters import VariableOption, as_time
 from coxless.cli.placement_options import placed, placement_options
 from coxless.cli.script_source import has_savepoints, keeps_savepoints
@@ -162,6 +163,7 @@ Exit code:
 @click.option("--module", "-m", is_flag=True, help="SCRIPT is the name of a Python module.")
 @click.option("--no-python", is_flag=True, help="SCRIPT is any program, not a Python script.")
 @click.option("--quiet", "-q", is_flag=True, help="Do not print when ranks start, end and restart.")
+@click.option("--log-times", is_flag=True, help="Begin each line, also of the ranks, with the local time in ISO 8601.")
 @click.argument("script")
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
 def run(
@@ -182,6 +184,7 @@ def run(
     module: bool,
     no_python: bool,
     quiet: bool,
+    log_times: bool,
     script: str,
     arguments: tuple[str, ...],
     **settings: str | None,
@@ -230,14 +233,15 @@ def run(
     try:
         from coxless import errors
         from coxless.launcher import supervisor
-        from coxless.launcher.output import FoldedTracebacks
+        from coxless.launcher.output import FoldedTracebacks, print_line
         from coxless.metrics import serving
         from coxless.metrics.catalogue import RUN
         from coxless.metrics.counts import COUNTS
     except KeyboardInterrupt:  # from here on `run` handles the signal
         sys.exit(130)
     settings |= {"exact": "1" if exact else None, "drill": "1" if drill else None}
-    chosen = _variables(settings, placement.all_ranks)
+    log = Log(times=log_times)
+    chosen = _variables(settings, placement.all_ranks, log)
     if savepoints or (not no_python and keeps_savepoints(script, module=module, folders=_path())):
         chosen["COXLESS_USES_SAVEPOINTS"] = "1"
     inherited = {name for name in placement.defaults if variable(name, os.environ)}
@@ -250,20 +254,20 @@ def run(
         with contextlib.ExitStack() as served:
             if (warnings_handler := logging.lastResort) is not None:  # among the lines of the ranks
                 served.callback(warnings_handler.setFormatter, warnings_handler.formatter)
-                warnings_handler.setFormatter(logging.Formatter("[coxless] %(message)s"))
+                warnings_handler.setFormatter(log)
             environment: dict[str, str] = {}
             if metrics_port is not None:
                 where, environment = served.enter_context(serving.served_run(metrics_port, placement.host))
                 if where is not None and not quiet:
-                    click.echo(f"[coxless] metrics: {where}", err=True)
-            place = served.enter_context(placed(placement, chosen, quiet=quiet, spares=True))
+                    log.say(f"metrics: {where}")
+            place = served.enter_context(placed(placement, chosen, quiet=quiet, spares=True, command=command, log=log))
             crew = (place.replica_supervisor if as_host else place.supervisor)(
                 command,
                 restart=supervisor.backoff(restarts, first=backoff, window=restart_window, stable=stable),
                 standby=warm,
                 environment=environment | defaults | chosen,
-                on_line=served.enter_context(FoldedTracebacks()),
-                on_event=None if quiet else _Log(),
+                on_line=served.enter_context(FoldedTracebacks(lambda *line: print_line(*line, stamp=log.stamp()))),
+                on_event=None if quiet else _Log(log),
                 grace=grace if placement.grace is None else placement.grace,
             )
             if crew.run_id and not as_host:  # else the ranks will tell
@@ -274,13 +278,11 @@ def run(
         sys.exit(2)
     if crew.rescued is not None:
         folder = shlex.quote(str(crew.rescued))
-        click.echo(
-            f"[coxless] the training state is saved in {folder}: to go on from it, add --checkpoint {folder}", err=True
-        )
+        log.say(f"the training state is saved in {folder}: to go on from it, add --checkpoint {folder}")
     sys.exit(code)
 
 
-def _variables(settings: dict[str, str | None], world_size: int) -> dict[str, str]:
+def _variables(settings: dict[str, str | None], world_size: int, log: Log) -> dict[str, str]:
     """The variables for these flags. They are checked with the inherited ones: one error, not one from each rank."""
     from coxless.runtime import config
     from coxless.stores.objects import Url
@@ -299,7 +301,7 @@ def _variables(settings: dict[str, str | None], world_size: int) -> dict[str, st
     if folder is None:
         return flags
     if isinstance(folder, Path) and (hint := hint_about(folder)):
-        click.echo(f"[coxless] {hint}", err=True)
+        log.say(hint)
     return flags | {config.CHECKPOINT: str(folder) if isinstance(folder, Path) else folder.with_credentials()}
 
 
@@ -353,7 +355,8 @@ def _refuse_bad_syntax(script: Path) -> None:
 class _Log:
     """Prints the events. Of those that come again and again it prints one a minute."""
 
-    def __init__(self) -> None:
+    def __init__(self, log: Log) -> None:
+        self._log = log
         self._printed: dict[str, float] = {}
         self._stopping = False
         self._checkpoint: supervisor.Event | None = None
@@ -373,4 +376,4 @@ class _Log:
                 self._checkpoint = event if name == "checkpoint_saved" else self._checkpoint
                 return
             self._printed[name] = event.at
-        click.echo(f"[coxless] {event}", err=True)
+        self._log.say(event)

@@ -42,11 +42,11 @@ _BEGIN = re.compile(rf"(\[rank\d+\]: )?(?P<text>(  \+ Exception Group )?{re.esca
 _ERROR = re.compile(r"(  \| )?(?P<error>[\w.<>]+(:.*)?)$")
 
 
-def print_line(rank: int, stream: str, line: str) -> None:
+def print_line(rank: int, stream: str, line: str, *, stamp: str = "") -> None:
     """Print `[rank 2] …` on the stream of the same name in a single write. What it cannot encode is escaped."""
     out = sys.stdout if stream == "stdout" else sys.stderr
     encoding = getattr(out, "encoding", None) or "utf-8"
-    out.write(f"[rank {rank}] {line}\n".encode(encoding, "backslashreplace").decode(encoding))
+    out.write(f"{stamp}[rank {rank}] {line}\n".encode(encoding, "backslashreplace").decode(encoding))
     out.flush()
 
 

@@ -16,18 +16,23 @@ from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from typing import Any
 
-from coxless.errors import AddressError, CoxlessError, StoreUnreachableError
+from coxless.errors import AddressError, CorruptStoreError, CoxlessError, StoreUnreachableError
 from coxless.events import happened
 from coxless.launcher import supervisor
+from coxless.launcher.command_line import line_of
+from coxless.launcher.dead_marks import present_run
 from coxless.launcher.events import Event, Kind
 from coxless.launcher.placement import Placement, Rendezvous, nodes, spares
 from coxless.launcher.replica import Replica, ReplicaSupervisor
 from coxless.launcher.signals import STOPPING, handling
 from coxless.launcher.watch.store_server import SupervisedServer
+from coxless.protocol import keys
 from coxless.protocol.operations import ConnectionBroken
 from coxless.protocol.variables import variable
 from coxless.runtime.config import Settings
 from coxless.runtime.run_identity import prefix_of, wanted_run
+from coxless.savepoints.cluster import bulletin, identity
+from coxless.savepoints.cluster.records import decoded
 from coxless.stores.address import is_loopback, redacted
 from coxless.stores.blocking_calls import start_in_torch
 from coxless.stores.connect import connect
@@ -98,7 +103,14 @@ class Place:
 
 
 @contextlib.contextmanager
-def met(placement: Placement, environ: Mapping[str, str], say: Say, *, with_spares: bool = False) -> Iterator[Place]:
+def met(
+    placement: Placement,
+    environ: Mapping[str, str],
+    say: Say,
+    *,
+    with_spares: bool = False,
+    command: Sequence[str] = (),
+) -> Iterator[Place]:
     """Meet the other launchers, where the placement asks for it. Only in the main thread.
 
     Args:
@@ -106,6 +118,7 @@ def met(placement: Placement, environ: Mapping[str, str], say: Say, *, with_spar
         environ: the variables of the ranks.
         say: called with each line for the user, also from other threads.
         with_spares: whether a launcher beyond --nnodes waits for a place.
+        command: that of the ranks. A spare compares it with that of a job with savepoints.
 
     Raises:
         CoxlessError: the store cannot be started, or did not come in time.
@@ -120,7 +133,7 @@ def met(placement: Placement, environ: Mapping[str, str], say: Say, *, with_spar
     if meeting is None or (meeting.fixed and meeting.endpoint is None and not with_spares):
         yield place
         return
-    with contextlib.closing(_Node(placement, meeting, environ, say, place.supervisors, with_spares)) as node:
+    with contextlib.closing(_Node(placement, meeting, environ, say, place.supervisors, with_spares, command)) as node:
         try:
             # Not the default action: the first process of a container has none.
             with handling(sys.exit, lambda number: None):
@@ -161,6 +174,7 @@ class _Node:
         say: Say,
         supervisors: Sequence[supervisor.Supervisor],
         with_spares: bool,
+        command: Sequence[str],
     ) -> None:
         self._supervisors, self._with_spares = supervisors, with_spares
         self.store = str(rendezvous.endpoint) if placement.store is None else placement.store
@@ -169,6 +183,8 @@ class _Node:
         self._me = nodes.Launcher.here(rendezvous.nodes, placement.ranks)
         self._prefix = prefix_of(wanted_run(placement.run_id, environ).run or "")
         settings = Settings(environ)
+        self._line = line_of(command, settings) if command else None
+        self._announced: str | None = None
         joining, silence = settings.duration("COXLESS_JOIN_TIMEOUT"), settings.duration("COXLESS_HEARTBEAT_TIMEOUT")
         self._patience = (rendezvous.patience or max(joining or _PATIENCE, CONNECT_TIMEOUT)).total_seconds()
         self._deadline = time.monotonic() + self._patience
@@ -248,10 +264,10 @@ class _Node:
         elif endpoint.is_local:
             self.store = server.server.address
 
-    def _connect(self, limit: timedelta) -> Connection:
+    def _connect(self, limit: timedelta, prefix: str | None = None) -> Connection:
         store = connect(self.store, timeout=limit)
         self._closing.callback(close_store, store)
-        connection = quiet_connection(store, self._prefix)
+        connection = quiet_connection(store, self._prefix if prefix is None else prefix)
         self._closing.callback(connection.close)
         return connection
 
@@ -305,7 +321,18 @@ class _Node:
                 return node
         return None
 
+    def _check_identity(self, connection: Connection) -> None:
+        """Raises ValueError if the running job would not admit this spare. connection: one without a prefix."""
+        connection.mend(nodes.BEAT)
+        key = present_run(connection) + keys.published(bulletin.IDENTITY)
+        before, self._announced = self._announced, connection.read(key)
+        if self._line and before and self._announced and self._announced != before:
+            with contextlib.suppress(CorruptStoreError):
+                if why := identity.refusal(decoded(bulletin.Announcement, self._announced).identity, self._line):
+                    raise ValueError(f"this launcher cannot be a spare: {why}")
+
     def _wait_as_a_spare(self, connection: Connection, watch: nodes.Watch, sight: spares.Sight) -> int:
+        root = self._connect(CONNECT_TIMEOUT, prefix="")
         began = read_at = time.monotonic()
         beat, quiet, patience = -1, 0.0, max(self._patience, self._join_timeout)
         while (code := spares.outcome(sight)) is None:
@@ -317,6 +344,7 @@ class _Node:
                 before, sight = sight, spares.Sight(sight.first, watch.values, watch.silent)
                 read_at, quiet = time.monotonic(), quiet + watch.pause
                 spares.check_size(self._me, sight)
+                self._check_identity(root)
                 vacant = []
                 # Only a beat after the loss shows that the job goes on.
                 if spares.Sight(before.now, sight.now).live and spares.outcome(sight) is None:

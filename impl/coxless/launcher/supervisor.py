@@ -23,6 +23,7 @@ from types import TracebackType
 from typing import Self
 
 from coxless.events import happened
+from coxless.launcher.command_line import arguments_of, line_of, script_of
 from coxless.launcher.dead_marks import DeadMarker, expect_ranks, mark_dead
 from coxless.launcher.events import Event, Exited, Kind, RestartPolicy, backoff
 from coxless.launcher.output import OnLine, OutputForwarder, print_line
@@ -195,7 +196,7 @@ class Supervisor:
                 self._server.start()
             patience = self._settings.duration(JOIN_TIMEOUT) or _JOIN_TIMEOUT
             on_linux, alone = sys.platform.startswith("linux"), self.world_size == len(self._ranks)
-            script = _script_of(self.command) if on_linux and not alone else ""
+            script = script_of(self.command) if on_linux and not alone else ""
             self._watcher = Watcher(
                 self.store_address, self.run_id, self._ranks.values(), self.world_size, patience.total_seconds(), script
             )
@@ -207,11 +208,14 @@ class Supervisor:
             self._folder = Path(tempfile.mkdtemp(prefix="coxless-run-"))
             if on_linux:
                 place = self._numbers, self.world_size, self.store_address, self.run_id
-                rescue, arguments = self._folder / _RESCUE_FOLDER, self.command[_script_at(self.command) + 1 :]
+                rescue, arguments = self._folder / _RESCUE_FOLDER, arguments_of(self.command)
                 settings = self._settings
                 job = Job(*place, script, settings, rescue, self._report_savepoints, arguments, settings.drill())
                 record = self._recorder.write if self._recorder else None
-                self._savepoints = SavepointKeeper(job._replace(grace=self._grace.total_seconds(), record=record))
+                job = job._replace(
+                    grace=self._grace.total_seconds(), record=record, line=line_of(self.command, settings)
+                )
+                self._savepoints = SavepointKeeper(job)
             if self._standby is not None:
                 folder = self._folder / _STANDBY_FOLDER
                 self._keeper = Keeper(self._standby, self.command, folder, self._sample_environments, self._report)
@@ -589,13 +593,3 @@ class Supervisor:
                     self._on_event(event)
             except Exception:  # an error in the callback must not end the supervisor and leave the ranks running
                 logger.exception("the on_event callback failed at %r", event)
-
-
-def _script_at(command: Sequence[str]) -> int:
-    first = int(Path(command[0]).name.startswith("python"))
-    return next((place for place in range(first, len(command)) if not command[place].startswith("-")), 0)
-
-
-def _script_of(command: Sequence[str]) -> str:
-    """A name that is equal on the machines of a job, whatever their paths and arguments."""
-    return ascii(Path(command[_script_at(command)]).name[:200])

@@ -174,6 +174,10 @@ class Housekeeper:
         self._unpublished = True
         self._wake.set()
 
+    def withdraw(self, key: str) -> None:
+        """Do not set this key again. Its value stays."""
+        self._published = {each: value for each, value in self._published.items() if each != key}
+
     def leave(self, *, patience: float) -> None:
         """Stop the heartbeats, write `left`, and finish the deletions.
 

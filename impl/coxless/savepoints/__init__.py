@@ -3,6 +3,7 @@
 lifecycle/      the launcher's state machine. Start here
 machine.py      its ledger: which slot is written, when a savepoint is committed, and which one is resumed
 interval.py     how often savepoints are taken
+progress.py     bytes and time left of long transfers
 slots.py        the format of a slot, and images.py a slot in several files or on another machine
 trees.py        a tree of values and tensors, as the index and the tensors of a slot
 messages.py     the socket and the shared page between a rank and its launcher

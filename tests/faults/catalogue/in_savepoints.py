@@ -7,6 +7,7 @@ DECISIONS = "impl/savepoints/test_decisions.py::"
 FOLDER = "impl/savepoints/checkpoints/test_folder.py::"
 PARTS_ON_DISK = "impl/savepoints/checkpoints/test_machines.py::"
 BLAME = "impl/savepoints/machines/test_blame.py::"
+IDENTITY = "impl/savepoints/machines/test_identity.py::"
 SHAPES = "impl/tracking/tracked/test_shapes.py::"
 PARTS = "impl/tracking/tracked/test_parts.py::"
 CHECK = "impl/savepoints/resumes/test_check.py::"
@@ -74,6 +75,14 @@ FAULTS: tuple[Fault, ...] = (
         "cause.identity in past.errors", "False",
         "an error of the script is tried until the restarts are used up",
         (f"{BLAME}test_an_error_of_all_ranks_ends_the_job_at_its_second_time_whatever_restarts_are_left",)),
+    Fault("savepoints.cluster.planning:_departures",
+        "verdict.past.identity", "None",
+        "a launcher of another experiment joins",
+        (f"{IDENTITY}test_a_foreign_launcher_gets_no_state_and_leaves_its_place_to_the_next",)),
+    Fault("savepoints.cluster.identity:refusal",
+        "set(identity.varying)", "set()",
+        "a replacement is refused for an argument that differs by machine",
+        (f"{IDENTITY}test_a_line_may_differ_only_where_the_first_machines_did",)),
     Fault("tracking.engine:SlotEngine.resume",
         'self.load_generators(own["generators"])', "pass",
         "after a resume dropout draws other numbers",

@@ -83,6 +83,23 @@ def test_a_job_with_rare_savepoints_is_running_and_no_crew_of_one_rank() -> None
     fits("status", asdict(alive()))
 
 
+def active(**told: Any) -> Report:
+    text = json.dumps({"member": "0.1-ab", "transfers": [], "unwritten": ""} | told)
+    return report(launcher(), launcher(2)._replace(activities={0: text}))
+
+
+@pytest.mark.parametrize(("blocks", "state"), [(True, "waiting"), (False, "running")])
+def test_a_long_transfer_is_shown_once_and_is_the_reason_if_the_job_waits_for_it(blocks: bool, state: str) -> None:
+    told = active(transfers=[{"text": "fetches [bold]it", "blocks": blocks}])
+    assert (told.state, screen(told).count("fetches [bold]it")) == (state, 1)
+    fits("status", asdict(told))
+
+
+def test_a_failing_checkpoint_is_a_cause_unless_a_former_launcher_has_left_it() -> None:
+    assert "ckpt: No space" in screen(active(unwritten="ckpt: No space"))
+    assert active(unwritten="ckpt: No space", member="0.0-aa").causes == active(unwritten=7).causes == ()
+
+
 @pytest.mark.parametrize(
     ("changed", "state", "summary"),
     [

@@ -82,6 +82,8 @@ class Look(NamedTuple):
     """What is wrong with the checkpoint folder; "": nothing."""
     replaced: Mapping[int, ProcessNote] = MappingProxyType({})
     """A process that was alive when a newer one took its rank."""
+    activities: Mapping[int, str] = MappingProxyType({})
+    """What each launcher with savepoints has published of its transfers and failed writes."""
     lack_of_space: str | None = None
     """A sentence, if the store is full or nearly so."""
     spares: tuple[nodes.Launcher, ...] = ()
@@ -179,7 +181,16 @@ def _processes(read: Read, members: set[Member], names: list[str] | None) -> dic
         elif match := _RANK.fullmatch(name):
             ranks.add(int(match[1]))
     wanted = {keys.heartbeat(member) for member in members}
-    of_ranks = (keys.process_note, keys.incarnation, keys.abandoned, keys.eviction, _health, _storage, _replaced)
+    of_ranks = (
+        keys.process_note,
+        keys.incarnation,
+        keys.abandoned,
+        keys.eviction,
+        _health,
+        _storage,
+        _replaced,
+        _activity,
+    )
     wanted |= {key(rank) for rank in ranks for key in of_ranks}
     found = read(wanted if names is None else wanted & set(names))
     notes = {rank: parse_note(found.get(keys.process_note(rank), "")) for rank in sorted(ranks)}
@@ -194,6 +205,7 @@ def _processes(read: Read, members: set[Member], names: list[str] | None) -> dic
         "joined": {rank: parse_counter(key, found[key]) for rank, key in counters.items() if key in found},
         "abandoned": frozenset(rank for rank in ranks if keys.abandoned(rank) in found),
         "storage": {rank: found[_storage(rank)] for rank in sorted(ranks) if _storage(rank) in found},
+        "activities": {rank: found[_activity(rank)] for rank in sorted(ranks) if found.get(_activity(rank))},
         **{
             field: {rank: note for rank in sorted(ranks) if (note := parse_as(kind, found.get(key(rank))))}
             for field, kind, key in _NOTES
@@ -207,6 +219,10 @@ def _health(rank: int) -> str:
 
 def _storage(rank: int) -> str:
     return keys.published(f"training_storage_of_rank_{rank}")
+
+
+def _activity(rank: int) -> str:
+    return keys.published(f"{SAVEPOINTS} of rank {rank}")
 
 
 def _replaced(rank: int) -> str:

@@ -147,6 +147,8 @@ class Savepoints:
     full_size: int | None
     waiting: str | None
     """Why the job does not start."""
+    transfers: tuple[str, ...] | None = None
+    """Long mirrors, fetches, reads and writes, each with its host, its bytes and the time left."""
 
 
 State = Literal["empty", "lost", "founding", "running", "waiting", "ended"]

@@ -1,14 +1,16 @@
 """The answers for a job with savepoints. Its ranks are in no crew, so they rest on what its launcher publishes."""
 
 import json
-from dataclasses import fields, is_dataclass
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass, fields, is_dataclass, replace
 from types import UnionType
 from typing import Any, get_args, get_origin
 
 from coxless.launcher.status.causes import causes_of
 from coxless.launcher.status.look import SAVEPOINTS, Look
 from coxless.launcher.status.observation import Observation
-from coxless.launcher.status.report import Report, Savepoints, State, Waiting, processes_of
+from coxless.launcher.status.report import Cause, Process, Report, Savepoints, State, Waiting, processes_of
 from coxless.launcher.status.words import listed, span
 from coxless.protocol.values import LONGEST_PUBLISHED, Member
 
@@ -19,13 +21,29 @@ FIRST_STEP = 30.0
 """The same for the first step, whose length is not known."""
 
 
+@dataclass(frozen=True)
+class _Transfer:
+    text: str
+    blocks: bool
+
+
+@dataclass(frozen=True)
+class _Activity:
+    member: str
+    transfers: tuple[_Transfer, ...]
+    unwritten: str
+
+
 def report_on_savepoints(seen: Observation, store: str) -> Report | None:
     """The report; None if no launcher of this crew has published figures that can be read."""
     look = seen.look
     if (published := _published(look)) is None:
         return None
     member, told = published
-    waiting = None if told.ended else _waiting(seen, told, member)
+    activities = [] if told.ended else list(_activities(seen))
+    transfers = {f"{_host(who)} {each.text}": each.blocks for who, own in activities for each in own.transfers}
+    told, blocking = replace(told, transfers=tuple(transfers)), next(filter(transfers.get, transfers), None)
+    waiting = None if told.ended else _waiting(seen, told, member, blocking)
     step = max(told.positions)
     state: State = "running"
     summary = f"the ranks are at step {step}"
@@ -46,7 +64,7 @@ def report_on_savepoints(seen: Observation, store: str) -> Report | None:
         world_size=told.world_size or told.full_size or len(told.positions),
         position=step,
         waiting=waiting,
-        causes=causes_of(look, ()),
+        causes=(*causes_of(look, ()), *_failed_writes(activities)),
         savepoints=told,
     )
 
@@ -56,12 +74,33 @@ def launchers_are_known(seen: Observation) -> bool:
     return all(each.heartbeat_age_is_exact or each.heartbeat != "beating" for each in processes_of(seen))
 
 
-def _waiting(seen: Observation, told: Savepoints, member: Member) -> Waiting | None:
+def _host(launcher: Process) -> str:
+    return launcher.host or f"the machine of rank {launcher.rank}"
+
+
+def _activities(seen: Observation) -> Iterator[tuple[Process, _Activity]]:
+    """Those of the living launchers. One that was lost has left its last one in the store."""
+    members = {str(member) for member, _ in seen.look.members}
+    for launcher in (each for each in processes_of(seen) if each.takes_part and each.heartbeat == "beating"):
+        with suppress(ValueError, RecursionError):
+            activity = _typed(_Activity, json.loads(seen.look.activities.get(launcher.rank, "")[:LONGEST_PUBLISHED]))
+            if activity.member in members:
+                yield launcher, activity
+
+
+def _failed_writes(activities: list[tuple[Process, _Activity]]) -> Iterator[Cause]:
+    if failed := [(who, own.unwritten) for who, own in activities if own.unwritten]:
+        text = f"{failed[0][1]} (on {listed([_host(who) for who, _ in failed])})"
+        advice = "The training goes on, and the write is tried again. Until then no new state is on a disk."
+        yield Cause("checkpoint", tuple(who.rank for who, _ in failed), text, advice, stalls=False)
+
+
+def _waiting(seen: Observation, told: Savepoints, member: Member, transfer: str | None) -> Waiting | None:
     launchers = processes_of(seen)
     launcher = next(each for each in launchers if each.rank == member.rank)
     gone = [each for each in launchers if each.heartbeat != "beating" and (each.takes_part or each is launcher)]
     if gone and told.full_size is not None:
-        hosts = listed([each.host or f"the machine of rank {each.rank}" for each in gone])
+        hosts = listed(list(map(_host, gone)))
         old = ", so these figures are old" * (launcher in gone)
         advice = "Start the job's line on a new machine for each lost one, unless a spare waits."
         reason = f"no launcher answers on {hosts}{old}"
@@ -75,8 +114,8 @@ def _waiting(seen: Observation, told: Savepoints, member: Member) -> Waiting | N
         reason = f"the launcher{where} is gone, frozen or cut off from the store, so these figures are old"
         advice = "If it is dead, so are its ranks and savepoints: start the job again, from its --checkpoint."
         return Waiting((), seconds, reason, (advice,))
-    if told.waiting is not None:
-        return Waiting((), told.restarting or told.still, told.waiting, ())
+    if awaited := transfer or told.waiting:
+        return Waiting((), told.restarting or told.still, awaited, ())
     if told.restarting is not None and told.faults:
         fault, step = told.faults[-1], told.latest.position if told.latest else 0
         reason = f"all ranks restart from step {step}, {span(told.restarting)} after rank {fault.rank} {fault.reason}"

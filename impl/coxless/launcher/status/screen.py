@@ -12,6 +12,7 @@ from coxless.launcher.status.report import Fault, Process, Report, Savepoints
 from coxless.launcher.status.words import listed, span
 from coxless.protocol.text import printable
 
+_TRANSFERS = 4
 _STYLES = {
     "running": "green",
     "founding": "yellow",
@@ -110,6 +111,10 @@ def _savepoints(report: Report, told: Savepoints) -> Iterator[str]:
     elif told.interval:
         taken.append(f"every {span(told.interval, fine=True)}")
     yield " · ".join(taken + [f"each pauses for {span(told.pause, fine=True)}"] * bool(told.committed))
+    transfers = [each for each in told.transfers or () if each != report.summary]
+    yield from transfers[:_TRANSFERS]
+    if transfers[_TRANSFERS:]:
+        yield f"and {len(transfers) - _TRANSFERS} more transfers"
     if told.refusal is not None:
         yield f"the last savepoint has failed: {told.refusal}"
 

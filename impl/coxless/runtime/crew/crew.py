@@ -606,6 +606,12 @@ def driver_of(crew: Crew) -> Driver:
     return crew._driver
 
 
+def withdraw(crew: Crew, *names: str) -> None:
+    """Leave these published texts to another member: this one does not write them again."""
+    for name in names:
+        crew._housekeeper.withdraw(published_text(name, "")[0])
+
+
 def checked_vote(ok: bool, holds: bool | None) -> tuple[bool, bool | None]:
     """The vote with plain truth values. Raises ValueError for one that contradicts itself."""
     if ok and holds is False:

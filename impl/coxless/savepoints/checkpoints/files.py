@@ -13,6 +13,7 @@ import torch
 import xxhash
 from torch import Tensor
 
+from coxless.savepoints.progress import count
 from coxless.savepoints.slots import Reader, Sealed
 from coxless.stores.objects import PART, Url
 
@@ -171,6 +172,7 @@ def open_verified(path: Place, expected: Checksum, allocate: Callable[[int], int
                 progress()
                 found.update(piece)
                 size += len(piece)
+                count(len(piece))
                 while piece and isinstance(path, Url):
                     piece = piece[os.pwrite(descriptor, piece, size - len(piece)) :]
         if size < expected.size:  # it was listed with that size

@@ -35,6 +35,7 @@ from coxless.savepoints.checkpoints.catalogue import (
 from coxless.savepoints.checkpoints.files import Files, Place
 from coxless.savepoints.checkpoints.manifest import MANIFEST, Manifest, Saved
 from coxless.savepoints.checkpoints.weights import Weights, non_finite, survey
+from coxless.savepoints.progress import count, expect
 from coxless.savepoints.slots import Reader
 
 logger = logging.getLogger(__name__)
@@ -157,6 +158,7 @@ class Folder:
             if found is None or found.manifest is None:
                 raise ValueError((found.damage if found else None) or step.damage or f"{MANIFEST} is missing")
             slots, descriptors = slots_of(found.manifest.parts), []
+            expect(sum(found.manifest.files[slots[rank]].size for rank in ranks))
             with ExitStack() as opened:
                 for slot in (slots[rank] for rank in ranks):
                     descriptors.append(
@@ -373,12 +375,13 @@ class Folder:
     ) -> None:
         with ExitStack() as stack:
             records, outputs = [], []
+            expect(sum(slot.size for slots in parts.values() for slot in slots.values()))
             for part, slots in parts.items():
                 output = stack.enter_context(Files(self.path / folder_of(saved), progress))
                 for rank, name in slots_of([part]).items():
                     file = output.create(name)
                     for piece in files.pieces(slots[rank], 0, slots[rank].size):
-                        file.write(piece)
+                        count(file.write(piece))
                 tensors = survey(slots, output, part.replace("/", "."))
                 records.append(Manifest(saved, non_finite(tensors), [part], {}, tensors, _indexes(slots, progress)))
                 outputs.append(output)

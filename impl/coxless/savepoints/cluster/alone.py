@@ -7,7 +7,6 @@ import json
 import logging
 import threading
 import time
-from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import timedelta
 from typing import Any, NamedTuple, TypeVar
@@ -17,9 +16,9 @@ from coxless.metrics.counts import COUNTS
 from coxless.runtime.config import Timing, World
 from coxless.runtime.crew import Crew
 from coxless.runtime.run_identity import wanted_run
-from coxless.savepoints.cluster.membership import PUBLISH_EVERY, STATUS
+from coxless.savepoints.cluster.bulletin import PUBLISH_EVERY, STATUS, Bulletin
 from coxless.savepoints.cluster.records import Ending, Machine
-from coxless.savepoints.launcher.job import Job
+from coxless.savepoints.launcher.driver import Driver
 from coxless.savepoints.lifecycle.effects import Vote
 from coxless.savepoints.lifecycle.events import Decision, View
 from coxless.stores.connect import connect
@@ -45,11 +44,12 @@ class Alone:
 
     has_joiner = False
 
-    def __init__(self, job: Job, me: Machine, status: Callable[[], Mapping[str, object]]) -> None:
+    def __init__(self, launcher: Driver, me: Machine) -> None:
         self.view, self.iteration = View(me, (me.member,)), "0"
-        self._job, self._status = job, status
+        self._job, self._launcher = launcher.job, launcher
         self._records: dict[type, Any] = {}
         self._crew: Crew | None = None
+        self._bulletin: Bulletin
         self._changed = threading.Condition()
         self._unpublished, self._closing = 0, False
         self._thread = threading.Thread(target=self._run, name="coxless-status", daemon=True)
@@ -89,7 +89,8 @@ class Alone:
         closing, published_at = False, -PUBLISH_EVERY
         while True:
             try:
-                status = self._status() if closing or time.monotonic() - published_at >= PUBLISH_EVERY else None
+                is_due = closing or time.monotonic() - published_at >= PUBLISH_EVERY
+                status = self._launcher.status() if is_due else None
                 crew = self._join()
                 with self._changed:
                     count, self._unpublished = self._unpublished, 0
@@ -98,6 +99,7 @@ class Alone:
                 if status is not None:  # the member tells it from what an earlier job of this name has left
                     published_at = time.monotonic()
                     crew.publish(STATUS, json.dumps({"member": str(crew.member), "ended": closing, **status}))
+                    self._bulletin.publish_activity()
             except CoxlessError as error:
                 logger.debug("the savepoints cannot be published: %s", error)
                 self._close()
@@ -118,6 +120,7 @@ class Alone:
             except BaseException:
                 close_store(store)
                 raise
+            self._bulletin = Bulletin(self._crew, self._launcher)
             self._crew.advance()
         return self._crew
 

@@ -13,10 +13,11 @@ from coxless.metrics.counts import COUNTS
 from coxless.protocol import keys
 from coxless.protocol.values import parse_record
 from coxless.runtime.config import World
-from coxless.runtime.crew.crew import Crew, driver_of, in_call
+from coxless.runtime.crew.crew import Crew, driver_of, in_call, withdraw
 from coxless.runtime.iteration import Iteration
 from coxless.runtime.progress_check import moved_on
 from coxless.runtime.run_identity import Wanted, wanted_run
+from coxless.savepoints.cluster.bulletin import PUBLISH_EVERY, Bulletin
 from coxless.savepoints.cluster.records import Ending, Machine, Outcome, Plan, Report, decoded
 from coxless.savepoints.launcher.driver import Driver
 from coxless.savepoints.lifecycle.effects import Vote
@@ -33,11 +34,6 @@ PROGRESS = "savepoint step"
 """Published from the first commit until the job has finished."""
 FINISHED = "savepoints finished"
 """Published then: the job's name. A machine that comes back later must not train from its old savepoint."""
-STATUS = "savepoints"
-"""The name under which a launcher publishes what `coxless status` shows, every `PUBLISH_EVERY` seconds."""
-PUBLISH_EVERY = 0.5
-_SHOWN = 64
-"""`coxless status` gets so many machines."""
 _FOUNDING = timedelta(milliseconds=200)
 """The crew need not wait for anybody, since the plans do."""
 _SLICE = timedelta(seconds=1)
@@ -78,7 +74,7 @@ class Membership:
             world, run = World(job.ranks.start, job.world_size, 1), _JobsRun(*wanted_run(job.run_id or None))
             self.crew = self._retried(lambda: Crew(store, world, timing, run=run, of_hosts=True))
             opened.callback(self.crew.leave)
-            self._driver = driver_of(self.crew)
+            self._driver, self._bulletin = driver_of(self.crew), Bulletin(self.crew, launcher)
             self._present: Iteration
             self.view: View
             self.vote(Vote(ok=False))
@@ -93,11 +89,11 @@ class Membership:
 
     def vote(self, vote: Vote) -> Decision:
         """Wait for the end of the iteration."""
-        ok, runs, start = vote.ok, vote.runs, self._launcher.state.ring.start
+        start = self._launcher.state.ring.start
         self._between.close()
-        if not ok:
+        if not vote.ok:
             self.crew.expect_no_update()
-        self._present = new = self._retried(lambda: self.crew.advance(ok, holds=ok or runs, timeout=_SLICE))
+        self._present = new = self._retried(lambda: self._advance(vote))
         if new.rejoined and start and self._retried(lambda: self.crew.published(FINISHED)) == start.past.job:
             raise MissedTheEndError
         self._between.enter_context(in_call(self.crew))  # a long time between two savepoints is no hang
@@ -109,11 +105,20 @@ class Membership:
             complete and new.committed, complete and not new.joined, all(new.holders), new.rejoined, bool(new.joined)
         )
 
+    def _advance(self, vote: Vote) -> Iteration:
+        try:
+            return self.crew.advance(vote.ok, holds=vote.ok or vote.runs, timeout=_SLICE)
+        except IterationTimeoutError:
+            if self._launcher.state.ring.plan is not None:  # another machine's transfer may take minutes
+                self._bulletin.publish(self.view, ended=False)
+            raise
+
     def look(self) -> None:
         """Raise VoteNeededError if a member has voted no or is gone, or the store was away. Cheap if called often."""
         is_first_commit = self._launcher.state.latest is not None and not self._told_progress
         if is_first_commit or time.monotonic() - self._published_at >= PUBLISH_EVERY:
             self._publish(ended=False)
+            self._bulletin.copy_faults()
         if time.monotonic() - self._looked_at >= self._interval:
             needed = self._ask(self._needs_vote)
             self._looked_at = time.monotonic()
@@ -121,21 +126,12 @@ class Membership:
                 raise VoteNeededError
 
     def _publish(self, *, ended: bool) -> None:
-        """Update the metrics. The first member also leaves the job's figures in the store."""
-        launcher, state, status = self._launcher, self._launcher.state, self._launcher.status()
-        self._published_at, self._told_progress = time.monotonic(), state.latest is not None
-        if self._present.index == 0:
-            status |= {
-                "member": self.view.me.member,
-                "ended": ended,
-                "world_size": state.ring.start and state.ring.start.past.size,
-                "full_size": launcher.job.world_size,
-                "machines": [str(each)[:80] for each in state.machines[:_SHOWN]],
-                "waiting": launcher.news.waiting[:400] or None,
-            }
-            self.crew.publish(STATUS, json.dumps(status))
-            if (latest := launcher.history.latest) is not None:
-                self.crew.publish(PROGRESS, str(latest.step))
+        self._published_at, self._told_progress = time.monotonic(), self._launcher.state.latest is not None
+        if self._present.index:
+            withdraw(self.crew, PROGRESS)
+        elif (latest := self._launcher.history.latest) is not None:
+            self.crew.publish(PROGRESS, str(latest.step))
+        self._bulletin.publish(self.view, ended=ended)
 
     def _needs_vote(self, connection: Connection) -> bool:
         iteration = self._present

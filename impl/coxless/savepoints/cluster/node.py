@@ -28,7 +28,7 @@ from coxless.savepoints.launcher.driver import Driver
 from coxless.savepoints.lifecycle import effects as do
 from coxless.savepoints.lifecycle import events as on
 from coxless.savepoints.lifecycle.state import Phase
-from coxless.savepoints.lifecycle.tasks import is_interrupted
+from coxless.savepoints.lifecycle.tasks import is_interrupted, name_of
 from coxless.stores.listening import bind, listen
 
 logger = logging.getLogger(__name__)
@@ -205,7 +205,7 @@ class Node:
         driver, job = self._driver, self._driver.job
         me = Machine("alone", job.ranks.start, len(job.ranks), printable(socket.gethostname()), LOOPBACK)
         if job.alone:
-            return Alone(job, me, driver.status)
+            return Alone(driver, me)
         return Membership(driver, self.listen_to_peers(me._replace(address=peers.own_address(job.store))))
 
     def listen_to_peers(self, me: Machine) -> Machine:
@@ -316,7 +316,9 @@ class Node:
 
         driver.journal("pull", number=task.saved.number, part=task.part, slot=task.slot)
         held, ranks = driver.held(task.saved), range(*task.part)
-        images = messenger.transfers.pull(messenger.wire, task.peer, held, ranks, allocate, check)
+        what = f"{'fetches' if task.slot is None else 'mirrors'} {name_of(task)}"
+        with driver.meter.transfer(what, blocks=driver.state.ring.phase is not Phase.TRAINING):
+            images = messenger.transfers.pull(messenger.wire, task.peer, held, ranks, allocate, check)
         if task.slot is None:
             messenger.swap_fingerprints(task.peer, Fingerprints(task.saved.number, wanted=task.part), check)
         cost = mirror_cost(time.process_time() - spent, len(driver.job.ranks), len(os.sched_getaffinity(0)))

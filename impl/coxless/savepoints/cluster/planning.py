@@ -11,6 +11,7 @@ from collections.abc import Collection, Mapping, Sequence
 from itertools import accumulate
 from typing import NamedTuple
 
+from coxless.savepoints.cluster import identity
 from coxless.savepoints.cluster.blame import Verdict, cut_off, judge
 from coxless.savepoints.cluster.records import (
     NO_CHECKPOINT,
@@ -220,7 +221,8 @@ def _departures(reports: Sequence[Report], verdict: Verdict) -> dict[str, str]:
         for each in verdict.broken
     }
     broken |= {each.machine.member: each.broken for each in reports if each.broken}
-    return {each.machine.member: "" for each in reports if each.leaving} | _unlike(reports) | broken
+    foreign = {e.machine.member: why for e in reports if (why := identity.refusal(verdict.past.identity, e.line))}
+    return {each.machine.member: "" for each in reports if each.leaving} | foreign | _unlike(reports) | broken
 
 
 def _fall_back(draft: Plan, reports: Sequence[Report], limits: Limits, fallback: Fallback) -> Plan:
@@ -263,6 +265,7 @@ def _start(draft: Plan, reports: Sequence[Report], limits: Limits) -> Plan:
         parts = tuple(map(Placed, ranks, sources.values(), ring))
     else:
         parts = _spread(sources, range(len(machines)), 2)
+    past = past._replace(identity=identity.identity_of([each.line for each in reports], past.identity))
     adopts = ranks[-1].stop == limits.full and all(each.unplanned for each in reports)
     return draft._replace(
         action=Action.START,

@@ -5,6 +5,7 @@ from enum import StrEnum, auto
 from typing import NamedTuple, TypeVar
 
 from coxless.errors import CorruptStoreError
+from coxless.savepoints.cluster.identity import Identity, Line
 from coxless.savepoints.codec import typed
 from coxless.savepoints.machine import Saved
 
@@ -127,6 +128,7 @@ class Past(NamedTuple):
     """Numbers of ranks with which the script cannot train, and why."""
     damaged: tuple[tuple[str, str], ...] = ()
     """Checkpoints, and what is wrong with them."""
+    identity: Identity | None = None
 
 
 class Pause(NamedTuple):
@@ -173,6 +175,7 @@ class Report(NamedTuple):
     overrun: float = 0.0
     """The deadline (s) that its last set-up has exceeded."""
     uptime: float = 0.0
+    line: Line = ()
 
 
 class Action(StrEnum):
@@ -223,6 +226,8 @@ class Plan(NamedTuple):
     """The deadline (s) of the start's set-up; 0: none."""
     uptime: float = 0.0
     """Seconds for which the oldest launcher has run."""
+    publisher: str = ""
+    """The member that publishes the job's figures: the first that knows its earlier faults."""
 
     def kept_by(self, machine: Machine) -> tuple[Part, ...]:
         """The parts that a machine has to have."""

@@ -14,6 +14,7 @@ from coxless.savepoints.cluster.records import Machine
 from coxless.savepoints.cluster.wire import Answer, Check, Wire
 from coxless.savepoints.codec import Decoder, Json, encode, message
 from coxless.savepoints.images import Extent, File, Held, Image
+from coxless.savepoints.progress import count, expect
 from coxless.savepoints.slots import ALIGNMENT, Stored
 
 _WORTH_A_DIGEST = 16 << 10
@@ -92,8 +93,8 @@ class Transfers:
             for image in images
             for piece in self._pieces_of(image, held.saved.ranks)
         }
-        images = []
-        for nth, rank in enumerate(ranks):
+        images, reads = [], []
+        for rank in ranks:
             described: Description = _decode(wire.call(peer, encode(Describe(held.saved.number, rank)), check))
             pieces = list(described.pieces)
             known = [each for each in pieces if each[1:] in here]
@@ -103,6 +104,9 @@ class Transfers:
             spans = [
                 (end - end % ALIGNMENT, stop - end + end % ALIGNMENT) for end, stop in zip(ends, stops, strict=True)
             ]
+            reads.append((rank, pieces, known, ends, spans))
+        expect(sum(length for *_, spans in reads for _, length in spans))
+        for nth, (rank, pieces, known, ends, spans) in enumerate(reads):
             file = File(allocate(nth, sum(length for _, length in spans)))
             wire.call(peer, encode(Read(held.saved.number, rank, tuple(spans))), check, _Appender(file))
             extents, position = [], 0
@@ -143,6 +147,7 @@ class _Appender:
         self._file, self._position = file, 0
 
     def __call__(self, piece: memoryview) -> None:
+        count(len(piece))
         while piece:
             written = os.pwrite(self._file.descriptor, piece, self._position)
             self._position, piece = self._position + written, piece[written:]

@@ -74,6 +74,7 @@ class Archiver:
                 text = f"the checkpoint of step {order.saved.step} cannot be written to {folder}: {reason}"
                 report("checkpoint_failed", None, text, position=order.saved.step, reason=reason)
                 logger.error("%s", text)
+                driver.history.unwritten = text
             case do.TellRescue():
                 self._tell_rescue(effect)
             case do.DiscardBackup(saved):
@@ -142,7 +143,9 @@ class Archiver:
             folder.take()
             self._has_rescue = True
         parts = {range(*each): slots(each) for each in order.parts}
-        return folder.write_parts(saved, parts, progress=progress, released=released, holds=not order.periodic)
+        what = f"writes the checkpoint of step {saved.step} to {self._name(order.target)}"
+        with driver.meter.transfer(what, blocks=driver.state.ring.result is not None or driver.state.leaving):
+            return folder.write_parts(saved, parts, progress=progress, released=released, holds=not order.periodic)
 
     # --- Reading. These block, and raise OSError or CheckpointError
 
@@ -164,7 +167,9 @@ class Archiver:
         """Read parts of a checkpoint. Raises ValueError if it is damaged."""
         driver, folder, held = self._driver, self._of(Target.CHECKPOINT), Held(task.saved, {})
         for ranks in (range(*each) for each in task.parts):
-            descriptors = folder.open_part(task.name, ranks, driver.allocate, progress)
+            what = f"reads the ranks {ranks.start} to {ranks[-1]} of the checkpoint of step {task.saved.step}"
+            with driver.meter.transfer(what, blocks=True):
+                descriptors = folder.open_part(task.name, ranks, driver.allocate, progress)
             held.parts[ranks] = [Image.of_file(each, task.saved.number) for each in descriptors]
             for encoded in folder.fingerprints(task.name, ranks):
                 with driver.lock:

@@ -26,6 +26,7 @@ from coxless.savepoints.lifecycle import rounds
 from coxless.savepoints.lifecycle.state import Launcher
 from coxless.savepoints.lifecycle.transition import transition
 from coxless.savepoints.machine import Saved
+from coxless.savepoints.progress import Meter
 
 logger = logging.getLogger(__name__)
 
@@ -45,7 +46,7 @@ class Driver:
         self.start = Start.new(0, job.ranks, job.world_size)
         self.memory = Memory([Path(tempfile.gettempdir()), Path("/var/tmp"), *local, Path()])
         self.history, self.fingerprints = History(job.report), Fingerprints()
-        self.news = News(job, self.history)
+        self.news, self.meter = News(job, self.history), Meter(self.clock)
         self.grants: dict[int, do.Granted] = {}
         """By rank, until its thread takes it."""
         self.on_write: Callable[[WriteEffect], None] = lambda effect: None

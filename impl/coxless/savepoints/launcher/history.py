@@ -89,6 +89,8 @@ class History:
         """Of the last fault: the pause, and the steps that were repeated."""
         self.refusal: str | None = None
         """Why the last round has failed, unless a later one was committed."""
+        self.unwritten = ""
+        """The error of the last write that has failed."""
 
     @property
     def has_trained(self) -> bool:
@@ -138,6 +140,11 @@ class History:
         """This machine joins a job that has stood at a step for some seconds, with a savepoint of this age."""
         self._inherited = _Outage(time.monotonic() - seconds, step)
         self._inherited_age = age
+
+    def inherit_faults(self, failures: int, faults: Sequence[dict[str, Any]]) -> None:
+        """Take over the record of a launcher that has seen more faults, unless one is being recovered from."""
+        if failures >= self._failures and self._outage is None:
+            self._failures, self._faults = failures, deque(faults, maxlen=_SHOWN)
 
     def adopted(self, taken: Taken | None) -> None:
         """The job goes on from a savepoint of other machines or of a checkpoint."""

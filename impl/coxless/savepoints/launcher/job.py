@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from coxless.runtime.config import REJOIN_TIMEOUT, SETUP_TIMEOUT, STALL_TIMEOUT, Settings, Timing
 from coxless.savepoints.checkpoints.files import Place
+from coxless.savepoints.cluster.identity import Line
 from coxless.savepoints.cluster.planning import Limits
 from coxless.savepoints.launcher.history import Report
 from coxless.savepoints.launcher.memory import is_other_disk
@@ -44,6 +45,7 @@ class Job(NamedTuple):
     grace: float = 10.0
     record: Callable[..., None] | None = None
     """Takes the kind and the fields of a line of the `journal`."""
+    line: Line = ()
 
     @property
     def alone(self) -> bool:
@@ -79,6 +81,7 @@ class Job(NamedTuple):
             _seconds(settings.duration(SETUP_TIMEOUT)),
             elastic and elastic.attempts,
             is_other_disk(self.rescue, folder if isinstance(folder, Path) else None),
+            self.line,
         )
 
 

@@ -3,6 +3,7 @@
 from enum import Enum, auto
 from typing import NamedTuple
 
+from coxless.savepoints.cluster.identity import Line
 from coxless.savepoints.cluster.notices import Notice, Status
 from coxless.savepoints.cluster.planning import Fallback, Limits
 from coxless.savepoints.cluster.records import Machine, Plan, Report
@@ -27,6 +28,7 @@ class Config(NamedTuple):
     """Of an elastic function; None without one."""
     backs_up: bool = False
     """The rescue folder is on a disk, and on another one than the checkpoint folder."""
+    line: Line = ()
 
 
 class RankStatus(NamedTuple):

@@ -135,6 +135,7 @@ def _report(state: Launcher) -> Report:
         set_up=starts.set_up,
         overrun=starts.overrun,
         uptime=state.now - state.costs.began,
+        line=config.line,
     )
 
 
@@ -145,7 +146,8 @@ def _plan(state: Launcher, fallback: Fallback | None) -> Launcher:
     if (plan := planning.plan(reports, limits, fallback)) is None:
         return state.with_ring(agenda=(do.OpenFolder(planning.past_of(reports)),))
     pause = max((each.pause for each in reports if each.pause), default=None)
-    return state.with_ring(agenda=(do.SendPlan(plan._replace(pause=pause)),), reports=())
+    publisher = next((each.machine.member for each in reports if each.pause), "")
+    return state.with_ring(agenda=(do.SendPlan(plan._replace(pause=pause, publisher=publisher)),), reports=())
 
 
 # --- Following a plan

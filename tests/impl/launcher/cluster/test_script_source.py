@@ -125,4 +125,4 @@ def test_only_the_flag_starts_the_bootstrap_and_the_job_keeps_the_name_of_its_sc
     monkeypatch.setattr(supervisor.Supervisor, "run", lambda self, **_: got.append(self))
     assert CliRunner().invoke(main, f"run {line}").exit_code == 0
     assert (type(got[0]), list(got[0].command[1:])) == (supervisor.Supervisor, words)
-    assert supervisor._script_of(got[0].command) in ("'own'", "'protection.py'")
+    assert supervisor.script_of(got[0].command) in ("'own'", "'protection.py'")

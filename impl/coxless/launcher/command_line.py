@@ -1,0 +1,30 @@
+"""The script and its arguments in the command of a rank."""
+
+import os
+from collections.abc import Sequence
+from pathlib import Path
+
+from coxless.runtime.config import Settings
+from coxless.savepoints.cluster import identity
+
+
+def _script_at(command: Sequence[str]) -> int:
+    first = int(Path(command[0]).name.startswith("python"))
+    return next((place for place in range(first, len(command)) if not command[place].startswith("-")), 0)
+
+
+def script_of(command: Sequence[str]) -> str:
+    """A name that is equal on the machines of a job, whatever their paths and arguments."""
+    return ascii(Path(command[_script_at(command)]).name[:200])
+
+
+def arguments_of(command: Sequence[str]) -> Sequence[str]:
+    """The script's."""
+    return command[_script_at(command) + 1 :]
+
+
+def line_of(command: Sequence[str], settings: Settings) -> identity.Line:
+    """What a job compares before it admits this launcher. Raises ValueError for a wrong checkpoint folder."""
+    script, folder = command[_script_at(command)], settings.checkpoint()
+    directory = os.path.dirname(os.path.abspath(script)) if os.path.isfile(script) else ""
+    return identity.line_of(directory, script_of(command), arguments_of(command), os.path.normpath(str(folder or "")))
