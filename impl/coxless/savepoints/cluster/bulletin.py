@@ -54,6 +54,7 @@ class Bulletin:
             status |= {
                 "member": view.me.member,
                 "ended": ended,
+                "plans": state.ring.past.plans,
                 "world_size": state.ring.start and state.ring.start.past.size,
                 "full_size": launcher.job.world_size,
                 "machines": [str(each)[:80] for each in state.machines[:_SHOWN]],
@@ -71,12 +72,11 @@ class Bulletin:
     def copy_faults(self) -> None:
         """Once a late machine trains: take over the job's earlier faults, since it may become the publisher."""
         history, start = self._launcher.history, self._launcher.state.ring.start
-        if self._has_record or start is None or not history.has_trained:
+        if self._has_record or start is None or start.pause is None or not history.has_trained:
             return
-        self._has_record = True
-        if start.pause is not None:
-            with suppress(CoxlessError, ValueError, LookupError, TypeError):
-                told = json.loads(self._crew.published(STATUS) or "")
-                self._has_record = told["restarting"] is None  # else the last fault lacks its cost
+        with suppress(CoxlessError, ValueError, LookupError, TypeError):
+            told = json.loads(self._crew.published(STATUS) or "")
+            if told["plans"] == start.past.plans and told["restarting"] is None:  # else it lacks the last fault
                 with self._launcher.lock:
                     history.inherit_faults(int(told["failures"]), list(map(dict, told["faults"])))
+                self._has_record = True
