@@ -11,24 +11,31 @@ from tests.traces.simulation.mutants import Mutant
 
 pytestmark = real_jobs
 SCRIPT = """
-import os, time, coxless
-for step in coxless.track().range(4):
-    time.sleep(0.2 * int(os.environ["RANK"]))  # rank 1 is late for each savepoint
+import coxless, torch.distributed as dist
+dist.init_process_group("gloo")
+for step in coxless.track().range(9):
+    if step in (0, 2 - dist.get_rank()):  # rank 1 comes to the first savepoint when rank 0 has written it
+        dist.barrier()
+    if step == 2 * {savepoints}:
+        break
+dist.barrier()
+dist.destroy_process_group()
 """
 
 
 @pytest.mark.parametrize(
-    ("bug", "complaint"),
+    ("bug", "savepoints", "complaint"),
     [
-        (None, None),
-        ((machine.free_slot, "each != ledger.committed.slot", "True"), "which holds the last committed savepoint"),
-        ((machine.vote, "len(current.whole) < ledger.ranks", "False"), "that 1 of its 2 ranks have written"),
+        (None, 2, None),
+        ((machine.free_slot, "each != ledger.committed.slot", "True"), 2, "holds the last committed savepoint"),
+        # At a second one, this bug may open an empty slot and end the job.
+        ((machine.vote, "len(current.whole) < ledger.ranks", "False"), 1, "that 1 of its 2 ranks have written"),
     ],
     ids=["none", "overwrites the committed slot", "commits without all ranks"],
 )
-def test_only_the_intact_library_is_admitted(bug, complaint, tmp_path, monkeypatch):
+def test_only_the_intact_library_is_admitted(bug, savepoints, complaint, tmp_path, monkeypatch):
     monkeypatch.setenv("COXLESS_TRACE", str(tmp_path / "recording"))
-    (script := tmp_path / "script.py").write_text(SCRIPT)
+    (script := tmp_path / "script.py").write_text(SCRIPT.format(savepoints=savepoints))
     with Mutant(*bug, None).applied() if bug else nullcontext():
         assert Job(script, 2, tmp_path, every=2).run().code == 0
     verdict = validate(tmp_path / "recording")
