@@ -5,6 +5,8 @@ import faulthandler
 import os
 import signal
 
+from coxless.protocol.variables import variable
+
 STACK_SIGNAL: int = signal.SIGRTMIN + 7 if hasattr(signal, "SIGRTMIN") else signal.SIGIO
 """SIGUSR1 and SIGUSR2 belong to the script."""
 
@@ -17,4 +19,5 @@ def print_stacks_on_request() -> None:
 
 def is_supervised() -> bool:
     """Whether `coxless run` has started this process."""
-    return "COXLESS_RESCUE" in os.environ  # equal for all ranks, so the standby may still preload coxless
+    # This variable is equal for all ranks, so the standby may still preload coxless.
+    return variable("COXLESS_RESCUE", os.environ) is not None

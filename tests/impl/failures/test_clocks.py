@@ -22,6 +22,8 @@ ALLOWED = {
     ("savepoints/launcher/server.py", ""): "with the next: whether to warn of a file that the set-up has cut",
     ("tracking/resumes/set_up.py", "_size"): "decides only that warning",
     ("runtime/housekeeping.py", "_beat_if_due"): "a label in the heartbeat: only people read it",
+    ("cli/log.py", ""): "the import for the next",
+    ("cli/log.py", "stamp"): "the times of --log-times, for people",
     ("events.py", "happened"): "when an event happened, for people",
     ("protocol/values.py", "__str__"): "this label is written out",
     ("metrics/sharing.py", "_read"): "whether a file is another one than at the last look",
