@@ -112,7 +112,7 @@ def test_without_a_guard_its_property_is_violated_and_the_library_does_not_follo
 
 def test_runs_of_up_to_six_machines_with_many_faults_hold_and_the_library_makes_their_plans():
     made = Counter()
-    for chance in map(random.Random, range(60)):
+    for chance in map(random.Random, range(150)):
         system = Mirrors(chance.randint(2, 6), 4, Budgets(*(chance.randint(0, 4) for _ in Budgets._fields)))
         state = system.initial()
         while (steps := list(successors(system, state))) and any(system.fair(action) for action, _ in steps):
