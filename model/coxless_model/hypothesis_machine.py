@@ -21,6 +21,7 @@ from hypothesis.stateful import RuleBasedStateMachine, rule, run_state_machine_a
 
 from coxless_model.checker.results import Trace
 from coxless_model.checker.system import State, System
+from coxless_model.savepoints.failover.system import Failover
 from coxless_model.savepoints.mirrors.system import Mirrors
 from coxless_model.spec.environment import Budgets, Hardened
 from coxless_model.testing.counterexamples import CounterexampleError, Folder, counterexample, folder_named
@@ -115,7 +116,7 @@ def check(
 
 def _rules(system: System) -> int:
     """How many rules an example has: enough for a few runs to their end."""
-    if isinstance(system, Mirrors):  # a machine takes few steps before it waits for another
+    if isinstance(system, Mirrors | Failover):  # a machine takes few steps before it waits for another
         return min(20 * system.ranks * system.ticks, 500)
     iterations = system.setting.iterations if isinstance(system, Hardened) else 3
     return min(max(3 * len(system.initial().ranks) * iterations, 12), 500)

@@ -46,6 +46,7 @@ CAMPAIGNS = {
     "model": Campaign(
         "model/ traces/training/test_savepoints.py traces/training/test_mirrors.py traces/training/test_jobs.py"
     ),
+    "failover": Campaign("traces/training/test_failover.py impl/launcher/cluster/test_failover.py"),
     "proof": Campaign(
         "model/proof/ model/cli/test_prove.py",
         inputs=(

@@ -145,7 +145,8 @@ class DeadMarker:
                 marked. Members that had left are not among them.
             run_id: the run of these ranks; "": the run that uses the store.
         """
-        self._address = address
+        self.address = self._address = address
+        """Of the store. Set it when that moves."""
         self._on_marked = on_marked
         self._run_id = run_id
         self._due: list[_PendingWrite] = []
@@ -153,7 +154,7 @@ class DeadMarker:
         self._early: dict[tuple[str, ...], tuple[str, ...]] = {}  # of each exiting process, those that were marked
         self._changed = threading.Condition()
         self._closing = False
-        self._connection = LazyConnection(partial(connection_to, address, timedelta(seconds=5)), 1.0)
+        self._connection = self._connect_later()
         self._thread = threading.Thread(target=self._run, name="coxless-dead-marks", daemon=True)
         self._thread.start()
 
@@ -252,7 +253,14 @@ class DeadMarker:
             mark_abandoned(connection, prefix, rank)
         return bool(prefix)
 
+    def _connect_later(self) -> LazyConnection:
+        return LazyConnection(partial(connection_to, self._address, timedelta(seconds=5)), 1.0)
+
     def _connected(self) -> Connection | None:
+        if self.address != self._address:
+            self._connection.close()
+            self._address = self.address
+            self._connection = self._connect_later()
         try:
             return self._connection.get()
         except (CoxlessError, RuntimeError, ValueError) as error:

@@ -31,13 +31,15 @@ from coxless.protocol.operations import ConnectionBroken
 from coxless.protocol.variables import variable
 from coxless.runtime.config import Settings
 from coxless.runtime.run_identity import prefix_of, wanted_run
-from coxless.savepoints.cluster import bulletin, identity
+from coxless.savepoints.cluster import bulletin, identity, peers
+from coxless.savepoints.cluster.mandate import StoreMovedError
 from coxless.savepoints.cluster.records import decoded
-from coxless.stores.address import is_loopback, redacted
+from coxless.savepoints.failover.service import Failover, Options
+from coxless.stores.address import TcpAddress, is_loopback, redacted
 from coxless.stores.blocking_calls import start_in_torch
 from coxless.stores.connect import connect
 from coxless.stores.connection import Connection, quiet_connection
-from coxless.stores.listening import resolve
+from coxless.stores.listening import resolve, wildcard
 from coxless.stores.torch_stores import CONNECT_TIMEOUT, close_store
 
 logger = logging.getLogger(__name__)
@@ -50,6 +52,7 @@ _EXIT_BARRIER = 300.0
 """Seconds that a launcher without the store waits for the others at its end, as with torchrun."""
 _SILENCE, _SILENCE_WITH_SAVEPOINTS, _SHORTEST_SILENCE = 30.0, 10.0, 5 * nodes.BEAT
 """Seconds after which a launcher counts as gone: the heartbeat timeout, by default and at least."""
+_SHORTEST_FAILOVER = 2.0
 _JOIN_TIMEOUT = timedelta(minutes=5)  # as that of `join`
 _SETTLE = 3 * nodes.BEAT
 """For so long (s) a newcomer only reads: in a store that was restarted, the keys of live launchers are missing."""
@@ -72,6 +75,7 @@ class Place:
     run_id: str | None
     supervisors: list[supervisor.Supervisor] = field(default_factory=list)
     """Those that `supervisor` has made."""
+    failover: Failover | None = None
 
     @property
     def world_size(self) -> int:
@@ -91,6 +95,7 @@ class Place:
             run_id=self.run_id,
             **options,
         )
+        made._failover = self.failover
         self.supervisors.append(made)
         return made
 
@@ -141,7 +146,7 @@ def met(
         except _JobEnded as ended:
             node.wait_for_the_others(ended.args[0])
             raise
-        yield replace(place, first_rank=number * place.ranks, store=node.store)
+        yield replace(place, first_rank=number * place.ranks, store=node.store, failover=node.failover)
         if place.supervisors and (code := place.supervisors[-1].exit_code) is not None:
             node.wait_for_the_others(code)
 
@@ -163,6 +168,17 @@ def _own_address(host: str) -> str | None:
     return address
 
 
+def _address_for_peers(endpoint: TcpAddress, listen: str | None) -> str:
+    """This machine's address in the network of the store."""
+    route = peers.source_of_route(endpoint)
+    if route is not None and (not is_loopback(route) or (endpoint.is_local and listen is None)):
+        return route
+    with contextlib.suppress(CoxlessError):  # the store or the ranks say what is wrong
+        own = listen and _own_address(listen)
+        return own if own and not wildcard(own) else peers.own_address(str(endpoint))
+    return "127.0.0.1"
+
+
 class _Node:
     """This launcher among the others."""
 
@@ -177,7 +193,7 @@ class _Node:
         command: Sequence[str],
     ) -> None:
         self._supervisors, self._with_spares = supervisors, with_spares
-        self.store = str(rendezvous.endpoint) if placement.store is None else placement.store
+        self._first_store = str(rendezvous.endpoint) if placement.store is None else placement.store
         self._rendezvous = rendezvous
         self._say = say
         self._me = nodes.Launcher.here(rendezvous.nodes, placement.ranks)
@@ -198,6 +214,22 @@ class _Node:
         self._closing = contextlib.ExitStack()
         self._ranks_ended, self._left = threading.Event(), threading.Event()
         self._left.set()
+        self._connected_to = ""
+        self.failover: Failover | None = None
+        if rendezvous.endpoint is not None and self._line and sys.platform.startswith("linux"):
+            timeout = max(silence.total_seconds() if silence else _SILENCE_WITH_SAVEPOINTS, _SHORTEST_FAILOVER)
+            address = _address_for_peers(rendezvous.endpoint, rendezvous.listen)
+            job = settings.checkpoint(), self._prefix, self._line
+            self.failover = Failover(Options(self._me.token, rendezvous.endpoint, address, timeout, *job), say)
+
+    @property
+    def store(self) -> str:
+        """The address of the store, which may move."""
+        return self._first_store if self.failover is None else self.failover.store
+
+    @property
+    def _is_host(self) -> bool:
+        return self._server is not None if self.failover is None else self.failover.is_host
 
     # --- Before the ranks
 
@@ -207,18 +239,29 @@ class _Node:
         while True:
             try:
                 self._serve()
+                if self.failover is not None and (reason := self.failover.arrive()):
+                    raise StoreUnreachableError(reason)
+                self._connected_to = self.store
                 connection = self._connect(timedelta(seconds=2) if self._rendezvous.endpoint else CONNECT_TIMEOUT)
+                if self.failover is not None:
+                    self.failover.has_arrived = True
                 node = self._take(connection)
+                self._check_store()
                 break
+            except StoreMovedError:
+                self._deadline = time.monotonic() + self._patience
+                continue
             except (StoreUnreachableError, ConnectionBroken) as error:
                 reason = str(error) or f"the store at {redacted(self.store)} has stopped answering"
             if self._rendezvous.endpoint is None:
                 raise StoreUnreachableError(reason)
             reason = reason.partition(". ")[0]  # without its advice, which is for --store
+            reason = (self.failover and self.failover.refusal) or reason
             if time.monotonic() > self._deadline:
                 raise StoreUnreachableError(
                     f"no launcher has started the store at {self.store} within {self._patience:g} s: start "
-                    f"coxless run on that machine too, and check its name, the port and the firewall ({reason})"
+                    f"coxless run on that machine too, and check its name, the port and the firewall ({reason}). "
+                    "To join a running job that has lost that machine, name any other of its machines instead"
                 )
             if not told:
                 told = True
@@ -230,6 +273,13 @@ class _Node:
         start_in_torch(lambda: self._beat(connection, node), "coxless-node")
         return node
 
+    def _check_store(self) -> None:
+        if self.store != self._connected_to:
+            raise StoreMovedError
+
+    def _finds_job(self) -> bool:
+        return self.failover is not None and self.failover.finds_job()
+
     def _serve(self) -> None:
         """Start the store, if that is up to this launcher."""
         endpoint, serves, listen = self._rendezvous.endpoint, self._rendezvous.serves, self._rendezvous.listen
@@ -238,8 +288,10 @@ class _Node:
         try:
             own = _own_address(endpoint.host)
         except AddressError:  # the name of a pod is known only a while after its start
+            if self._finds_job():
+                return
             raise StoreUnreachableError(f"no machine is known by the name {endpoint.host!r}") from None
-        if own is None and not serves:
+        if own is None and (not serves or self._finds_job()):
             return
         if own is None and listen is None:
             raise AddressError(
@@ -262,7 +314,9 @@ class _Node:
         if endpoint.is_local and listen is None:
             self._say(f"only this machine reaches {endpoint}: for other machines, add --host with one of its addresses")
         elif endpoint.is_local:
-            self.store = server.server.address
+            self._first_store = server.server.address
+        if self.failover is not None:
+            self.failover.found(self._first_store)
 
     def _connect(self, limit: timedelta, prefix: str | None = None) -> Connection:
         store = connect(self.store, timeout=limit)
@@ -277,7 +331,7 @@ class _Node:
         watch.read()
         first, told = watch.values, False
         was_full = not fixed and len(watch.running()) == size
-        if not fixed and self._server is None:  # so the store's launcher has the same node rank after each restart
+        if not fixed and not self._is_host:  # so the store's launcher has the same node rank after each restart
             time.sleep(_SETTLE)
             watch.read()
         while True:
@@ -294,6 +348,7 @@ class _Node:
                 taken = f"node rank {wanted} is" if fixed else f"all {size} node ranks are"
                 self._say(f"{taken} taken: waiting up to {self._silence:g} s for a sign of life")
             time.sleep(watch.pause)
+            self._check_store()
             watch.read()
         if not self._with_spares:
             free = [] if fixed else [node for node in sight.now if node not in sight.held]
@@ -307,7 +362,8 @@ class _Node:
         try:
             return self._wait_as_a_spare(connection, watch, sight)
         finally:
-            with contextlib.suppress(*_STORE_ERRORS):
+            with contextlib.suppress(*_STORE_ERRORS, StoreMovedError):
+                self._check_store()
                 connection.mend(nodes.BEAT)  # a signal may have broken it
                 nodes.write_spare(connection, size, nodes.Left(self._me.token, 0))
 
@@ -339,9 +395,10 @@ class _Node:
             time.sleep(watch.pause)
             if self._server is not None:
                 self._server.check()
+            self._check_store()
             try:
                 watch.read()
-                before, sight = sight, spares.Sight(sight.first, watch.values, watch.silent)
+                before, sight = sight, spares.Sight(sight.first, watch.values, watch.silent | self._left_out(watch))
                 read_at, quiet = time.monotonic(), quiet + watch.pause
                 spares.check_size(self._me, sight)
                 self._check_identity(root)
@@ -371,6 +428,13 @@ class _Node:
         self._say(f"the job has {f'ended with exit code {code}' if code else 'finished'}: this spare ends")
         raise _JobEnded(code)
 
+    def _left_out(self, watch: nodes.Watch) -> set[int]:
+        """The node ranks that have not moved with the store. The job has waited a heartbeat timeout for them."""
+        if self.failover is None or (term := self.failover.voter.term) is None or not term.generation:
+            return set()
+        moved = {each.first_rank // each.ranks for each in term.voters if each.ranks}
+        return {node for node, text in watch.values.items() if text is None and node not in moved}
+
     # --- While they run
 
     def _beat(self, connection: Connection, node: int) -> None:
@@ -385,6 +449,9 @@ class _Node:
                 self._me = self._me._replace(beat=self._me.beat + 1).flagged(nodes.STOPPING, stopping)
                 # The ranks tell what is wrong with the store. The next beat tries again.
                 with contextlib.suppress(*_STORE_ERRORS):
+                    if (store := self.store) != self._connected_to:
+                        connection, self._connected_to = self._connect(timedelta(seconds=2)), store
+                        seat = nodes.Seat(connection, node)
                     connection.mend(nodes.BEAT)
                     if nodes.MET not in self._me.flags:
                         of_the_next.add(text := connection.read(next_key))
@@ -401,8 +468,8 @@ class _Node:
     def _farewell(self) -> nodes.Left:
         if self._code is None:
             return nodes.Left(self._me.token, nodes.NOT_STARTED)
-        if self._code in _STOPPED:  # a spare cannot stand in for the store
-            return nodes.Left(self._me.token, self._code, vacates=self._server is None)
+        if self._code in _STOPPED:  # a store that has not moved ends with this launcher
+            return nodes.Left(self._me.token, self._code, vacates=not self._is_host)
         return nodes.Left(self._me.token, self._code, self._supervisors[-1]._vacates)
 
     def _report(self, kind: Kind, *, pid: int | None = None, detail: str = "") -> None:
@@ -413,7 +480,9 @@ class _Node:
 
     # --- After them
 
-    def _leave(self) -> None:
+    def _leave(self, cancelled: Callable[[], bool] = bool) -> None:
+        if self.failover is not None and not self._ranks_ended.is_set():
+            self.failover.hand_over(lambda: cancelled() or any(each._stops > 1 for each in self._supervisors))
         self._ranks_ended.set()
         self._left.wait(5 * nodes.BEAT)
 
@@ -422,8 +491,8 @@ class _Node:
         stopped: list[int] = []
         with handling(stopped.append, lambda number: None):
             self._code = code
-            self._leave()
-            serves = self._server is not None
+            self._leave(lambda: bool(stopped))
+            serves = self._is_host
             if self._rendezvous.endpoint is None or not (serves or code == supervisor.ALL_ENDED_WELL):
                 return
             limit = float("inf") if serves else _EXIT_BARRIER
@@ -438,14 +507,14 @@ class _Node:
                 with contextlib.suppress(CoxlessError, ConnectionBroken):
                     self._watch_the_others(waits)
                     return
-                if self._server is None or self._server.lost:  # the store has ended, so all have
+                if not serves or self._server is None or self._server.lost:  # the store has ended, so all have
                     return
                 back = time.monotonic() + self._silence  # the store is restarted, and the keys come back
                 while waits() and time.monotonic() < back:
                     time.sleep(0.2)
 
     def _watch_the_others(self, waits: Callable[[], bool]) -> None:
-        serves, told = self._server is not None, False
+        serves, told = self._is_host, False
         connection = self._connect(timedelta(seconds=2))
         watch = nodes.Watch(connection, self._me.nodes, self._silence)
         began = needed = time.monotonic()
@@ -469,5 +538,7 @@ class _Node:
         self._leave()
         if self._left.is_set():  # else its connection is still in use
             self._closing.close()
+        if self.failover is not None:
+            self.failover.close()
         if self._server is not None:
             self._server.close()

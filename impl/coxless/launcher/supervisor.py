@@ -42,6 +42,7 @@ from coxless.runtime.crew.launchers import END_FILE, MEMBER_FILE
 from coxless.runtime.recording import Recorder, recorder_from_env
 from coxless.runtime.run_identity import wanted_run, without_run
 from coxless.savepoints import messages
+from coxless.savepoints.failover.service import Failover
 from coxless.savepoints.launcher.job import Job
 from coxless.savepoints.launcher.keeper import Keeper as SavepointKeeper
 from coxless.stores.address import normalized, parse
@@ -167,6 +168,7 @@ class Supervisor:
         self._savepoints: SavepointKeeper | None = None
         self._group: RankGroup | None = None
         """From when the script is known to keep savepoints."""
+        self._failover: Failover | None = None
         self._stops = 0
         self._marker: DeadMarker | None = None
         self._watcher: Watcher | None = None
@@ -213,7 +215,10 @@ class Supervisor:
                 job = Job(*place, script, settings, rescue, self._report_savepoints, arguments, settings.drill())
                 record = self._recorder.write if self._recorder else None
                 job = job._replace(
-                    grace=self._grace.total_seconds(), record=record, line=line_of(self.command, settings)
+                    grace=self._grace.total_seconds(),
+                    record=record,
+                    line=line_of(self.command, settings),
+                    failover=self._failover,
                 )
                 self._savepoints = SavepointKeeper(job)
             if self._standby is not None:
@@ -240,6 +245,8 @@ class Supervisor:
             self._server.check()
         if self._watcher is None:
             return False
+        if self._failover is not None and self._marker is not None:
+            self._watcher.address = self._marker.address = self._failover.store
         if self._keeper is not None and not self._closed:
             self._keeper.check()
         held = self._keeper is not None and self._keeper.worth_waiting

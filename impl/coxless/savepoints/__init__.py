@@ -12,6 +12,7 @@ client.py       a rank's side, with writer.py and resumed.py
 checkpoints/    committed savepoints on disk
 launcher/       the state machine's drivers for ranks, memory and disk
 cluster/        the planner, and the drivers for the crew and the other launchers
+failover/       moves the store to another launcher
 
 docs/explanation/architecture.md explains it.
 """

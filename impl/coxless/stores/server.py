@@ -112,7 +112,7 @@ def _serve(host: str, port: int, log_file: Path | None, until_stdin_closes: bool
     signal.pthread_sigmask(signal.SIG_BLOCK, signals)
     listener = bind(host, port)  # before torch is imported, so that a wrong address is reported at once
     port = listener.getsockname()[1]
-    _allow_many_clients()
+    allow_many_clients()
     with _stderr_to(log_file):
         store = listen(listener, host)
         print(json.dumps({"event": "ready", "host": host, "port": port, "pid": os.getpid()}), flush=True)
@@ -161,7 +161,7 @@ def _stderr_to(log_file: Path | None) -> Iterator[None]:
             drain.join(1.0)
 
 
-def _allow_many_clients() -> None:
+def allow_many_clients() -> None:
     """Raise the limit of open files to the hard limit: a silent client keeps a descriptor for as long as it likes."""
     if sys.platform == "win32":
         return

@@ -10,6 +10,7 @@ from coxless_model.cli.values import COUNT, POSITIVE
 from coxless_model.runs import names
 from coxless_model.runs.configuration import BUDGETS, configured, protocols
 from coxless_model.runs.configuration import configuration as configuration_of
+from coxless_model.savepoints.failover.system import PROTOCOL as FAILOVER
 from coxless_model.savepoints.mirrors.state import EDITION
 from coxless_model.savepoints.mirrors.system import PROTOCOL as MIRRORS
 from coxless_model.savepoints.mirrors.waits import GUARD_OF
@@ -25,9 +26,12 @@ _FAULTS_OF = {
     **{guard: {"leaves": 1, "crashes": 1} for guard in ("look_in_folder", "keepers_stay", "leave_last")},
     **{guard: {"suspicions": 1} for guard in ("only_committed", "detach_slots")},
     **{guard: {"failed_votes": 1, "lost_replies": 1} for guard in ("same_tick", "repeat_abort")},
+    "doubt_memory": {"suspicions": 1, "crashes": 1},
+    "others_too_few": {"link_faults": 1, "restarts": 1},
+    "stay_to_vote": {"leaves": 1},
     "follow_no": {"hangs": 1},
 }
-"""The same for the mutants of savepoints and mirrors that the usual faults do not show."""
+"""The same for the mutants of savepoints, mirrors and failover that the usual faults do not show."""
 FAULT_HELP = {
     "crashes": "A process ends between two steps.",
     "restarts": "A crashed rank starts again.",
@@ -96,7 +100,9 @@ def system_asked_for(what: str, options: dict[str, Any]) -> System:
         configuration = {"protocol": protocol, "mutant": mutant, **bounds, "budgets": given}
         if protocol == MIRRORS:
             configuration["edition"] = EDITION
-        if not given and protocol in (MIRRORS, SAVEPOINTS) and (guard := names.find(mutant, _FAULTS_OF)):
+        if protocol == FAILOVER and mutant:
+            configuration = {"ranks": 2, "iterations": 3} | configuration
+        if not given and protocol in (MIRRORS, SAVEPOINTS, FAILOVER) and (guard := names.find(mutant, _FAULTS_OF)):
             configuration["budgets"] = _FAULTS_OF[guard]
     elif what in BUDGETS:
         given = given or dict(USUAL[what])

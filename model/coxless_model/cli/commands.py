@@ -54,7 +54,7 @@ def _deprecated(context: click.Context, option: click.Parameter, value: object) 
 
 @click.command()
 @click.argument(
-    "what", metavar="[drawn|hardened|training|savepoints|mirrors|two-phase-commit|MUTANT]", default="hardened"
+    "what", metavar="[drawn|hardened|training|savepoints|mirrors|failover|two-phase-commit|MUTANT]", default="hardened"
 )
 @bounds
 @click.option(
@@ -99,10 +99,14 @@ def check(context: click.Context, /, what: str, **options: Any) -> None:
     counts loop boundaries (3), `--failed-votes` failed copies and rounds that the launcher gives up, and
     `--store-losses` votes that are lost. If no fault is given, two crashes and one of each other fault may happen.
 
-    `mirrors` and `mirrors:GUARD` are savepoints on several machines, one for each rank, with M1 to M10. `--crashes` (2)
+    `mirrors` and `mirrors:GUARD` are savepoints on several machines, one for each rank, with M1 to M11. `--crashes` (2)
     counts lost machines, `--restarts` (1) replacements, `--suspicions` machines that are left behind, `--leaves`
     stops, `--hangs` failed ranks, `--failed-votes` failed copies, `--lost-replies` lost aborts, and `--stalls` waits
     that see no progress.
+
+    `failover` and `failover:GUARD` are the moves of the store among 3 machines, with F1 to F4, for each MIN of
+    `--nnodes`, with and without a checkpoint folder. `--iterations` counts ballots, `--link-faults` (1) cuts and
+    partitions, `--hangs` frozen machines, `--leaves` drained ones, and `--restarts` replacements and spares.
 
     Exit code: 0 all properties hold, 1 violated, 2 wrong usage, 3 undetermined: a limit or Ctrl-C came first.
     """

@@ -5,7 +5,7 @@ from typing import Any, NamedTuple
 
 from coxless_model.checker.results import Trace
 from coxless_model.checker.system import Action, State, System, violations
-from coxless_model.pictures import jobs
+from coxless_model.pictures import failover, jobs
 from coxless_model.pictures.knowledge import ENDS, known
 from coxless_model.pictures.lanes import lanes
 from coxless_model.pictures.remedies import remedy
@@ -13,6 +13,7 @@ from coxless_model.pictures.step import Step as Step
 from coxless_model.pictures.words import key, operation, reply, shortened
 from coxless_model.runs.claims import OWN
 from coxless_model.runs.itf import Deviation, TraceFile, execute
+from coxless_model.savepoints.failover.system import Failover
 from coxless_model.savepoints.mirrors.system import Mirrors
 from coxless_model.savepoints.system import Savepoints
 from coxless_model.spec.drawn import Drawn
@@ -55,7 +56,7 @@ class Scene(NamedTuple):
 
 def refuse_undrawable(system: System) -> None:
     """Raise NotDrawable if no run of the system has a picture."""
-    if not isinstance(system, Drawn | Hardened | Savepoints | Mirrors):
+    if not isinstance(system, Drawn | Hardened | Savepoints | Mirrors | Failover):
         raise NotDrawable(
             f"only runs of the store protocols and of savepoints have pictures, not those of {system.name}"
         )
@@ -96,6 +97,8 @@ def scene_of(system: System, run: Trace, broken: str = "", wrong: str = "") -> S
     marked = _broken(system, run, broken, wrong) if broken else None
     if isinstance(system, Savepoints | Mirrors):
         return Scene("A run of the model", "", "", *jobs.drawn(system, run), marked, None)
+    if isinstance(system, Failover):
+        return Scene("A run of the model", "", "", *failover.drawn(run), marked, None)
     placed = lanes(run)
     steps = tuple(step(lane, *each) for lane, each in zip(placed.acting, run.steps, strict=True))
     return Scene("A run of the model", "", "", placed.names, placed.store, steps, marked, None)

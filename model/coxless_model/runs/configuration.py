@@ -9,6 +9,9 @@ from typing import Any
 
 from coxless_model.checker.system import System
 from coxless_model.runs import names
+from coxless_model.savepoints.failover.state import GUARDS as FAILOVER_GUARDS
+from coxless_model.savepoints.failover.system import PROTOCOL as FAILOVER
+from coxless_model.savepoints.failover.system import Failover
 from coxless_model.savepoints.ledger import GUARDS as SAVEPOINT_GUARDS
 from coxless_model.savepoints.mirrors.state import EDITION
 from coxless_model.savepoints.mirrors.state import GUARDS as MIRROR_GUARDS
@@ -40,7 +43,7 @@ BOUNDS: Mapping[str, tuple[str, ...]] = {
 MOST_RANKS = 256
 """Of a trace. A search takes far fewer."""
 MOST_MACHINES = 8
-"""A state of `mirrors` may have a step for each subset of them."""
+"""A state of `mirrors` or `failover` may have a step for each subset of them."""
 MOST = 1_000_000
 """Of iterations, of each fault, and of every other bound."""
 SYSTEMS = "coxless.systems"
@@ -53,6 +56,7 @@ Configuration = Mapping[str, Any]
 _OF_SAVEPOINTS: Mapping[str, tuple[Any, Mapping[str, str]]] = {
     SAVEPOINTS: (Savepoints(), SAVEPOINT_GUARDS),
     MIRRORS: (Mirrors(), MIRROR_GUARDS),
+    FAILOVER: (Failover(), FAILOVER_GUARDS),
 }
 
 
@@ -141,7 +145,7 @@ def _savepoints(protocol: str, mutant: str, options: Configuration) -> System:
         raise ValueError(f"the {protocol} protocol knows no {', '.join(unknown)}; it knows {', '.join(known)}")
     for name, value in options.items():
         _check_number(name, value)
-    if protocol == MIRRORS and options.get("ranks", 0) > MOST_MACHINES:
+    if protocol != SAVEPOINTS and options.get("ranks", 0) > MOST_MACHINES:
         raise ValueError(f"ranks is {options['ranks']}: give a number from 1 to {MOST_MACHINES}")
     faults = {name: options[name] for name in usual.budgets._fields if name in options}
     system: System = usual._replace(

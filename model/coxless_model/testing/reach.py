@@ -4,6 +4,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 
 from coxless_model.checker.system import Action, State, System
+from coxless_model.savepoints.failover.system import Failover
 from coxless_model.savepoints.mirrors.system import Mirrors
 from coxless_model.spec.environment import Hardened
 from coxless_model.testing.run import Run, budgets
@@ -66,6 +67,8 @@ def count(reach: Reach, run: Run) -> None:
     if isinstance(run.system, Mirrors):
         reach.iterations.update({each.shared.ghost.last.tick for each in run.states if each.shared.ghost.last})
         reach.rejoins += sum(len({*after.shared.present} - {*before.shared.present}) for before, _, after in steps)
+    if isinstance(run.system, Failover):
+        reach.iterations.update({each.number for each in run.state.shared.ghost.chosen} - {0})
     if isinstance(run.system, Hardened):
         reach.rejoins += sum(_rejoins(*step) for step in steps)
 

@@ -10,6 +10,7 @@ from enum import Enum, auto
 from random import Random
 
 from coxless_model.checker.system import Action, System
+from coxless_model.savepoints.failover.system import Failover
 from coxless_model.savepoints.mirrors.system import Mirrors
 from coxless_model.spec.environment import Hardened
 from coxless_model.spec.store import REGISTER
@@ -139,6 +140,8 @@ class Walk:
 
 
 def _urgencies(system: System, kind: str) -> Sequence[float]:
+    if isinstance(system, Failover):  # any fault can strike in any step, and a ballot takes about ten
+        return URGENCIES if kind == "restarts" else JOB_URGENCIES
     is_rare = kind in ("restarts", "lost_replies", UNBUDGETED)
     return JOB_URGENCIES if isinstance(system, Mirrors) and not is_rare else URGENCIES
 

@@ -41,10 +41,11 @@ TWO_LOSSES = Mirrors(2, 2, Budgets(crashes=2, restarts=1))
 WITH_ITS_MIRROR = Mirrors(3, 1, Budgets(crashes=2))
 HAND_OVERS = Mirrors(3, 1, Budgets(leaves=3))
 CUT_SHORT = Mirrors(2, 2, Budgets(crashes=1, leaves=1))
+WAKES_ALONE = Mirrors(2, 2, Budgets(crashes=1, suspicions=1))
 LONGER = Mirrors(2, 3, Budgets(crashes=1, restarts=1, hangs=1))
 LARGER = (
     *(Mirrors(3, 2, each) for each in ONE_FAULT),
-    *(TWO_LOSSES, WITH_ITS_MIRROR, HAND_OVERS, CUT_SHORT, LONGER),
+    *(TWO_LOSSES, WITH_ITS_MIRROR, HAND_OVERS, CUT_SHORT, WAKES_ALONE, LONGER),
     Mirrors(4, 1, Budgets(crashes=1, restarts=1)),
 )
 BOUNDS = {
@@ -60,13 +61,14 @@ BOUNDS = {
     "drop_older": LONGER,
     "follow_no": RANK_FAILS,
     "repeat_abort": LOST_ABORT,
+    "doubt_memory": WAKES_ALONE,
     "look_in_folder": CUT_SHORT,
     **dict.fromkeys(("rescue", *GUARD_OF.values()), STALL),
 }
 """For the mutants that need more than one loss."""
 OF_THE_PLANNER = (
     *("only_committed", "only_whole", "two_keepers", "keepers_stay"),
-    *("ask_store", "use_checkpoint", "look_in_folder"),
+    *("ask_store", "use_checkpoint", "look_in_folder", "doubt_memory"),
 )
 
 

@@ -15,6 +15,8 @@ from coxless_model import hypothesis_machine
 from coxless_model.cli.bounds import FAULTS, bounds, spelled, system_asked_for
 from coxless_model.cli.scope import bounds_in_words
 from coxless_model.cli.trace_files import WrongInput
+from coxless_model.savepoints.failover.system import PROTOCOL as FAILOVER
+from coxless_model.savepoints.failover.system import Failover
 from coxless_model.savepoints.mirrors.system import PROTOCOL as MIRRORS
 from coxless_model.savepoints.mirrors.system import Mirrors
 from coxless_model.savepoints.system import PROTOCOL as SAVEPOINTS
@@ -33,6 +35,10 @@ from coxless_traces.training.savepoints.runs import LockstepRun
 SIZES = {"ranks": 3, "iterations": 3}
 OF_JOBS = {
     SAVEPOINTS: ({"ranks": 3, "iterations": 8}, {"crashes": 10, "failed_votes": 3, "store_losses": 3, "stalls": 3}),
+    FAILOVER: (
+        {"ranks": 3, "iterations": 12},
+        {"crashes": 1, "hangs": 2, "link_faults": 3, "leaves": 1, "restarts": 2},
+    ),
     MIRRORS: (
         {"ranks": 3, "iterations": 4},
         {
@@ -51,7 +57,7 @@ OF_JOBS = {
 
 
 @click.command()
-@partial(subject_options, subjects="[hardened|savepoints|mirrors|MUTANT]")
+@partial(subject_options, subjects="[hardened|savepoints|mirrors|failover|MUTANT]")
 @click.option(
     "--max-examples",
     type=click.IntRange(1),
@@ -76,7 +82,8 @@ def hypothesis(
     to do what the model does. A run that fails is shrunk, and saved as a trace.
 
     Unless you say otherwise, there are 3 ranks and 3 iterations, and each fault that the protocol tolerates may happen
-    once. A mutant has its own bounds. `savepoints`, `mirrors` and their mutants have longer runs, with more faults.
+    once. A mutant has its own bounds. `savepoints`, `mirrors`, `failover` and their mutants have longer runs, with more
+    faults.
 
     Exit code: 0 no run failed, 1 one did, 2 wrong usage, or the store does not answer, 130 Ctrl-C.
     """
@@ -103,23 +110,25 @@ def hypothesis(
     context.exit(code)
 
 
-def _subject(what: str, kind: str, options: dict[str, Any]) -> Hardened | Savepoints | Mirrors:
+def _subject(what: str, kind: str, options: dict[str, Any]) -> Hardened | Savepoints | Mirrors | Failover:
     if (protocol := spelled(what).partition(":")[0]) not in OF_JOBS:
         return subject(what, kind, options, SIZES, hypothesis_machine.EVERY_FAULT)
     sizes, faults = OF_JOBS[protocol]
     usual = sizes | (faults if all(options[fault] is None for fault in FAULTS) else {})
     system = system_asked_for(what, options | {name: value for name, value in usual.items() if options[name] is None})
-    assert isinstance(system, Savepoints | Mirrors)
+    assert isinstance(system, Savepoints | Mirrors | Failover)
     if system.missing and kind != MODEL:
         raise click.UsageError(f"the library is not the mutant {what}, so they differ: leave out --target")
     return system
 
 
-def _new_runs(system: Hardened | Savepoints | Mirrors, store: Target | None, stack: ExitStack) -> Callable[[], Run]:
+def _new_runs(
+    system: Hardened | Savepoints | Mirrors | Failover, store: Target | None, stack: ExitStack
+) -> Callable[[], Run]:
     if isinstance(system, Hardened):
         return partial(new_run, system, store)
     if store is None:
         return partial(Run, system)
-    if isinstance(system, Mirrors):
+    if isinstance(system, Mirrors | Failover):
         return partial(LockstepRun, system, with_crew(store))
     return partial(LockstepRun, system, stack.enter_context(Voter(with_crew(store))))

@@ -18,6 +18,8 @@ from coxless_model.cli.trace_files import WrongInput, opened_trace
 from coxless_model.pictures.words import explained, shortened
 from coxless_model.runs import claims, itf
 from coxless_model.runs.opening import Opened
+from coxless_model.savepoints.failover.state import DUTIES as FAILOVER_DUTIES
+from coxless_model.savepoints.failover.system import Failover
 from coxless_model.savepoints.ledger import DUTIES
 from coxless_model.savepoints.mirrors.system import Mirrors
 from coxless_model.savepoints.mirrors.waits import GUARD_OF
@@ -36,6 +38,7 @@ from coxless_traces.replay.stale_store import VISIBLE
 from coxless_traces.replay.stale_store import damage as damage_of
 from coxless_traces.replay.targets import Target, Torch
 from coxless_traces.replay.words import mismatch_in_words, step_in_words
+from coxless_traces.training.savepoints.failover import FailoverLockstep
 from coxless_traces.training.savepoints.jobs.lockstep import JobLockstep
 from coxless_traces.training.savepoints.lockstep import Voter
 from coxless_traces.training.savepoints.plans import plan_differences
@@ -86,6 +89,7 @@ def replay(
     hardened protocol. A trace of `coxless check training` needs no store: the library's training machine takes its
     steps. A trace of `coxless check savepoints` runs on the library's ledger, on slots in memory and on a crew of one.
     One of `mirrors` or of a `JobScenario` runs on real launchers, with their slots, mirrors and checkpoints.
+    One of `failover` runs on their voters.
 
     Exit code: 0 they agree, 1 they differ, 2 wrong usage, or a trace or store that cannot be used, 130 Ctrl-C.
     """
@@ -128,14 +132,14 @@ def _replay_any(trace: Opened, store: Callable[[], Target], *, processes: bool, 
         raise WrongInput(
             f"{source} has {len(run.states[0].ranks)} ranks, and --processes takes {MOST_PROCESSES}: leave it out"
         )
-    target = store() if isinstance(system, Drawn | Hardened | Savepoints | Mirrors) else None
+    target = store() if isinstance(system, Drawn | Hardened | Savepoints | Mirrors | Failover) else None
     click.secho(file.title, bold=True)
     click.echo(file.prose)
     if isinstance(system, Mirrors) and system.edition == 1:
         return _replay_plans(system, trace, quiet)
     if target is None:
         return _replay_without_store(trace, quiet)
-    if isinstance(system, Savepoints | Mirrors):
+    if isinstance(system, Savepoints | Mirrors | Failover):
         return _replay_savepoints(system, trace, target, quiet)
     if isinstance(system, Drawn):
         return _replay_drawn(system, file, run, target, quiet, raw)
@@ -177,10 +181,12 @@ def _replay_plans(system: Mirrors, trace: Opened, quiet: bool) -> int:
     return int(bool(file.broken) and not system.missing)
 
 
-def _replay_savepoints(system: Savepoints | Mirrors, trace: Opened, store: Target, quiet: bool) -> int:
+def _replay_savepoints(system: Savepoints | Mirrors | Failover, trace: Opened, store: Target, quiet: bool) -> int:
     _, file, _, run = trace
     if isinstance(system, Mirrors):
         mismatch = replayed(JobLockstep(system.ranks, with_crew(store)), _with_deadlines(system, run))
+    elif isinstance(system, Failover):
+        mismatch = replayed(FailoverLockstep(), run.steps)
     else:
         with Voter(with_crew(store)) as voter:
             mismatch = first_mismatch(system.ranks, run.steps, voter)
@@ -191,7 +197,7 @@ def _replay_savepoints(system: Savepoints | Mirrors, trace: Opened, store: Targe
     click.echo(mismatch or f"{len(run.actions)} steps, no difference")
     if not system.missing:
         return int(bool(mismatch or file.broken))
-    if system.missing in DUTIES:
+    if system.missing in (*DUTIES, *FAILOVER_DUTIES):
         click.echo(f"{system.missing} is a duty of the machine's callers, which a replay does not run")
         return 0
     if system.missing in GUARD_OF.values() and not mismatch:

@@ -13,12 +13,12 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from coxless import Iteration, StoreUnreachableError
+from coxless._internal.processes import pid_namespace
 from coxless._internal.stacks import STACK_SIGNAL
 from coxless.launcher.events import RestartPolicy
 from coxless.launcher.output import OutputForwarder
 from coxless.launcher.rank_process import RankProcess, state_of
 from coxless.launcher.supervisor import Supervisor
-from coxless.launcher.watch import claims
 from coxless.protocol import keys
 from coxless.protocol.notes import ENDED, HUNG, Eviction, parse_as
 from coxless.runtime.config import REJOIN_TIMEOUT
@@ -146,7 +146,7 @@ class World:
             (Keeper, lambda *_, **__: None),  # it needs the sockets of `loops/savepoints/`
             (connect, self._connect),
             (state_of, self._state_of),
-            (claims._kernel, lambda: ""),  # each process has a host of its own
+            (pid_namespace, lambda: ""),  # each process has a host of its own
             (meet_launcher, lambda: None),  # it would register handlers in the real process
             *Gloo(self.network).standins(),
             *Probes(self.network).standins(),

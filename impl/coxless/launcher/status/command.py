@@ -13,6 +13,7 @@ from rich.live import Live
 
 from coxless.errors import StoreUnreachableError
 from coxless.launcher.status.diagnosis import STILL, report_on
+from coxless.launcher.status.locating import JobSource
 from coxless.launcher.status.look import look_at
 from coxless.launcher.status.observation import Observation, observe
 from coxless.launcher.status.report import Report
@@ -33,7 +34,7 @@ def status(address: str, *, watch: bool, as_json: bool) -> int:
     """Print what the crew at the address does.
 
     Args:
-        address: Of its store.
+        address: Of its store or one of its machines, or its checkpoint folder.
         watch: Go on until Ctrl-C.
         as_json: Print a JSON object; with `watch` one in each line.
 
@@ -44,7 +45,7 @@ def status(address: str, *, watch: bool, as_json: bool) -> int:
         CoxlessError: The store cannot be reached, or holds what no crew wrote.
         ValueError: The text is not an address.
     """
-    source = Source(address)
+    source = JobSource(address)
     try:
         if watch:
             _watch(source, as_json=as_json)

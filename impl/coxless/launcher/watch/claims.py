@@ -14,9 +14,9 @@ import socket
 import time
 from collections.abc import Callable, Iterable
 from enum import Enum, auto
-from pathlib import Path
 from typing import NamedTuple
 
+from coxless._internal.processes import pid_namespace
 from coxless.errors import CorruptStoreError, CoxlessError
 from coxless.launcher.dead_marks import present_run
 from coxless.launcher.events import Kind
@@ -132,7 +132,7 @@ class Claims:
         """Set it when the ranks are being stopped. A newcomer then waits for their end."""
         self._ranks = list(ranks)
         self._prefix = prefix_of(run_id) if run_id else ""
-        self._mine = Claim(os.urandom(8).hex(), socket.gethostname(), os.getpid(), _kernel(), interval)
+        self._mine = Claim(os.urandom(8).hex(), socket.gethostname(), os.getpid(), pid_namespace(), interval)
         self._released: set[int] = set()
 
     def _key(self, rank: Rank) -> str:
@@ -261,12 +261,3 @@ def _crew(connection: Connection, prefix: str) -> CrewView | None:
         return CrewView(connection, prefix) if prefix else None
     except CorruptStoreError:  # the ranks will say so
         return None
-
-
-def _kernel() -> str:
-    try:
-        if os.readlink("/proc/self") != str(os.getpid()):  # /proc is that of another namespace
-            return ""
-        return f"{Path('/proc/sys/kernel/random/boot_id').read_text().strip()} {os.readlink('/proc/self/ns/pid')}"
-    except OSError:
-        return ""

@@ -41,7 +41,9 @@ class Watcher:
         """A finding: other launchers of the run keep savepoints of the `script`. Set it if that is known before."""
         self._script, self._prefix = script, prefix_of(run_id) if run_id else ""
         self._ranks = list(ranks)
-        self._address = address
+        self.address = address
+        """Of the store. Set it when that moves."""
+        self._connected_to = address
         self._interval = min(max(1.0, world_size / _RANKS_A_SECOND), _LONGEST_INTERVAL)
         self.claims = Claims(self._ranks, run_id, self._interval)
         self.groups = ProcessGroups(self._ranks, world_size, join_timeout)
@@ -58,7 +60,7 @@ class Watcher:
         """
         try:
             # The ranks log an outage.
-            connection = connection_to(self._address, outage=Outage(logging.DEBUG))
+            connection = connection_to(self.address, outage=Outage(logging.DEBUG))
             # The thread releases the claims, so it runs whatever happens here.
             self._thread = threading.Thread(target=self._run, args=(connection,), name="coxless-watcher", daemon=True)
             try:
@@ -73,7 +75,7 @@ class Watcher:
         except (ConnectionBroken, RuntimeError) as error:  # all errors of torch's stores
             reason = str(error).partition("\n")[0] or "the connection broke"
             raise StoreUnreachableError(
-                f"the store at {redacted(self._address)} failed before any rank was started, so start again: {reason}"
+                f"the store at {redacted(self.address)} failed before any rank was started, so start again: {reason}"
             ) from None
 
     def _prepare(self, connection: Connection, cancelled: Callable[[], bool]) -> None:
@@ -128,6 +130,10 @@ class Watcher:
             if self._farewell is not None:
                 break
             try:
+                if (address := self.address) != self._connected_to:
+                    old, connection = connection, connection_to(address, outage=Outage(logging.DEBUG))
+                    self._connected_to = address
+                    old.close()
                 if connection.broken:
                     connection.reconnect(time.monotonic() + 1.0)
                     looked = time.monotonic()

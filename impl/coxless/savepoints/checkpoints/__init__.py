@@ -1,6 +1,7 @@
 """Savepoints in a folder or a bucket, which several machines write together. See docs/reference/formats.md.
 
 folder.py       which checkpoint is resumed, how one is committed, and which ones stay. Start here
+ownership.py    which job may write, and the leases that keep another one out
 catalogue.py    the names of the files, and what a listing says about each checkpoint
 manifest.py     the files that make a part and a checkpoint count
 files.py        writing and verifying files in pieces, with checksums

@@ -19,6 +19,7 @@ from coxless.stores.objects import PART, Url
 
 Place = Path | Url
 
+FULL = errno.ENOSPC, errno.EDQUOT
 _GONE = FileNotFoundError, NotADirectoryError
 _NO_RENAME = {errno.ENOSYS, errno.EOPNOTSUPP, errno.EPERM, errno.EXDEV, errno.EINVAL, errno.EEXIST}
 PIECE_BYTES = 4 << 20
@@ -189,6 +190,17 @@ def put(folder: Place, name: str, content: bytes) -> None:
     with Files(folder, lambda: None, shared=True) as files:
         files.create(name).write(content)
         files.sync()
+
+
+def overwrite(folder: Place, name: str, text: bytes) -> None:
+    """As `put`, for JSON that has to be renewed on a full disk too. There it reuses the block of the old file."""
+    try:
+        put(folder, name, text)
+    except OSError as error:
+        if error.errno not in FULL or not isinstance(folder, Path) or not (folder / name).exists():
+            raise
+        with (folder / name).open("r+b") as file:
+            file.write(text.ljust(os.fstat(file.fileno()).st_size))
 
 
 def names_in(folder: Place) -> list[str]:

@@ -4,8 +4,6 @@ Each machine writes its part, and then looks for the others. The last to finish 
 the manifest, and prunes. All of that follows from the parts, so anybody may do it, also twice.
 """
 
-import errno
-import json
 import logging
 import math
 import operator
@@ -34,14 +32,13 @@ from coxless.savepoints.checkpoints.catalogue import (
 )
 from coxless.savepoints.checkpoints.files import Files, Place
 from coxless.savepoints.checkpoints.manifest import MANIFEST, Manifest, Saved
+from coxless.savepoints.checkpoints.ownership import OWNER, Owner, read_owner, write_owner
 from coxless.savepoints.checkpoints.weights import Weights, non_finite, survey
 from coxless.savepoints.progress import count, expect
 from coxless.savepoints.slots import Reader
 
 logger = logging.getLogger(__name__)
 
-_OWNER = ".owner"
-"""This file names the one job that may write to the folder, and tells its machines which parts are damaged."""
 _CACHED = 5.0
 """Seconds for which a network file system may hide another machine's claim."""
 
@@ -66,6 +63,12 @@ class Folder:
         self.path = place
         self.job = os.urandom(8).hex()
         """Set it to the same on all machines. The run id does not do: a job that is submitted again has the same."""
+        self.crew = ""
+        """See `Owner.crew`."""
+        self.acquire: Callable[[Callable[[], None]], None] = lambda progress: None
+        """Called before the folder is taken over. It raises CheckpointError if that is not allowed."""
+        self.fence: Callable[[], None] = lambda: None
+        """Called before a write begins and before it counts. It raises CheckpointError if this machine is left out."""
         self.keep = keep
         self.released = False
         """Whether elastic functions of an earlier release have left checkpoints, to be resumed if no other is."""
@@ -75,7 +78,7 @@ class Folder:
     def take(
         self, passed_over: Mapping[str, str] = {}, progress: Callable[[], None] = lambda: None
     ) -> Checkpoint | None:
-        """Make the folder, take it over from any other job, and return its newest checkpoint. One machine calls this.
+        """Make the folder, take it over from an earlier job, and return its newest checkpoint. One machine calls this.
 
         Args:
             passed_over: The names of checkpoints that `open_part` has found damaged, each with the reason.
@@ -91,20 +94,21 @@ class Folder:
                 known = self._check_owner()
             except CheckpointError:
                 known = None
+            if known is None:
+                self.acquire(progress)
             damaged = set(known or ())
             steps = self._list(damaged, claimed=False)
             self.released = legacy.has_elastic(self.path)
             if not steps and not self.released:
                 legacy.refuse_others(self.path)
-                if known is None and _OWNER in files.names_in(self.path):
+                if known is None and OWNER in files.names_in(self.path):
                     self._warn(f"there is no checkpoint to resume: an earlier job has left none in {self.path}")
             for step in steps:
                 for found in step.found.values():
                     if found.name in passed_over:
                         damaged.update(found.manifest.parts if found.manifest else found.parts)
-            if damaged != known:
-                claim = {"job": self.job, "run": self._run_id, "damaged": sorted(damaged)}
-                files.put(self.path, _OWNER, json.dumps(claim).encode())
+            if damaged != known or read_owner(self.path).ended:
+                write_owner(self.path, Owner(self.job, self._run_id, tuple(sorted(damaged)), self.crew))
             steps = self._list(damaged)  # anew: until the claim, another job could commit and prune
             newest = self._newest(steps, passed_over, progress)
             if known is None:  # later, it may be a write of another machine
@@ -167,7 +171,7 @@ class Folder:
                     opened.callback(os.close, descriptors[-1])
                 opened.pop_all()
         except ValueError:
-            (self.path / _OWNER).read_bytes()  # a disk that is no longer mounted is an outage
+            (self.path / OWNER).read_bytes()  # a disk that is no longer mounted is an outage
             raise
         return descriptors
 
@@ -205,7 +209,7 @@ class Folder:
                         found = self._complete(saved, slots, progress, copied)
                         break
                     except OSError as error:
-                        if error.errno not in (errno.ENOSPC, errno.EDQUOT) or not self._make_room(saved):
+                        if error.errno not in files.FULL or not self._make_room(saved):
                             raise
                         if not slots and not self._written(self._find(saved)) >= parts.keys():
                             raise  # the next write has the room
@@ -253,6 +257,7 @@ class Folder:
         """Write the parts that are missing, and commit if no other is."""
         if (found := self._find(saved)).manifest:
             return found
+        self.fence()
         whole = [*map(ranks_of, found.step.records(each for each in found.parts if ranks_of(each) in slots))]
         if missing := {catalogue.new_part(saved, ranks): part for ranks, part in slots.items() if ranks not in whole}:
             self._write(saved, missing, progress, copied)
@@ -288,17 +293,18 @@ class Folder:
     def _check_owner(self) -> set[str]:
         """Return the damaged parts. Raises CheckpointError unless the folder is this job's."""
         try:
-            claim = json.loads((self.path / _OWNER).read_bytes())
-            if claim["job"] == self.job:
-                return set(claim["damaged"])
-            run = ascii(claim["run"])
+            owner = read_owner(self.path)
         except FileNotFoundError:
             raise CheckpointError(
-                f"{self.path / _OWNER} is gone: the folder was deleted, or its disk is no longer mounted"
+                f"{self.path / OWNER} is gone: the folder was deleted, or its disk is no longer mounted"
             ) from None
-        except (ValueError, TypeError, LookupError):
-            run = "unknown"
-        raise CheckpointError(f"another job (run {run}) has taken over {self.path}. Give each job a folder of its own")
+        if owner.job != self.job:
+            raise owner.taken(self.path)
+        return set(owner.damaged)
+
+    def _check_before_publishing(self) -> None:
+        self._check_owner()
+        self.fence()
 
     def _find(self, saved: Saved) -> Found:
         return Step(self.path, folder_of(saved), self._check_owner()).of(saved)
@@ -306,8 +312,8 @@ class Folder:
     def _list(self, damaged: set[str], *, claimed: bool = True) -> list[Step]:
         """Return the steps, the newest first."""
         names = files.names_in(self.path)
-        if claimed and _OWNER not in names:  # an outage must not look like an empty folder
-            raise OSError(f"its listing lacks {_OWNER}, which this job has written")
+        if claimed and OWNER not in names:  # an outage must not look like an empty folder
+            raise OSError(f"its listing lacks {OWNER}, which this job has written")
         steps = [Step(self.path, name, damaged) for name in names if STEP.fullmatch(name)]
         return sorted(steps, key=lambda each: each.step, reverse=True)
 
@@ -390,7 +396,7 @@ class Folder:
             for record, output in zip(records, outputs, strict=True):
                 record.files.update(output.sync())
             progress()
-            self._check_owner()
+            self._check_before_publishing()
         for record in records:  # an error deletes nothing from here on: another machine may have seen the record
             files.put(self.path / folder_of(saved), f"{record.parts[0]}/{RECORD}", record.encoded())
 
@@ -419,11 +425,11 @@ class Folder:
             weights = Weights(slots, tensors, held.keys(), output)
             weights.write(found.home, key_of(saved), ranks_of(parts[0]))
             _verify(saved, held)
-            self._check_owner()
+            self._check_before_publishing()
             written = output.sync()
         for key, reason in weights.left_out.items():
             self._warn(f"the weights in the checkpoints lack {key!r}: {reason}. Resuming works")
-        self._check_owner()
+        self._check_before_publishing()
         found.manifest = Manifest(saved, counts, parts, checksums | written, [], [])
         files.put(step.path, found.home + MANIFEST, found.manifest.encoded())
         step.sizes.update({name: each.size for name, each in written.items()})

@@ -7,6 +7,7 @@ records.py      the reports and plans that go through the store
 node.py         the thread for the state machine's blocking tasks
 messenger.py    the thread for its notices, and notices.py their types
 membership.py   the launcher's place in the crew, and alone.py in a crew of one
+mandate.py      keeps that crew to its term, where the store can move
 wire.py         calls between launchers, and peers.py their addresses and links
 transfer.py     copying slots from another machine
 news.py         the log and the events, and bulletin.py what `coxless status` reads

@@ -6,7 +6,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from functools import partial
 from typing import Any, NamedTuple, Protocol, TypeVar
 
@@ -15,6 +15,8 @@ import xxhash
 from coxless.errors import CheckpointError, CorruptStateError, CoxlessError, SupersededError
 from coxless.protocol.text import printable
 from coxless.runtime.peers.links import Listener
+from coxless.savepoints.checkpoints import Folder
+from coxless.savepoints.checkpoints.ownership import JobEndedError, read_owner
 from coxless.savepoints.cluster import peers
 from coxless.savepoints.cluster.alone import Alone
 from coxless.savepoints.cluster.membership import Membership, MissedTheEndError, VoteNeededError
@@ -25,10 +27,12 @@ from coxless.savepoints.cluster.wire import Wire
 from coxless.savepoints.interval import mirror_cost
 from coxless.savepoints.launcher.archiver import Archiver, Progress
 from coxless.savepoints.launcher.driver import Driver
+from coxless.savepoints.launcher.leaseholder import Leaseholder
 from coxless.savepoints.lifecycle import effects as do
 from coxless.savepoints.lifecycle import events as on
 from coxless.savepoints.lifecycle.state import Phase
 from coxless.savepoints.lifecycle.tasks import is_interrupted, name_of
+from coxless.stores.blocking_calls import Attempt
 from coxless.stores.listening import bind, listen
 
 logger = logging.getLogger(__name__)
@@ -87,11 +91,14 @@ class Node:
         self._driver, self._opened = driver, ExitStack()
         self._has_crew, self._checked_at = False, 0.0
         self._bound: socket.socket | None = None
+        self._lease: Leaseholder | None = None
         self._rendezvous: Any = None
         """The store at which the ranks of a start meet, on its first machine."""
 
     def start(self) -> None:
         """Take part until the launcher has left."""
+        if self.archiver.folder is not None:
+            self._lease = Leaseholder(self._driver, self.archiver.folder)
         threads = {"commits": self._run, "notices": self.messenger.run}
         for name, run in (threads if self._driver.job.alone else threads | {"link": self.messenger.watch_link}).items():
             threading.Thread(target=self._guarded, args=(run,), name=f"coxless-{name}", daemon=True).start()
@@ -137,7 +144,7 @@ class Node:
                 "this machine was taken for lost, and the others have finished without it", obsolete=True
             )
         except (CoxlessError, OSError, ValueError) as error:
-            result = on.CrewLost(str(error))
+            result = on.CrewLost(str(error), obsolete=isinstance(error, JobEndedError))
         if isinstance(result, on.CrewLost):
             self._has_crew = False
         if result is not None:
@@ -147,7 +154,7 @@ class Node:
         match task:
             case do.Join():
                 self.member, self._has_crew = self._join(), True
-                return on.Joined(self.member.view)
+                return on.Joined(self._view())
             case do.Vote():
                 return self._vote(task)
             case do.SendReport():
@@ -161,6 +168,8 @@ class Node:
                 return on.TaskDone()
         try:
             return self._transfer(task)
+        except JobEndedError:
+            raise
         except CheckpointError as error:
             return on.TaskFailed(str(error), on.Trouble.FATAL)
         except (OSError, RuntimeError, CorruptStateError) as error:
@@ -218,10 +227,27 @@ class Node:
 
     def _vote(self, vote: do.Vote) -> on.Decided:
         self._driver.journal.vote(self.member.iteration, self.member.view, vote)
-        return on.Decided(self.member.vote(vote), self.member.view)
+        decision = self.member.vote(vote)
+        if decision.store_lost and self._driver.state.ring.start and (folder := self.archiver.folder) is not None:
+            self._refuse_ended(folder)
+        return on.Decided(decision, self._view())
+
+    def _view(self) -> on.View:
+        if self.archiver.folder is not None:
+            self.archiver.folder.crew = self.member.view.crew
+        return self.member.view
+
+    def _refuse_ended(self, folder: Folder) -> None:
+        """Raises CheckpointError if the folder says that the job has ended. If it hangs, the plan asks again."""
+        look = Attempt(partial(read_owner, folder.path))
+        with suppress(OSError):
+            if look.ended(self._driver.state.config.silence) and (owner := look.result()).job:
+                owner.check_running(folder.job, folder.path)
 
     def _look(self) -> None:
         self.member.look()
+        if self._lease is not None and self._lease.loss and not self._driver.state.fatal:
+            self._driver.dispatch(on.Fatal(self._lease.loss))
         if self.member.has_joiner and not self._driver.state.ring.has_joiner:
             self._driver.dispatch(on.JoinerSeen())
 
@@ -259,7 +285,7 @@ class Node:
 
     def await_records(self) -> on.Reported | on.Planned:
         """Wait for all reports on the first member, and for its plan on the others."""
-        me, members, _ = self.member.view
+        me, members = self.member.view[:2]
         if members[0] == me.member:
             return on.Reported(tuple(self._await(Report, each) for each in members))
         return self.planned(self._await(Plan, members[0]))
@@ -300,6 +326,8 @@ class Node:
         if self._bound is not None:
             self._bound.close()
         self.archiver.close()
+        if self._lease is not None:
+            self._lease.close()
 
     # --- Transfers
 

@@ -13,6 +13,7 @@ from coxless.savepoints.cluster.wire import Check
 from coxless.stores.address import TcpAddress, host_and_port, is_loopback, parse
 
 T = TypeVar("T")
+M = TypeVar("M")
 
 FAN_OUT = 8
 _PROBED = 32
@@ -27,11 +28,12 @@ def own_address(store: str) -> str:
     remote = [each for each in ends if each is not None and not each.is_local]
     if not remote or not is_loopback(address):
         return address
-    found = [*map(_source_of_route, remote), *(address_of_interface(name) for _, name in socket.if_nameindex())]
+    found = [*map(source_of_route, remote), *(address_of_interface(name) for _, name in socket.if_nameindex())]
     return next((each for each in found if each and not is_loopback(each)), address)
 
 
-def _source_of_route(end: TcpAddress) -> str | None:
+def source_of_route(end: TcpAddress) -> str | None:
+    """This machine's address on the way to another one; None if there is no route."""
     with suppress(OSError):
         family, kind, _, _, address = socket.getaddrinfo(end.host, end.port, type=socket.SOCK_DGRAM)[0]
         with socket.socket(family, kind) as route:
@@ -70,11 +72,11 @@ def children(machines: Sequence[Machine], place: int, root: int) -> list[Machine
     return [machines[(root + each) % count] for each in range(first, min(first + FAN_OUT, count))]
 
 
-def call_all(machines: Sequence[Machine], call: Callable[[Machine], T]) -> list[T]:
+def call_all(machines: Sequence[M], call: Callable[[M], T]) -> list[T]:
     """Call the machines at the same time. Raises OSError if one has not answered: the others may have."""
     answers, errors = [], []
 
-    def attempt(machine: Machine) -> None:
+    def attempt(machine: M) -> None:
         try:
             answers.append(call(machine))
         except OSError as error:

@@ -4,6 +4,7 @@
 - M2: When a plan is committed, each part is on two machines that stay, or on the only one.
 - M3: A job never starts from step 0 while a machine or the store knows of a committed savepoint.
 - M9: A job that ends or is stopped keeps its newest whole state, committed or not.
+- M11: The memory of machines that were left behind never wins over a newer checkpoint.
 """
 
 from collections import Counter
@@ -15,6 +16,7 @@ from coxless.savepoints.cluster import identity
 from coxless.savepoints.cluster.blame import Verdict, cut_off, judge
 from coxless.savepoints.cluster.records import (
     NO_CHECKPOINT,
+    Absence,
     Action,
     Ending,
     Machine,
@@ -62,6 +64,8 @@ class Fallback(NamedTuple):
     """The step of a savepoint that this run has committed, if the store knows of one."""
     error: str = ""
     """Why the checkpoint folder cannot be used."""
+    unread: bool = False
+    """With that error, it may hold a newer checkpoint."""
 
 
 def plan(reports: Sequence[Report], limits: Limits, fallback: Fallback | None = None) -> Plan | None:
@@ -98,7 +102,9 @@ def plan(reports: Sequence[Report], limits: Limits, fallback: Fallback | None = 
     size = sum(each.machine.ranks for each in reports)
     here = f"{size} of {limits.full} ranks have a machine"
     needs = f"at least {limits.least}" if limits.least < limits.full else "all, unless it has --nnodes MIN:MAX"
-    if obstacle := dict(past.refused).get(size, f"the job needs {needs}" * (size < limits.least)):
+    if obstacle := dict(past.refused).get(size, f"the job needs {needs}" * (size < limits.least)) or _doubt(
+        reports, past
+    ):
         if left <= 0:
             reason = f"after {waited:.0f} s (--rejoin-timeout and --advance-timeout) only {here}: {obstacle}"
             return _end(draft, reports, Ending(Outcome.FAILED, reason))
@@ -107,9 +113,25 @@ def plan(reports: Sequence[Report], limits: Limits, fallback: Fallback | None = 
     if size < (past.size or limits.full) and waited < patience:
         note = f"{here}: unless more come within {patience - waited:.0f} s, the job goes on with these"
         return draft._replace(note=note, delay=patience - waited)
-    if whole is not None and whole == latest and _uploaded(reports, latest) is None:
+    if whole is not None and whole == latest and _uploaded(reports, latest) is None and not _may_be_stale(reports):
         return _start(draft, reports, limits)
     return None if fallback is None else _fall_back(draft, reports, limits, fallback)
+
+
+def _may_be_stale(reports: Sequence[Report]) -> bool:
+    """Whether some machine was away, and none has trained with the job all along."""
+    present = [each for each in reports if each.absence is Absence.NONE]
+    return len(present) < len(reports) and not any(each.pause for each in present)
+
+
+def _doubt(reports: Sequence[Report], past: Past) -> str:
+    """Why these machines must not go on alone: neither their number, the store nor a folder vouches for them."""
+    if 2 * len(reports) > past.machines or any(e.checkpoints or e.absence is not Absence.STORE_LOST for e in reports):
+        return ""
+    return (
+        "the store has lost its data, and the other machines may have finished the job. If they have not, start their "
+        "replacements. A job with --checkpoint can tell by itself"
+    )
 
 
 def savepoints_in(reports: Sequence[Report]) -> tuple[Saved | None, Saved | None]:
@@ -240,6 +262,9 @@ def _fall_back(draft: Plan, reports: Sequence[Report], limits: Limits, fallback:
         return draft._replace(
             action=Action.LOAD, saved=fallback.saved, parts=parts, checkpoint=fallback.name, note=note
         )
+    if fallback.unread and _may_be_stale(reports):
+        reason = f"the job may have gone on without these machines, and only its checkpoints can tell: {fallback.error}"
+        return _end(draft, reports, Ending(Outcome.FAILED, reason))
     # A job that has begun without a checkpoint needs none now, and may have left parts of one in a hand-over.
     error = fallback.error if lost or not any(each.pause for each in reports) else ""
     if whole is None and ((lost and not limits.start_over) or error):

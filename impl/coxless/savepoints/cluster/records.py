@@ -141,6 +141,15 @@ class Pause(NamedTuple):
     """Of the last savepoint (s)."""
 
 
+class Absence(StrEnum):
+    """Why a machine's memory may be older than the job's state."""
+
+    NONE = auto()
+    LEFT_BEHIND = auto()
+    STORE_LOST = auto()
+    """Other machines are missing, and the store no longer knows whether they have gone on."""
+
+
 class Report(NamedTuple):
     """A machine between two starts."""
 
@@ -176,6 +185,9 @@ class Report(NamedTuple):
     """The deadline (s) that its last set-up has exceeded."""
     uptime: float = 0.0
     line: Line = ()
+    absence: Absence = Absence.NONE
+    checkpoints: bool = False
+    """It has a checkpoint folder."""
 
 
 class Action(StrEnum):

@@ -13,9 +13,9 @@ import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
+from typing import Protocol
 
 from coxless.errors import CoxlessError
-from coxless.savepoints.cluster.records import Machine
 from coxless.savepoints.images import Extent
 from coxless.savepoints.messages import Message
 
@@ -32,6 +32,26 @@ _BUFFER = 512 << 10
 _SLICE = 0.2
 _HANDSHAKE = 3.0
 """Seconds."""
+
+
+class Callee(Protocol):
+    """Where another launcher's `Wire` listens."""
+
+    @property
+    def member(self) -> str:
+        """A name that no other launcher has."""
+
+    @property
+    def address(self) -> str:
+        """An IP address."""
+
+    @property
+    def port(self) -> int:
+        """Its TCP port."""
+
+    @property
+    def secret(self) -> str:
+        """It answers only calls that begin with this."""
 
 
 class Wire:
@@ -57,7 +77,7 @@ class Wire:
         self._closed = threading.Event()
         threading.Thread(target=self._accept, name="coxless-peers", daemon=True).start()
 
-    def call(self, peer: Machine, message: Message, check: Check, sink: Sink | None = None) -> Message:
+    def call(self, peer: Callee, message: Message, check: Check, sink: Sink | None = None) -> Message:
         """Return the peer's answer, and give its raw bytes to the sink, in pieces. Raises OSError."""
         with self._lock:
             idle = self._idle.get(peer.member)

@@ -9,6 +9,7 @@ from functools import partial
 from coxless.errors import CheckpointError, CoxlessError
 from coxless.protocol.text import printable
 from coxless.savepoints.checkpoints import Folder, catalogue, files
+from coxless.savepoints.checkpoints.ownership import FolderTakenError
 from coxless.savepoints.cluster.planning import Fallback
 from coxless.savepoints.cluster.records import Machine, Part, Past
 from coxless.savepoints.images import Held, Image, Remote
@@ -38,8 +39,10 @@ class Archiver:
         self.folder = None if place is None else Folder(place, job.run_id)
         self._rescue, self._has_rescue = Folder(job.rescue, job.run_id), False
         self._driver, self._fill = driver, fill
-        self._discarded: Saved | None = None
+        self._discarded: list[Saved] = []
         driver.on_write = self._perform
+        if self.folder is not None and job.failover is not None:
+            self.folder.fence = job.failover.voter.fence
 
     @property
     def address(self) -> str:
@@ -78,7 +81,7 @@ class Archiver:
             case do.TellRescue():
                 self._tell_rescue(effect)
             case do.DiscardBackup(saved):
-                self._discarded = saved
+                self._discarded.append(saved)
             case do.Adopted(Saved(step=step)):
                 text = f"resuming the checkpoint of step {step} in {self._name(Target.CHECKPOINT)}"
                 report("checkpoint_loaded", None, text, position=step)
@@ -87,7 +90,9 @@ class Archiver:
         saved, folder = effect.order.saved, self._name(Target.RESCUE)
         ranks = sum(part.stop - part.first for part in effect.order.parts)
         how = "copy these folders of all machines into one, and " * (ranks < saved.ranks) + "give that as --checkpoint"
-        if effect.backup:
+        if effect.interim:
+            logger.warning("the state of step %d is being saved to %s. To resume from it, %s", saved.step, folder, how)
+        elif effect.backup:
             text = "--grace may run out: the state of step %d is being written to %s. If this launcher is killed, %s"
             logger.warning(text, saved.step, folder, how)
         elif ranks < saved.ranks:
@@ -157,7 +162,9 @@ class Archiver:
         try:
             found = self.folder.take(dict(past.damaged), progress)
         except CheckpointError as error:
-            return fallback._replace(error=str(error))
+            return fallback._replace(
+                error=str(error), unread=isinstance(error.__cause__ or error, OSError | FolderTakenError)
+            )
         if found is None:
             return fallback
         parts = tuple(Part(each.start, each.stop) for each in found.parts)
@@ -177,8 +184,8 @@ class Archiver:
         return held
 
     def close(self) -> None:
-        """Delete a backup that is not needed."""
-        if self._discarded is not None:
+        """Delete the backups that are not needed."""
+        for saved in self._discarded:
             with suppress(OSError):
-                files.remove(self._rescue.path / catalogue.folder_of(self._discarded))
+                files.remove(self._rescue.path / catalogue.folder_of(saved))
                 logger.warning("the state is safe, so its copy in %s is deleted", self._name(Target.RESCUE))

@@ -9,6 +9,7 @@ from coxless.runtime.config import REJOIN_TIMEOUT, SETUP_TIMEOUT, STALL_TIMEOUT,
 from coxless.savepoints.checkpoints.files import Place
 from coxless.savepoints.cluster.identity import Line
 from coxless.savepoints.cluster.planning import Limits
+from coxless.savepoints.failover.service import Failover
 from coxless.savepoints.launcher.history import Report
 from coxless.savepoints.launcher.memory import is_other_disk
 from coxless.savepoints.lifecycle.events import Config
@@ -46,6 +47,13 @@ class Job(NamedTuple):
     record: Callable[..., None] | None = None
     """Takes the kind and the fields of a line of the `journal`."""
     line: Line = ()
+    failover: Failover | None = None
+    """Moves the store, if one of the launchers runs it."""
+
+    @property
+    def present_store(self) -> str:
+        """The address of the store, which may have moved since the launcher's start."""
+        return self.store if self.failover is None else self.failover.store
 
     @property
     def alone(self) -> bool:

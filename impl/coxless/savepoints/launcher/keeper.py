@@ -135,7 +135,7 @@ class Keeper:
             resume=saved,
             reads_remotely=state.ring.start is not None and reads_remotely(state.ring.start),
             released=archiver.address if saved is None and archiver.folder and archiver.folder.released else None,
-            store=job.store if hello.elastic else "",
+            store=job.present_store if hello.elastic else "",
             name=state.ring.name,
             iteration=start.iteration,
             archives=archiver.folder is not None,

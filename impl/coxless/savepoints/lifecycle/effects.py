@@ -146,6 +146,7 @@ class TellRescue:
 
     order: Order
     backup: bool = False
+    interim: bool = False
 
 
 @message

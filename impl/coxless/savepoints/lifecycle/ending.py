@@ -40,6 +40,27 @@ def crew_lost(state: Launcher, event: on.CrewLost) -> Launcher:
     return _leave(state) if event.obsolete else _rescue(state)
 
 
+def save_meanwhile(state: Launcher, out: Effects) -> Launcher:
+    """Write the last commit to the rescue folder. The checkpoint folder may be in use by the other machines."""
+    order = next(reversed(held(state)), None)
+    if order is None or state.checkpoints.order is not None or _is_kept(state, order):
+        return state
+    out.append(do.TellRescue(order, interim=True))
+    return state.with_checkpoints(order=order, interim=order.saved)
+
+
+def discard_interim(state: Launcher, out: Effects) -> Launcher:
+    """Drop that copy once the job has committed a later savepoint."""
+    own = state.checkpoints
+    if own.interim is None or state.latest is None or state.latest.step <= own.interim.step:
+        return state
+    if any(each.order.target is Target.RESCUE for each in own.writes):
+        return state
+    out.append(do.DiscardBackup(own.interim))
+    written = frozenset(each for each in own.written if each[:2] != (Target.RESCUE, own.interim))
+    return state.with_checkpoints(interim=None, written=written)
+
+
 def next_task(state: Launcher, out: Effects) -> Launcher:
     """Try the next way to keep the state, vote, or leave."""
     ring = state.ring

@@ -69,6 +69,8 @@ class View(NamedTuple):
     me: Machine
     members: tuple[str, ...]
     epoch: str = ""
+    crew: str = ""
+    """Its generation, which no crew in another store has."""
 
 
 class Decision(NamedTuple):
@@ -81,6 +83,10 @@ class Decision(NamedTuple):
     """No member has said that its ranks have ended."""
     missed: bool = False
     joined: bool = False
+    moved: bool = False
+    """It was missed only because the store has moved. No commit has been made without this launcher."""
+    store_lost: bool = False
+    """Members are missing, and the store has lost its data. They may have gone on without this launcher."""
 
 
 # --- Time, and the user
@@ -297,6 +303,11 @@ class JoinerSeen:
 
 
 @message
+class QuorumLost:
+    """The launcher waits, since it cannot tell whether other machines go on with the job."""
+
+
+@message
 class CrewLost:
     """This launcher cannot take part any more."""
 
@@ -371,7 +382,7 @@ TaskResult = Joined | Decided | Reported | FolderOpened | Planned | TaskDone | T
 Event = (
     (Sampled | Tick | Protected | StopRequested | Closed | Cancelled | Fatal)
     | (Polled | Charged | Asked | Copied | BytesRead | RankLoaded | Fingerprinted)
-    | (CrewIdle | TaskResult | TaskMoved | JoinerSeen | CrewLost)
+    | (CrewIdle | TaskResult | TaskMoved | JoinerSeen | QuorumLost | CrewLost)
     | (ControlIdle | Answered | Received | LinkProbed)
     | (WriteMoved | WriteEnded | RoomMeasured)
 )

@@ -6,7 +6,7 @@ from coxless.savepoints import machine
 from coxless.savepoints.cluster import planning
 from coxless.savepoints.cluster.notices import Halt
 from coxless.savepoints.cluster.planning import Fallback
-from coxless.savepoints.cluster.records import Action, Candidate, Copy, Ending, Machine, Outcome, Plan, Report
+from coxless.savepoints.cluster.records import Absence, Action, Candidate, Copy, Ending, Machine, Outcome, Plan, Report
 from coxless.savepoints.lifecycle import checkpoints, commits, control, ending, rounds, tasks
 from coxless.savepoints.lifecycle import effects as do
 from coxless.savepoints.lifecycle import events as on
@@ -58,7 +58,7 @@ def task_ended(state: Launcher, task: CrewTask | None, result: on.TaskResult, ou
         case _, on.FolderOpened(fallback):
             return _plan(state, fallback)
         case do.OpenFolder(), on.TaskFailed(reason):
-            return _plan(state, Fallback(error=reason))
+            return _plan(state, Fallback(error=reason, unread=True))
         case _, on.Planned(plan):
             return _prepare(state.with_ring(plan=plan), plan, out)
         case do.Pull(saved, part, slot=None), on.TaskDone(size=size):
@@ -72,6 +72,13 @@ def task_ended(state: Launcher, task: CrewTask | None, result: on.TaskResult, ou
         case _, on.TaskFailed() as failed:
             state = _failed(state, failed, out)
     return state.with_ring(doomed=True)
+
+
+def note_absence(state: Launcher, decision: on.Decision) -> Launcher:
+    """Remember until the next start that the job may have gone on without this launcher."""
+    if decision.store_lost:
+        return state.with_ring(absence=Absence.STORE_LOST)
+    return state.with_ring(absence=Absence.LEFT_BEHIND) if decision.missed and not decision.moved else state
 
 
 def _failed(state: Launcher, failed: on.TaskFailed, out: Effects) -> Launcher:
@@ -136,6 +143,8 @@ def _report(state: Launcher) -> Report:
         overrun=starts.overrun,
         uptime=state.now - state.costs.began,
         line=config.line,
+        absence=ring.absence,
+        checkpoints=config.checkpoints,
     )
 
 
@@ -213,16 +222,18 @@ def _accept(state: Launcher, plan: Plan, out: Effects) -> Launcher:
     if (reason := dict(plan.departures).get(report.machine.member)) is not None:
         return ending.depart(state, reason, out)
     if plan.action is Action.WAIT:
-        return _wait(state, plan, report.machine)
+        return _wait(state, plan, report.machine, out)
     state = _adopt(state, plan, report.machine, out)
     return _begin_start(state, plan, report.machine, out) if plan.action is Action.START else state
 
 
-def _wait(state: Launcher, plan: Plan, me: Machine) -> Launcher:
+def _wait(state: Launcher, plan: Plan, me: Machine, out: Effects) -> Launcher:
     """Meanwhile the savepoint goes to the checkpoint folder, since more machines may go."""
     is_whole = plan.saved is not None and planning.is_whole(plan.saved, [each.part for each in plan.parts])
     if state.config.checkpoints and plan.saved and is_whole and plan.written_by(me):
         state = state.with_checkpoints(order=Order(Target.CHECKPOINT, plan.saved, plan.written_by(me)))
+    if state.ring.absence is Absence.STORE_LOST and not state.config.checkpoints:
+        state = ending.save_meanwhile(state, out)
     return state.with_ring(phase=Phase.WAITING, wait_until=state.now + plan.delay)
 
 
@@ -243,7 +254,8 @@ def _adopt(state: Launcher, plan: Plan, me: Machine, out: Effects) -> Launcher:
         state = state.with_rounds(ledger=replace(ledger, committed=committed))
     if loaded:
         state = state.with_checkpoints(complete=saved)
-    return state._replace(copies=(Copy(saved, parts),) if saved else (), latest=saved).with_ring(uploaded=None)
+    state = state.with_ring(uploaded=None, absence=Absence.NONE)
+    return state._replace(copies=(Copy(saved, parts),) if saved else (), latest=saved)
 
 
 def _begin_start(state: Launcher, plan: Plan, me: Machine, out: Effects) -> Launcher:

@@ -6,7 +6,7 @@ from typing import Any, NamedTuple, Self
 
 from coxless.savepoints.cluster.notices import Halt, Request
 from coxless.savepoints.cluster.planning import Limits
-from coxless.savepoints.cluster.records import Copy, Ending, Failure, Machine, Part, Past, Plan, Report
+from coxless.savepoints.cluster.records import Absence, Copy, Ending, Failure, Machine, Part, Past, Plan, Report
 from coxless.savepoints.launcher.faults import Fault
 from coxless.savepoints.lifecycle.effects import ControlTask, CrewTask, Order, Target
 from coxless.savepoints.lifecycle.events import Asked, Config, RankStatus, View
@@ -228,6 +228,7 @@ class Ring(NamedTuple):
     abort_untold: bool = False
     cut_for: float = 0.0
     ran: bool = False
+    absence: Absence = Absence.NONE
     since: float = 0.0
     """When the last start has ended, or the leaving has begun."""
     report: Report | None = None
@@ -301,6 +302,8 @@ class Checkpoints(NamedTuple):
     """The last write, until its fingerprints follow."""
     fingerprinted: tuple[int, ...] = ()
     """The latest savepoints whose next step all ranks here have ended."""
+    interim: Saved | None = None
+    """What has gone to the rescue folder while the job had no quorum."""
 
 
 class Stop(NamedTuple):

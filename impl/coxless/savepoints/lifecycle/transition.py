@@ -18,7 +18,7 @@ from coxless.savepoints.lifecycle import events as on
 from coxless.savepoints.lifecycle.effects import Effects, Join
 from coxless.savepoints.lifecycle.state import GroupPhase, Launcher, Phase
 
-_RULES = (checkpoints.settle, rounds.settle, hangs.settle, stop.settle, tasks.settle)
+_RULES = (checkpoints.settle, rounds.settle, hangs.settle, stop.settle, tasks.settle, ending.discard_interim)
 """After each event, these do what the new state and the time call for."""
 _ENDING = (Phase.WRITING, Phase.SECURING, Phase.RESCUING, Phase.LEAVING, Phase.LEFT)
 
@@ -82,6 +82,8 @@ def _apply(state: Launcher, event: on.Event, out: Effects) -> Launcher:
             return stop.leave(group.closed(state, out))
         case on.Cancelled():
             return stop.give_up(state, out)
+        case on.QuorumLost():
+            return ending.save_meanwhile(state, out)
         case on.CrewLost():
             return ending.crew_lost(state, event)
         case _:
@@ -118,6 +120,8 @@ def _task_ended(state: Launcher, result: on.TaskResult, out: Effects) -> Launche
     state = state.with_ring(task=None, doomed=state.ring.doomed or isinstance(result, on.VoteNeeded))
     if isinstance(result, on.Joined | on.Decided):
         state = state.with_ring(view=result.view, doomed=False, has_joiner=False)
+    if isinstance(result, on.Decided):
+        state = recovery.note_absence(state, result.decision)
     if phase is Phase.JOINING:
         return state.with_ring(phase=Phase.REPORTING, since=state.now)
     if phase is Phase.TRAINING:

@@ -6,6 +6,6 @@ planning.py     the plan that follows from the reports
 writes.py       checkpoints, and the last write
 waits.py        waits that see no progress, and their deadlines
 system.py       the crew and the faults
-properties.py   M1 to M10, L1, and the situations that a search has to reach
+properties.py   M1 to M11, L1, and the situations that a search has to reach
 state.py        the state, and the guards that a mutant may lack
 """

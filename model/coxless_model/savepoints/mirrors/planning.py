@@ -32,6 +32,8 @@ class Report(NamedTuple):
     uploaded: Saved | None = None
     ending: str = ""
     broken: bool = False
+    was_away: bool = False
+    has_trained: bool = False
 
 
 class Question(NamedTuple):
@@ -46,14 +48,24 @@ class Question(NamedTuple):
 
 
 def question(job: Job, mode: str) -> Question:
-    reports = tuple(_report(who, job.machines[who]) for who in job.members)
+    reports = tuple(_report(who, job.machines[who], job.edition) for who in job.members)
     return Question(reports, mode, job.checkpoint.saved if job.checkpoint else None, job.progress, job.edition > 1)
 
 
-def _report(who: int, own: Machine) -> Report:
+def _report(who: int, own: Machine, edition: int) -> Report:
     copies, candidate = tuple(each[:3] for each in own.copies), own.candidate
     written = (candidate.saved, frozenset({candidate.part})) if candidate else None
-    return Report(who, copies, own.leaving, written, own.uploaded, own.ending, own.broken)
+    return Report(
+        who,
+        copies,
+        own.leaving,
+        written,
+        own.uploaded,
+        own.ending,
+        own.broken,
+        own.was_away and edition > 1,
+        own.has_trained,
+    )
 
 
 class Choices(NamedTuple):
@@ -75,6 +87,8 @@ def choices(reports: Sequence[Report], missing: str = "") -> Choices:
     written = [each.candidate for each in reports if each.candidate]
     is_everywhere = len(dict(written)) == 1 and sum(len(parts) for _, parts in written) == written[0][0].ranks
     later = any(each.uploaded and latest and each.uploaded > latest for each in reports) and missing != "look_in_folder"
+    if any(each.was_away for each in reports) and missing != "doubt_memory":
+        later |= not any(each.has_trained and not each.was_away for each in reports)
     return Choices(latest, whole, written[0][0] if is_everywhere else None, whole is None or whole != latest or later)
 
 

@@ -81,6 +81,9 @@ def _flaws(job: Job, plan: Plan) -> Iterator[tuple[str, str]]:
     is_handed_over = stored and any(job.machines[who].uploaded == stored.saved for who in job.present)
     if plan.action == START and stored and saved and saved < stored.saved and is_handed_over:
         yield "M9", f"{saved} is resumed, and the hand-over has written {stored.saved}"
+    were_away = all(own.was_away for own in (job.machines[who] for who in job.present) if own.copies)
+    if plan.action == START and stored and saved and saved < stored.saved and were_away and job.edition > 1:
+        yield "M11", f"{saved} is resumed by machines that were left behind, and the folder has {stored.saved}"
 
 
 def with_newest(job: Job, action: Action) -> Job:
@@ -181,6 +184,7 @@ def _ended(state: State) -> bool:
     return bool(state.shared.ended)
 
 
+NO_OLD_MEMORY = _noted("M11", "The memory of machines that were left behind never wins over a newer checkpoint.")
 INVARIANTS = (
     _noted("M1", "The savepoint that is resumed was committed and is whole, and no member knows of a later such one."),
     _noted("M2", "When a plan to start or to wait counts, each part is on two machines that stay, or on the only one."),

@@ -91,6 +91,8 @@ def learn(job: Job, who: int, decision: Decision, missing: str) -> Job:
             return job
         job = job._replace(progress=job.progress or who == job.members[0])
         return job.change(who, copies=(copy._replace(committed=True, in_free_slots=False),), candidate=None)
+    if plan.action == START and job.edition > 1:
+        own = own._replace(has_trained=True)
     if plan.saved is None:
         return job.put(who, own.becomes(TRAINING, ()))
     copy = Copy(plan.saved, plan.kept_by(who))

@@ -29,6 +29,7 @@ GUARDS = {
     "write_deadline": "M10",
     "kill_deadline": "M10",
     "setup_deadline": "M10",
+    "doubt_memory": "M11",
     "follow_no": "L1",
     "repeat_abort": "L1",
 }
@@ -87,7 +88,9 @@ class Machine(NamedTuple):
     informed: bool = True
     """It has learnt the last decision."""
     was_away: bool = False
-    """Since its last start. Only the properties read this."""
+    """Since its last start."""
+    has_trained: bool = False
+    """Kept only while some machine was or may be left behind."""
     passed: int = 0
     """The last boundary that its rank has left."""
     round: int = 0
@@ -110,7 +113,9 @@ class Machine(NamedTuple):
 
     def becomes(self, at: str, copies: tuple[Copy, ...], **fields: Any) -> "Machine":
         """The machine in another phase, with only what outlives a start and a plan."""
-        kept = {name: getattr(self, name) for name in ("leaving", "writes", "ending", "stalled", "broken")}
+        kept = {
+            name: getattr(self, name) for name in ("leaving", "writes", "ending", "stalled", "broken", "has_trained")
+        }
         return Machine(at, copies, **kept | fields)
 
     def copy(self, saved: Saved | None) -> Copy | None:

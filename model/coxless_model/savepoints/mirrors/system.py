@@ -69,7 +69,7 @@ class Mirrors(NamedTuple):
 
     @property
     def invariants(self) -> tuple[Invariant, ...]:
-        return (*properties.INVARIANTS, properties.no_endless_wait(self.ticks, self.missing))
+        return (*properties.INVARIANTS, properties.no_endless_wait(self.ticks, self.missing), properties.NO_OLD_MEMORY)
 
     @property
     def situations(self) -> tuple[Situation, ...]:
@@ -260,6 +260,8 @@ def _lost(job: Job, who: int, rest: Machine) -> Job:
 def _tidied(job: Job) -> Job:
     """Without what nothing will read again."""
     for who, own in enumerate(job.machines):
+        if own.has_trained and not (job.budgets.suspicions or any(each.was_away for each in job.machines)):
+            job = job.change(who, has_trained=False)
         if (own.stalled == PULL and own.phase != PULLING) or (
             own.stalled == SET_UP and (own.at != TRAINING or job.votes[who] in (HALT, ADMIT))
         ):

@@ -64,6 +64,7 @@ class Launcher:
 class Machines:
     def __init__(self, folder, store):
         self.folder, self.store, self.launchers = folder, store, []
+        self.meeting = f"--store {store}"
 
     def job(self, script, flags, **variables):
         """Say what all launchers get. Returns `start`."""
@@ -73,7 +74,7 @@ class Machines:
         return self.start
 
     def start(self, node, flags="", arguments=(), **variables):
-        flags = f"--store {self.store} {self._flags} {flags}" + ("" if node is None else f" --node-rank {node}")
+        flags = f"{self.meeting} {self._flags} {flags}" + ("" if node is None else f" --node-rank {node}")
         command = [sys.executable, "-m", "coxless", "run", *flags.split(), str(self._script), *arguments]
         log = self.folder / f"launcher{len(self.launchers)}.log"
         self.launchers.append(Launcher(command, self._variables | variables, log))

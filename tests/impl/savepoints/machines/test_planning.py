@@ -8,7 +8,19 @@ from hypothesis import strategies as st
 
 from coxless.savepoints.checkpoints import Saved
 from coxless.savepoints.cluster.planning import Fallback, Limits, plan
-from coxless.savepoints.cluster.records import Action, Copy, Machine, Outcome, Part, Past, Plan, Report, decoded
+from coxless.savepoints.cluster.records import (
+    Absence,
+    Action,
+    Copy,
+    Machine,
+    Outcome,
+    Part,
+    Past,
+    Pause,
+    Plan,
+    Report,
+    decoded,
+)
 
 many = settings(max_examples=4 * settings().max_examples)
 RANKS = 2
@@ -105,3 +117,33 @@ def test_a_machine_that_comes_back_with_parts_of_a_lost_savepoint_does_not_spoil
     since_the_checkpoint, lost = Copy(savepoint(5, 1), parts({0})), Copy(savepoint(9, 3), parts({1, 2}))
     made = planned([report(0, [since_the_checkpoint], leaving=True), report(2, [lost])])
     assert (made.saved, [each.keepers for each in made.parts]) == (since_the_checkpoint.saved, [(1,)])
+
+
+def woken(absence, checkpoints=True):
+    """One machine of two, with all of step 2."""
+    own = report(0, [Copy(savepoint(2, 2), parts([0, 1]))])
+    return own._replace(
+        past=Past("job", 1, 2, 2 * RANKS), pause=Pause(2, 0, 0), absence=absence, checkpoints=checkpoints
+    )
+
+
+@pytest.mark.parametrize("absence", [Absence.LEFT_BEHIND, Absence.STORE_LOST])
+@pytest.mark.parametrize("newcomers", [[], [report(1, [])]])
+def test_old_memory_wins_neither_over_a_newer_checkpoint_nor_over_a_folder_that_cannot_be_read(absence, newcomers):
+    reports = [woken(absence), *newcomers]
+    made = [planned(reports, Fallback(savepoint(step, 2), "name", parts([0, 1]))) for step in (1, 8)]
+    assert [(each.action, each.saved.step) for each in made] == [(Action.START, 2), (Action.LOAD, 8)]
+    unread = planned(reports, Fallback(error="no answer", unread=True))
+    assert (unread.ending.outcome, unread.saved.step) == (Outcome.FAILED, 2)
+
+
+def test_a_machine_that_returns_to_a_running_job_needs_no_look_at_the_folder():
+    stayed = woken(Absence.NONE)._replace(machine=Machine("1", RANKS, RANKS))
+    assert plan([woken(Absence.LEFT_BEHIND), stayed], Limits(2 * RANKS, RANKS, 0, 0, 0)).action is Action.START
+
+
+def test_half_a_job_without_a_folder_does_not_shrink_in_a_store_that_has_lost_its_data():
+    alone, limits = woken(Absence.STORE_LOST, checkpoints=False), Limits(2 * RANKS, RANKS, 0, 0, 600)
+    assert "waits for up to 600 s: the store has lost its data" in plan([alone], limits).note
+    assert plan([alone._replace(waited=600)], limits).ending.outcome is Outcome.FAILED
+    assert planned([alone, report(1, [])]).action is Action.START

@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterable, Iterator
 from coxless.savepoints.checkpoints import Saved
 from coxless.savepoints.cluster import planning
 from coxless.savepoints.cluster.records import (
+    Absence,
     Candidate,
     Copy,
     Ending,
@@ -13,6 +14,7 @@ from coxless.savepoints.cluster.records import (
     Outcome,
     Part,
     Past,
+    Pause,
     Plan,
     Report,
 )
@@ -57,8 +59,12 @@ def _library_plan(asked: Question, machines: int) -> Plan:
             candidate=candidate and Candidate(_saved(candidate[0]), _parts(candidate[1])[0], ""),
             uploaded=uploaded and _saved(uploaded),
             broken="a rank has survived SIGKILL" * broken,
+            absence=Absence.LEFT_BEHIND if was_away else Absence.NONE,
+            pause=Pause(0, 0.0, 0.0) if has_trained else None,
         )
-        for rank, (who, copies, leaving, candidate, uploaded, ending, broken) in enumerate(asked.reports)
+        for rank, (who, copies, leaving, candidate, uploaded, ending, broken, was_away, has_trained) in enumerate(
+            asked.reports
+        )
     ]
     fallback = planning.Fallback(progress=1 if asked.progress else None)
     if stored := asked.checkpoint:

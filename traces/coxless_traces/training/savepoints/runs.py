@@ -1,4 +1,4 @@
-"""Runs of the models of savepoints and mirrors, with the library in lockstep."""
+"""Runs of the models of savepoints, mirrors and failover, with the library in lockstep."""
 
 from collections.abc import Iterable, Iterator
 from contextlib import closing
@@ -7,18 +7,21 @@ from types import ModuleType
 from coxless.errors import StoreUnreachableError
 from coxless.savepoints import machine
 from coxless_model.checker.system import Action, State, describe
+from coxless_model.savepoints.failover.system import Failover
 from coxless_model.savepoints.mirrors.system import Mirrors
 from coxless_model.savepoints.system import Savepoints
 from coxless_model.testing.run import Failure, Option, Run
 from coxless_traces.replay.edge_cover import greedy_cover, state_graph
 from coxless_traces.replay.targets import Torch
+from coxless_traces.training.savepoints.failover import FailoverLockstep
 from coxless_traces.training.savepoints.jobs.lockstep import JobLockstep
 from coxless_traces.training.savepoints.lockstep import Lockstep, Mismatch, Voter
 
 Step = tuple[State, Action, State]
+AnyLockstep = Lockstep | JobLockstep | FailoverLockstep
 
 
-def covering_runs(system: Savepoints | Mirrors) -> Iterator[list[Step]]:
+def covering_runs(system: Savepoints | Mirrors | Failover) -> Iterator[list[Step]]:
     """Runs that together take every transition of the model."""
     graph = state_graph(system)
     for run in greedy_cover(graph):
@@ -30,7 +33,7 @@ def first_mismatch(ranks: int, run: Iterable[Step], voter: Voter, rules: ModuleT
     return replayed(Lockstep(ranks, voter, rules), run)
 
 
-def replayed(lockstep: Lockstep | JobLockstep, run: Iterable[Step]) -> str:
+def replayed(lockstep: AnyLockstep, run: Iterable[Step]) -> str:
     """The same with any lockstep, which it closes."""
     with closing(lockstep):
         for number, step in enumerate(run, start=1):
@@ -42,12 +45,16 @@ def replayed(lockstep: Lockstep | JobLockstep, run: Iterable[Step]) -> str:
 class LockstepRun(Run):
     """A run for Hypothesis that also fails where the library differs from the model."""
 
-    def __init__(self, system: Savepoints | Mirrors, store: Voter | Torch, rules: ModuleType = machine) -> None:
+    def __init__(
+        self, system: Savepoints | Mirrors | Failover, store: Voter | Torch, rules: ModuleType = machine
+    ) -> None:
         """store: a voter for the model of one machine."""
         super().__init__(system)
-        self._lockstep = (
-            Lockstep(system.ranks, store, rules) if isinstance(store, Voter) else JobLockstep(system.ranks, store)
-        )
+        self._lockstep: AnyLockstep
+        if isinstance(store, Voter):
+            self._lockstep = Lockstep(system.ranks, store, rules)
+        else:
+            self._lockstep = FailoverLockstep() if isinstance(system, Failover) else JobLockstep(system.ranks, store)
         self._store = (store.target if isinstance(store, Voter) else store).name
 
     def take(self, option: Option) -> None:
@@ -60,7 +67,7 @@ class LockstepRun(Run):
         self._lockstep.close()
 
 
-def _difference(lockstep: Lockstep | JobLockstep, step: Step) -> str:
+def _difference(lockstep: AnyLockstep, step: Step) -> str:
     """Take the step. Raises StoreUnreachableError, which says nothing about the library."""
     try:
         lockstep.step(*step)

@@ -1,0 +1,113 @@
+"""Finds the store of a job from its checkpoint folder or any of its machines, and follows it when it moves."""
+
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import TypeVar
+
+from coxless.errors import StoreUnreachableError
+from coxless.launcher.status.source import Reading, Source
+from coxless.savepoints.checkpoints.files import Place
+from coxless.savepoints.checkpoints.ownership import read_leases, read_owner
+from coxless.savepoints.failover import board
+from coxless.savepoints.failover.discovery import ask_member
+from coxless.savepoints.failover.terms import Term
+from coxless.savepoints.failover.witness import Witness
+from coxless.stores.address import TcpAddress, is_local, parse
+from coxless.stores.blocking_calls import Attempt
+from coxless.stores.objects import locate
+
+T = TypeVar("T")
+
+_FOLDER_LIMIT = 10.0
+"""Seconds."""
+_ASKED = 4
+"""So many of the job's machines are asked when its store is gone."""
+
+
+class JobSource(Source):
+    """The store of the job at an address, or of the job that uses a checkpoint folder."""
+
+    def __init__(self, place: str) -> None:
+        """Raises ValueError if the text is neither, and StoreUnreachableError if no job uses the folder."""
+        self._folder = _as_folder(place)
+        super().__init__(place if self._folder is None else _store_in(self._folder))
+        given = parse(self._address)
+        self._can_move = isinstance(given, TcpAddress)
+        self._members = [given] if isinstance(given, TcpAddress) else []
+
+    def ask(self, question: Callable[[Reading], T]) -> T:
+        """As `Source.ask`."""
+        if self._can_move:
+            try:
+                self._follow_term()
+            except StoreUnreachableError as error:
+                if (found := self._ask_around()) == self.where:
+                    raise StoreUnreachableError(
+                        f"the job's store at {found} cannot be reached. If its machine is lost, the others move it "
+                        "after the heartbeat timeout, or their logs say why they cannot"
+                    ) from None
+                if found is None and not is_local(self.where):
+                    raise StoreUnreachableError(
+                        f"{error}\nIf the job has lost that machine, give another of its machines with the same port, "
+                        "or its checkpoint folder"
+                    ) from None
+                if found is None:
+                    raise
+                self._move_to(found)
+        return super().ask(question)
+
+    def _follow_term(self) -> None:
+        term = board.parsed(Term, super().ask(lambda reading: reading.values([board.TERM])).get(board.TERM))
+        with suppress(ValueError):
+            if term is not None and isinstance(endpoint := parse(term.endpoint), TcpAddress):
+                others = [each for each in term.voters if each.member != term.host]
+                self._members = [TcpAddress(each.address, endpoint.port) for each in others[:_ASKED]]
+                if term.generation and term.store != self.where:
+                    self._move_to(term.store)
+
+    def _ask_around(self) -> str | None:
+        if self._folder is not None:
+            return _store_in(self._folder)
+        return next((each.store for each in map(ask_member, self._members) if each), None)
+
+    def _move_to(self, address: str) -> None:
+        self.close()
+        super().__init__(address)
+
+
+def _as_folder(place: str) -> Place | None:
+    try:
+        parse(place)
+    except ValueError:
+        if os.path.isdir(place) or place.lower().startswith(("s3://", "gs://")):
+            return locate(place)
+        with suppress(ValueError):
+            if "://" in place and not place.lower().startswith("file:"):
+                return locate(place)
+        raise
+    return None
+
+
+def _store_in(folder: Place) -> str:
+    look = Attempt(partial(_read_store, folder))
+    if not look.ended(_FOLDER_LIMIT):
+        raise StoreUnreachableError(f"the folder {folder} has not answered in {_FOLDER_LIMIT:g} s")
+    try:
+        if store := look.result():
+            return store
+    except FileNotFoundError:
+        pass
+    except OSError as error:
+        raise StoreUnreachableError(f"the folder {folder} cannot be read: {error}") from None
+    raise StoreUnreachableError(
+        f"no running job with savepoints uses {folder}: give the --checkpoint folder of one, or the address of a store"
+    )
+
+
+def _read_store(folder: Place) -> str:
+    if (term := Witness(folder).latest()) is not None:
+        return term.store
+    owner = read_owner(folder)
+    return next((each.store for each in read_leases(folder).values() if each.job == owner.job), "")

@@ -1,0 +1,191 @@
+"""Which job may write to a checkpoint folder.
+
+The file `.owner` names that job, and each write checks it. Some of its launchers renew a lease in the folder. Another
+job replaces the owner only when all leases are released or have expired. No clocks are compared: a lease expires when
+the newcomer has watched it for its timeout, and it has not changed.
+"""
+
+import json
+import logging
+import os
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from enum import Enum, StrEnum, auto
+from typing import NamedTuple
+
+from coxless._internal.processes import ProcessId
+from coxless.errors import CheckpointError
+from coxless.protocol.text import printable
+from coxless.savepoints.checkpoints import files
+from coxless.savepoints.checkpoints.files import Place
+from coxless.savepoints.codec import typed
+
+logger = logging.getLogger(__name__)
+
+OWNER = ".owner"
+_LEASE = ".lease-"
+_POLL = 0.25
+_LONGEST = 600.0
+"""Seconds after which a lease expires, whatever it says."""
+
+
+class FolderTakenError(CheckpointError):
+    """The folder belongs to another job."""
+
+
+class JobEndedError(CheckpointError):
+    """The folder says that the job has ended."""
+
+
+class Owner(NamedTuple):
+    """The content of `.owner`. Release 0.4.0 wrote only the first three fields."""
+
+    job: str = ""
+    run: str = "unknown"
+    damaged: tuple[str, ...] = ()
+    """The parts that all machines have to pass over."""
+    crew: str = ""
+    """The generation of the job's crew. Within one crew the store decides who trains."""
+    ended: bool = False
+
+    def check_running(self, job: str, folder: Place) -> None:
+        """Raises FolderTakenError or JobEndedError unless this job still has the folder."""
+        if self.job != job:
+            raise self.taken(folder)
+        if self.ended:
+            raise JobEndedError("this machine was taken for lost, and the job has ended without it")
+
+    def taken(self, folder: Place) -> FolderTakenError:
+        """The error for a job that has lost the folder to this owner."""
+        return FolderTakenError(
+            f"another job (run {self.run[:128]!a}) has taken over {folder}. Give each job a folder of its own"
+        )
+
+
+def read_owner(folder: Place) -> Owner:
+    """The folder's owner, with an empty `job` if the file is damaged. Raises OSError."""
+    try:
+        fields = {"crew": "", "ended": False} | json.loads((folder / OWNER).read_bytes())
+        owner: Owner = typed(Owner, [fields[name] for name in Owner._fields])
+    except (ValueError, TypeError, LookupError, RecursionError):
+        return Owner()
+    return owner
+
+
+def write_owner(folder: Place, owner: Owner) -> None:
+    """Replace `.owner`. Raises OSError."""
+    files.put(folder, OWNER, json.dumps(owner._asdict()).encode())
+
+
+class Stage(StrEnum):
+    """How far the job of a lease has come."""
+
+    ACQUIRING = auto()
+    RUNNING = auto()
+    STOPPING = auto()
+
+
+class Lease(NamedTuple):
+    """One launcher's sign of life in the folder."""
+
+    job: str
+    crew: str
+    run: str
+    host: str
+    process: ProcessId
+    folder: str
+    """As the launcher names it. A copy of the folder has the leases too."""
+    store: str
+    """The address of the job's store, without credentials."""
+    timeout: float
+    """Seconds."""
+    stage: Stage
+    renewals: int = 0
+
+    def __str__(self) -> str:
+        run = f"run {self.run[:128]!a}, " * bool(self.run)
+        return printable(f"another job ({run}process {self.process.pid} on host {self.host[:255]})")
+
+
+class Observation(NamedTuple):
+    """What a newcomer has seen of another lease."""
+
+    lease: Lease
+    renewed: bool = False
+    silent: float = 0.0
+    """Seconds since it has changed."""
+    alive: bool | None = None
+    """Whether its process runs, if that is on this host."""
+
+
+class Verdict(Enum):
+    """What another lease means to a newcomer."""
+
+    OWN = auto()
+    EXPIRED = auto()
+    WAIT = auto()
+    REFUSED = auto()
+
+
+def verdict(own: Lease, seen: Observation) -> Verdict:
+    """Judge another lease. Of two jobs that start together, the one with the lower name gets the folder."""
+    other = seen.lease
+    if other.job == own.job or (other.crew and other.crew == own.crew):
+        return Verdict.OWN
+    if seen.alive is False:
+        return Verdict.EXPIRED
+    if seen.silent >= min(_LONGEST, other.timeout):
+        return Verdict.REFUSED if seen.alive and other.folder == own.folder else Verdict.EXPIRED
+    gives_way = other.stage is Stage.STOPPING or (other.stage is Stage.ACQUIRING and own.job < other.job)
+    return Verdict.REFUSED if seen.renewed and not gives_way else Verdict.WAIT
+
+
+def new_lease_name() -> str:
+    """A file name that no other launcher has."""
+    return _LEASE + os.urandom(8).hex()
+
+
+def read_leases(folder: Place) -> dict[str, Lease]:
+    """The leases by file name. Raises OSError."""
+    leases = {}
+    for name in files.names_in(folder):
+        if name.startswith(_LEASE):
+            with suppress(FileNotFoundError, ValueError, RecursionError):
+                leases[name] = typed(Lease, json.loads((folder / name).read_bytes()))
+    return leases
+
+
+def await_other_leases(folder: Place, own: Lease, progress: Callable[[], None]) -> None:
+    """Return when no other job holds a lease. The caller has written its own, so that two newcomers see each other.
+
+    Raises:
+        FolderTakenError: Another job is running.
+        OSError: The folder cannot be read.
+    """
+    changes: dict[str, tuple[Lease, bool, float]] = {}
+    told = False
+    while True:
+        progress()
+        before, awaited = time.monotonic(), None
+        for name, lease in read_leases(folder).items():
+            if name not in changes or changes[name][0] != lease:
+                changes[name] = lease, name in changes, time.monotonic()
+            _, renewed, changed_at = changes[name]
+            match verdict(own, Observation(lease, renewed, before - changed_at, lease.process.is_alive())):
+                case Verdict.REFUSED:
+                    raise FolderTakenError(
+                        f"{lease} is using {folder}. Give each job a --checkpoint folder of its own, or stop the "
+                        "other job first"
+                    )
+                case Verdict.EXPIRED:
+                    files.remove(folder / name)
+                case Verdict.WAIT:
+                    awaited = lease
+        if awaited is None:
+            return
+        if not told:
+            told, stops = True, awaited.stage is Stage.STOPPING
+            what = "for its last checkpoint" if stops else f"up to {awaited.timeout:.0f} s for a sign of life"
+            logger.warning("%s holds a lease on %s: waiting %s", awaited, printable(str(folder)), what)
+        time.sleep(_POLL)

@@ -1,0 +1,17 @@
+"""Moves the store of a torchrun line to another launcher when its machine is lost or drained.
+
+The store's data is not replicated. The launchers only agree, by Paxos, on a sequence of terms. A term names the store
+and the launchers that meet in it, and a crew may commit only while it is the crew of its term.
+
+terms.py        a term, and the quorums that may choose the next one. Start here
+paxos.py        the acceptor and the proposer
+election.py     when a launcher proposes a term, or why it has to wait
+voter.py        a launcher's acceptor, and its calls to the others
+witness.py      the checkpoint folder as a further acceptor, and as a fence for writes
+board.py        the keys in the store: the host's heartbeat, the term, and the crew that asks for one
+finder.py       how a newcomer finds a store that has moved, and discovery.py how any member tells where it is
+candidate.py    the thread that surveys the acceptors, and proposes
+service.py      the threads on the store, and what the rest of the launcher calls
+
+The first three do no I/O. `coxless check failover` searches their model.
+"""

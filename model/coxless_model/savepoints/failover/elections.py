@@ -1,0 +1,55 @@
+"""Which term a machine proposes. Every timeout may have passed, so all sides try at once."""
+
+from coxless_model.savepoints.failover.state import FOLDER, RUNNING, Job, Term
+
+
+def is_quorum(job: Job, term: Term, acceptors: frozenset[int], missing: str = "") -> bool:
+    size, here = len(term.voters), len(acceptors - {FOLDER})
+    wins = 2 * here > size or (2 * here == size and (term.host in acceptors or missing == "break_ties"))
+    if job.folder is None:
+        return wins
+    lone_is_barred = size >= 3 and job.least > 1
+    if FOLDER in acceptors:
+        return here > lone_is_barred
+    return wins if missing == "ask_folder" else here >= size - lone_is_barred
+
+
+def is_due(job: Job, who: int) -> bool:
+    """Whether this machine surveys the acceptors, and has learnt all that they know."""
+    own = job.machines[who]
+    if own.at != RUNNING or own.proposal or any(job.acceptor(each).term != own.term for each in job.answering(who)):
+        return False
+    if who == own.term.host:
+        return not own.term.has_crew or job.crew(who) != own.term.voters
+    return not job.hears_host(who)
+
+
+def is_replaced(job: Job, who: int) -> bool:
+    """Whether a new machine at the first store's address calls this one."""
+    term = job.machines[who].term
+    return any(
+        own.replaces and own.term == term and each != who and job.reaches(who, each)
+        for each, own in enumerate(job.machines)
+    )
+
+
+def wanted(job: Job, who: int, missing: str = "") -> tuple[Term, frozenset[int]] | None:
+    """The term, and those who force it if they are no quorum. None: the machine waits."""
+    term, answering = job.machines[who].term, job.answering(who)
+    value = term._replace(number=term.number + 1, parent=term)
+    if who == term.host:
+        value = value._replace(voters=job.crew(who), has_crew=True)
+        replaced = len(value.voters) >= job.least and not {*value.voters} <= {*term.voters}
+    else:
+        side = tuple(each for each in term.voters if each in answering and job.machines[each].at == RUNNING)
+        if who not in side or any(map(job.hears_host, side)):
+            return None
+        value = value._replace(host=who, voters=side, generation=term.generation + 1, has_crew=False)
+        replaced = is_replaced(job, who)
+    if is_quorum(job, term, answering, missing):
+        return value, frozenset()
+    others = len({*term.voters} - answering)
+    are_too_few = 2 * others == len(term.voters) and (others < job.least or missing == "others_too_few")
+    if replaced and (FOLDER in answering if job.folder else are_too_few):
+        return value._replace(forced=term.forced + 1), answering
+    return None

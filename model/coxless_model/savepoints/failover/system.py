@@ -1,0 +1,157 @@
+"""The failover of the store as a system for the checker.
+
+A store's crew is taken for what S1 to S8 promise: it commits only with a yes of each member. Machine 0 has the first
+store, so there is no symmetry to use.
+"""
+
+from collections.abc import Hashable, Iterator, Mapping
+from itertools import combinations, product
+from typing import Any, NamedTuple
+
+from coxless_model.checker.system import ENVIRONMENT, Action, Goal, Invariant, Situation, State, Step
+from coxless_model.savepoints.failover import ballots, properties
+from coxless_model.savepoints.failover.state import (
+    FOLDER,
+    FROZEN,
+    GONE,
+    LEAVING,
+    RUNNING,
+    Acceptor,
+    Budgets,
+    Ghost,
+    Job,
+    Machine,
+    Move,
+    Term,
+    move,
+)
+
+PROTOCOL = "failover"
+USUAL_FAULTS = Budgets(link_faults=1)
+FAULTS = frozenset({"crash", "freeze", "thaw", "cut", "heal", "leave", "replace", "add_spare"})
+
+
+class Failover(NamedTuple):
+    """See `coxless_model.checker.system.System`."""
+
+    ranks: int = 3
+    """Each has a machine."""
+    ticks: int = 2
+    """The ballots. A move takes two: one for the store, and one for the crew in it."""
+    budgets: Budgets = USUAL_FAULTS
+    missing: str = ""
+    """The guard that a mutant lacks."""
+
+    @property
+    def name(self) -> str:
+        return f"{PROTOCOL} without {self.missing}" if self.missing else PROTOCOL
+
+    @property
+    def configuration(self) -> Mapping[str, Any]:
+        bounds = {"ranks": self.ranks, "iterations": self.ticks, "budgets": self.budgets._asdict()}
+        return {"protocol": PROTOCOL, "mutant": self.missing, **bounds}
+
+    @property
+    def invariants(self) -> tuple[Invariant, ...]:
+        return (*properties.SAFETY, properties.progress(self.budgets, self._elections))
+
+    @property
+    def situations(self) -> tuple[Situation, ...]:
+        return properties.situations(self.ranks, self.ticks, self.budgets)
+
+    @property
+    def goals(self) -> tuple[Goal, ...]:
+        return ()
+
+    @property
+    def _first(self) -> Term:
+        return Term(0, tuple(range(self.ranks)))
+
+    def initial(self) -> State:
+        first = self._first
+        machines = (Machine(Acceptor(first)),) * self.ranks
+        return State(Job(machines, self.budgets, self.ticks, Ghost((first,), first, first)), (None,))
+
+    def fair(self, action: Action) -> Hashable | None:
+        return None if action.name in FAULTS else (action.rank, action.name)
+
+    def local_steps(self, rank: int, shared: Job, local: None) -> tuple[Step, ...]:
+        return ()
+
+    def shared_steps(self, shared: Job) -> Iterator[Move]:
+        if not shared.least:
+            for least, has_folder in product(range(1, self.ranks + 1), (False, True)):
+                job = shared._replace(least=least, folder=Acceptor(self._first) if has_folder else None)
+                yield move(ENVIRONMENT, "start", job, (least, has_folder))
+        elif not shared.ghost.wrong:
+            yield from (each for each in self._elections(shared) if each[1].ballots >= 0)
+            yield from (each for each in self._training(shared) if each[1] != shared)
+            yield from self._faults(shared)
+
+    def _elections(self, job: Job) -> Iterator[Move]:
+        for who, own in enumerate(job.machines):
+            if own.at in (RUNNING, LEAVING):
+                yield from ballots.steps(job, who, self.missing)
+
+    def _training(self, job: Job) -> Iterator[Move]:
+        for who, own in enumerate(job.machines):
+            term = own.term
+            if own.at == RUNNING and who == term.host and len(crew := job.crew(who)) >= job.least:
+                is_admitted = term.has_crew and crew == term.voters and {job.machines[e].term for e in crew} == {term}
+                if is_admitted or self.missing == "await_term":
+                    yield move(who, "commit", properties.after_commit(job, term), crew)
+            may_write = own.at in (RUNNING, LEAVING) and who in term.voters and job.reaches(who, FOLDER)
+            if may_write and (job.acceptor(FOLDER).term == term or self.missing == "fence_writes"):
+                yield move(who, "checkpoint", properties.after_checkpoint(job, who, term))
+
+    def _faults(self, job: Job) -> Iterator[Move]:
+        left, gone = job.budgets, {"at": GONE, "acceptor": Acceptor(self._first), "proposal": None}
+        for who, own in enumerate(job.machines):
+            if own.at != GONE and left.crashes:
+                yield move(who, "crash", job.spend("crashes").change(who, **gone))
+            if own.at == FROZEN:
+                yield move(who, "thaw", job.change(who, at=RUNNING))
+            if own.at == RUNNING and left.hangs:
+                yield move(who, "freeze", job.spend("hangs").change(who, at=FROZEN))
+            if own.at == RUNNING and left.leaves:
+                fields = gone if self.missing == "stay_to_vote" else {"at": LEAVING}
+                yield move(who, "leave", job.spend("leaves").change(who, **fields))
+            if own.at == RUNNING and left.restarts and not own.proposal:
+                yield from _newcomers(job.spend("restarts"), who, self.ranks)
+        if job.cut:
+            yield move(ENVIRONMENT, "heal", job._replace(cut=frozenset()))
+        for cut in _cuts(job) if left.link_faults else ():
+            yield move(ENVIRONMENT, "cut", job.spend("link_faults")._replace(cut=frozenset(cut)), cut)
+
+    def permute_shared(self, shared: Job, perm: tuple[int, ...]) -> Job:
+        return shared
+
+    def permute_local(self, local: None, perm: tuple[int, ...]) -> None:
+        return local
+
+    def permute_action(self, action: Action, perm: tuple[int, ...]) -> Action:
+        return action
+
+
+def _newcomers(job: Job, who: int, size: int) -> Iterator[Move]:
+    """A machine that learns of the job from this one, and has its links. The one that it replaces may be alive."""
+    new, term = len(job.machines), job.machines[who].term
+    cut = job.cut | {(sum(link) - who, new) for link in job.cut if who in link}
+    kinds = {
+        "replace": not job.reaches(who, 0) and not any(own.replaces for own in job.machines),
+        "add_spare": who == term.host and len(job.crew(who)) < size,
+    }
+    for name in filter(kinds.get, kinds):
+        machines = (*job.machines, Machine(Acceptor(term), replaces=name == "replace"))
+        yield move(new, name, job._replace(machines=machines, cut=cut), who)
+
+
+def _cuts(job: Job) -> list[tuple[tuple[int, int], ...]]:
+    """Each single link, and each partition, with the folder on one side, on both or on none."""
+    everybody = {who for who, own in enumerate(job.machines) if own.at != GONE}
+    cuts: set[tuple[tuple[int, int], ...]] = {(link,) for link in combinations(sorted(everybody), 2)}
+    for side in (set(each) for size in range(len(everybody)) for each in combinations(everybody, size)):
+        across = [(min(link), max(link)) for link in product(side, everybody - side)]
+        for blind in (set(), side, everybody) if job.folder else (set(),):
+            cuts.add(tuple(sorted([*across, *((FOLDER, who) for who in blind)])))
+    return sorted(cuts - {(), tuple(sorted(job.cut))})
