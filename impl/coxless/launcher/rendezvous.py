@@ -318,15 +318,18 @@ class _Node:
         if self.failover is not None:
             self.failover.found(self._first_store)
 
-    def _connect(self, limit: timedelta, prefix: str | None = None) -> Connection:
+    def _connect(self, limit: timedelta) -> Connection:
         store = connect(self.store, timeout=limit)
         self._closing.callback(close_store, store)
-        connection = quiet_connection(store, self._prefix if prefix is None else prefix)
+        connection = quiet_connection(store, self._prefix)
         self._closing.callback(connection.close)
         return connection
 
     def _take(self, connection: Connection) -> int:
         wanted, fixed, size = self._rendezvous.node, self._rendezvous.fixed, self._me.nodes
+        deadline = time.monotonic() + _SETTLE
+        while self._check_identity(connection) and time.monotonic() < deadline:
+            time.sleep(bulletin.PUBLISH_EVERY)
         watch = nodes.Watch(connection, size, self._silence)
         watch.read()
         first, told = watch.values, False
@@ -377,18 +380,24 @@ class _Node:
                 return node
         return None
 
-    def _check_identity(self, connection: Connection) -> None:
-        """Raises ValueError if the running job would not admit this spare. connection: one without a prefix."""
-        connection.mend(nodes.BEAT)
-        key = present_run(connection) + keys.published(bulletin.IDENTITY)
-        before, self._announced = self._announced, connection.read(key)
-        if self._line and before and self._announced and self._announced != before:
-            with contextlib.suppress(CorruptStoreError):
-                if why := identity.refusal(decoded(bulletin.Announcement, self._announced).identity, self._line):
-                    raise ValueError(f"this launcher cannot be a spare: {why}")
+    def _check_identity(self, connection: Connection) -> bool:
+        """Raises ValueError if the running job would not admit this launcher.
+
+        Returns:
+            Whether the store names such a job, which has not been seen to run yet.
+        """
+        with connection.within(""):
+            key = present_run(connection) + keys.published(bulletin.IDENTITY)
+            before, self._announced = self._announced, connection.read(key)
+        why = ""
+        with contextlib.suppress(CorruptStoreError):
+            if self._line and self._announced:
+                why = identity.refusal(decoded(bulletin.Announcement, self._announced).identity, self._line)
+        if why and before and self._announced != before:
+            raise ValueError(f"this launcher cannot join the job: {why}")
+        return bool(why)
 
     def _wait_as_a_spare(self, connection: Connection, watch: nodes.Watch, sight: spares.Sight) -> int:
-        root = self._connect(CONNECT_TIMEOUT, prefix="")
         began = read_at = time.monotonic()
         beat, quiet, patience = -1, 0.0, max(self._patience, self._join_timeout)
         while (code := spares.outcome(sight)) is None:
@@ -401,7 +410,7 @@ class _Node:
                 before, sight = sight, spares.Sight(sight.first, watch.values, watch.silent | self._left_out(watch))
                 read_at, quiet = time.monotonic(), quiet + watch.pause
                 spares.check_size(self._me, sight)
-                self._check_identity(root)
+                self._check_identity(connection)
                 vacant = []
                 # Only a beat after the loss shows that the job goes on.
                 if spares.Sight(before.now, sight.now).live and spares.outcome(sight) is None:

@@ -137,6 +137,8 @@ def _obstacle(survey: Survey) -> str:
     if may_force(survey._replace(crew=crew, replacement=Replacement.SAME_ADDRESS)):
         where = "" if survey.crew else f", one of them at {term.endpoint}"
         return f"{text}. Restore the network, or if they are gone, start their replacements{where}"
+    if not _is_half(survey):
+        return f"{text}. Restore the network: the job has no --checkpoint, and they hold a part of its state"
     return (
         f"{text}. Restore the network, or if they are gone, stop the job and resume it from the saved state. A job "
         "with --checkpoint decides this by itself"

@@ -36,7 +36,7 @@ def crew_lost(state: Launcher, event: on.CrewLost) -> Launcher:
     if ring.phase in (Phase.RESCUING, Phase.LEAVING, Phase.LEFT):
         return state.with_ring(phase=Phase.LEFT) if isinstance(ring.task, do.Leave) else state
     result = ring.ending if ring.ending and not event.superseded else Ending(Outcome.FAILED, event.reason)
-    state = state.with_ring(result=result, vacates=event.superseded)
+    state = state.with_ring(result=result, vacates=event.superseded, obsolete=event.obsolete)
     return _leave(state) if event.obsolete else _rescue(state)
 
 
@@ -50,9 +50,9 @@ def save_meanwhile(state: Launcher, out: Effects) -> Launcher:
 
 
 def discard_interim(state: Launcher, out: Effects) -> Launcher:
-    """Drop that copy once the job has committed a later savepoint."""
+    """Drop that copy once the job has gone on, with this launcher or without it."""
     own = state.checkpoints
-    if own.interim is None or state.latest is None or state.latest.step <= own.interim.step:
+    if own.interim is None or not (state.ring.obsolete or state.saved_step > own.interim.step):
         return state
     if any(each.order.target is Target.RESCUE for each in own.writes):
         return state

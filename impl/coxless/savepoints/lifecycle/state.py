@@ -247,6 +247,8 @@ class Ring(NamedTuple):
     result: Ending | None = None
     vacates: bool = False
     """The job goes on without this launcher."""
+    obsolete: bool = False
+    """See `CrewLost.obsolete`."""
     together: bool = False
     """All members end the job."""
 

@@ -94,11 +94,12 @@ def test_a_term_is_forced_only_after_a_majority_has_had_the_time_to_record_its_o
     [
         (survey(term("ab", 2), "b"), "start their replacements, one of them at host-a:29400"),
         (survey(term("ab", 1), "b"), "stop the job and resume it from the saved state"),
+        (survey(term(), "c"), "they hold a part of its state"),
         (survey(term(folder=True), "bc"), "The checkpoint folder would decide, but it does not answer"),
     ],
 )
 def test_a_side_that_cannot_decide_names_the_missing_machine_and_the_way_out(seen, advice):
-    assert "(host-a)" in decide(seen).obstacle and advice in decide(seen).obstacle
+    assert "(host-a" in decide(seen).obstacle and advice in decide(seen).obstacle
 
 
 def test_an_application_of_an_earlier_crew_changes_no_term():
