@@ -1,13 +1,13 @@
 """What the launchers of a torchrun line do before and after their ranks run.
 
 One of them runs the store, and the others wait for it. Each takes a node rank, or waits as a spare until one is vacant.
+With savepoints they follow the store when it moves: see `savepoints.failover`.
 At the end they wait for each other, so that the store stays while a rank needs it, and the next job of a script does
 not meet this one's store.
 """
 
 import contextlib
 import logging
-import socket
 import sys
 import threading
 import time
@@ -23,6 +23,7 @@ from coxless.launcher.command_line import line_of
 from coxless.launcher.dead_marks import present_run
 from coxless.launcher.events import Event, Kind
 from coxless.launcher.placement import Placement, Rendezvous, nodes, spares
+from coxless.launcher.placement.addresses import address_for_peers, address_for_store
 from coxless.launcher.replica import Replica, ReplicaSupervisor
 from coxless.launcher.signals import STOPPING, handling
 from coxless.launcher.watch.store_server import SupervisedServer
@@ -31,15 +32,14 @@ from coxless.protocol.operations import ConnectionBroken
 from coxless.protocol.variables import variable
 from coxless.runtime.config import Settings
 from coxless.runtime.run_identity import prefix_of, wanted_run
-from coxless.savepoints.cluster import bulletin, identity, peers
+from coxless.savepoints.cluster import bulletin, identity
 from coxless.savepoints.cluster.mandate import StoreMovedError
 from coxless.savepoints.cluster.records import decoded
 from coxless.savepoints.failover.service import Failover, Options
-from coxless.stores.address import TcpAddress, is_loopback, redacted
+from coxless.stores.address import redacted
 from coxless.stores.blocking_calls import start_in_torch
 from coxless.stores.connect import connect
 from coxless.stores.connection import Connection, quiet_connection
-from coxless.stores.listening import resolve, wildcard
 from coxless.stores.torch_stores import CONNECT_TIMEOUT, close_store
 
 logger = logging.getLogger(__name__)
@@ -155,30 +155,6 @@ class _JobEnded(SystemExit):
     """The job has not needed this spare."""
 
 
-def _own_address(host: str) -> str | None:
-    """Where to listen so that others reach this machine as `host`; None if that is another one. Raises AddressError."""
-    address = resolve(host)
-    if is_loopback(address) and not is_loopback(host):  # as Debian has its own name in /etc/hosts
-        return "::" if ":" in address else "0.0.0.0"
-    try:
-        with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET) as probe:
-            probe.bind((address, 0))
-    except OSError:
-        return None
-    return address
-
-
-def _address_for_peers(endpoint: TcpAddress, listen: str | None) -> str:
-    """This machine's address in the network of the store."""
-    route = peers.source_of_route(endpoint)
-    if route is not None and (not is_loopback(route) or (endpoint.is_local and listen is None)):
-        return route
-    with contextlib.suppress(CoxlessError):  # the store or the ranks say what is wrong
-        own = listen and _own_address(listen)
-        return own if own and not wildcard(own) else peers.own_address(str(endpoint))
-    return "127.0.0.1"
-
-
 class _Node:
     """This launcher among the others."""
 
@@ -218,7 +194,7 @@ class _Node:
         self.failover: Failover | None = None
         if rendezvous.endpoint is not None and self._line and sys.platform.startswith("linux"):
             timeout = max(silence.total_seconds() if silence else _SILENCE_WITH_SAVEPOINTS, _SHORTEST_FAILOVER)
-            address = _address_for_peers(rendezvous.endpoint, rendezvous.listen)
+            address = address_for_peers(rendezvous.endpoint, rendezvous.listen)
             job = settings.checkpoint(), self._prefix, self._line
             self.failover = Failover(Options(self._me.token, rendezvous.endpoint, address, timeout, *job), say)
 
@@ -286,7 +262,7 @@ class _Node:
         if endpoint is None or serves is False or self._server is not None:
             return
         try:
-            own = _own_address(endpoint.host)
+            own = address_for_store(endpoint.host)
         except AddressError:  # the name of a pod is known only a while after its start
             if self._finds_job():
                 return
@@ -386,11 +362,9 @@ class _Node:
         Returns:
             Whether the store names such a job, which has not been seen to run yet.
         """
-        with connection.within(""):
-            key = present_run(connection) + keys.published(bulletin.IDENTITY)
-            before, self._announced = self._announced, connection.read(key)
-        why = ""
-        with contextlib.suppress(CorruptStoreError):
+        before, why = self._announced, ""
+        with connection.within(""), contextlib.suppress(CorruptStoreError):
+            self._announced = connection.read(present_run(connection) + keys.published(bulletin.IDENTITY))
             if self._line and self._announced:
                 why = identity.refusal(decoded(bulletin.Announcement, self._announced).identity, self._line)
         if why and before and self._announced != before:

@@ -2,6 +2,7 @@
 
 from tests.faults.catalogue import (
     in_distributed,
+    in_failover,
     in_launcher,
     in_lifecycle,
     in_protocol,
@@ -21,6 +22,7 @@ FAULTS: tuple[Fault, ...] = (
     *in_runtime_support.FAULTS,
     *in_stores.FAULTS,
     *in_launcher.FAULTS,
+    *in_failover.FAULTS,
     *in_training.FAULTS,
     *in_training_group.FAULTS,
     *in_training_state.FAULTS,

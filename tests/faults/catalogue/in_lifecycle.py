@@ -454,7 +454,7 @@ FAULTS: tuple[Fault, ...] = (
         "the last savepoint is not written to the checkpoint folder",
         (f"{SAVEPOINTS}test_a_job_that_finishes_writes_its_last_step_however_slow_the_write_and_the_mirror",)),
     Fault("savepoints.lifecycle.ending:crew_lost",
-        "event.obsolete", "False",
+        "_leave(state) if event.obsolete else _rescue(state)", "_rescue(state)",
         "a replaced launcher writes its old state",
         (f"{STOPS}test_a_launcher_that_was_replaced_writes_nothing",)),
     Fault("savepoints.lifecycle.ending:next_task",

@@ -72,6 +72,9 @@ def test_a_real_job_refuses_a_foreign_spare_and_knows_its_faults_after_all_machi
     launchers[0].commits()
     foreign = start(2, arguments=["--node", "2", "--rate", "0.5"])
     assert foreign.wait() == 2 and "differs from the job's machines in the argument --rate." in foreign.output
+    launchers[0].kill()
+    launchers[1].until("is lost")
+    assert start(0, arguments=["--node", "0", "--rate", "0.5"]).wait() == 2  # it takes no free place either
     for node in range(2):
         launchers[node].kill()
         launchers[node] = new = start(node, arguments=["--node", "9"])
