@@ -8,6 +8,7 @@ not meet this one's store.
 
 import contextlib
 import logging
+import math
 import sys
 import threading
 import time
@@ -57,6 +58,7 @@ _JOIN_TIMEOUT = timedelta(minutes=5)  # as that of `join`
 _SETTLE = 3 * nodes.BEAT
 """For so long (s) a newcomer only reads: in a store that was restarted, the keys of live launchers are missing."""
 _STORE_ERRORS = (CoxlessError, ConnectionBroken, RuntimeError)
+_OTHER_MACHINE = "To join a job with savepoints that has lost that machine, name any other of its machines instead"
 _STOPPED = (*STOPPING.values(), supervisor.KILLED)
 _LAST_WORDS = timedelta(seconds=10)
 """How long the store stays after a signal, for ranks elsewhere that were stopped at the same time."""
@@ -211,7 +213,7 @@ class _Node:
 
     def arrive(self) -> int:
         """Start or await the store. Returns the node rank."""
-        told = False
+        told, hint_at = False, time.monotonic() + 2 * self._silence
         while True:
             try:
                 self._serve()
@@ -237,11 +239,14 @@ class _Node:
                 raise StoreUnreachableError(
                     f"no launcher has started the store at {self.store} within {self._patience:g} s: start "
                     f"coxless run on that machine too, and check its name, the port and the firewall ({reason}). "
-                    "To join a running job that has lost that machine, name any other of its machines instead"
+                    f"{_OTHER_MACHINE}"
                 )
             if not told:
                 told = True
                 self._say(f"waiting up to {self._patience:g} s for the launcher at {self.store} ({reason})")
+            if self.failover is not None and time.monotonic() > hint_at and self.failover.voter.term is None:
+                hint_at = math.inf
+                self._say(f"{self.store} still does not answer. {_OTHER_MACHINE}")
             time.sleep(0.2)
         first = node * self._me.ranks
         self._say(f"this is node {node} of {self._me.nodes}, with the ranks {first} to {first + self._me.ranks - 1}")
@@ -338,6 +343,8 @@ class _Node:
             f"this launcher is a spare: it takes over when one of the {size} machines is lost, or has not come "
             f"within {self._join_timeout:g} s"
         )
+        if self.failover is not None:
+            self.failover.is_spare = True
         try:
             return self._wait_as_a_spare(connection, watch, sight)
         finally:

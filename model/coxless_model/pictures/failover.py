@@ -26,6 +26,7 @@ _SAID = {
     "leave": "gets SIGTERM",
     "replace": "comes at the first address, and finds {}",
     "add_spare": "joins the store of {}",
+    "step_in": "takes a vacant place",
     "heal": "the links heal",
 }
 _TO_THE_FOLDER = ("record", "write_folder", "read_folder", "checkpoint")
@@ -45,6 +46,8 @@ def _step(lane: int, before: State, action: Action, after: State) -> Step:
     result: Any = action.result
     if name == "start":
         return Step(lane, f"MIN is {result[0]}, {'with' if result[1] else 'without'} a folder", usual=True)
+    if name == "start_with_spare":
+        return Step(lane, f"MIN is {result}, and the last machine is a spare", usual=True)
     if name == "cut":
         return Step(lane, "cut: " + ", ".join(f"{'folder' if one == FOLDER else one}-{other}" for one, other in result))
     step = Step(lane, _SAID[name].format(_named(result)), sent=name in _TO_THE_FOLDER, usual=name not in FAULTS)

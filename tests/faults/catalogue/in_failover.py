@@ -11,7 +11,7 @@ MODEL = "traces/training/test_failover.py::"
 # fmt: off
 FAULTS: tuple[Fault, ...] = (
     Fault("savepoints.failover.terms:is_majority",
-        "(term.host in side)", "1",
+        "(term.tiebreaker in side)", "1",
         "both halves of a job go on",
         (f"{ELECTIONS}test_any_two_quorums_intersect_also_with_a_spare_as_the_host",)),
     Fault("savepoints.failover.terms:is_quorum",

@@ -50,8 +50,8 @@ class JobSource(Source):
                     ) from None
                 if found is None and not is_local(self.where):
                     raise StoreUnreachableError(
-                        f"{error}\nIf the job has lost that machine, give another of its machines with the same port, "
-                        "or its checkpoint folder"
+                        f"{str(error).partition('. ')[0]}. The job may have ended. If it has only lost that machine, "
+                        "give another of its machines with the same port, or its checkpoint folder"
                     ) from None
                 if found is None:
                     raise

@@ -9,7 +9,7 @@ from typing import NamedTuple, TypeVar
 from coxless.errors import CoxlessError
 from coxless.protocol.operations import ConnectionBroken
 from coxless.savepoints.codec import typed
-from coxless.savepoints.failover.terms import Roster
+from coxless.savepoints.failover.terms import Peer, Roster
 from coxless.stores.connect import connect
 from coxless.stores.connection import Connection, LazyConnection
 from coxless.stores.outage import Outage
@@ -22,6 +22,7 @@ BEAT = "coxless_failover:beat"
 CREW = "coxless_failover:crew"
 PEER = "coxless_failover:peer:{}"
 """The `Peer` of each member of the crew, by the nonce in its name."""
+SPARE = "coxless_failover:spare"
 CALLER = "coxless_failover:caller"
 """At the job's first address: a `Peer` that looks for a replacement there."""
 STORE_ERRORS = (CoxlessError, ConnectionBroken, RuntimeError)
@@ -47,6 +48,13 @@ class Application(NamedTuple):
     job: str
     roster: Roster
     nonces: tuple[str, ...]
+
+
+class Offer(NamedTuple):
+    """The heartbeat of a spare that would vote, in `SPARE`. A job with a checkpoint folder needs none."""
+
+    peer: Peer
+    serial: int
 
 
 def parsed(kind: type[T], text: str | bytes | None) -> T | None:

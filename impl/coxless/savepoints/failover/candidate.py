@@ -7,9 +7,9 @@ from typing import Any
 
 from coxless.errors import CoxlessError
 from coxless.savepoints.failover import election
-from coxless.savepoints.failover.election import Propose, Replacement, Role, Survey
+from coxless.savepoints.failover.election import Propose, Role, Survey
 from coxless.savepoints.failover.paxos import Request
-from coxless.savepoints.failover.terms import Term
+from coxless.savepoints.failover.terms import Replacement, Term
 from coxless.savepoints.failover.voter import CALL_TIMEOUT, Reply, Voter
 from coxless.stores.address import TcpAddress
 from coxless.stores.listening import bind, listen

@@ -8,7 +8,16 @@ from collections.abc import Mapping
 from enum import StrEnum, auto
 from typing import NamedTuple
 
-from coxless.savepoints.failover.terms import WITNESS, Peer, Roster, Term, can_train, is_majority, is_quorum
+from coxless.savepoints.failover.terms import (
+    WITNESS,
+    Peer,
+    Replacement,
+    Roster,
+    Term,
+    can_train,
+    is_majority,
+    is_quorum,
+)
 
 _TURN = 0.25
 """A candidate leaves so much time to each one before it."""
@@ -24,15 +33,6 @@ class Role(StrEnum):
     CANDIDATE = auto()
     BYSTANDER = auto()
     """It is not in the crew: a spare, a launcher that has left, or the checkpoint folder."""
-
-
-class Replacement(StrEnum):
-    """What a new launcher at the job's first address knows of the old one."""
-
-    NONE = auto()
-    SAME_ADDRESS = auto()
-    SAME_HOST = auto()
-    """It sees that the old process has ended."""
 
 
 class Survey(NamedTuple):
@@ -104,19 +104,18 @@ def may_force(survey: Survey) -> bool:
 
     With a checkpoint folder they would have recorded a term there. Without one, they have to be too few to train.
     """
-    term = survey.term
+    term, newcomers = survey.term, {survey.replacement} - {Replacement.NONE}
     if survey.crew is not None:
         roster, voters = survey.crew
         are_enough = sum(each.ranks for each in voters) >= roster.least
-        is_replaced = are_enough and any(each.member not in term.members for each in voters)
-    else:
-        is_replaced = survey.replacement is not Replacement.NONE
-    if not is_replaced or term.roster.owner:
-        return is_replaced and WITNESS in survey.answers
+        newcomers = {each.replaces for each in voters if are_enough and each.ranks and each.member not in term.members}
+    if not newcomers or term.roster.owner:
+        return bool(newcomers) and WITNESS in survey.answers
     others = set(term.members) - set(survey.answers)
-    if survey.replacement is Replacement.SAME_HOST:
-        others.discard(term.host)
-    return not survey.has_state or (_is_half(survey) and not can_train(term, others))
+    if Replacement.SAME_HOST in newcomers:
+        others.discard(term.tiebreaker)
+    has_endpoint = newcomers != {Replacement.NONE}
+    return not survey.has_state or (has_endpoint and _is_half(survey) and not can_train(term, others))
 
 
 def _is_half(survey: Survey) -> bool:
@@ -132,12 +131,13 @@ def _obstacle(survey: Survey) -> str:
     )
     if term.roster.owner and WITNESS not in survey.answers:
         return f"{text}. The checkpoint folder would decide, but it does not answer. Restore it or the network"
-    newcomer = Peer("", ranks=term.roster.least)
+    newcomer = Peer("", ranks=term.roster.least, replaces=Replacement.SAME_ADDRESS)
     crew = survey.crew and (survey.crew[0], (newcomer,))
     if may_force(survey._replace(crew=crew, replacement=Replacement.SAME_ADDRESS)):
-        where = "" if survey.crew else f", one of them at {term.endpoint}"
+        where = "" if survey.crew and term.roster.owner else f", one of them at {term.endpoint}"
         return f"{text}. Restore the network, or if they are gone, start their replacements{where}"
-    if not _is_half(survey):
+    training = [each.member in survey.answers for each in term.voters if each.ranks]
+    if 2 * sum(training) < len(training):
         return f"{text}. Restore the network: the job has no --checkpoint, and they hold a part of its state"
     return (
         f"{text}. Restore the network, or if they are gone, stop the job and resume it from the saved state. A job "

@@ -13,11 +13,12 @@ from coxless.protocol.text import printable
 from coxless.savepoints.checkpoints.files import Place
 from coxless.savepoints.cluster.identity import Identity, Line
 from coxless.savepoints.failover import board, discovery
-from coxless.savepoints.failover.board import STORE_ERRORS, Application, Beat, Board
+from coxless.savepoints.failover.admissions import Admissions
+from coxless.savepoints.failover.board import STORE_ERRORS, Application, Beat, Board, Offer
 from coxless.savepoints.failover.candidate import Candidate
-from coxless.savepoints.failover.election import Replacement, Role, Survey
+from coxless.savepoints.failover.election import Role, Survey
 from coxless.savepoints.failover.finder import Finder
-from coxless.savepoints.failover.terms import Peer, Roster, Term
+from coxless.savepoints.failover.terms import Peer, Replacement, Roster, Term
 from coxless.savepoints.failover.voter import Standing, Voter
 from coxless.stores.address import TcpAddress
 from coxless.stores.blocking_calls import start_in_torch
@@ -71,11 +72,13 @@ class Failover:
         """None while this launcher is not in the crew."""
         self.has_arrived = False
         """Whether this launcher has reached a store, and looks for no other job."""
+        self.is_spare = False
         self.has_trained = False
         """From then on it stays with its job, whoever comes to the endpoint."""
         self.voter = Voter(options.token, options.address, options.folder, self._standing)
         self._options, self._say = options, say
         self._candidate = Candidate(self.voter)
+        self._admissions = Admissions(options.timeout)
         self._finder = Finder(self.voter, options.endpoint, options.run, options.line)
         self._first_store = str(options.endpoint)
         self._founding: Term | None = None
@@ -204,11 +207,10 @@ class Failover:
 
     def _adopt(self, term: Term | None) -> None:
         self.voter.adopt(term)
-        if term is None or self._founding is None or term.job == self._founding.job:
-            self.voter.replaces = Replacement.NONE
-        else:
-            has_ended = not term.generation and term.peer(term.host).process.is_alive() is False
-            self.voter.replaces = Replacement.SAME_HOST if has_ended else Replacement.SAME_ADDRESS
+        if term is not None and self._founding is not None:
+            has_ended = term.peer(term.tiebreaker).process.is_alive() is False
+            replaces = Replacement.SAME_HOST if has_ended else Replacement.SAME_ADDRESS
+            self.voter.me = self.voter.me._replace(replaces=replaces)
 
     # --- The thread on the job's store
 
@@ -225,7 +227,7 @@ class Failover:
                 self._read_beat(present, term)
                 if term is not None:
                     self._apply(present, term)
-                    self._crew = self._applicants(present, term) if term.host == self._options.token else None
+                    self._crew = self._admissions.due(present, term) if term.host == self._options.token else None
             self._looks += 1
         present.close()
 
@@ -250,20 +252,12 @@ class Failover:
             self._adopt(published)
 
     def _apply(self, store: Board, term: Term) -> None:
-        seat = self.seat
+        seat, me = self.seat, self.voter.me
         if seat and seat.nonces and seat.server == term.server and term.needs_successor(seat.roster):
             store.put(board.CREW, Application(term.job, seat.roster, seat.nonces))
-
-    def _applicants(self, store: Board, term: Term) -> tuple[Term, Roster, tuple[Peer, ...]] | None:
-        asked = store.get(Application, board.CREW)
-        if asked is None or asked.job != term.job or not term.needs_successor(asked.roster):
-            return None
-        known = {each.nonce: each for each in term.voters}
-        # A launcher that was given the store by --store has no acceptor, and so no vote.
-        peers = (known.get(nonce) or store.get(Peer, board.PEER.format(nonce)) for nonce in asked.nonces)
-        voters = {each.member: each for each in peers if each}
-        voters.setdefault(term.host, self.voter.me)
-        return term, asked.roster._replace(owner=asked.roster.owner or term.roster.owner), tuple(voters.values())
+        offers = self.is_spare and seat is None and self.voter.witness is None and me.member != term.host
+        if offers and (term.spare or me).member == me.member:
+            store.put(board.SPARE, None if self._is_leaving else Offer(me, self._looks))
 
     # --- The thread of the elections
 
@@ -276,7 +270,7 @@ class Failover:
             if (term and term.server) != (known and known.server):
                 self._silence = 0.0
                 if term is not None and term.generation:
-                    self._say(f"the job's store has moved to {term.store} on {term.peer(term.host).host}")
+                    self._tell_move(term)
             if term and known and term.job == known.job and term.forced > known.forced:
                 logger.warning("the job goes on without a quorum, since its missing machines were replaced")
             known = term
@@ -284,6 +278,13 @@ class Failover:
             if term is not None:
                 self._campaign(term)
         self._candidate.stop_unused_stores(None)
+
+    def _tell_move(self, term: Term) -> None:
+        host = term.peer(term.host)
+        self._say(
+            f"the job's store has moved to {term.store} on {host.host}. New launchers and coxless status find it "
+            f"through {TcpAddress(host.address, self._options.endpoint.port)}"
+        )
 
     def _campaign(self, term: Term) -> None:
         me, timeout, candidate = self._options.token, self._options.timeout, self._candidate

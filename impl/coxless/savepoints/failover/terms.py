@@ -1,12 +1,22 @@
 """A term, and the quorums that may choose the next one."""
 
 from collections.abc import Collection
+from enum import StrEnum, auto
 from typing import NamedTuple
 
 from coxless._internal.processes import ProcessId
 
 WITNESS = "the checkpoint folder"
 """Its name among the acceptors. A launcher's name is its token."""
+
+
+class Replacement(StrEnum):
+    """Whether a launcher has the job's endpoint, and what it knows of the one that had it before."""
+
+    NONE = auto()
+    SAME_ADDRESS = auto()
+    SAME_HOST = auto()
+    """It sees that the old process has ended."""
 
 
 class Peer(NamedTuple):
@@ -24,6 +34,7 @@ class Peer(NamedTuple):
     """0 for a spare."""
     nonce: str = ""
     """That of its name in the crew."""
+    replaces: Replacement = Replacement.NONE
 
 
 class Roster(NamedTuple):
@@ -73,6 +84,17 @@ class Term(NamedTuple):
         return tuple(each.member for each in self.voters)
 
     @property
+    def tiebreaker(self) -> str:
+        """The voter at the endpoint, since only its replacement can be told from a spare. Without one, the host."""
+        there = [each.member for each in self.voters if each.replaces is not Replacement.NONE]
+        return there[0] if there and self.host not in there else self.host
+
+    @property
+    def spare(self) -> Peer | None:
+        """The spare that votes: see `with_spare`."""
+        return next((each for each in self.voters if not each.ranks and each.member != self.host), None)
+
+    @property
     def acceptors(self) -> tuple[str, ...]:
         """Those who choose the next term."""
         return self.members + (WITNESS,) * bool(self.roster.owner)
@@ -93,14 +115,21 @@ class Term(NamedTuple):
         return self.voters[self.members.index(member)]
 
 
+def with_spare(voters: tuple[Peer, ...], spare: Peer | None) -> tuple[Peer, ...]:
+    """Let a spare vote if that makes the number odd. So two machines and a spare survive the loss of any one."""
+    if spare is None or len(voters) % 2 or any(each.member == spare.member for each in voters):
+        return voters
+    return (*voters, spare)
+
+
 def can_train(term: Term, side: Collection[str]) -> bool:
     """Whether these voters have enough ranks to go on by themselves."""
     return sum(each.ranks for each in term.voters if each.member in side) >= term.roster.least
 
 
 def is_majority(term: Term, side: Collection[str]) -> bool:
-    """Whether these are more than half of the voters, or half of them with the host."""
-    return 2 * len(set(term.members).intersection(side)) + (term.host in side) > len(term.voters)
+    """Whether these are more than half of the voters, or half of them with the tiebreaker."""
+    return 2 * len(set(term.members).intersection(side)) + (term.tiebreaker in side) > len(term.voters)
 
 
 def is_quorum(term: Term, acceptors: Collection[str]) -> bool:

@@ -18,9 +18,9 @@ from coxless.savepoints.cluster.peers import within
 from coxless.savepoints.cluster.wire import Answer, Wire
 from coxless.savepoints.codec import Json, typed
 from coxless.savepoints.failover import paxos
-from coxless.savepoints.failover.election import Propose, Replacement, Role
+from coxless.savepoints.failover.election import Propose, Role
 from coxless.savepoints.failover.paxos import Acceptor, Ballot, Phase, Proposal, Request
-from coxless.savepoints.failover.terms import WITNESS, Peer, Term
+from coxless.savepoints.failover.terms import WITNESS, Peer, Replacement, Term
 from coxless.savepoints.failover.witness import Witness
 
 CALL_TIMEOUT = 3.0
@@ -55,10 +55,8 @@ class Voter:
         self.changed = threading.Condition()
         self.dismissal: CheckpointError | None = None
         """Why the folder no longer takes this launcher's requests."""
-        self.replaces = Replacement.NONE
-        """What this launcher tells those that it calls."""
         self.replacement = Replacement.NONE, 0.0
-        """What the last such caller has told, and when."""
+        """The last caller at the endpoint that is no voter, and when it has called."""
         self._standing, self._round = standing, 0
         self._wire = Wire(address, self._answer, CALL_TIMEOUT)
         host = printable(socket.gethostname())
@@ -96,7 +94,9 @@ class Voter:
 
     def ask(self, peer: Peer, request: Request | None = None) -> Reply:
         """Call a launcher of any job. Raises OSError."""
-        answer = self._wire.call(peer, {"request": request, "replaces": self.replaces}, within(CALL_TIMEOUT))
+        is_new = request is not None and self.me.member not in request.term.members
+        replaces = self.me.replaces if is_new else Replacement.NONE
+        answer = self._wire.call(peer, {"request": request, "replaces": replaces}, within(CALL_TIMEOUT))
         try:
             reply: Reply = typed(Reply, answer.get("reply"))
         except ValueError:

@@ -5,7 +5,8 @@ from coxless_model.savepoints.failover.state import FOLDER, RUNNING, Job, Term
 
 def is_quorum(job: Job, term: Term, acceptors: frozenset[int], missing: str = "") -> bool:
     size, here = len(term.voters), len(acceptors - {FOLDER})
-    wins = 2 * here > size or (2 * here == size and (term.host in acceptors or missing == "break_ties"))
+    tiebreaker = next(filter(job.at_endpoint, (term.host, *term.voters)), term.host)
+    wins = 2 * here > size or (2 * here == size and (tiebreaker in acceptors or missing == "break_ties"))
     if job.folder is None:
         return wins
     lone_is_barred = size >= 3 and job.least > 1
@@ -20,15 +21,15 @@ def is_due(job: Job, who: int) -> bool:
     if own.at != RUNNING or own.proposal or any(job.acceptor(each).term != own.term for each in job.answering(who)):
         return False
     if who == own.term.host:
-        return not own.term.has_crew or job.crew(who) != own.term.voters
-    return not job.hears_host(who)
+        return (job.crew(who), job.electorate(who)) != (own.term.crew, own.term.voters)
+    return not own.is_spare and not job.hears_host(who)
 
 
 def is_replaced(job: Job, who: int) -> bool:
     """Whether a new machine at the first store's address calls this one."""
     term = job.machines[who].term
     return any(
-        own.replaces and own.term == term and each != who and job.reaches(who, each)
+        own.replaces and own.term == term and each not in term.voters and job.reaches(who, each)
         for each, own in enumerate(job.machines)
     )
 
@@ -38,13 +39,15 @@ def wanted(job: Job, who: int, missing: str = "") -> tuple[Term, frozenset[int]]
     term, answering = job.machines[who].term, job.answering(who)
     value = term._replace(number=term.number + 1, parent=term)
     if who == term.host:
-        value = value._replace(voters=job.crew(who), has_crew=True)
-        replaced = len(value.voters) >= job.least and not {*value.voters} <= {*term.voters}
+        value = value._replace(voters=job.electorate(who), crew=job.crew(who))
+        newcomers = [each for each in value.crew if each not in term.voters and (job.folder or job.at_endpoint(each))]
+        replaced = len(value.crew) >= job.least and bool(newcomers)
     else:
         side = tuple(each for each in term.voters if each in answering and job.machines[each].at == RUNNING)
+        side = tuple(each for each in side if not job.machines[each].is_spare)
         if who not in side or any(map(job.hears_host, side)):
             return None
-        value = value._replace(host=who, voters=side, generation=term.generation + 1, has_crew=False)
+        value = value._replace(host=who, voters=side, generation=term.generation + 1, crew=())
         replaced = is_replaced(job, who)
     if is_quorum(job, term, answering, missing):
         return value, frozenset()

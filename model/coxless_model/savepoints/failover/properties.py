@@ -67,10 +67,10 @@ def progress(budgets: Budgets, steps: Callable[[Job], Iterable[Move]]) -> Invari
         running = [who for who in term.voters if job.machines[who].at == RUNNING]
         only_drains = (job.budgets.crashes, job.budgets.hangs) == (budgets.crashes, budgets.hangs)
         one_loss = len(running) >= len(term.voters) - 1 and (len(term.voters) >= 3 or job.folder)
-        is_known = any(job.machines[who].term == term for who in running)
+        is_known = any(job.machines[who].term == term and not job.machines[who].is_spare for who in running)
         if not job.least or job.cut or not is_known or not (only_drains or one_loss):
             return None
-        if (term.has_crew and job.crew(term.host) == term.voters) or any(steps(job)):
+        if (term.crew and job.crew(term.host) == term.crew) or any(steps(job)):
             return None
         return f"the machines {running} wait for ever"
 
@@ -100,6 +100,11 @@ def situations(machines: int, ballots: int, budgets: Budgets) -> tuple[Situation
             "the folder lets one machine go on",
             budgets.link_faults,
             commits(lambda job, term: term.voters == (1,) and job.reaches(1, FOLDER)),
+        ),
+        (
+            "the vote of a spare moves the store",
+            machines == 3 and losses,
+            commits(lambda job, term: term.generation and job.machines[2].is_spare),
         ),
         (
             "a replacement forces a term",

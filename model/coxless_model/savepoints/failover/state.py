@@ -44,8 +44,8 @@ class Term(NamedTuple):
     forced: int = 0
     number: int = 0
     generation: int = 0
-    has_crew: bool = True
-    """False after a move, until the voters have met in the new store."""
+    crew: tuple[int, ...] = ()
+    """The voters without the spare. It is empty after a move, until they have met in the new store."""
     parent: "Term | None" = None
     """Only the properties read this."""
 
@@ -89,6 +89,7 @@ class Machine(NamedTuple):
     proposal: Proposal | None = None
     replaces: bool = False
     """It has the address of the first store."""
+    is_spare: bool = False
 
     @property
     def term(self) -> Term:
@@ -152,8 +153,22 @@ class Job(NamedTuple):
 
     def crew(self, host: int) -> tuple[int, ...]:
         """The machines that meet in this one's store."""
+        return tuple(who for who in self._clients(host) if not self.machines[who].is_spare)
+
+    def spares(self, host: int) -> tuple[int, ...]:
+        return tuple(who for who in self._clients(host) if self.machines[who].is_spare)
+
+    def electorate(self, host: int) -> tuple[int, ...]:
+        """The crew, and a spare if that makes the number odd."""
+        crew = self.crew(host)
+        return crew + self.spares(host)[: len(crew) % 2 == 0]
+
+    def _clients(self, host: int) -> list[int]:
         there = (who for who, own in enumerate(self.machines) if own.at == RUNNING and own.term.host == host)
-        return tuple(filter(self.hears_host, there))
+        return list(filter(self.hears_host, there))
+
+    def at_endpoint(self, who: int) -> bool:
+        return who == 0 or self.machines[who].replaces
 
     def answering(self, who: int) -> frozenset[int]:
         """The acceptors of this machine's term that it reaches."""

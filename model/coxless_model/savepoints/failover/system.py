@@ -65,7 +65,7 @@ class Failover(NamedTuple):
 
     @property
     def _first(self) -> Term:
-        return Term(0, tuple(range(self.ranks)))
+        return Term(0, tuple(range(self.ranks)), crew=tuple(range(self.ranks)))
 
     def initial(self) -> State:
         first = self._first
@@ -83,6 +83,8 @@ class Failover(NamedTuple):
             for least, has_folder in product(range(1, self.ranks + 1), (False, True)):
                 job = shared._replace(least=least, folder=Acceptor(self._first) if has_folder else None)
                 yield move(ENVIRONMENT, "start", job, (least, has_folder))
+                if self.ranks % 2 and least < self.ranks and not has_folder:
+                    yield move(ENVIRONMENT, "start_with_spare", _with_spare(job), least)
         elif not shared.ghost.wrong:
             yield from (each for each in self._elections(shared) if each[1].ballots >= 0)
             yield from (each for each in self._training(shared) if each[1] != shared)
@@ -97,9 +99,11 @@ class Failover(NamedTuple):
         for who, own in enumerate(job.machines):
             term = own.term
             if own.at == RUNNING and who == term.host and len(crew := job.crew(who)) >= job.least:
-                is_admitted = term.has_crew and crew == term.voters and {job.machines[e].term for e in crew} == {term}
+                is_admitted = crew == term.crew and {job.machines[e].term for e in crew} == {term}
                 if is_admitted or self.missing == "await_term":
                     yield move(who, "commit", properties.after_commit(job, term), crew)
+            if own.is_spare and who in job.spares(term.host) and len(job.crew(term.host)) < self.ranks - 1:
+                yield move(who, "step_in", job.change(who, is_spare=False))
             may_write = own.at in (RUNNING, LEAVING) and who in term.voters and job.reaches(who, FOLDER)
             if may_write and (job.acceptor(FOLDER).term == term or self.missing == "fence_writes"):
                 yield move(who, "checkpoint", properties.after_checkpoint(job, who, term))
@@ -133,12 +137,20 @@ class Failover(NamedTuple):
         return action
 
 
+def _with_spare(job: Job) -> Job:
+    """The same job, in which the last machine is a spare that votes."""
+    first = job.machines[0].term
+    first = first._replace(crew=first.crew[:-1])
+    machines = tuple(Machine(Acceptor(first), is_spare=who not in first.crew) for who in first.voters)
+    return job._replace(machines=machines, ghost=Ghost((first,), first, first))
+
+
 def _newcomers(job: Job, who: int, size: int) -> Iterator[Move]:
     """A machine that learns of the job from this one, and has its links. The one that it replaces may be alive."""
     new, term = len(job.machines), job.machines[who].term
     cut = job.cut | {(sum(link) - who, new) for link in job.cut if who in link}
     kinds = {
-        "replace": not job.reaches(who, 0) and not any(own.replaces for own in job.machines),
+        "replace": not any(job.at_endpoint(each) and job.reaches(who, each) for each in range(new)),
         "add_spare": who == term.host and len(job.crew(who)) < size,
     }
     for name in filter(kinds.get, kinds):

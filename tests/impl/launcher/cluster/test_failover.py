@@ -42,6 +42,21 @@ def test_the_store_moves_twice_and_a_spare_a_newcomer_and_status_find_it(tmp_pat
         job.ends_as_without_faults(launchers[survivor], launchers[h3], h4.start(line("--nnodes 3", "h3")))
 
 
+def test_the_vote_of_a_spare_lets_two_machines_without_a_folder_lose_the_first(cluster):
+    h0, h1, h2 = cluster.hosts
+    job = Job(cluster, "ddp", 2)
+    command = (
+        "coxless run --savepoint-every 5 --events events.jsonl --nnodes 2 --master-addr h0 --node-rank {} train.py ddp"
+    )
+    _, *others = (host.start(command.format(node)) for node, host in enumerate(cluster.hosts))
+    job.stands_at(12, h0, h1)
+    assert json.loads(cluster.store.run("coxless status --json h0:29500"))["spares"] == ["h2"]
+    cluster.lose(h0)
+    job.release(12, 22)
+    job.ends_as_without_faults(*others)
+    assert job.steps(h2) == list(range(10, 40)) and "without a quorum" not in others[0].output
+
+
 def test_a_drained_host_of_two_hands_the_store_over_and_its_replacement_finds_the_job(cluster):
     h0, h1, _ = cluster.hosts
     job = Job(cluster, "ddp", 2)

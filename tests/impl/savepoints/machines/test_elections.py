@@ -4,8 +4,8 @@ from itertools import chain, combinations, product
 
 import pytest
 
-from coxless.savepoints.failover.election import Propose, Replacement, Role, Survey, Wait, decide
-from coxless.savepoints.failover.terms import WITNESS, Peer, Roster, Term, is_quorum
+from coxless.savepoints.failover.election import Propose, Role, Survey, Wait, decide
+from coxless.savepoints.failover.terms import WITNESS, Peer, Replacement, Roster, Term, is_quorum
 
 
 def peers(names, ranks=None):
@@ -107,3 +107,12 @@ def test_an_application_of_an_earlier_crew_changes_no_term():
     later, earlier = (Roster("other", "g", each) for each in (6, 4))
     asks = later, earlier, now.roster._replace(iteration=9), now.roster._replace(owner="job")
     assert list(map(now.needs_successor, asks)) == [True, False, False, True]
+
+
+def test_the_machine_at_the_endpoint_breaks_a_tie_even_after_the_store_has_left_it():
+    host, there = peers("ab")
+    moved = term("ab", 2)._replace(voters=(host, there._replace(replaces=Replacement.SAME_ADDRESS)))
+    assert decide(survey(moved, "b")).value.position == (0, 1)
+    roster, (_, new) = crew(moved, "ax")
+    assert "one of them at host-a:29400" in decide(survey(moved, "a", crew=(roster, (host, new)))).obstacle
+    assert decide(survey(moved, "a", crew=(roster, (host, new._replace(replaces=Replacement.SAME_ADDRESS))))).forced_by

@@ -11,9 +11,9 @@ from pathlib import Path
 from coxless.errors import CheckpointError
 from coxless.savepoints.checkpoints.ownership import Owner, write_owner
 from coxless.savepoints.failover import election, paxos
-from coxless.savepoints.failover.election import Propose, Replacement, Role, Survey
+from coxless.savepoints.failover.election import Propose, Role, Survey
 from coxless.savepoints.failover.paxos import Acceptor, Ballot, Phase, Proposal, Request
-from coxless.savepoints.failover.terms import WITNESS, Peer, Roster, Term
+from coxless.savepoints.failover.terms import WITNESS, Peer, Replacement, Roster, Term, with_spare
 from coxless.savepoints.failover.voter import Standing, Voter
 from coxless.savepoints.failover.witness import Witness
 from coxless_model.checker.system import Action, State
@@ -43,9 +43,11 @@ class FailoverLockstep:
         other = action.result if isinstance(action.result, int) else model.FOLDER
         while len(self._voters) < len(job.machines):
             voter = Voter(_name(len(self._voters)), "127.0.0.1", self._folder, Standing)
+            if job.at_endpoint(len(self._voters)):
+                voter.me = voter.me._replace(replaces=Replacement.SAME_ADDRESS)
             self._voters.append(self._opened.enter_context(closing(voter)))
         match action.name:
-            case "start":
+            case "start" | "start_with_spare":
                 self._start(job)
             case "learn" if other == model.FOLDER:
                 self._voters[who].call(WITNESS, Request(self._term(who)))
@@ -69,13 +71,13 @@ class FailoverLockstep:
         self._compare(job)
 
     def _start(self, job: model.Job) -> None:
-        everybody = tuple(range(len(job.machines)))
-        self._first = Term(_JOB, "", "", _name(0), self._peers(everybody), roster=_roster(job, everybody))
+        self._first = Term(_JOB, "", "", _name(0), self._electorate(job, 0), roster=_roster(job, job.crew(0)))
         for voter in self._voters:
             voter.adopt(self._first)
 
-    def _peers(self, machines: tuple[int, ...]) -> tuple[Peer, ...]:
-        return tuple(self._voters[each].me._replace(ranks=_RANKS) for each in machines)
+    def _electorate(self, job: model.Job, host: int) -> tuple[Peer, ...]:
+        crew = tuple(self._voters[each].me._replace(ranks=_RANKS) for each in job.crew(host))
+        return with_spare(crew, next((self._voters[each].me for each in job.spares(host)), None))
 
     def _term(self, who: int) -> Term:
         term = self._voters[who].term
@@ -93,13 +95,13 @@ class FailoverLockstep:
 
     def _decide(self, job: model.Job, who: int) -> Propose | None:
         def role(each: int) -> Role:
-            if each == model.FOLDER or job.machines[each].at != model.RUNNING:
+            if each == model.FOLDER or job.machines[each].at != model.RUNNING or job.machines[each].is_spare:
                 return Role.BYSTANDER
             return Role.FOLLOWER if job.hears_host(each) else Role.CANDIDATE
 
         survey = Survey(self._term(who), _name(who), {_name(each): role(each) for each in job.answering(who)}, math.inf)
         if who == job.machines[who].term.host:
-            survey = survey._replace(crew=(_roster(job, job.crew(who)), self._peers(job.crew(who))))
+            survey = survey._replace(crew=(_roster(job, job.crew(who)), self._electorate(job, who)))
         if elections.is_replaced(job, who):
             survey = survey._replace(replacement=Replacement.SAME_ADDRESS)
         return step if isinstance(step := election.decide(survey), Propose) else None
@@ -155,14 +157,16 @@ def _ballot(real: Ballot) -> model.Ballot:
 
 
 def _roster(job: model.Job, crew: tuple[int, ...]) -> Roster:
-    return Roster(str(crew), least=_RANKS * job.least, owner=_JOB * (job.folder is not None))
+    return Roster(" ".join(map(str, crew)), least=_RANKS * job.least, owner=_JOB * (job.folder is not None))
 
 
 def _in_model_terms(real: Term | None) -> model.Term | None:
     if real is None:
         return None
     voters = tuple(map(_number, real.members))
-    return model.Term(_number(real.host), voters, *real.position, real.generation, bool(real.roster.digest))
+    return model.Term(
+        _number(real.host), voters, *real.position, real.generation, tuple(map(int, real.roster.digest.split()))
+    )
 
 
 def _bare(term: model.Term | None) -> model.Term | None:
