@@ -388,6 +388,10 @@ class Connection:
             self.reconnect(time.monotonic() + patience)
         return self
 
+    def store_moved(self, where: str) -> None:
+        """See `Outage.moved`."""
+        self._outage.moved(where)
+
     def _hold_off(self) -> None:
         self._not_before = time.monotonic() + _random.uniform(0.0, self._spread / 2)
 

@@ -1,6 +1,7 @@
 """Logs an outage of the store in two lines, one at its start and one at its end, however many connections notice it."""
 
 import logging
+import math
 import threading
 import time
 
@@ -46,6 +47,11 @@ class Outage:
             self._ended = time.monotonic()
         seconds = self._ended - since
         self._tell("store_back", "the store at %s is back, after %.1f s", where, seconds, seconds=round(seconds, 3))
+
+    def moved(self, where: str) -> None:
+        """End the outage, since another store has taken the place of this one, and log no further one."""
+        self.over(where)
+        self._ended = math.inf
 
     def _tell(self, event: str, message: str, *arguments: object, **details: object) -> None:
         if self._rank is None:

@@ -112,6 +112,7 @@ class Membership:
         try:
             return self._vote_in_term(vote)
         except StoreMovedError:
+            self._driver.connection.store_moved(self._launcher.job.present_store)
             start_in_torch(partial(_close, self._opened.pop_all()), "coxless-leave")  # that store may not answer
             self._join()
         was_away = self._mandate is None or not self._mandate.is_voter

@@ -155,7 +155,7 @@ def _plan(state: Launcher, fallback: Fallback | None) -> Launcher:
     if (plan := planning.plan(reports, limits, fallback)) is None:
         return state.with_ring(agenda=(do.OpenFolder(planning.past_of(reports)),))
     pause = max((each.pause for each in reports if each.pause), default=None)
-    publisher = next((each.machine.member for each in reports if each.pause), "")
+    publisher = next((each.machine.member for each in reports if each.pause and each.absence is Absence.NONE), "")
     return state.with_ring(agenda=(do.SendPlan(plan._replace(pause=pause, publisher=publisher)),), reports=())
 
 
