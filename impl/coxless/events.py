@@ -49,6 +49,10 @@ EVENTS = {
     "`differs`. `seconds` and `repeated`: as of `savepoint_resumed`.",
     "rank_failed": "A rank that keeps savepoints is why all ranks end, for a `reason`, at a `position`. The last "
     "`savepoint` has that position, and an `age` (s).",
+    "rank_stalled": "In a job with savepoints one rank, `suspect`, on `host`, has made no step for `seconds` at a "
+    "`position`. It is only named.",
+    "replicas_differ": "At the savepoint of a `position`, the DDP parameters of a rank, `suspect`, on `host`, are not "
+    "those of the others.",
     "machine_lost": "The launcher on a `host` is gone, in a job with savepoints.",
     "machine_left": "The launcher on a `host` has handed its state over: left out for a `reason`, or stopped.",
     "savepoint_lost": "No machine has a part of the last savepoint, so a checkpoint is used.",
