@@ -9,6 +9,8 @@ from coxless.protocol.variables import variable
 
 STACK_SIGNAL: int = signal.SIGRTMIN + 7 if hasattr(signal, "SIGRTMIN") else signal.SIGIO
 """SIGUSR1 and SIGUSR2 belong to the script."""
+SAMPLE_SIGNAL = STACK_SIGNAL + 1
+"""On Linux: has a rank with savepoints write the stack of its main thread for the launcher."""
 
 
 def print_stacks_on_request() -> None:

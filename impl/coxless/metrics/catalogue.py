@@ -73,7 +73,13 @@ WAITING = Metric(
     "coxless_waiting_seconds",
     "counter",
     "How long the rank has waited for the others: in `advance`, and with `DataParallel` while gradients are averaged. "
-    "The slowest rank waits least.",
+    "With savepoints: in collectives, as sampled. The slowest rank waits least.",
+)
+STRAGGLER_COST = Metric(
+    "coxless_straggler_cost_ratio",
+    "gauge",
+    "With savepoints, while the rank is named as a straggler: the part of the job's time that the slowest one costs.",
+    by_supervisor=True,
 )
 REJOINS = Metric(
     "coxless_rejoins", "counter", "The rank came into a crew that had begun: restarted, left behind, or late."
@@ -170,6 +176,27 @@ REPEATED = Metric(
     of_rank=False,
     by_supervisor=True,
 )
+HANGS = Metric(
+    "coxless_hangs",
+    "counter",
+    "All ranks that keep savepoints were ended, since one of this launcher hung beyond a timeout.",
+    of_rank=False,
+    by_supervisor=True,
+)
+DRIFTS = Metric(
+    "coxless_replica_drifts",
+    "counter",
+    "The replicas of a `DistributedDataParallel` have come to differ at a savepoint.",
+    of_rank=False,
+    by_supervisor=True,
+)
+LEFT_OUT = Metric(
+    "coxless_machines_left_out",
+    "counter",
+    "A job with savepoints went on without a machine that was alive: cut off, failing, or with another command.",
+    of_rank=False,
+    by_supervisor=True,
+)
 RESTARTS = Metric("coxless_restarts", "counter", "`coxless run` has restarted the rank.", by_supervisor=True)
 ABANDONED = Metric("coxless_abandoned", "counter", "`coxless run` will not restart the rank.", by_supervisor=True)
 STORE_DEATHS = Metric(
@@ -193,6 +220,7 @@ METRICS = (
     ITERATION,
     ADVANCE,
     WAITING,
+    STRAGGLER_COST,
     REJOINS,
     SUSPICIONS,
     EVICTIONS,
@@ -211,6 +239,9 @@ METRICS = (
     FAULTS,
     FAULT_PAUSE,
     REPEATED,
+    HANGS,
+    DRIFTS,
+    LEFT_OUT,
     RESTARTS,
     ABANDONED,
     STORE_DEATHS,
@@ -274,6 +305,10 @@ def additions(event: str, details: Mapping[str, Any]) -> Iterator[tuple[Metric, 
         case "savepoint_resumed":
             yield FAULT_PAUSE, "", details["seconds"]
             yield REPEATED, "", details["repeated"]
+        case "replicas_differ":
+            yield DRIFTS, "", 1
+        case "machine_left" if details["reason"]:
+            yield LEFT_OUT, "", 1
         case "rank_started":
             yield RESTARTS, "", 0  # the rank is known, and begins at zero
         case "rank_restarted":

@@ -8,7 +8,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.metrics_core import Metric as Family
 from prometheus_client.registry import Collector
 
-from coxless.metrics.catalogue import METRICS, Key, Metric, Numbers
+from coxless.metrics.catalogue import ITERATION, ITERATIONS, METRICS, WAITING, Key, Metric, Numbers
 from coxless.metrics.counts import COUNTS
 from coxless.metrics.sharing import Collected
 
@@ -31,6 +31,9 @@ class CrewCollector(Collector):
         for metric in METRICS:
             if metric.kind == "gauge":
                 yield _gauge(metric, states)
+            elif COUNTS.of_savepoints and metric in (ITERATIONS, WAITING):
+                # A launcher also counts the faults of ranks elsewhere, which must not seem to stand still here.
+                yield _total(metric, [rank for rank in ranks if Key(ITERATION.name, rank) in states], totals)
             elif self._ranks is not None or not metric.by_supervisor:
                 serves_a_run = ranks or self._ranks is not None
                 yield _total(metric, [None] if serves_a_run and not metric.of_rank else ranks, totals)

@@ -13,6 +13,7 @@ checkpoints/    committed savepoints on disk
 launcher/       the state machine's drivers for ranks, memory and disk
 cluster/        the planner, and the drivers for the crew and the other launchers
 failover/       moves the store to another launcher
+health/         names the rank that hangs, is slow, or drifts
 
 docs/explanation/architecture.md explains it.
 """

@@ -3,6 +3,7 @@
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from coxless.savepoints.codec import Decoder, message
+from coxless.savepoints.health.records import Replica
 from coxless.savepoints.launcher.faults import Raised
 from coxless.savepoints.machine import Saved
 from coxless.savepoints.messages import Elastic, Result
@@ -156,6 +157,7 @@ class Written(Call[Done]):
     plan: int
     owed: bool = False
     """The savepoint has to go to the checkpoint folder without a rest."""
+    replicas: tuple[Replica, ...] = ()
 
 
 @message
@@ -216,6 +218,14 @@ class Loaded(Call[Done]):
 @message
 class Running(Call[Done]):
     """The rank has resumed, or begun to train."""
+
+
+@message
+class Watch(Call[Done]):
+    """Asks for two files: for the snapshots of the rank's sampler, and for the stack that a signal makes it write."""
+
+    pid: int = 0
+    """The launcher fills it in."""
 
 
 @message

@@ -7,7 +7,7 @@ import re
 import socket
 import threading
 import time
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from importlib import import_module
 from typing import Any
@@ -19,16 +19,15 @@ from coxless.errors import CoxlessError
 from coxless.protocol.variables import variable
 from coxless.savepoints import calls, messages, trainings, trees
 from coxless.savepoints.codec import encode
+from coxless.savepoints.health.sampler import Sampler
 from coxless.savepoints.messages import BOUNDARY, DUE, IN_LOOP, PRIVATE, READY, RELEASED, SEGMENT, STEP, TICK, Elastic
 from coxless.savepoints.resumed import resumed
 from coxless.savepoints.slots import Reader
 from coxless.savepoints.trainings import Earlier, Record, within
-from coxless.savepoints.writer import Layout, Mapped
+from coxless.savepoints.writer import WORTH_SHARING, Layout, Mapped, Replicated
 
 SHARED = "shared"
 """The key of the part of a tree in which ranks may have equal tensors."""
-_WORTH_SHARING = 16 << 10
-"""Bytes. A smaller tensor is copied by each rank."""
 _SETTLED = 2
 """After so many steps the optimizers have their state, and it is known which gradients matter."""
 _DRILL = 3
@@ -124,6 +123,9 @@ class Client:
         self._is_new, self._prepared = True, False
         self._prepare_at = self.step + (1 if self.resume else _SETTLED)
         self._toucher: threading.Thread | None = None
+        self._sampler: Sampler | None = None
+        self.replicated: Callable[[], Iterable[Replicated]] = tuple
+        """Gives the models whose replicas are compared at a savepoint."""
 
     @functools.cached_property
     def of_release(self) -> Any:
@@ -154,6 +156,8 @@ class Client:
 
     def begin_training(self, address: str, saved: str | None) -> None:
         """Keep the last savepoint of the training before, and choose `resume`. saved: one of `saved_trainings`."""
+        self._sampler = self._sampler or Sampler(self.row, *self.exchange(calls.Watch())[1])
+        self._sampler.follow()
         record = self.record
         if self.training is not None and self.training not in self.earlier.sizes:
             last = self.call(calls.GetLast()).saved
@@ -180,6 +184,8 @@ class Client:
         elif self._is_new:
             self._is_new, self.resume, self._latest, self.row[IN_LOOP] = False, (), (), 1
             self.of_release = None
+            if self._sampler is not None:
+                self._sampler.follow()
             self.call(calls.Running())
 
     def refuse(self, reason: str) -> None:
@@ -253,7 +259,7 @@ class Client:
         digests = self._survey(flat)
         flat.tensors |= self.earlier.tensors
         names = {key: name for key, each in weights.items() if (name := flat.name_of(each)) is not None}
-        layout = Layout(flat, names, self.rank, self._owners)
+        layout = Layout(flat, names, self.rank, self._owners, list(self.replicated()))
         on_cuda = any(each.is_cuda for each in flat.tensors.values())
         if (grant := self._grant) is not None and grant.slot is not None:
             if isinstance(slot := self._slot(grant.slot, layout.size, pin=on_cuda), str):
@@ -262,8 +268,9 @@ class Client:
                 slot.pin()
                 owned = layout.write(slot, grant.number, digests)
                 shared = {name: (owner - self._neighbours.start, digest) for name, (owner, digest) in owned.items()}
+                replicas = tuple(layout.replicas())
                 pause = time.perf_counter() - self._began
-                self.call(calls.Written(shared, json.dumps(place), pause, layout.size, self._plan))
+                self.call(calls.Written(shared, json.dumps(place), pause, layout.size, self._plan, replicas=replicas))
                 self.written = grant.number
             self._grant = None
         if self._has_to_prepare():
@@ -292,7 +299,7 @@ class Client:
         prefix, digests = f"[{SHARED!r}]", {}
         for name, tensor in flat.tensors.items():
             is_new = name not in self._owners and name.startswith(prefix)
-            if is_new and local(tensor).nbytes >= _WORTH_SHARING and trees.may_be_replicated(tensor):
+            if is_new and local(tensor).nbytes >= WORTH_SHARING and trees.may_be_replicated(tensor):
                 digests[name] = trees.digest(tensor, trees.described(name, tensor, PRIVATE, None))
         if digests or not self._prepared:
             sizes = {name: (each, local(flat.tensors[name]).nbytes) for name, each in digests.items()}
@@ -346,6 +353,8 @@ class Client:
 
     def close(self) -> None:
         """Let go of the slots, which the launcher may cut or hand to another process."""
+        if self._sampler is not None:
+            self._sampler.close()
         if self._toucher is not None:
             self._toucher.join()
         for slot in self._slots.values():

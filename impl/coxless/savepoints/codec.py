@@ -1,5 +1,6 @@
 """Typed messages and records as JSON. Decoding checks each value against its annotation."""
 
+from collections.abc import Callable
 from dataclasses import dataclass, is_dataclass
 from enum import Enum
 from types import UnionType
@@ -35,18 +36,25 @@ class Decoder:
             raise ValueError(f"a message is unknown or incomplete: {error}") from None
 
 
-def typed(kind: Any, value: object) -> Any:
-    """Convert parsed JSON to a type. The contents of a dictionary are not checked. Raises ValueError."""
+def typed(kind: Any, value: object, plausible: Callable[[float], bool] | None = None) -> Any:
+    """Convert parsed JSON to a type. The contents of a dictionary are not checked. Raises ValueError.
+
+    Of a dataclass, unknown fields are left out and missing ones are None. plausible: has to hold for each number.
+    """
+    if plausible is not None and isinstance(value, int | float) and not plausible(value):
+        raise ValueError("a number is out of range")
     if type(value) is kind or (isinstance(value, dict) and get_origin(kind) is dict):
         return value
     if isinstance(kind, UnionType):  # with None
-        return None if value is None else typed(get_args(kind)[0], value)
+        return None if value is None else typed(get_args(kind)[0], value, plausible)
     if isinstance(value, list) and get_origin(kind) is tuple:
         kinds = get_args(kind)
         pairs = zip(kinds[:1] * len(value) if kinds[-1] is ... else kinds, value, strict=True)
-        return tuple(typed(*pair) for pair in pairs)
+        return tuple(typed(*pair, plausible) for pair in pairs)
     if isinstance(value, list) and hasattr(kind, "_fields"):
-        return kind(*(typed(*pair) for pair in zip(kind.__annotations__.values(), value, strict=True)))
+        return kind(*(typed(*pair, plausible) for pair in zip(kind.__annotations__.values(), value, strict=True)))
+    if isinstance(value, dict) and isinstance(kind, type) and is_dataclass(kind):
+        return kind(*(typed(each.type, value.get(name), plausible) for name, each in kind.__dataclass_fields__.items()))
     if (type(value), kind) == (int, float) or (type(value) is str and isinstance(kind, type(Enum))):
         return kind(value)
     raise ValueError(f"not a value of {kind}")

@@ -37,6 +37,9 @@ IN_TRAINING = 10
 """Whether the rank has called `track` or a Trainer in this start."""
 PAST_SET_UP = 11
 """Whether it has come to its first tracked loop."""
+SAMPLES, WAITED, INSPECTED = range(12, 15)
+"""Its `health.sampler` counts the samples, or writes -1 at its end, and the microseconds of waiting for other ranks.
+The launcher writes whether it wants snapshots."""
 STATUS = itemgetter(TICK, BOUNDARY, STEP, IN_LOOP, READY, SIGNALLED, IN_CALL, IN_TRAINING, PAST_SET_UP)
 """Reads a row in the order of `lifecycle.events.RankStatus`."""
 _ROW = 128
@@ -97,8 +100,16 @@ def rows_of(descriptor: int) -> list[memoryview]:
 
 def is_own_user(connection: socket.socket) -> bool:
     """Whether the process at the other end belongs to this user."""
-    credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-    return bool(_CREDENTIALS.unpack(credentials)[1] == os.geteuid())
+    return _credentials(connection)[1] == os.geteuid()
+
+
+def pid_of(connection: socket.socket) -> int:
+    """The process at the other end, as it is numbered here: a rank may run in a PID namespace."""
+    return _credentials(connection)[0]
+
+
+def _credentials(connection: socket.socket) -> tuple[int, ...]:
+    return _CREDENTIALS.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size))
 
 
 def send(connection: socket.socket, message: Message, descriptors: Sequence[int] = ()) -> None:

@@ -26,7 +26,9 @@ class Transfer:
         seconds = self.clock() - self.began
         if not self.done:
             return f"{self.what}: no byte after {seconds:.0f} s"
-        scale, unit = (2**30, "GiB") if self.total >= 2**30 else (2**20, "MiB")
+        scale, unit = (2**30, "GiB") if max(self.total, self.done) >= 2**30 else (2**20, "MiB")
+        if not self.total:
+            return f"{self.what}: {self.done / scale:.1f} {unit} in {seconds:.0f} s so far"
         left = f"about {seconds * (self.total / self.done - 1):.0f} s left" if self.done < self.total else "finishing"
         return f"{self.what}: {self.done / scale:.1f} of {self.total / scale:.1f} {unit}, {left}"
 
@@ -55,6 +57,8 @@ class Meter:
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self._running: list[Transfer] = []
+        self.reads: dict[int, Transfer] = {}
+        """By rank, until it has loaded its savepoint."""
 
     @contextmanager
     def transfer(self, what: str, *, blocks: bool) -> Iterator[None]:
@@ -67,6 +71,17 @@ class Meter:
             _current.reset(token)
             self._running.remove(transfer)
 
+    @contextmanager
+    def read(self, rank: int) -> Iterator[None]:
+        """Within the block, `count` adds to a rank's reads. It asks piece by piece, so their total is not known."""
+        what = f"reads the savepoint for rank {rank} from other machines"
+        token = _current.set(self.reads.setdefault(rank, Transfer(what, self._clock, blocks=True)))
+        try:
+            yield
+        finally:
+            _current.reset(token)
+
     def long_ones(self) -> list[Transfer]:
         """Those that are worth showing."""
-        return [each for each in tuple(self._running) if self._clock() - each.began >= _SHOWN_AFTER]
+        running = *self._running, *self.reads.values()
+        return [each for each in running if self._clock() - each.began >= _SHOWN_AFTER]

@@ -178,6 +178,11 @@ def serves_cpu(group: Any) -> bool:
     return torch.device("cpu") in group._device_types
 
 
+def has_run_forward(ddp: Any) -> bool:
+    """Whether the script calls a DDP, and not only the module inside."""
+    return bool(getattr(ddp, "_lazy_init_ran", True))
+
+
 def is_backend(value: object) -> bool:
     """Whether a value is a backend in torch's C++, and no imitation."""
     return isinstance(value, torch._C._distributed_c10d.Backend)

@@ -35,6 +35,7 @@ from coxless.protocol.values import (
 )
 from coxless.runtime.housekeeping import replaced_of
 from coxless.runtime.run_identity import parse_run, prefix_of
+from coxless.savepoints.cluster import bulletin
 
 Read = Callable[[Iterable[str]], dict[str, str]]
 """Returns the values of those keys of the run that are there."""
@@ -42,7 +43,7 @@ Read = Callable[[Iterable[str]], dict[str, str]]
 _RANK = re.compile(r"(?:process_of_rank_|rank_|given_up_)([0-9]{1,6})(?:_incarnation)?")
 _DOCTOR = "coxless_doctor/"
 """The keys of `coxless doctor` begin with this. Its crew is no job."""
-SAVEPOINTS = "savepoints"
+SAVEPOINTS = bulletin.STATUS
 """The name under which a launcher that keeps savepoints publishes its figures."""
 _TOLD = (REACHED, FINISHED, RAISED, SAVEPOINTS)
 """What `coxless.training` and such a launcher publish."""
@@ -83,7 +84,7 @@ class Look(NamedTuple):
     replaced: Mapping[int, ProcessNote] = MappingProxyType({})
     """A process that was alive when a newer one took its rank."""
     activities: Mapping[int, str] = MappingProxyType({})
-    """What each launcher with savepoints has published of its transfers and failed writes."""
+    """What each launcher with savepoints has published of its transfers, failed writes and findings."""
     lack_of_space: str | None = None
     """A sentence, if the store is full or nearly so."""
     spares: tuple[nodes.Launcher, ...] = ()
@@ -222,7 +223,7 @@ def _storage(rank: int) -> str:
 
 
 def _activity(rank: int) -> str:
-    return keys.published(f"{SAVEPOINTS} of rank {rank}")
+    return keys.published(bulletin.ACTIVITY.format(rank))
 
 
 def _replaced(rank: int) -> str:

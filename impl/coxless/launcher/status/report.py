@@ -73,7 +73,8 @@ class Cause:
     """Something that is wrong, as the ranks or the store have reported it."""
 
     kind: str
-    """store_full, store_nearly_full, interface, cut_off, link_down, hung, failing, checkpoint or rank_taken."""
+    """store_full, store_nearly_full, interface, cut_off, link_down, hung, failing, checkpoint, rank_taken, straggler
+    or drift."""
     ranks: tuple[int, ...]
     """Whom it is about; of a link both ends. Empty where it is no single rank."""
     text: str

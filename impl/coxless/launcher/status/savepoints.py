@@ -3,16 +3,17 @@
 import json
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import dataclass, fields, is_dataclass, replace
-from types import UnionType
-from typing import Any, get_args, get_origin
+from dataclasses import dataclass, replace
 
 from coxless.launcher.status.causes import causes_of
 from coxless.launcher.status.look import SAVEPOINTS, Look
 from coxless.launcher.status.observation import Observation
-from coxless.launcher.status.report import Cause, Process, Report, Savepoints, State, Waiting, processes_of
+from coxless.launcher.status.report import Cause, Process, Report, Savepoints, Slowest, State, Waiting, processes_of
 from coxless.launcher.status.words import listed, span
 from coxless.protocol.values import LONGEST_PUBLISHED, Member
+from coxless.savepoints.codec import typed
+from coxless.savepoints.health.board import ADVICE, stack_lines
+from coxless.savepoints.health.records import Finding, Kind
 
 STILL = 2.0
 """The ranks are called waiting after so many seconds without a step, and the time of `STILL_STEPS` steps."""
@@ -32,6 +33,7 @@ class _Activity:
     member: str
     transfers: tuple[_Transfer, ...]
     unwritten: str
+    findings: tuple[Finding, ...] | None
 
 
 def report_on_savepoints(seen: Observation, store: str) -> Report | None:
@@ -43,7 +45,9 @@ def report_on_savepoints(seen: Observation, store: str) -> Report | None:
     activities = [] if told.ended else list(_activities(seen))
     transfers = {f"{_host(who)} {each.text}": each.blocks for who, own in activities for each in own.transfers}
     told, blocking = replace(told, transfers=tuple(transfers)), next(filter(transfers.get, transfers), None)
-    waiting = None if told.ended else _waiting(seen, told, member, blocking)
+    findings = [each for _, own in activities for each in own.findings or () if each.ranks]
+    stall, slow = (next((each for each in findings if each.kind is kind), None) for kind in (Kind.HUNG, Kind.STRAGGLER))
+    waiting = None if told.ended else _waiting(seen, told, member, blocking, stall)
     step = max(told.positions)
     state: State = "running"
     summary = f"the ranks are at step {step}"
@@ -64,7 +68,8 @@ def report_on_savepoints(seen: Observation, store: str) -> Report | None:
         world_size=told.world_size or told.full_size or len(told.positions),
         position=step,
         waiting=waiting,
-        causes=(*causes_of(look, ()), *_failed_writes(activities)),
+        slowest=slow and Slowest(slow.ranks[0], slow.seconds, slow.step_time),
+        causes=(*causes_of(look, ()), *map(_cause, findings), *_failed_writes(activities)),
         savepoints=told,
     )
 
@@ -83,9 +88,14 @@ def _activities(seen: Observation) -> Iterator[tuple[Process, _Activity]]:
     members = {str(member) for member, _ in seen.look.members}
     for launcher in (each for each in processes_of(seen) if each.takes_part and each.heartbeat == "beating"):
         with suppress(ValueError, RecursionError):
-            activity = _typed(_Activity, json.loads(seen.look.activities.get(launcher.rank, "")[:LONGEST_PUBLISHED]))
+            text = seen.look.activities.get(launcher.rank, "")[:LONGEST_PUBLISHED]
+            activity = typed(_Activity, json.loads(text), _is_plausible)
             if activity.member in members:
                 yield launcher, activity
+
+
+def _cause(finding: Finding) -> Cause:
+    return Cause(str(finding.kind), finding.ranks, finding.text, ADVICE[finding.kind], finding.kind is Kind.HUNG)
 
 
 def _failed_writes(activities: list[tuple[Process, _Activity]]) -> Iterator[Cause]:
@@ -95,7 +105,9 @@ def _failed_writes(activities: list[tuple[Process, _Activity]]) -> Iterator[Caus
         yield Cause("checkpoint", tuple(who.rank for who, _ in failed), text, advice, stalls=False)
 
 
-def _waiting(seen: Observation, told: Savepoints, member: Member, transfer: str | None) -> Waiting | None:
+def _waiting(
+    seen: Observation, told: Savepoints, member: Member, transfer: str | None, stall: Finding | None
+) -> Waiting | None:
     launchers = processes_of(seen)
     launcher = next(each for each in launchers if each.rank == member.rank)
     gone = [each for each in launchers if each.heartbeat != "beating" and (each.takes_part or each is launcher)]
@@ -114,6 +126,8 @@ def _waiting(seen: Observation, told: Savepoints, member: Member, transfer: str 
         reason = f"the launcher{where} is gone, frozen or cut off from the store, so these figures are old"
         advice = "If it is dead, so are its ranks and savepoints: start the job again, from its --checkpoint."
         return Waiting((), seconds, reason, (advice,))
+    if stall is not None:
+        return Waiting(stall.ranks, stall.seconds, stall.text, (*stack_lines(stall.stack), ADVICE[Kind.HUNG]))
     if awaited := transfer or told.waiting:
         return Waiting((), told.restarting or told.still, awaited, ())
     if told.restarting is not None and told.faults:
@@ -123,7 +137,8 @@ def _waiting(seen: Observation, told: Savepoints, member: Member, transfer: str 
     if told.still > (max(STILL, STILL_STEPS / told.rate) if told.rate else FIRST_STEP):
         reason = f"no rank has made a step for {span(told.still)}"
         advice = (
-            f"An evaluation, code outside of the loop, or a hang. Try py-spy dump on a child of the launcher{where}."
+            "An evaluation, code outside of the loop, or a hang. A rank that keeps the others waiting is named here "
+            "within a minute, or within ten usual steps if that is longer."
         )
         return Waiting((), told.still, reason, (advice,))
     return None
@@ -135,7 +150,7 @@ def _published(look: Look) -> tuple[Member, Savepoints] | None:
         return None
     try:
         found = json.loads(text)
-        told: Savepoints = _typed(Savepoints, found)
+        told: Savepoints = typed(Savepoints, found, _is_plausible)
     except (ValueError, RecursionError):
         return None
     members = [member for member, _ in look.members] or look.heartbeats  # without a register there is no list
@@ -143,17 +158,5 @@ def _published(look: Look) -> tuple[Member, Savepoints] | None:
     return (member, told) if member and told.positions and (told.full_size or len(members) == 1) else None
 
 
-def _typed(kind: Any, value: object) -> Any:
-    """A value from JSON as this annotation says. Unknown fields are left out. Raises ValueError."""
-    if isinstance(kind, UnionType):  # with None
-        return None if value is None else _typed(get_args(kind)[0], value)
-    if get_origin(kind) is tuple and isinstance(value, list):
-        return tuple(_typed(get_args(kind)[0], each) for each in value)
-    if isinstance(kind, type) and is_dataclass(kind) and isinstance(value, dict):
-        return kind(**{field.name: _typed(field.type, value.get(field.name)) for field in fields(kind)})
-    if kind in (str, bool) and type(value) is kind:
-        return value
-    is_number = kind in (int, float) and type(value) in (int, kind)
-    if is_number and isinstance(value, int | float) and (value == 0 or 1e-9 < value < 1e18):  # also refuses NaN
-        return value
-    raise ValueError(f"not a value of {kind}")
+def _is_plausible(number: float) -> bool:
+    return number == 0 or 1e-9 < number < 1e18  # also refuses NaN

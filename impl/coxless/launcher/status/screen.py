@@ -47,7 +47,7 @@ def screen_of(report: Report, *, lines: int | None = None) -> RenderableType:
         if cause.text not in report.summary:
             parts.append(plain(cause.text, style="yellow"))
             parts += [Padding(plain(cause.advice), (0, 0, 0, 2))] * bool(cause.advice)
-    if report.slowest is not None and report.state == "running":
+    if report.slowest is not None and report.state == "running" and report.savepoints is None:  # else a cause
         slow = report.slowest
         parts.append(
             f"rank {slow.rank} is slow: of {slow.step:.3g} s for each step, the others wait {slow.waited:.3g} s"

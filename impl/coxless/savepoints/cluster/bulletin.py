@@ -14,7 +14,7 @@ from coxless.savepoints.lifecycle.events import View
 STATUS = "savepoints"
 """The job's figures, every `PUBLISH_EVERY` seconds."""
 ACTIVITY = "savepoints of rank {}"
-"""Each launcher's long transfers, and why its checkpoints fail."""
+"""Each launcher's long transfers, why its checkpoints fail, and what it has found out about the ranks' health."""
 IDENTITY = "savepoints identity"
 """An `Announcement`."""
 PUBLISH_EVERY = 0.5
@@ -41,8 +41,9 @@ class Bulletin:
         launcher, crew = self._launcher, self._crew
         transfers = [{"text": str(each)[:400], "blocks": each.blocks} for each in launcher.meter.long_ones()[:4]]
         trouble = launcher.history.unwritten[:1000] * launcher.state.checkpoints.failed
-        told = {"member": str(crew.member), "transfers": transfers, "unwritten": trouble}
-        if (text := json.dumps(told) if transfers or trouble else "") != self._activity:
+        findings = launcher.board.shown(launcher.state.ring.place)
+        told = {"member": str(crew.member), "transfers": transfers, "unwritten": trouble, "findings": findings}
+        if (text := json.dumps(told) if transfers or trouble or findings else "") != self._activity:
             self._activity = text
             crew.publish(ACTIVITY.format(launcher.job.ranks.start), text)
 

@@ -1,6 +1,7 @@
 """A launcher's calls to the others, and its answers to theirs."""
 
 import time
+from collections.abc import Callable
 from contextlib import suppress
 
 from coxless.savepoints.cluster import notices, peers, transfer
@@ -9,6 +10,7 @@ from coxless.savepoints.cluster.records import Machine, Part
 from coxless.savepoints.cluster.transfer import Transfers
 from coxless.savepoints.cluster.wire import Answer, Check, Wire
 from coxless.savepoints.codec import Decoder, Json, encode, message
+from coxless.savepoints.health import network
 from coxless.savepoints.launcher.driver import Driver
 from coxless.savepoints.lifecycle import control
 from coxless.savepoints.lifecycle import effects as do
@@ -40,6 +42,7 @@ class Messenger:
 
     def __init__(self, driver: Driver) -> None:
         self._driver, self.transfers = driver, Transfers()
+        self.health = network.Network(driver, lambda peer, call, check: self.wire.call(peer, call, check))
 
     def run(self) -> None:
         """Send the notices that the state machine asks for, until the launcher has left."""
@@ -109,13 +112,24 @@ class Messenger:
         with self._driver.lock:
             self._driver.fingerprints.adopt(got.number, got.encoded)
 
-    def fill(self, peer: Machine, check: Check, number: int, rank: int, offset: int, buffer: memoryview) -> None:
-        """Copy bytes of a rank's slot from a peer."""
-        transfer.fill(self.wire, peer, check, number, rank, offset, buffer)
+    def fill(
+        self,
+        peer: Machine,
+        check: Check,
+        number: int,
+        rank: int,
+        offset: int,
+        buffer: memoryview,
+        on_bytes: Callable[[int], object] = int,
+    ) -> None:
+        """Copy bytes of a rank's slot from a peer. on_bytes: gets the size of each piece."""
+        transfer.fill(self.wire, peer, check, number, rank, offset, buffer, on_bytes)
 
     def answer(self, call: Json) -> Answer:
         """Answer another launcher."""
         driver = self._driver
+        if network.KEY in call:
+            return self.health.answer(call), ()
         if "start" in call:
             return encode(self._receive(call["start"], notices.decode(call), call["root"])), ()
         if "encoded" not in call:

@@ -130,11 +130,21 @@ class Transfers:
             return self._pieces[image]
 
 
-def fill(wire: Wire, peer: Machine, check: Check, number: int, rank: int, offset: int, buffer: memoryview) -> None:
-    """Copy bytes of a rank's slot from a peer. Raises OSError."""
+def fill(
+    wire: Wire,
+    peer: Machine,
+    check: Check,
+    number: int,
+    rank: int,
+    offset: int,
+    buffer: memoryview,
+    on_bytes: Callable[[int], object] = int,
+) -> None:
+    """Copy bytes of a rank's slot from a peer. on_bytes: gets the size of each piece. Raises OSError."""
 
     def sink(piece: memoryview) -> None:
         nonlocal buffer
+        on_bytes(len(piece))
         buffer[: len(piece)], buffer = piece, buffer[len(piece) :]
 
     wire.call(peer, encode(Read(number, rank, ((offset, len(buffer)),))), check, sink)

@@ -1,13 +1,20 @@
 """Answers the calls of the ranks that have said hello, each in the thread of its connection."""
 
+import logging
 import mmap
 import os
+import threading
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
+from coxless.protocol.text import printable
 from coxless.savepoints import calls, messages
 from coxless.savepoints.cluster.messenger import Messenger
+from coxless.savepoints.health.comparison import Comparison
+from coxless.savepoints.health.monitor import Monitor
+from coxless.savepoints.health.records import Finding
 from coxless.savepoints.launcher import sharing
 from coxless.savepoints.launcher.driver import Driver
 from coxless.savepoints.launcher.server import Reply, Start
@@ -16,6 +23,9 @@ from coxless.savepoints.lifecycle import events as on
 from coxless.savepoints.lifecycle.hangs import awaits_readers
 from coxless.savepoints.lifecycle.rounds import PATIENCE
 from coxless.savepoints.messages import TICK, Result
+from coxless.savepoints.progress import count
+
+logger = logging.getLogger(__name__)
 
 _FOR_A_LATE_RANK = 60.0
 _TELL_EVERY = 0.5
@@ -32,6 +42,7 @@ class Answers:
         self._surveys: dict[int, sharing.Survey] = {}
         self._surveyed_at = -1, -1
         self._written: dict[int, calls.Written] = {}
+        self._monitor, self._comparison = Monitor(driver, messenger.health), Comparison(driver, messenger.health)
 
     def wait(self, start: Start, done: Callable[[], object], seconds: float | None = None) -> bool:
         """Wait under the lock, in the thread of a rank of this start. Returns False after a timeout."""
@@ -44,7 +55,9 @@ class Answers:
     def answer(self, start: Start, rank: int, call: calls.Call[Any]) -> Reply:
         """Answer a rank, counted from 0 on this machine."""
         if isinstance(call, calls.Read):
-            return self._read(start, call)
+            return self._read(start, rank, call)
+        if isinstance(call, calls.Written) and (failure := self._compare_replicas(start, rank, call)):
+            call = calls.NotWritten(failure)
         with self._driver.lock:
             self.wait(start, lambda: True)
             if (layout := (start.ranks, start.world_size)) != self._layout:
@@ -53,6 +66,10 @@ class Answers:
                 return self._reserve(rank, call)
             if isinstance(call, calls.Open):
                 return self._open(call)
+            if isinstance(call, calls.Watch):
+                return calls.Done(), self._monitor.watch(rank, call.pid)
+            if isinstance(call, calls.Loaded | calls.Running | calls.Ask):
+                self._driver.meter.reads.pop(start.ranks[rank], None)
             return self._reply(start, rank, call) or calls.Done(), ()
 
     def _reply(self, start: Start, rank: int, call: calls.Call[Any]) -> object:
@@ -86,6 +103,7 @@ class Answers:
                 start.running.add(rank)
                 if len(start.running) == len(start.ranks):
                     driver.history.running(driver.state.saved_step)
+                    driver.phases.follow(driver.sample())
             case calls.Timeout(seconds, applied):
                 start.timeout = max(start.timeout, seconds)
                 start.timeout_is_ours |= not applied
@@ -144,6 +162,36 @@ class Answers:
             return calls.Descriptor("the slot is in use"), ()
         return calls.Descriptor(in_memory=slot.in_memory), [os.dup(slot.descriptor)]
 
+    def _compare_replicas(self, start: Start, rank: int, written: calls.Written) -> str:
+        """Have the replicas compared once all ranks here have written. Returns why the copy must not count.
+
+        With --exact the last rank's copy counts only afterwards. So a savepoint with a drifted replica is never whole,
+        and neither a commit nor the end of the job can put it in the place of the last good one.
+        """
+        driver = self._driver
+        with driver.lock:
+            self.wait(start, lambda: True)
+            state, tick = driver.state, start.rows[rank][TICK]
+            self._comparison.add(tick, rank, written)
+            if not (groups := self._comparison.groups(tick)):
+                return ""
+        compare, facts = partial(self._comparison.compare, state, tick, written, groups), state.rounds.facts
+        is_exact = driver.job.settings.exact()
+        if not (is_exact or facts.final or len(state.machines) == 1):
+            threading.Thread(target=compare, name="coxless-replicas", daemon=True).start()
+            return ""
+        if (outcome := compare()) is None or not is_exact:
+            return ""
+        if isinstance(outcome, Finding):
+            with driver.lock:
+                driver.dispatch(on.Fatal(f"{outcome.text}, and --exact forbids that"))
+                self.wait(start, lambda: False)
+        reason = f"the replicas of step {facts.step} cannot be compared: {outcome}"
+        if facts.final or facts.last:  # no later savepoint would make up for it
+            logger.warning("%s", printable(reason))
+            return ""
+        return reason
+
     def _copied(self, start: Start, rank: int, call: calls.Written | calls.NotWritten) -> None:
         driver = self._driver
         if isinstance(call, calls.Written):
@@ -185,7 +233,7 @@ class Answers:
         pieces = tuple((files.index(file), offset, length) for file, offset, length in extents)
         return calls.Extents(pieces), [os.dup(each.descriptor) for each in files]
 
-    def _read(self, start: Start, call: calls.Read) -> Reply:
+    def _read(self, start: Start, rank: int, call: calls.Read) -> Reply:
         driver, plan = self._driver, self._driver.state.ring.start
         if plan is None or plan.saved is None or len(plan.machines) == 1:
             return calls.Descriptor(f"no other machine has a slot of rank {call.rank}"), ()
@@ -202,7 +250,8 @@ class Answers:
         try:
             os.ftruncate(descriptor, call.length)
             buffer = memoryview(mmap.mmap(descriptor, call.length))
-            self._messenger.fill(keeper, check, plan.saved.number, call.rank, call.offset, buffer)
+            with driver.meter.read(start.ranks[rank]):
+                self._messenger.fill(keeper, check, plan.saved.number, call.rank, call.offset, buffer, count)
             check()
         except OSError as error:
             os.close(descriptor)

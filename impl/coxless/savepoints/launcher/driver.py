@@ -9,16 +9,20 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from coxless.metrics.catalogue import HANGS
+from coxless.metrics.counts import COUNTS
 from coxless.protocol.text import printable
 from coxless.savepoints import messages
 from coxless.savepoints.cluster.news import News
 from coxless.savepoints.cluster.records import Part
+from coxless.savepoints.health.board import Board
 from coxless.savepoints.images import Held, Image
 from coxless.savepoints.launcher.fingerprints import Fingerprints
 from coxless.savepoints.launcher.history import History, Taken
 from coxless.savepoints.launcher.job import Job
 from coxless.savepoints.launcher.journal import Journal
 from coxless.savepoints.launcher.memory import Memory
+from coxless.savepoints.launcher.phases import Phases
 from coxless.savepoints.launcher.server import Start
 from coxless.savepoints.lifecycle import effects as do
 from coxless.savepoints.lifecycle import events as on
@@ -47,6 +51,7 @@ class Driver:
         self.memory = Memory([Path(tempfile.gettempdir()), Path("/var/tmp"), *local, Path()])
         self.history, self.fingerprints = History(job.report), Fingerprints()
         self.news, self.meter = News(job, self.history), Meter(self.clock)
+        self.board, self.phases = Board(job.ranks), Phases(job.record, self.clock)
         self.grants: dict[int, do.Granted] = {}
         """By rank, until its thread takes it."""
         self.on_write: Callable[[WriteEffect], None] = lambda effect: None
@@ -63,6 +68,9 @@ class Driver:
             self.journal.event(event)
             self.state, effects = transition(before, event)
             after = self.state
+            self.phases.follow(after)
+            if after.group.fault is not None and after.group.fault.hung and before.group.fault is None:
+                COUNTS.add(HANGS, None, [1])
             for write in before.checkpoints.writes:
                 if write.pins and not any(
                     each.pins and each.number == write.number for each in after.checkpoints.writes
@@ -116,6 +124,7 @@ class Driver:
                         row[messages.STEP] = new
             case do.BeginStart(plan, part):
                 self.journal("start", part=part, saved=self.state.latest)
+                self.board.clear()
                 self.start.ranks, self.start.world_size = range(*part), plan.past.size
                 self.start.restarted = plan.pause is not None or (self.job.alone and self.start.number > 0)
             case do.AbortCalls():
@@ -156,6 +165,8 @@ class Driver:
             self.memory.put(rank, slot, None)
         self.start = Start.new(ended.number + 1, ended.ranks[: effect.ranks], ended.world_size)
         self.grants.clear()
+        self.board.clear()
+        self.meter.reads.clear()
         os.close(ended.page)
 
     def _adopt(self, effect: do.Adopted) -> None:
@@ -211,6 +222,7 @@ class Driver:
             self.state, self._held, self.loaded = self.state._replace(copies=()), {}, None
             self.memory.close()
             os.close(self.start.page)
+            self.phases.close()
 
 
 def _awaited(state: Launcher) -> tuple[object, ...]:

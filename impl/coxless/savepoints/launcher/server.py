@@ -112,7 +112,9 @@ class Server:
         try:
             while messages.is_own_user(connection):
                 message, _ = messages.receive(connection)
-                answer, descriptors = self._answer(peer, calls.decode(message))
+                if isinstance(call := calls.decode(message), calls.Watch):
+                    call = calls.Watch(messages.pid_of(connection))
+                answer, descriptors = self._answer(peer, call)
                 try:
                     messages.send(connection, encode(answer) | {"call": message["call"]}, descriptors)
                 finally:
