@@ -107,7 +107,8 @@ class SlotEngine:
         self._built = self.moment()._replace(large={})
         self._set_up = SetUp(things, self._built.settings, vars(values), warn)
         self.check = Check(client, things.optimizers, self._tensors)
-        self.gradients.on_step = self.check.update
+        self.gradients.on_step = [self.check.update, wrappers.replicas.stepped]
+        client.replicated = wrappers.replicas.replicated
         self._size_before = len(client.resume) or client.size
         self.resized = self._size_before != client.size
         self._old = OldRanks(client.resume, client.rank, client.size) if self.resized else None
@@ -125,6 +126,7 @@ class SlotEngine:
         if client.resume and client.reads_remotely:
             client.call(Loaded())
         wrappers.follow(self.resumed and self.resumed["ddp"])
+        wrappers.replicas.local.update((self.resumed or {}).get("local updates", ()))
 
     @contextmanager
     def _refusing(self) -> Iterator[None]:
@@ -284,6 +286,7 @@ class SlotEngine:
             "generators": moment.generators,
             "hooks": self._settings.hooks(),
             "ddp": self._wrappers.state_dict(),
+            "local updates": sorted(self._wrappers.replicas.local),
             "loaders": self._loaders.state_dict(loop),
             "lengths": self._loaders.lengths.state_dict(),
             "constants": self._constants,

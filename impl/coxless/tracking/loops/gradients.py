@@ -19,12 +19,13 @@ class Gradients:
         self.pending = False
         self.in_epochs = False
         """Whether the iterations hold whole passes over a loader."""
-        self.on_step: Callable[[Optimizer], None] = lambda optimizer: None
+        self.on_step: list[Callable[[Optimizer], None]] = []
 
     def stepped(self, optimizer: Optimizer) -> None:
         """A tracked optimizer has made a step."""
         self.steps, self.pending = self.steps + 1, False
-        self.on_step(optimizer)
+        for hook in self.on_step:
+            hook(optimizer)
 
     def iteration_ended(self, steps_before: int) -> None:
         """An iteration of a training loop is over. steps_before: `steps` at its start."""

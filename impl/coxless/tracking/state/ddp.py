@@ -14,6 +14,7 @@ from coxless._internal.pytorch.private import allows_uneven_inputs, communicatio
 from coxless.errors import DivergedError
 from coxless.tracking.process import is_of_a_collective
 from coxless.tracking.state.fields import Fields
+from coxless.tracking.state.replicas import Replicas
 from coxless.tracking.state.things import Things
 
 _DIVERGED = (
@@ -44,6 +45,7 @@ class Wrappers:
             if (numbers := [order[id(module)] for module in each.modules() if id(module) in order])
         }
         self._found = [found[key] for key in sorted(places, key=places.__getitem__)]  # the same order on all ranks
+        self.replicas = Replicas(self._found)
         states = [state for each in self._found for _, state in communication_hooks_of(each)]
         for number, state in enumerate(states):
             if not isinstance(state, dist.ProcessGroup | None) and not any(state is each for each in things.given):
@@ -68,6 +70,8 @@ class Wrappers:
     def warn_of_divergence(self, differing: Iterable[Tensor], names: Mapping[int, str]) -> None:
         """Say so if a parameter that DDP has to keep equal is among these. names: those of the parameters, by id."""
         ids = set(map(id, differing))
+        if ids and not self._strict:
+            ids &= {id(each) for model in self.replicas.replicated() for each in model.parameters}
         for ddp in list(self._watched) if ids else ():
             # A communication hook, as for local SGD, and `join()` let the replicas part on purpose.
             if ddp.process_group.size() > 1 and not communication_hooks_of(ddp) and not allows_uneven_inputs(ddp):
