@@ -138,8 +138,8 @@ Exit code:
 @click.option(
     "--exact",
     is_flag=True,
-    help="End the job, with its state saved, if the first step after a resume differs from the first run. Otherwise "
-    "that is a warning.",
+    help="End the job, with its state saved, if the first step after a resume differs from the first run, or if "
+    "the replicas of a DDP differ. Otherwise these are warnings.",
 )
 @click.option(
     "--drill",

@@ -217,8 +217,8 @@ class Keeper:
         driver.close()
 
     def say_last_words(self) -> None:
-        """Tell again which resumes have differed, and how the drill has gone."""
-        for line in self._answers.verdicts.last_words():
+        """Tell again which resumes and replicas have differed, and how the drill has gone."""
+        for line in filter(None, [*self._answers.verdicts.last_words(), self.driver.board.first_drift]):
             logger.warning("%s", line)
 
     def _warn_of_later_steps(self, *, finished: bool) -> None:
