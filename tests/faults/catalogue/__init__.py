@@ -3,6 +3,7 @@
 from tests.faults.catalogue import (
     in_distributed,
     in_failover,
+    in_health,
     in_launcher,
     in_lifecycle,
     in_protocol,
@@ -29,4 +30,5 @@ FAULTS: tuple[Fault, ...] = (
     *in_distributed.FAULTS,
     *in_savepoints.FAULTS,
     *in_lifecycle.FAULTS,
+    *in_health.FAULTS,
 )

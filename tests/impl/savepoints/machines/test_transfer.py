@@ -125,6 +125,12 @@ def test_a_slot_can_be_read_from_its_mirror_without_a_copy_of_it(host):
     assert content(remote) == content(*source.slots)
 
 
+def test_a_read_tells_of_its_bytes_as_they_come(host):
+    source, sizes = host(0, [noise(1)]), []
+    fill(host(1).wire, source.machine, lambda: None, SAVED.number, 0, 0, memoryview(bytearray(LARGE)), sizes.append)
+    assert sum(sizes) == LARGE
+
+
 def framed(text, raw=0):
     return struct.pack("<IQ", len(text), raw) + text
 
