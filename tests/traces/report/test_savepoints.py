@@ -144,7 +144,7 @@ def test_the_figures_of_a_real_job_agree_with_what_its_script_has_printed(job, t
     assert sentence.startswith("After step 8, rank 1 was ended by SIGKILL: the savepoint was ")
     assert f"and {job.repeated} steps were repeated" in sentence
     assert [row[1] for row in rows(page, "savepoints") if row[-1] == "committed"] == ["5", "10", "13"]
-    (pause,) = [each for each in events if each["ph"] == "X"]
+    (pause,) = [each for each in events if each["ph"] == "X" and each["tid"] == 2]
     assert job.is_pause(pause["dur"] / 1e6) and job.is_age_at_the_fault(pause["args"]["age"])
     assert "admitted by the validator" in page
     assert "a round of its launchers and no update" in reported(job.recording / "hosts", tmp_path)[0]

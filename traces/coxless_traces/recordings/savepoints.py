@@ -10,6 +10,10 @@ from coxless_traces.recordings.files import Flaw, Line, RecordedLines, ranks_in
 CREW = "hosts"
 """The subfolder with the recording of the launcher's crew."""
 _SOURCES = ("savepoint_committed", "checkpoint_loaded")
+_MARKS = (
+    *("launcher_began", "training_began", "training_paused", "training_stopped"),
+    *("store_away", "rank_failed", "savepoint_committed"),
+)
 RESULTS = ("exact", "close", "unchecked", "differs")
 """Of the check of a resume, the best first. Of several, the worst counts."""
 
@@ -75,6 +79,15 @@ class Fault(NamedTuple):
     """None if another fault came first, or the recording ends."""
 
 
+class Mark(NamedTuple):
+    """An event that tells what the job spends its time on."""
+
+    at: int
+    event: str
+    value: int = 0
+    """The world size of a start, or the length (ns) of an outage that has ended."""
+
+
 @dataclass
 class Job:
     """The file of one launcher, or what `launchers.py` makes of several. Times are in ns since its first line."""
@@ -94,6 +107,7 @@ class Job:
     starts: list[Start] = field(default_factory=list)
     news: list[tuple[int, str]] = field(default_factory=list)
     """What has happened to the machines, and when."""
+    marks: list[Mark] = field(default_factory=list)
     launchers: int = 1
     world_size: int = 0
     """The largest of the `starts`."""
@@ -170,6 +184,19 @@ def add(job: Job, number: int, line: Line) -> None:
             _add_check(job, line)
         case _:
             _add_news(job, number, line)
+    _add_mark(job, line)
+
+
+def _add_mark(job: Job, line: Line) -> None:
+    match line.get("event"):
+        case "job_starting" as event:
+            job.marks.append(Mark(job.length, event, line["world_size"]))
+        case "store_back" as event:
+            job.marks.append(Mark(job.length, event, _ns(line, "seconds")))
+        case "machine_left" if not line["reason"]:
+            job.marks.append(Mark(job.length, "machine_drained"))
+        case str(event) if event in _MARKS:
+            job.marks.append(Mark(job.length, event))
 
 
 def _add_check(job: Job, line: Line) -> None:

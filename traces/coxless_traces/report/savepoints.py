@@ -15,6 +15,7 @@ from coxless.protocol.text import printable
 from coxless_traces.recordings.files import Progress, no_progress, ranks_in, read_folder
 from coxless_traces.recordings.launchers import joined
 from coxless_traces.recordings.savepoints import Check, Fault, Job, Step, crew_folder, jobs_in
+from coxless_traces.report import accounting
 from coxless_traces.report.page import TEMPLATE, judged
 from coxless_traces.report.words import clock, counted, duration
 
@@ -60,7 +61,7 @@ def read_history(folder: Path, progress: Progress = no_progress) -> History | No
 
 
 def reason(history: History) -> str:
-    """A few sentences: what the faults have cost, and what the savepoints."""
+    """A few sentences: what the faults have cost, what the savepoints, and where all the time has gone."""
     jobs = [job for _, job in history.jobs]
     faults = [fault for job in jobs for fault in job.faults]
     resumes = [each for job in jobs for each in job.resumes]
@@ -84,7 +85,17 @@ def reason(history: History) -> str:
         told.append("No resume is recorded after the last fault.")
     if pauses:
         told.append(f"{counted(len(pauses), 'savepoint')} paused the ranks for {_part(sum(pauses), history)}.")
-    return printable(" ".join(told if pauses else [*told, "No savepoint was committed."]))
+    else:
+        told.append("No savepoint was committed.")
+    if times := _time_rows(history):
+        uses = ", ".join(f"{length} {use} ({share})" for length, share, use in times)
+        told.append(f"Of {duration(history.length)}, the run spent {uses}.")
+    return printable(" ".join(told))
+
+
+def _time_rows(history: History) -> list[tuple[str, str, str]]:
+    totals = accounting.totals([job for _, job in history.jobs])
+    return [(duration(length), f"{100 * length / history.length:.1f} %", use) for use, length in totals.items()]
 
 
 def _checks(jobs: list[Job]) -> list[Check | None]:
@@ -170,6 +181,7 @@ def page(folder: Path, history: History, *, quick: bool = False, progress: Progr
 </header>
 <main>
 {_chart(history)}
+{_table("Time", ("length", "of the run", "spent"), _time_rows(history))}
 {_table("Faults", head, faults)}
 {_table("Machines", ("at", "event"), news)}
 {_table("Savepoints", ("at", "step", "pause", "size", "result"), _savepoint_rows(history))}
@@ -283,7 +295,7 @@ def _chart(history: History) -> str:
 def trace_events(history: History) -> dict[str, Any]:
     """The whole run, for https://ui.perfetto.dev. Times are in µs from its beginning."""
     events: list[dict[str, Any]] = [{"ph": "M", "name": "process_name", "args": {"name": "launcher"}}]
-    for row, name in enumerate(("savepoints", "faults", "checkpoints"), start=1):
+    for row, name in enumerate(("savepoints", "faults", "checkpoints", "time"), start=1):
         events.append({"ph": "M", "name": "thread_name", "tid": row, "args": {"name": name}})
     events += (event for begin, job in history.jobs for event in _events(begin, job))
     return {"traceEvents": [{"pid": 0, **event} for event in events], "displayTimeUnit": "ms"}
@@ -308,5 +320,6 @@ def _events(begin: int, job: Job) -> Iterator[dict[str, Any]]:
             check = resume.check._asdict() if resume.check else {}
             yield event(2, name, resume.at, resume.pause, repeated=resume.repeated, **kept, **check)
     yield from (event(2, text, at) for at, text in job.news)
+    yield from (event(4, use, ended, ended - began) for began, ended, use in accounting.spans(job))
     for step in _steps(job):
         yield {"ph": "C", "name": "step", "ts": (begin + step.at) // 1000, "args": {"step": step.position}}
