@@ -52,14 +52,23 @@ groups:
         annotations:
           summary: "Run {{ $labels.run }} trains without rank {{ $labels.rank }}."
 
+      # With savepoints the launcher names the stragglers, also where half of the ranks are slow.
       - alert: RankIsSlow
         expr: |
           rank:coxless_waiting:rate5m
             < on (run) group_left () (quantile by (run) (0.5, rank:coxless_waiting:rate5m) - 0.2)
+          or (coxless_straggler_cost_ratio > 0) * on (job, instance) group_left (run) coxless_run_info
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "The others wait for rank {{ $labels.rank }} of run {{ $labels.run }} in each iteration."
+
+      - alert: ReplicasDiffer
+        expr: sum by (run) (coxless_replica_drifts_total * on (job, instance) group_left (run) coxless_run_info) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "The DDP replicas of run {{ $labels.run }} have differed."
+          description: "The log and `coxless status ADDRESS` name the rank."
 
       - alert: RankRestartsOften
         expr: increase(coxless_restarts_total[30m]) > 2
@@ -67,32 +76,42 @@ groups:
         annotations:
           summary: "Rank {{ $labels.rank }} was restarted {{ $value | humanize }} times within half an hour."
 
+      # With savepoints, the updates that do not count are the steps that are repeated after faults.
       - alert: UpdatesFail
         expr: |
           sum by (instance) (increase(coxless_updates_total{result="failed"}[10m]))
             > 0.1 * sum by (instance) (increase(coxless_updates_total[10m]))
+          or sum by (instance) (increase(coxless_repeated_steps_total[2h]))
+            > 0.1 * max by (instance) (increase(coxless_iterations_total[2h]))
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "On {{ $labels.instance }}, more than a tenth of the updates do not count."
-          description: "The log of a rank has the event update_failed, and before it the reason."
+          description: "The log has the reason, in the event rank_failed or before update_failed."
 
       # A rank that hangs cannot tell, so the others do. One that is cut off or failing tells itself: see below.
       - alert: RankWasEvicted
         expr: |
           sum by (run) (
-            increase(coxless_evictions_total{cause="hung"}[30m]) * on (job, instance) group_left (run) coxless_run_info
+            (increase(coxless_evictions_total{cause="hung"}[30m]) or increase(coxless_hangs_total[30m]))
+              * on (job, instance) group_left (run) coxless_run_info
           ) > 0
         labels: {severity: warning}
         annotations:
-          summary: "Run {{ $labels.run }} went on without a rank that hung."
-          description: "The event evicted in the log names it."
+          summary: "Run {{ $labels.run }} has restarted or left out a rank that hung."
+          description: "The event rank_failed or evicted in the log names it."
 
       - alert: RankIsQuarantined
-        expr: increase(coxless_quarantines_total[30m]) > 0
+        expr: |
+          increase(coxless_quarantines_total[30m]) > 0
+          or max by (run) (
+            increase(coxless_machines_left_out_total[30m]) * on (job, instance) group_left (run) coxless_run_info
+          ) > 0
         labels: {severity: warning}
         annotations:
-          summary: "Rank {{ $labels.rank }} on {{ $labels.instance }} was cut off or failing, and stayed out."
+          summary: >-
+            {{ if $labels.rank }}Rank {{ $labels.rank }} on {{ $labels.instance }}{{ else }}A machine of run
+            {{ $labels.run }}{{ end }} was cut off or failing, and stayed out.
 
       # The launcher chooses long intervals for a large state in a job without faults.
       - alert: SavepointIsOld

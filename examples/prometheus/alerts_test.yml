@@ -70,7 +70,7 @@ tests:
           - exp_labels: {severity: warning, instance: a}
             exp_annotations:
               summary: On a, more than a tenth of the updates do not count.
-              description: The log of a rank has the event update_failed, and before it the reason.
+              description: The log has the reason, in the event rank_failed or before update_failed.
 
   - name: machine b dies after 5 minutes and a after 15; c is started again as another run; d has never answered
     interval: 1m
@@ -123,8 +123,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, run: first}
             exp_annotations:
-              summary: Run first went on without a rank that hung.
-              description: The event evicted in the log names it.
+              summary: Run first has restarted or left out a rank that hung.
+              description: The event rank_failed or evicted in the log names it.
       - eval_time: 15m
         alertname: RankIsQuarantined
         exp_alerts:
