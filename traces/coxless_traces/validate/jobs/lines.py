@@ -64,5 +64,6 @@ def ranks_in(*parts: Part) -> frozenset[int]:
 
 
 def record_to(file: RecordedLines, kind: str, **fields: object) -> None:
-    """Add a line to a recording in memory, as a file would give it back."""
-    file.lines.append((len(file.lines) + 1, json.loads(json.dumps({"t": kind, **fields}))))
+    """Add a line to a journal in memory, as a file would give it back. Lines of other kinds are left out."""
+    if kind == KIND:
+        file.lines.append((len(file.lines) + 1, json.loads(json.dumps({"t": kind, **fields}))))
