@@ -26,51 +26,72 @@ _ASKED = 4
 """So many of the job's machines are asked when its store is gone."""
 
 
+class _NoQuorumError(StoreUnreachableError):
+    def __str__(self) -> str:
+        return f"the job has no quorum, and waits until --advance-timeout has passed: {self.args[0]}"
+
+
 class JobSource(Source):
     """The store of the job at an address, or of the job that uses a checkpoint folder."""
 
     def __init__(self, place: str) -> None:
         """Raises ValueError if the text is neither, and StoreUnreachableError if no job uses the folder."""
         self._folder = _as_folder(place)
-        super().__init__(place if self._folder is None else _store_in(self._folder))
+        super().__init__(place if self._folder is None else _store_in(self._folder)[0])
         given = parse(self._address)
         self._can_move = isinstance(given, TcpAddress)
         self._members = [given] if isinstance(given, TcpAddress) else []
 
     def ask(self, question: Callable[[Reading], T]) -> T:
         """As `Source.ask`."""
-        if self._can_move:
-            try:
+        try:
+            if self._can_move:
                 self._follow_term()
-            except StoreUnreachableError as error:
-                if (found := self._ask_around()) == self.where:
-                    raise StoreUnreachableError(
-                        f"the job's store at {found} cannot be reached. If its machine is lost, the others move it "
-                        "after the heartbeat timeout, or their logs say why they cannot"
-                    ) from None
-                if found is None and not is_local(self.where):
-                    raise StoreUnreachableError(
-                        f"{str(error).partition('. ')[0]}. The job may have ended. If it has only lost that machine, "
-                        "give another of its machines with the same port, or its checkpoint folder"
-                    ) from None
-                if found is None:
-                    raise
-                self._move_to(found)
-        return super().ask(question)
+            return super().ask(question)
+        except StoreUnreachableError as error:
+            if isinstance(error, _NoQuorumError) or not self._can_move:
+                raise
+            if (found := self._ask_around()) is None and is_local(self.where):
+                raise
+            if found is None:
+                raise StoreUnreachableError(
+                    f"{str(error).partition('. ')[0]}. The job may have ended. If it has only lost that machine, give "
+                    "another of its machines with the same port, or its checkpoint folder"
+                ) from None
+        if found != self.where:
+            self._move_to(found)
+            with suppress(StoreUnreachableError):
+                return super().ask(question)
+        raise StoreUnreachableError(
+            f"the job's store at {found} cannot be reached. If its machine is lost, the others move it after the "
+            "heartbeat timeout"
+        )
 
     def _follow_term(self) -> None:
-        term = board.parsed(Term, super().ask(lambda reading: reading.values([board.TERM])).get(board.TERM))
+        values = super().ask(lambda reading: reading.values([board.TERM, board.BEAT]))
+        term, beat = board.parsed(Term, values.get(board.TERM)), board.parsed(board.Beat, values.get(board.BEAT))
+        if term and beat and beat.member == term.host and beat.obstacle:
+            raise _NoQuorumError(beat.obstacle)
+        self._note_members(term)
+        if term and term.generation and term.store != self.where:
+            self._move_to(term.store)
+
+    def _note_members(self, term: Term | None) -> None:
         with suppress(ValueError):
             if term is not None and isinstance(endpoint := parse(term.endpoint), TcpAddress):
                 others = [each for each in term.voters if each.member != term.host]
                 self._members = [TcpAddress(each.address, endpoint.port) for each in others[:_ASKED]]
-                if term.generation and term.store != self.where:
-                    self._move_to(term.store)
 
     def _ask_around(self) -> str | None:
         if self._folder is not None:
-            return _store_in(self._folder)
-        return next((each.store for each in map(ask_member, self._members) if each), None)
+            store, term = _store_in(self._folder)
+            self._note_members(term)
+            if store != self.where or term is None:
+                return store
+        directions = next(filter(None, map(ask_member, self._members)), None)
+        if directions and directions.obstacle:
+            raise _NoQuorumError(directions.obstacle)
+        return directions.store if directions else None
 
     def _move_to(self, address: str) -> None:
         self.close()
@@ -90,13 +111,13 @@ def _as_folder(place: str) -> Place | None:
     return None
 
 
-def _store_in(folder: Place) -> str:
+def _store_in(folder: Place) -> tuple[str, Term | None]:
     look = Attempt(partial(_read_store, folder))
     if not look.ended(_FOLDER_LIMIT):
         raise StoreUnreachableError(f"the folder {folder} has not answered in {_FOLDER_LIMIT:g} s")
     try:
-        if store := look.result():
-            return store
+        if look.result()[0]:
+            return look.result()
     except FileNotFoundError:
         pass
     except OSError as error:
@@ -106,8 +127,8 @@ def _store_in(folder: Place) -> str:
     )
 
 
-def _read_store(folder: Place) -> str:
+def _read_store(folder: Place) -> tuple[str, Term | None]:
     if (term := Witness(folder).latest()) is not None:
-        return term.store
+        return term.store, term
     owner = read_owner(folder)
-    return next((each.store for each in read_leases(folder).values() if each.job == owner.job), "")
+    return next((each.store for each in read_leases(folder).values() if each.job == owner.job), ""), None

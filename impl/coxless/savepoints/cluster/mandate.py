@@ -84,7 +84,7 @@ class Mandate:
             failover.wake()
 
     def check(self) -> None:
-        """Raises StoreMovedError, or CheckpointError if the folder says that this launcher's job is over."""
+        """Raises StoreMovedError, or CoxlessError if the job is over for this launcher."""
         voter = self._failover.voter
         if voter.dismissal is not None:
             raise voter.dismissal

@@ -39,7 +39,9 @@ class News:
             rank = self._running.pop(machine)
             self._report("machine_lost", None, f"{machine} is lost", host=machine.host)
             fault = Fault(rank, f"was lost with {machine}", None)
-        for machine in self._running.keys() & plan.machines:
+        renamed = {each.secret: each for each in plan.machines}  # a new store gives each member a new name
+        self._running = {renamed[each.secret]: rank for each, rank in self._running.items()}
+        for machine in self._running:
             if departures.get(machine.member):
                 fault = fault or Fault(self._running[machine], f"was left out with {machine}", None)
         if fault is not None and not self._told_cause:

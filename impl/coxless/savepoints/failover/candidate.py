@@ -7,7 +7,7 @@ from typing import Any
 
 from coxless.errors import CoxlessError
 from coxless.savepoints.failover import election
-from coxless.savepoints.failover.election import Propose, Role, Survey
+from coxless.savepoints.failover.election import GiveUp, Propose, Role, Survey, Wait
 from coxless.savepoints.failover.paxos import Request
 from coxless.savepoints.failover.terms import Replacement, Term
 from coxless.savepoints.failover.voter import CALL_TIMEOUT, Reply, Voter
@@ -30,7 +30,7 @@ class Poll:
     def __init__(self, voter: Voter, term: Term) -> None:
         self.term, self.began = term, time.monotonic()
         self._voter = voter
-        self._roles: dict[str, Role | None] = {}
+        self._roles: dict[str, Role | OSError] = {}
         self._due = dict.fromkeys(term.acceptors, 0.0)
 
     def refresh(self) -> None:
@@ -40,14 +40,19 @@ class Poll:
                 del self._due[acceptor]
                 self._voter.call_later(acceptor, Request(self.term), self._answered)
 
-    def _answered(self, acceptor: str, reply: Reply | None) -> None:
-        self._roles[acceptor] = reply and reply.standing.role
+    def _answered(self, acceptor: str, reply: Reply | OSError) -> None:
+        self._roles[acceptor] = reply.standing.role if isinstance(reply, Reply) else reply
         self._due[acceptor] = time.monotonic() + max(_SHORTEST_INTERVAL, len(self.term.voters) / _CALLS_A_SECOND)
 
     @property
     def answers(self) -> dict[str, Role]:
         """Those whose last call has succeeded."""
-        return {acceptor: role for acceptor, role in self._roles.copy().items() if role is not None}
+        return {acceptor: role for acceptor, role in self._roles.copy().items() if isinstance(role, Role)}
+
+    @property
+    def refusing(self) -> frozenset[str]:
+        """Those whose host says that nothing listens at their port."""
+        return frozenset(who for who, role in self._roles.copy().items() if isinstance(role, ConnectionRefusedError))
 
     @property
     def is_settled(self) -> bool:
@@ -89,9 +94,13 @@ class Candidate:
         is_settled = poll.is_settled
         answers = poll.answers | {due.me: Role.CANDIDATE}
         step = election.decide(
-            due._replace(answers=answers, replacement=replacement if is_recent else Replacement.NONE)
+            due._replace(
+                answers=answers, refusing=poll.refusing, replacement=replacement if is_recent else Replacement.NONE
+            )
         )
-        self.obstacle = step.obstacle if is_settled and not isinstance(step, Propose) else ""
+        self.obstacle = step.obstacle if is_settled and isinstance(step, Wait) else ""
+        if is_settled and isinstance(step, GiveUp):
+            self._voter.dismissal = CoxlessError(step.reason)
         if isinstance(step, Propose) and time.monotonic() >= self._not_before:
             if due.crew is not None and (is_settled or not step.forced_by):
                 self._propose(due.term, step, list(answers))

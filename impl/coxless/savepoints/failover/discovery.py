@@ -14,8 +14,9 @@ from coxless.savepoints.failover.board import parsed
 from coxless.savepoints.failover.terms import Peer
 from coxless.stores.address import TcpAddress
 
-_QUESTION = b"coxless: where is the store?".ljust(1024)
+_QUESTION = b"coxless: where is the store?".ljust(1200)
 """As long as any answer, so that a forged sender gains nothing."""
+LONGEST_OBSTACLE = 600
 _PATIENCE = 0.5
 """Seconds."""
 
@@ -25,6 +26,8 @@ class Directions(NamedTuple):
 
     store: str
     peer: Peer
+    obstacle: str
+    """Why the job has no quorum; "" if it has one."""
 
 
 def ask_member(where: TcpAddress) -> Directions | None:

@@ -49,6 +49,10 @@ class Survey(NamedTuple):
     replacement: Replacement = Replacement.NONE
     has_state: bool = True
     """False: the job may begin at step 0."""
+    refusing: frozenset[str] = frozenset()
+    """The voters whose hosts refuse the connection: their launchers have ended, or a firewall answers."""
+    has_thawed: bool = False
+    """This launcher has just stood still for longer than the timeout."""
 
 
 class Propose(NamedTuple):
@@ -65,7 +69,13 @@ class Wait(NamedTuple):
     """Why no term can be chosen, and what the user can do; "" if it is only a matter of time."""
 
 
-def decide(survey: Survey) -> Propose | Wait:
+class GiveUp(NamedTuple):
+    """End this launcher, with its state saved."""
+
+    reason: str
+
+
+def decide(survey: Survey) -> Propose | Wait | GiveUp:
     """The next step of a launcher."""
     term, answers, delay = survey.term, survey.answers, 0.0
     if survey.crew is not None:
@@ -93,6 +103,8 @@ def decide(survey: Survey) -> Propose | Wait:
             delay += _HALF_WAITS if _is_half(survey) else _MINORITY_WAITS
         return Propose(value) if survey.overdue >= delay else Wait()
     if not may_force(survey):
+        if survey.has_thawed and not term.roster.owner and not is_quorum(term, set(term.members) - survey.refusing):
+            return GiveUp("this machine was frozen, and the other launchers have ended meanwhile: see their logs")
         return Wait(_obstacle(survey))
     if survey.overdue < delay + _FORCE_WAITS * bool(term.roster.owner):
         return Wait()
@@ -129,6 +141,8 @@ def _obstacle(survey: Survey) -> str:
         f"{len(absent)} of the job's {len(term.voters)} machines cannot be reached ({', '.join(absent[:8])}), and may "
         "be going on without this one"
     )
+    if survey.refusing:
+        text += ", or have ended, since connections are refused"
     if term.roster.owner and WITNESS not in survey.answers:
         return f"{text}. The checkpoint folder would decide, but it does not answer. Restore it or the network"
     newcomer = Peer("", ranks=term.roster.least, replaces=Replacement.SAME_ADDRESS)

@@ -19,7 +19,7 @@ from coxless.savepoints.failover.candidate import Candidate
 from coxless.savepoints.failover.election import Role, Survey
 from coxless.savepoints.failover.finder import Finder
 from coxless.savepoints.failover.terms import Peer, Replacement, Roster, Term
-from coxless.savepoints.failover.voter import Standing, Voter
+from coxless.savepoints.failover.voter import CALL_TIMEOUT, Standing, Voter
 from coxless.stores.address import TcpAddress
 from coxless.stores.blocking_calls import start_in_torch
 
@@ -87,7 +87,7 @@ class Failover:
         self._is_leaving = self._has_ended = False
         self._beat: tuple[tuple[str, int], Beat] | None = None
         """The host's latest, with its store."""
-        self._silence, self._looks = 0.0, 0
+        self._silence, self._looks, self._thawed_at = 0.0, 0, -math.inf
         self._crew: tuple[Term, Roster, tuple[Peer, ...]] | None = None
         """On the host: a crew that has applied for the successor of this term."""
         self._closed = threading.Event()
@@ -203,7 +203,9 @@ class Failover:
 
     def _directions(self) -> discovery.Directions | None:
         term = self.voter.term
-        return None if term is None or self.seat is None else discovery.Directions(term.store, self.voter.me)
+        if term is None or self.seat is None:
+            return None
+        return discovery.Directions(term.store, self.voter.me, self.obstacle[: discovery.LONGEST_OBSTACLE])
 
     def _adopt(self, term: Term | None) -> None:
         self.voter.adopt(term)
@@ -246,10 +248,10 @@ class Failover:
             is_news = is_free and not self.has_trained and beat.member != self._options.token
         else:
             is_news = beat.position > term.position
-            if beat.member == term.host and (term.server, beat) != self._beat:
-                self._beat, self._silence = (term.server, beat), 0.0
         if is_news and (published := store.get(Term, board.TERM)) is not None:
-            self._adopt(published)
+            self._adopt(term := published)
+        if term and (beat.job, beat.member) == (term.job, term.host) and (term.server, beat) != self._beat:
+            self._beat, self._silence = (term.server, beat), 0.0
 
     def _apply(self, store: Board, term: Term) -> None:
         seat, me = self.seat, self.voter.me
@@ -265,11 +267,12 @@ class Failover:
         known: Term | None = None
         before = time.monotonic()
         while self.pause(_QUICK_TICK if self._candidate.poll else _TICK):
-            self._silence += min(time.monotonic() - before, _LONGEST_GAP)
-            before, term = time.monotonic(), self.voter.term
+            now, term = time.monotonic(), self.voter.term
+            self._silence += min(now - before, _LONGEST_GAP)
+            self._thawed_at = now if now - before > self._options.timeout else self._thawed_at
             if (term and term.server) != (known and known.server):
                 self._silence = 0.0
-                if term is not None and term.generation:
+                if term is not None and term.generation and self.has_arrived:
                     self._tell_move(term)
             if term and known and term.job == known.job and term.forced > known.forced:
                 logger.warning("the job goes on without a quorum, since its missing machines were replaced")
@@ -277,6 +280,7 @@ class Failover:
             self._candidate.stop_unused_stores(term)
             if term is not None:
                 self._campaign(term)
+            before = time.monotonic()
         self._candidate.stop_unused_stores(None)
 
     def _tell_move(self, term: Term) -> None:
@@ -289,7 +293,8 @@ class Failover:
     def _campaign(self, term: Term) -> None:
         me, timeout, candidate = self._options.token, self._options.timeout, self._candidate
         seat, crew, overdue = self.seat, self._crew, self._silence / self._options.timeout - 1
-        due = Survey(term, me, {}, overdue, has_state=seat is None or seat.has_state)
+        has_thawed = time.monotonic() - self._thawed_at < 4 * timeout + CALL_TIMEOUT
+        due = Survey(term, me, {}, overdue, has_state=seat is None or seat.has_state, has_thawed=has_thawed)
         place = term.members.index(me) if me in term.members else 0
         is_late = overdue > -0.5 and math.log2(1 + place // _EARLY_VOTERS) <= 4 * max(overdue, 0.0)
         if self._is_leaving:

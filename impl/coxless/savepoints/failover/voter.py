@@ -10,7 +10,7 @@ from functools import partial
 from typing import NamedTuple
 
 from coxless._internal.processes import ProcessId
-from coxless.errors import CheckpointError
+from coxless.errors import CheckpointError, CoxlessError
 from coxless.protocol.text import printable
 from coxless.savepoints.checkpoints.files import Place
 from coxless.savepoints.cluster.identity import Identity
@@ -53,8 +53,8 @@ class Voter:
         self.acceptor: Acceptor | None = None
         """None until the launcher knows of a job whose store can move."""
         self.changed = threading.Condition()
-        self.dismissal: CheckpointError | None = None
-        """Why the folder no longer takes this launcher's requests."""
+        self.dismissal: CoxlessError | None = None
+        """Why the job is over for this launcher."""
         self.replacement = Replacement.NONE, 0.0
         """The last caller at the endpoint that is no voter, and when it has called."""
         self._standing, self._round = standing, 0
@@ -123,14 +123,14 @@ class Voter:
         self.apply(Request(reply.acceptor.term))
         return reply
 
-    def call_later(self, acceptor: str, request: Request, done: Callable[[str, Reply | None], None]) -> None:
-        """`call` in a thread of its own. `done` gets None if it fails."""
+    def call_later(self, acceptor: str, request: Request, done: Callable[[str, Reply | OSError], None]) -> None:
+        """`call` in a thread of its own. `done` gets its result or its error."""
 
         def run() -> None:
-            reply = None
-            with suppress(OSError):
-                reply = self.call(acceptor, request)
-            done(acceptor, reply)
+            try:
+                done(acceptor, self.call(acceptor, request))
+            except OSError as error:
+                done(acceptor, error)
 
         threading.Thread(target=run, name="coxless-ballot", daemon=True).start()
 
@@ -151,14 +151,16 @@ class Voter:
             self.ask(peer, Request(term))
 
     def _run_phase(self, proposal: Proposal, acceptors: list[str]) -> Proposal:
-        replies: queue.SimpleQueue[tuple[str, Reply | None]] = queue.SimpleQueue()
+        replies: queue.SimpleQueue[tuple[str, Reply | OSError]] = queue.SimpleQueue()
         phase = proposal.phase
         for each in acceptors:
             self.call_later(each, proposal.request, lambda who, reply: replies.put((who, reply)))
         with suppress(queue.Empty):
             for _ in acceptors:
                 who, reply = replies.get(timeout=_PHASE_TIMEOUT)
-                if reply and (proposal := paxos.heard(proposal, who, reply.acceptor)).phase is not phase:
+                if isinstance(reply, Reply):
+                    proposal = paxos.heard(proposal, who, reply.acceptor)
+                if proposal.phase is not phase:
                     return proposal
         return proposal._replace(phase=Phase.REJECTED)
 

@@ -112,6 +112,7 @@ def test_a_host_that_was_cut_off_takes_part_again_when_its_link_heals(cluster):
     job.release(12, 22)
     says(cluster, first, r"2 of the job's 3 machines cannot be reached \(h\d, h\d\)")
     says(cluster, others[0], "store has moved")
+    assert "no quorum" in h0.attempt("coxless status h0:29400")[1]
     cluster.link(h0, up=True)
     job.ends_as_without_faults(first, *others)
     assert not list(cluster.folder.glob("coxless-run-*"))
@@ -145,15 +146,17 @@ def test_one_machine_of_three_resumes_the_checkpoint_when_the_others_are_replace
         cluster.lose(cluster.hosts[each])
     job.release(12, 22)
     says(cluster, launchers[3 - sum(lost)], "start their replacements")
+    assert "start their replacements" in cluster.store.attempt("coxless status ckpt")[1]
     for each in lost:
         launchers[each] = cluster.replace(cluster.hosts[each]).start(line(flags))
     job.ends_as_without_faults(*launchers)
 
 
-def test_a_machine_that_wakes_after_the_end_exits_although_the_store_has_forgotten_the_job(cluster):
+@pytest.mark.parametrize("on_etcd", [True, False], ids=["etcd and a folder", "no folder"])
+def test_a_machine_that_wakes_after_the_end_exits_although_no_store_knows_of_the_job(cluster, on_etcd):
     h0, h1, h2 = cluster.hosts
-    job, store = Job(cluster, "ddp", 2), cluster.etcd()
-    command = line(f"--nnodes 1:2 --store {store} --run-id job --checkpoint ckpt")
+    job, store = Job(cluster, "ddp", 2), on_etcd and cluster.etcd()
+    command = line("--nnodes 1:2" + f" --store {store} --run-id job --checkpoint ckpt" * on_etcd)
     first, frozen = (host.start(command) for host in (h0, h1))
     job.stands_at(12, h0, h1)
     cluster.link(h1, up=False)
@@ -161,8 +164,9 @@ def test_a_machine_that_wakes_after_the_end_exits_although_the_store_has_forgott
     job.release(12, 22)
     job.ends_as_without_faults(first, h2.start(command))
     delete = "from coxless.stores.connect import connect; s = connect('%s'); [*map(s.delete_key, s.list_keys())]"
-    cluster.store.run(f'python -c "{delete % store}"')
+    if on_etcd:
+        cluster.store.run(f'python -c "{delete % store}"')
     cluster.link(h1, up=True)
     frozen.signal(signal.SIGCONT)
-    assert frozen.wait() == 1 and "the job has ended without it" in frozen.output
+    assert frozen.wait() == 1 and ("has ended without it" if on_etcd else "have ended meanwhile") in frozen.output
     assert job.steps(h1) == list(range(13))

@@ -4,7 +4,7 @@ from itertools import chain, combinations, product
 
 import pytest
 
-from coxless.savepoints.failover.election import Propose, Role, Survey, Wait, decide
+from coxless.savepoints.failover.election import GiveUp, Propose, Role, Survey, Wait, decide
 from coxless.savepoints.failover.terms import WITNESS, Peer, Replacement, Roster, Term, is_quorum
 
 
@@ -116,3 +116,9 @@ def test_the_machine_at_the_endpoint_breaks_a_tie_even_after_the_store_has_left_
     roster, (_, new) = crew(moved, "ax")
     assert "one of them at host-a:29400" in decide(survey(moved, "a", crew=(roster, (host, new)))).obstacle
     assert decide(survey(moved, "a", crew=(roster, (host, new._replace(replaces=Replacement.SAME_ADDRESS))))).forced_by
+
+
+def test_a_machine_that_thaws_gives_up_if_too_many_launchers_have_ended_but_a_firewall_ends_none():
+    seen = survey(term(), "c", refusing=frozenset("ab"), has_thawed=True)
+    steps = map(decide, (seen, seen._replace(has_thawed=False), seen._replace(refusing=frozenset("a"))))
+    assert list(map(type, steps)) == [GiveUp, Wait, Wait]
