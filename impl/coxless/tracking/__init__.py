@@ -3,10 +3,11 @@
 track.py        `coxless.track`, for a script's own loops. Start here
 marked.py       the same for the loop of a framework, or of a library with `coxless.savepoint`
 session.py      what both need of the launcher
-engine.py       what a savepoint holds, and when each part is restored
+engine.py       counts the boundaries, and leads the parts through their phases
 checks.py       warnings of datasets that differ between the ranks, and of NaN weights
 signals.py      SIGTERM, and the script's own handlers
 process.py      tells the launcher how the script ends
+parts/          what a savepoint holds, and in which phase each part is restored
 state/          the tracked objects by kind
 loops/          the tracked loops of a plain script
 loading/        data loaders that resume in mid-epoch

@@ -1,26 +1,19 @@
-"""What a savepoint in the launcher's slots holds, and when each part of it is restored."""
+"""Counts the boundaries of a training, and leads the parts of its savepoints through their phases."""
 
-import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from types import FrameType
 
 import torch
-from torch import Tensor
 
-from coxless._internal.introspection.constants import changes, constants
 from coxless._internal.introspection.restored import Restored
 from coxless._internal.introspection.variables.attributes import Attributes
 from coxless._internal.introspection.variables.carried import Carried
-from coxless._internal.introspection.variables.carrier import Carrier
-from coxless._internal.introspection.variables.in_place import InPlace, Reference
 from coxless._internal.introspection.variables.uncarried import Uncarried
-from coxless._internal.pytorch.private import mark_stepped
 from coxless._internal.pytorch.switches import switches
 from coxless._internal.pytorch.timeouts import Timeouts
 from coxless._internal.state.values import Values
-from coxless._internal.trees.mapping import mapped
 from coxless.errors import StateMismatchError
 from coxless.runtime.config import COLLECTIVE_TIMEOUT, Settings
 from coxless.savepoints import trees
@@ -28,13 +21,16 @@ from coxless.savepoints.calls import Loaded, Timeout
 from coxless.savepoints.client import SHARED, Client
 from coxless.savepoints.messages import PAST_SET_UP
 from coxless.tracking import checks
-from coxless.tracking.loops.engine import OTHER_HOOKS, Moment, Tree, own_pass
+from coxless.tracking.loops.engine import Moment, Tree
 from coxless.tracking.loops.feeds import Feed, Opened
 from coxless.tracking.loops.gradients import Gradients
 from coxless.tracking.loops.loops import RANGE
+from coxless.tracking.parts.part import Draft, LoopStart, Part, Resume
+from coxless.tracking.parts.tracked import GeneratorsPart, GradientsPart, ModelPart, ObjectsPart
+from coxless.tracking.parts.variables import InPlacePart, VariablesPart
 from coxless.tracking.resizing.loaders import Loaders
 from coxless.tracking.resizing.old_ranks import OldRanks
-from coxless.tracking.resizing.resized import Resized, lists_by_rank
+from coxless.tracking.resizing.resized import Resized
 from coxless.tracking.resizing.streams import Streams
 from coxless.tracking.resumes.check import Check, Context
 from coxless.tracking.resumes.set_up import SetUp
@@ -77,54 +73,59 @@ class SlotEngine:
         """
         self._client, self._things, self._wrappers, self._warn = client, things, wrappers, warn
         self._installed, self._signals = installed, installed.enter_context(closing(Signals(client.row, things.given)))
-        self._tensors = Tensors(things)
-        self._in_place = InPlace(self._tracked_tensors, Uncarried("The training", set(map(id, things.given)), warn))
-        device = next((each.device for each in self._tensors.parameters.values()), torch.device("cpu"))
-        self._settings = settings.Settings(things, self._tensors)
-        self._objects = Objects(things, values, device)
-        self._stateful = things.others | things.schedulers
-        self._restored = Restored(self._stateful, [*things.given, *self._tensors.parameters.values()])
-        self.gradients = Gradients(things.optimizers, warn)
-        self._streams = Streams(things.generators, device)
-        self._lists_by_rank: dict[tuple[int, str], list[str]] = {}
-        self._constants: dict[str, str] | None = None
-        """As the first tracked loop has found them."""
-        self._constants_now: Callable[[], dict[str, str]] | None = None
-        """Until the resume: reads them again."""
+        self._tensors = tensors = Tensors(things)
+        device = next((each.device for each in tensors.parameters.values()), torch.device("cpu"))
+        self._settings, self._objects = settings.Settings(things, tensors), Objects(things, values, device)
+        self._restored = Restored(things.stateful, [*things.given, *tensors.parameters.values()])
         self._timeouts = Timeouts(Settings().duration(COLLECTIVE_TIMEOUT))
         self._apply_timeouts()
+        try:
+            trees.Flattened(tensors.state_dict() | self._settings.state_dict())
+        except TypeError as error:
+            raise TypeError(f"coxless.track cannot keep the state of these objects: {error}") from None
         self.count = self._steps = self._last_savepoints = 0
         self._iterations: list[int] = []
         self.has_later_weights = self._resumes_checkpoint = False
-        self._first_step = client.step
-        self._stale: list[Callable[[], object]] = []
-        self.stale: list[Callable[[], object]] = []
-        """After `close`: weak references to what a loop has changed, and what cannot be put back."""
-        try:
-            trees.Flattened(self._tensors.state_dict() | self._settings.state_dict())
-        except TypeError as error:
-            raise TypeError(f"coxless.track cannot keep the state of these objects: {error}") from None
-        self._built = self.moment()._replace(large={})
-        self._set_up = SetUp(things, self._built.settings, vars(values), warn)
-        self.check = Check(client, things.optimizers, self._tensors)
-        self.gradients.on_step = self.check.update
-        self._size_before = len(client.resume) or client.size
+        self._first_step, self._size_before = client.step, len(client.resume) or client.size
         self.resized = self._size_before != client.size
-        self._old = OldRanks(client.resume, client.rank, client.size) if self.resized else None
-        self._resized: Resized | None = None
-        self._saved: Saved | None = None
-        with self._refusing():
-            self.resumed: Tree | None = self._load() if client.resume else None
-            self._loaders = installed.enter_context(closing(Loaders(client, things, warn)))
-            if self.resumed:
-                self._loaders.load(self.resumed, self._old)
-        self.feeds = self._loaders.feeds
+
+        self._loaders = installed.enter_context(closing(Loaders(client, things, warn)))
+        self.feeds, self.gradients = self._loaders.feeds, Gradients(things.optimizers, warn)
+        self.check = Check(client, things.optimizers, tensors)
+        self.gradients.on_step = self.check.update
         for feed in self.feeds.values():
             feed.on_batch = partial(self.check.batch, feed.name)
-        self._restored.find()
-        if client.resume and client.reads_remotely:
-            client.call(Loaded())
-        wrappers.follow(self.resumed and self.resumed["ddp"])
+        uncarried = Uncarried("The training", set(map(id, things.given)), warn)
+        self._parts: list[Part] = [  # in the order of each phase
+            SetUp(client, things, self._settings.state_dict(), vars(values), warn),
+            variables := VariablesPart(),
+            ModelPart(things, tensors, self._settings, warn),
+            objects := ObjectsPart(things, self._objects, self._settings, self._restored, warn),
+            in_place := InPlacePart(tensors, uncarried, self._signals, client.size),
+            GradientsPart(tensors, wrappers),
+            self._loaders,
+            GeneratorsPart(client, self._objects, Streams(things.generators, device)),
+        ]
+        self.stale = lambda: variables.stale + objects.stale + in_place.stale()
+        """After `close`: gives weak references to what a loop has changed, and what cannot be put back."""
+
+        with self._refusing():
+            self._resume = resume = self._open() if client.resume else None
+        if resume is not None:
+            self._phase(lambda part: part.load(resume))
+            if client.reads_remotely:
+                client.call(Loaded())
+        self._phase(lambda part: part.attach(resume))
+
+    @property
+    def resumed(self) -> Tree | None:
+        """The small state to resume, until the script has come to the resume point."""
+        return self._resume.own if self._resume else None
+
+    def _phase(self, call: Callable[[Part], None]) -> None:
+        with self._refusing():
+            for part in self._parts:
+                call(part)
 
     @contextmanager
     def _refusing(self) -> Iterator[None]:
@@ -148,31 +149,22 @@ class SlotEngine:
                 "start, or begin with an empty checkpoint folder"
             )
 
-    def _load(self) -> Tree:
-        client, old = self._client, self._old
-        if old is None:
-            saved = self._saved = Saved.of_rank(client.resume, client.rank)
-            self._check_names(saved.tree)
-        else:
+    def _open(self) -> Resume:
+        client, old, resized = self._client, None, None
+        if self.resized:
+            old = OldRanks(client.resume, client.rank, client.size)
             self._check_names(old[old.donor])
-            self._resized = Resized(old, client.rank, client.size, self._things, self._tensors, self._warn)
-            saved = self._saved = Saved(self._resized.tree, self._resized.stored, foreign=True)
+            resized = Resized(old, client.rank, client.size, self._things, self._tensors, self._warn)
+            saved = Saved(resized.tree, resized.stored, foreign=True)
+        else:
+            saved = Saved.of_rank(client.resume, client.rank)
+            self._check_names(saved.tree)
         saved.use_meshes_of(self._tensors.parameters.values())
-        resumed: Tree = saved.copied(saved.tree["own"])
-        self._objects.load(resumed["objects"])
-        for optimizer in self._things.optimizers.values():
-            mark_stepped(optimizer)
-        self._set_up.merge(resumed, client, resized=self.resized)
-        return resumed
+        return Resume(saved, saved.copied(saved.tree["own"]), old, resized, Context(self.resized))
 
     def _apply_timeouts(self) -> None:
         if (found := self._timeouts.apply()) is not None:
             self._client.call(Timeout(*found))
-
-    def _tracked_tensors(self) -> list[Tensor]:
-        found: list[Tensor] = []
-        mapped(self._tensors.state_dict(), found.append)
-        return found
 
     def carried(
         self, frame: FrameType, place: tuple[int, str], left_alone: Iterable[object], warn: Callable[..., None]
@@ -183,11 +175,7 @@ class SlotEngine:
         self.gradients.in_epochs = place[0] > 0 and not place[1].startswith(RANGE)
         others, roots, undone = self._saved_otherwise(left_alone), self._roots(), self._signals.undone
         carried = Carried(frame, left_alone=others, warn=warn, roots=roots, alone=False, around=undone)
-        if self._constants is None:
-            self._constants = constants(frame, carried.objects, others)
-            if self.resumed:
-                self._constants_now = partial(constants, frame, carried.objects, others)
-        self._watch(place, carried.carrier)
+        self._begin_loop(LoopStart(*place, carried.carrier, frame, others))
         return carried
 
     def attributes(self, roots: Mapping[str, object], left_alone: Iterable[object]) -> Attributes:
@@ -196,7 +184,7 @@ class SlotEngine:
         attributes = Attributes(
             self._roots() | {**roots}, left_alone=others, warn=self._warn, alone=False, around=undone
         )
-        self._watch((0, ""), attributes.carrier)
+        self._begin_loop(LoopStart(0, "", attributes.carrier, None, others))
         return attributes
 
     def _roots(self) -> dict[str, object]:
@@ -206,7 +194,7 @@ class SlotEngine:
         others = (
             things.optimizers
             | things.loaders
-            | self._stateful
+            | things.stateful
             | {f"accelerator{number or ''}": each for number, each in enumerate(accelerators)}
         )
         return {name or "model": each for name, each in things.modules.items()} | others | switches()
@@ -215,28 +203,9 @@ class SlotEngine:
         of_cursors = [each for feed in self.feeds.values() for each in feed.cursor.left_alone()]
         return [*left_alone, *of_cursors, *self._restored.left_alone]
 
-    def _watch(self, place: tuple[int, str], carrier: Carrier) -> None:
-        objects, client = carrier.baseline.objects, self._client
-        client.row[PAST_SET_UP] = 1
-        with self._signals.undone():
-            self._in_place.watch(*place, carrier.baseline)
-        if not self.count:
-            self._set_up.find_paths(objects)
-        self._stale += carrier.stale * (not place[0])
-        self._lists_by_rank[place] = lists_by_rank(objects, client.size)
-        self._streams.begin(objects, self.resumed, self._old, client.rank, client.size)
-        if self._resized is not None and self.resumed is not None:
-            with self._refusing():
-                self._resized.fit_variables(self.resumed, place, objects, self._in_place.watched(*place))
-        self._load_in_place(strict=False)
-
-    def _load_in_place(self, *, strict: bool) -> None:
-        if (saved := self._saved) is not None and self.resumed is not None:
-
-            def fits(tensor: Tensor, view: Tensor) -> bool:
-                return trees.fits(tensor, saved.stored(view))
-
-            self._in_place.load(saved.tree[SHARED]["in place"], self.resumed.get("items", {}), fits, strict=strict)
+    def _begin_loop(self, loop: LoopStart) -> None:
+        self._client.row[PAST_SET_UP] = 1
+        self._phase(lambda part: part.begin_loop(loop, self._resume))
 
     # --- Saving
 
@@ -276,28 +245,11 @@ class SlotEngine:
 
     def take(self, moment: Moment, position: Tree, loop: tuple[Feed, Opened] | None) -> None:
         """Write all state into a slot."""
-        own = position | {
-            "tracked": self._things.names(),
-            "settings": moment.settings,
-            "objects": moment.objects,
-            "checksums": self._restored.state_dict(),
-            "generators": moment.generators,
-            "hooks": self._settings.hooks(),
-            "ddp": self._wrappers.state_dict(),
-            "loaders": self._loaders.state_dict(loop),
-            "lengths": self._loaders.lengths.state_dict(),
-            "constants": self._constants,
-            "set-up": self._set_up.state_dict(),
-            "modules": list(self._things.modules),
-            "lists by rank": self._lists_by_rank,
-            "streams": self._streams.state_dict(),
-        }
-        shared = self._tensors.state_dict()
-        gradients = {name: each.grad for name, each in shared["parameters"].items() if each.grad is not None}
-        shared |= {"gradients": gradients, "objects": moment.large}
+        draft = Draft(dict(position), {}, moment, loop)
         with self._signals.undone():
-            shared["in place"], own["items"] = self._in_place.state_dict(len(position["loops"]))
-            differing = self._client.save({SHARED: shared, "own": own}, self._tensors.weights(), self._iterations)
+            self._phase(lambda part: part.save(draft))
+            tree = {SHARED: draft.shared, "own": draft.own}
+            differing = self._client.save(tree, self._tensors.weights(), self._iterations)
         if self._client.written is not None:
             self.check.saved(self._client.written)
         self._signals.wrap()
@@ -328,8 +280,8 @@ class SlotEngine:
 
     def load_weights(self) -> None:
         """Load the large state, as far as the script has made its objects."""
-        if not self.has_later_weights:
-            self._load_large(strict=False)
+        if not self.has_later_weights and (resume := self._resume) is not None:
+            self._phase(lambda part: part.preload(resume))
             self.has_later_weights = True
 
     def load_moment(self, moment: Moment) -> None:
@@ -339,88 +291,25 @@ class SlotEngine:
         self._objects.load(moment.objects)
         self.load_generators(moment.generators)
 
-    def _load_large(self, *, strict: bool) -> None:
-        saved, own = self._saved, self.resumed
-        assert saved is not None and own is not None
-        shared = saved.tree[SHARED]
-        saved.begin_load()
-        self._tensors.load_parameters(saved, shared, strict=strict)
-        (self._settings.load_state_dict if strict else self._settings.load_numbers)(own["settings"])
-        self._tensors.load_optimizers(saved, shared)
-        self._objects.load_large(saved.copied(shared["objects"]))
-        self._objects.load(own["objects"])
-
     def resume(self, loop: tuple[Feed, Opened] | None, load_variables: Callable[[], None]) -> None:
         """The script is at the resume point: undo what the code before it has changed. Raises StateMismatchError."""
-        saved, own = self._saved, self.resumed
-        assert saved is not None and own is not None
-        load_variables()
-        with self._refusing():
-            self._load_large(strict=True)
-        self._load_in_place(strict=True)
-        suspicion = ""
-        if (hooks := self._settings.hooks()) != own["hooks"]:
-            self._warn(OTHER_HOOKS, hooks, own["hooks"])
-            suspicion = f"the model has {hooks} hooks, and had {own['hooks']}. Register them where it is built."
-        for name, parameter in self._tensors.parameters.items():
-            parameter.grad = saved.copied(saved.tree[SHARED]["gradients"].get(name))
-        self.gradients.pending = False
-        self._wrappers.restored()
-        for feed in self.feeds.values():
-            if feed.name in own["loaders"]:
-                feed.resume(own["loaders"][feed.name], own_pass(loop, feed))
-        if any(feed.cursor.is_open for feed in self.feeds.values()):  # It has loaded batches again.
-            load_variables()
-            self._load_in_place(strict=True)
-        self.load_generators(own["generators"])
-        self._loaders.resumed()
-        if self._resized is not None:
-            self._resized.report(self._constants or {})
-        elif lost := self._restored.check(own.get("checksums", {}), self._warn):
-            suspicion = suspicion or f"load_state_dict has not restored {lost}."
-        self._set_up.compare_paths(own, self._client.began if not self._client.rank else math.inf)
-        context = Context(self.resized, suspicion, self._set_up.unapplied, self._set_up.applied, self._changed(own))
-        donor = self._client.rank if self._old is None else self._old.donor
-        self._resumes_checkpoint = self._client.is_new_launch and not self._client.replays
-        self._saved = self.resumed = self._old = self._resized = None
-        self.count, self._steps = 1, self.gradients.steps
+        client, resume = self._client, self._resume
+        assert resume is not None
+        resume.loop, resume.load_variables = loop, load_variables
+        self._phase(lambda part: part.restore(resume))
+        self._phase(lambda part: part.settle(resume))
+        self._phase(lambda part: part.verify(resume))
+        self._resume, self._resumes_checkpoint = None, client.is_new_launch and not client.replays
+        self.count, self._steps, self.gradients.pending = 1, self.gradients.steps, False
         self._apply_timeouts()
-        self._client.running()
-        if (number := self._client.resumed_number) is not None and not self._client.replays:
-            self.check.resumed(number, donor, context)
-
-    def _changed(self, own: Tree) -> str:
-        """The numbers that the set-up has computed differently, and that the loops use as they are."""
-        then, built, read, self._constants_now = (
-            own.get("constants") or {},
-            self._constants or {},
-            self._constants_now,
-            None,
-        )
-        if read is None or self.resized:
-            return self._set_up.other_layers
-        now = read()
-        restored = {name: each for name, each in built.items() if now.get(name, each) != each}
-        if self._client.is_new_launch and not self._client.rank:
-            self._set_up.tell_of_variables(changes(then, restored))
-        changed = changes(then, {name: each for name, each in built.items() if name not in restored})
-        if self._client.replays and not self._client.rank:
-            self._set_up.tell_of_replay(changed)
-        return ", ".join(filter(None, (changed, self._set_up.other_layers)))
+        client.running()
+        if client.resumed_number is not None and not client.replays:
+            self.check.resumed(client.resumed_number, resume.old.donor if resume.old else client.rank, resume.context)
 
     def close(self, *, completed: bool) -> None:
         """The training is over. Unless it is completed, the next call of its function finds the objects as built."""
         self.check.close()
-        self._constants_now = None
+        self._resume = None
         self._installed.close()
         if not completed:
-            self._settings.as_built()
-            for feed in self.feeds.values():
-                feed.cursor.rewind()
-            try:
-                self._settings.load_numbers(self._built.settings)
-                self._objects.rewind(self._built.objects, self._built.generators)
-            except Exception:  # noqa: BLE001  A `load_state_dict` of the script's may need the groups, which are gone.
-                self._stale += [Reference(each).get for each in self._stateful.values()]
-        self.stale = self._stale + self._in_place.stale()
-        self._saved = self.resumed = self._old = self._resized = None
+            self._phase(lambda part: part.rewind())

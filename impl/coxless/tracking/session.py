@@ -151,7 +151,7 @@ class Session:
 
         def close(completed: bool) -> None:
             engine.close(completed=completed)
-            self.stale += engine.stale
+            self.stale += engine.stale()
 
         self.before_return.append(engine.check_end)
         self.at_exit.append(close)

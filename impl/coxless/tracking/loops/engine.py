@@ -53,12 +53,14 @@ class Engine(Protocol):
     """By the id of the loader."""
     count: int
     """The boundaries so far."""
-    resumed: Tree | None
-    """The private state to resume, until the script has come to that point."""
     resized: bool
-    """Whether that had another number of ranks."""
+    """Whether the savepoint to resume had another number of ranks."""
     has_later_weights: bool
     """Whether `load_weights` has loaded any."""
+
+    @property
+    def resumed(self) -> Tree | None:
+        """The private state to resume, until the script has come to that point."""
 
     @property
     def gradients(self) -> Updates:

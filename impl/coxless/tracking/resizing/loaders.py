@@ -8,7 +8,8 @@ from coxless.savepoints.client import Client
 from coxless.tracking.loading.anatomy import Anatomy
 from coxless.tracking.loading.resplit import data_parallel_place
 from coxless.tracking.loops.engine import Tree, own_pass
-from coxless.tracking.loops.feeds import Feed, Opened
+from coxless.tracking.loops.feeds import Feed
+from coxless.tracking.parts.part import Draft, Part, Resume
 from coxless.tracking.resizing.differences import listed
 from coxless.tracking.resizing.old_ranks import OldRanks
 from coxless.tracking.resizing.weighting import Weighting
@@ -25,7 +26,7 @@ _BEGUN_WITH_FEWER = (
 )
 
 
-class Loaders:
+class Loaders(Part):
     """`feeds` has one for each, by the id of the loader."""
 
     def __init__(self, client: Client, things: Things, warn: Callable[..., None]) -> None:
@@ -38,7 +39,7 @@ class Loaders:
             feed.cursor.weighted = True
         if client.size < client.full_size and not (client.resume or client.rank):
             warn(_BEGUN_WITH_FEWER, client.size, client.full_size)
-        self.lengths = Lengths(things.loaders, things.schedulers)
+        self._lengths = Lengths(things.loaders, things.schedulers)
         self._unweight: Callable[[], None] = lambda: None
         self._consumed: dict[str, int] = {}
         self._resumed_at: dict[str, int] = {}
@@ -48,18 +49,19 @@ class Loaders:
         self._accumulated: dict[str, int] = {}
         """The batches of an update, as seen while the loader was not split anew."""
 
-    def state_dict(self, loop: tuple[Feed, Opened] | None) -> Tree:
-        """loop: the pass at whose `next` the savepoint is."""
-        return {
-            feed.name: feed.state_dict(opened := own_pass(loop, feed))
+    def save(self, draft: Draft) -> None:
+        """Add the position of each loader."""
+        draft.own["lengths"] = self._lengths.state_dict()
+        draft.own["loaders"] = {
+            feed.name: feed.state_dict(opened := own_pass(draft.loop, feed))
             | {"trains": feed.has_trained or feed.streams or opened is not None or not self._things.optimizers}
             | {"accumulated": self._accumulated.get(feed.name, 0), "batches": feed.cursor.batches()}
             for feed in self.feeds.values()
         }
 
-    def load(self, own: Tree, old: OldRanks | None) -> None:
+    def load(self, resume: Resume) -> None:
         """Set what outlives a pass. Raises StateMismatchError if the training would get other batches."""
-        divided, changed = False, []
+        own, old, divided, changed = resume.own, resume.old, False, []
         has_trained = any(each["trains"] for each in own["loaders"].values())
         for feed in self.feeds.values():
             if (state := own["loaders"].get(feed.name)) is None:
@@ -75,7 +77,7 @@ class Loaders:
             if feed.cursor.resplit is not None and (length := feed.cursor.batches()["length"]) != built:
                 changed.append(f"len({feed.name}) was {built} before track(), and is {length} again")
         if changed and "marked" not in own:  # a Trainer keeps its schedule itself
-            names = listed(self.lengths.load_state_dict(own["lengths"]))
+            names = listed(self._lengths.load_state_dict(own["lengths"]))
             self._tell(
                 "With a world size of %d, %s. Of what the script has computed from it, coxless has put back %s. "
                 "Compute anything else from len() after track().",
@@ -124,10 +126,19 @@ class Loaders:
         cursor.load_state_dict(then)
         return bool(then["layout"]["rank"])
 
-    def resumed(self) -> None:
-        """The loaders are at the resume point."""
+    def restore(self, resume: Resume) -> None:
+        """Move the open passes to their positions."""
+        for feed in self.feeds.values():
+            if feed.name in resume.own["loaders"]:
+                feed.resume(resume.own["loaders"][feed.name], own_pass(resume.loop, feed))
+        resume.has_read_batches = any(feed.cursor.is_open for feed in self.feeds.values())
         self._consumed = {feed.name: _consumed(feed) for feed in self.feeds.values()}
         self._resumed_at = dict(self._consumed)
+
+    def rewind(self) -> None:
+        """Put back the counters and generators of the samplers."""
+        for feed in self.feeds.values():
+            feed.cursor.rewind()
 
     def check_accumulation(self) -> bool:
         """Count the batches since the last boundary.

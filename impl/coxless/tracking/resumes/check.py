@@ -9,7 +9,6 @@ import threading
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import NamedTuple
 
 from torch.optim import Optimizer
 
@@ -43,18 +42,23 @@ class _Step:
     updates: set[str] = field(default_factory=set)
 
 
-class Context(NamedTuple):
+@dataclass
+class Context:
     """What is known of a resume before its first step. Each text is empty if there is nothing to say."""
 
-    resized: bool
-    suspicion: str
+    resized: bool = False
+    suspicion: str = ""
     """What is not restored. It is a difference unless the step shows that it does not matter."""
-    unapplied: str
+    unapplied: str = ""
     """The hyperparameters for which the script has other values than the training. That is a difference."""
-    applied: str
+    applied: str = ""
     """Those that the user has changed, so that the update has to differ."""
-    changed: str
+    changed: str = ""
     """The other numbers that the set-up has computed differently. They may be harmless."""
+
+    def suspect(self, sentence: str) -> None:
+        """Note something that is not restored. The first finding is told."""
+        self.suspicion = self.suspicion or sentence
 
 
 @dataclass

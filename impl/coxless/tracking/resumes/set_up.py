@@ -5,16 +5,19 @@ import math
 import os
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from itertools import islice
 from pathlib import PurePath
 from typing import Any
 
+from coxless._internal.introspection import constants
 from coxless._internal.introspection.libraries import script_variables
 from coxless._internal.introspection.variables.kinds import Kind, fields, kind_of
 from coxless._internal.state import hyperparameters
 from coxless.errors import StateMismatchError
 from coxless.savepoints.client import Client
 from coxless.tracking.loops.engine import Tree
+from coxless.tracking.parts.part import Draft, LoopStart, Part, Resume
 from coxless.tracking.state.things import Things
 
 _PATHS, _FILES, _FIELDS, _LONGEST = 64, 16, 512, 1024
@@ -45,10 +48,12 @@ _OTHER_FOLDER = (
 )
 
 
-class SetUp:
+class SetUp(Part):
     """What one start has built."""
 
-    def __init__(self, things: Things, settings: Tree, values: Mapping[str, Any], warn: Callable[..., None]) -> None:
+    def __init__(
+        self, client: Client, things: Things, settings: Tree, values: Mapping[str, Any], warn: Callable[..., None]
+    ) -> None:
         """settings: as built. values: the named ones."""
         self._built = {
             "groups": {name: [each | {"params": []} for each in own] for name, own in settings["groups"].items()},
@@ -59,7 +64,9 @@ class SetUp:
             "is fresh": not any(getattr(each, "state", None) for each in things.optimizers.values()),
         }
         self._warn, self._paths, self._files = warn, dict[str, str](), dict[str, str]()
-        self._has_looked = False
+        self._client, self._has_looked = client, False
+        self._constants: dict[str, str] | None = None
+        self._read_constants: Callable[[], dict[str, str]] | None = None
         self.other_layers = ""
         """The numbers of layers and loaders that are others than before, for a message."""
         self.applied = ""
@@ -67,12 +74,18 @@ class SetUp:
         self.unapplied = ""
         """Those for which the script has other values than the training, after a restart."""
 
-    def find_paths(self, objects: Mapping[str, Any]) -> None:
-        """The first loop begins, and reaches these objects."""
+    def begin_loop(self, loop: LoopStart, resume: Resume | None) -> None:
+        """Note the numbers and the paths that the first loop finds."""
+        if self._constants is None and loop.frame is not None:
+            read = partial(constants.constants, loop.frame, loop.carrier.objects, loop.left_alone)
+            self._constants, self._read_constants = read(), read if resume else None
+        if self._has_looked or self._paths:
+            return
+        objects = loop.carrier.baseline.objects
         found = ((name, str(each)) for name, each in _named(objects) if type(each) is str or isinstance(each, PurePath))
         self._paths = self._paths or dict(islice((each for each in found if 0 < len(each[1]) < _LONGEST), _FIELDS))
 
-    def state_dict(self) -> Tree:
+    def save(self, draft: Draft) -> None:
         """It holds no string but those that lead into a folder: others may be secrets."""
         if not self._has_looked:
             self._has_looked, named = True, self._paths.items()
@@ -80,14 +93,16 @@ class SetUp:
             dated = (each for each in named if any(map(str.isdigit, each[1])))  # only such a name can follow the time
             self._paths = dict(islice((each for each in dated if _is_place(each[1])), _PATHS))
         files = {name: (path, _size(path)[0]) for name, path in self._files.items()}
-        return {"built": self._built, "paths": self._paths, "files": files}
+        draft.own["constants"] = self._constants
+        draft.own["set-up"] = {"built": self._built, "paths": self._paths, "files": files}
 
-    def merge(self, own: Tree, client: Client, *, resized: bool) -> None:
+    def load(self, resume: Resume) -> None:
         """Apply what the user has changed to the settings that are going to be loaded, and say what is done.
 
         Raises:
             StateMismatchError: The training is an earlier one, and had other hyperparameters.
         """
+        own, client, resized = resume.own, self._client, resume.resized is not None
         if (before := own.get("set-up")) is None:
             return
         then, now, is_new_launch, tells = before["built"], self._built, client.is_new_launch, not client.rank
@@ -112,15 +127,27 @@ class SetUp:
         if kept and tells:
             self._warn(_RESTORED, hyperparameters.listed(kept), _why(is_new_launch, is_fresh, resized))
 
-    def tell_of_replay(self, changed: str) -> None:
-        """changed: the numbers that the set-up has computed differently for a training that is finished."""
-        if changed:
-            self._warn(_OTHER_NUMBERS, changed)
+    def verify(self, resume: Resume) -> None:
+        """Tell what the set-up has computed differently."""
+        client, context, built = self._client, resume.context, self._constants or {}
+        read, self._read_constants = self._read_constants, None
+        self.compare_paths(resume.own, math.inf if client.rank else client.began)
+        context.unapplied, context.applied, context.changed = self.unapplied, self.applied, self.other_layers
+        if resume.resized is not None:
+            resume.resized.report(built)
+        elif read is not None:
+            then, now = resume.own.get("constants") or {}, read()
+            restored = {name: each for name, each in built.items() if now.get(name, each) != each}
+            if client.is_new_launch and not client.rank and (overwritten := constants.changes(then, restored)):
+                self._warn(_RESTORED, overwritten, "since the loop changes them")
+            changed = constants.changes(then, {name: each for name, each in built.items() if name not in restored})
+            if client.replays and not client.rank and changed:
+                self._warn(_OTHER_NUMBERS, changed)
+            context.changed = ", ".join(filter(None, (changed, self.other_layers)))
 
-    def tell_of_variables(self, overwritten: str) -> None:
-        """overwritten: the numbers that the set-up has computed differently, and that the resume has put back."""
-        if overwritten:
-            self._warn(_RESTORED, overwritten, "since the loop changes them")
+    def rewind(self) -> None:
+        """Let go of the loop's frame."""
+        self._read_constants = None
 
     def compare_paths(self, own: Tree, began: float) -> None:
         """Warn of a folder that has another name now, and of a file that the set-up has cut since it began (s)."""

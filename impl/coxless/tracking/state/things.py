@@ -41,6 +41,11 @@ class Things:
     given: list[Any] = field(default_factory=list)
     """All of them, as the script has them."""
 
+    @property
+    def stateful(self) -> dict[str, Any]:
+        """The objects that are saved through their own `state_dict`."""
+        return self.others | self.schedulers
+
     def add(self, thing: Any, name: str | None = None) -> None:
         """Add an object, or each of a list, tuple or dictionary of them. None is left out.
 

@@ -1,0 +1,97 @@
+"""The interface of the engine's parts, and what they get in each phase."""
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from types import FrameType
+from typing import NamedTuple
+
+from coxless._internal.introspection.variables.carrier import Carrier
+from coxless.savepoints.client import SHARED
+from coxless.tracking.loops.engine import Moment, Tree
+from coxless.tracking.loops.feeds import Feed, Opened
+from coxless.tracking.resizing.old_ranks import OldRanks
+from coxless.tracking.resizing.resized import Resized
+from coxless.tracking.resumes.check import Context
+from coxless.tracking.state.tensors import Saved
+
+
+class Draft(NamedTuple):
+    """A savepoint that the parts fill in."""
+
+    own: Tree
+    """The small state of this rank. It has the position of the loops already."""
+    shared: Tree
+    """The large state, in which ranks may have equal tensors."""
+    moment: Moment
+    loop: tuple[Feed, Opened] | None
+    """The pass at whose `next` the savepoint is."""
+
+
+class LoopStart(NamedTuple):
+    """A loop that begins. No part may keep its frame."""
+
+    depth: int
+    name: str
+    carrier: Carrier
+    frame: FrameType | None
+    """None for the loop of a framework."""
+    left_alone: list[object]
+    """The objects that the carrier leaves to the other parts."""
+
+
+@dataclass
+class Resume:
+    """The savepoint that is being restored, from `track` to the resume point."""
+
+    saved: Saved
+    own: Tree
+    """A copy of `Draft.own`, which the parts may adapt."""
+    old: OldRanks | None
+    resized: Resized | None
+    """Both are None unless the number of ranks has changed."""
+    context: Context = field(default_factory=Context)
+    """What the parts have found out for the check."""
+    loop: tuple[Feed, Opened] | None = None
+    load_variables: Callable[[], None] = lambda: None
+    """Both are set at the resume point."""
+    has_read_batches: bool = False
+    """Whether a loader has run the script's code on the way to its position."""
+
+    @property
+    def shared(self) -> Tree:
+        """`Draft.shared`. Its tensors are views of the slots."""
+        return self.saved.tree[SHARED]  # type: ignore[no-any-return]
+
+
+class Part:
+    """One kind of state. Each method is a phase, which all parts pass before the next begins.
+
+    A phase of a resume raises StateMismatchError if the savepoint does not fit.
+    """
+
+    def load(self, resume: Resume) -> None:
+        """Within `track`: restore what the rest of the set-up may read."""
+
+    def attach(self, resume: Resume | None) -> None:
+        """At the end of `track`: begin to follow the objects. This phase may make collectives."""
+
+    def preload(self, resume: Resume) -> None:
+        """Restore the large state as far as it fits, since code of the script runs before the resume point."""
+
+    def begin_loop(self, loop: LoopStart, resume: Resume | None) -> None:
+        """Watch what a loop can reach."""
+
+    def restore(self, resume: Resume) -> None:
+        """At the resume point: restore all."""
+
+    def settle(self, resume: Resume) -> None:
+        """Undo the side effects of `restore`, which has run datasets and `load_state_dict` methods."""
+
+    def verify(self, resume: Resume) -> None:
+        """Compare the result with the savepoint, and note the findings. This phase changes no state."""
+
+    def save(self, draft: Draft) -> None:
+        """Add the state to a savepoint."""
+
+    def rewind(self) -> None:
+        """After a failed call of an elastic function: leave the objects as the set-up has built them."""

@@ -1,0 +1,147 @@
+"""The parts for the objects that the script has named."""
+
+from collections.abc import Callable
+
+from coxless._internal.introspection.restored import Restored
+from coxless._internal.introspection.variables.in_place import Reference
+from coxless._internal.pytorch.private import mark_stepped
+from coxless.savepoints.client import Client
+from coxless.tracking.loops.engine import OTHER_HOOKS, Moment
+from coxless.tracking.parts.part import Draft, LoopStart, Part, Resume
+from coxless.tracking.resizing.streams import Streams
+from coxless.tracking.state.ddp import Wrappers
+from coxless.tracking.state.objects import Objects
+from coxless.tracking.state.settings import Settings
+from coxless.tracking.state.tensors import Tensors
+from coxless.tracking.state.things import Things
+
+
+class ModelPart(Part):
+    """The modules and optimizers, with their settings."""
+
+    def __init__(self, things: Things, tensors: Tensors, settings: Settings, warn: Callable[..., None]) -> None:
+        self._things, self._tensors, self._settings, self._warn = things, tensors, settings, warn
+
+    def save(self, draft: Draft) -> None:
+        """Add the tensors without copying them."""
+        draft.own.update(tracked=self._things.names(), modules=list(self._things.modules))
+        draft.own.update(settings=draft.moment.settings, hooks=self._settings.hooks())
+        draft.shared.update(self._tensors.state_dict())
+
+    def attach(self, resume: Resume | None) -> None:
+        """Keep the schedulers of resumed optimizers from warning that they step first."""
+        for optimizer in self._things.optimizers.values() if resume else ():
+            mark_stepped(optimizer)
+
+    def preload(self, resume: Resume) -> None:
+        """Leave out the parameters and groups that the script has yet to make."""
+        self._load(resume, strict=False)
+
+    def restore(self, resume: Resume) -> None:
+        """Restore the weights, the settings and the optimizers' state."""
+        self._load(resume, strict=True)
+
+    def _load(self, resume: Resume, *, strict: bool) -> None:
+        resume.saved.begin_load()
+        self._tensors.load_parameters(resume.saved, resume.shared, strict=strict)
+        (self._settings.load_state_dict if strict else self._settings.load_numbers)(resume.own["settings"])
+        self._tensors.load_optimizers(resume.saved, resume.shared)
+
+    def verify(self, resume: Resume) -> None:
+        """Count the hooks, which no savepoint holds."""
+        if (now := self._settings.hooks()) != (then := resume.own["hooks"]):
+            self._warn(OTHER_HOOKS, now, then)
+            resume.context.suspect(f"the model has {now} hooks, and had {then}. Register them where it is built.")
+
+    def rewind(self) -> None:
+        """Take back added groups and frozen parameters."""
+        self._settings.as_built()
+
+
+class ObjectsPart(Part):
+    """The named values, the metrics, and the objects with a `state_dict`."""
+
+    def __init__(
+        self, things: Things, objects: Objects, settings: Settings, restored: Restored, warn: Callable[..., None]
+    ) -> None:
+        self._things, self._objects, self._settings = things, objects, settings
+        self._restored, self._warn = restored, warn
+        self._built = Moment(settings.state_dict(), objects.state_dicts()[0], objects.generators(), {})
+        self.stale: list[Callable[[], object]] = []
+        """Weak references to the objects that `rewind` could not put back."""
+
+    def save(self, draft: Draft) -> None:
+        """Add the states, and checksums of the attributes that they should restore."""
+        draft.own.update(objects=draft.moment.objects, checksums=self._restored.state_dict())
+        draft.shared["objects"] = draft.moment.large
+
+    def load(self, resume: Resume) -> None:
+        """Restore the values and the small objects."""
+        self._objects.load(resume.own["objects"])
+
+    def attach(self, resume: Resume | None) -> None:
+        """Find the attributes that each `load_state_dict` restores."""
+        self._restored.find()
+
+    def restore(self, resume: Resume) -> None:
+        """Restore the large objects too."""
+        self._objects.load_large(resume.saved.copied(resume.shared["objects"]))
+        self.load(resume)
+
+    preload = restore
+
+    def verify(self, resume: Resume) -> None:
+        """Name what a `load_state_dict` has left out."""
+        if not resume.resized and (lost := self._restored.check(resume.own.get("checksums", {}), self._warn)):
+            resume.context.suspect(f"load_state_dict has not restored {lost}.")
+
+    def rewind(self) -> None:
+        """Put back the schedulers and the small objects."""
+        try:
+            self._settings.load_numbers(self._built.settings)
+            self._objects.rewind(self._built.objects, self._built.generators)
+        except Exception:  # noqa: BLE001  A `load_state_dict` of the script's may need the groups, which are gone.
+            self.stale = [Reference(each).get for each in self._things.stateful.values()]
+
+
+class GradientsPart(Part):
+    """The gradients, and the buckets in which DDP sums them."""
+
+    def __init__(self, tensors: Tensors, wrappers: Wrappers) -> None:
+        self._tensors, self._wrappers = tensors, wrappers
+
+    def save(self, draft: Draft) -> None:
+        """Add the gradients that exist."""
+        parameters = draft.shared["parameters"].items()
+        draft.shared["gradients"] = {name: each.grad for name, each in parameters if each.grad is not None}
+        draft.own["ddp"] = self._wrappers.state_dict()
+
+    def attach(self, resume: Resume | None) -> None:
+        """Give DDP its saved buckets before its first backward pass."""
+        self._wrappers.follow(resume.own["ddp"] if resume else None)
+
+    def restore(self, resume: Resume) -> None:
+        """Restore the gradients, and drop those that the savepoint lacks."""
+        for name, parameter in self._tensors.parameters.items():
+            parameter.grad = resume.saved.copied(resume.shared["gradients"].get(name))
+        self._wrappers.restored()
+
+
+class GeneratorsPart(Part):
+    """The global random generators, and the tracked ones."""
+
+    def __init__(self, client: Client, objects: Objects, streams: Streams) -> None:
+        self._client, self._objects, self._streams = client, objects, streams
+
+    def save(self, draft: Draft) -> None:
+        """Add their states and seeds."""
+        draft.own.update(generators=draft.moment.generators, streams=self._streams.state_dict())
+
+    def begin_loop(self, loop: LoopStart, resume: Resume | None) -> None:
+        """Give a new rank streams of its own."""
+        own, old = (resume.own, resume.old) if resume else (None, None)
+        self._streams.begin(loop.carrier.baseline.objects, own, old, self._client.rank, self._client.size)
+
+    def settle(self, resume: Resume) -> None:
+        """Restore them only now, since the other parts may have drawn."""
+        self._objects.load_generators(resume.own["generators"])
