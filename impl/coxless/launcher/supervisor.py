@@ -29,7 +29,7 @@ from coxless.launcher.events import Event, Exited, Kind, RestartPolicy, backoff
 from coxless.launcher.output import OnLine, OutputForwarder, print_line
 from coxless.launcher.rank import Rank
 from coxless.launcher.rank_process import RankProcess, rank_environment, whole_environment
-from coxless.launcher.signals import handling
+from coxless.launcher.signals import STOPPING, handling
 from coxless.launcher.standby.keeper import Keeper, check_command
 from coxless.launcher.standby.keeper import Standby as Standby  # public, but `import *` binds what it always has
 from coxless.launcher.watch.rank_group import ANY_LATER_STORE, RankGroup
@@ -314,7 +314,8 @@ class Supervisor:
         """End every rank and then the store server. Further calls do nothing.
 
         Each rank gets SIGTERM. After the grace period, it and all processes that it has started get SIGKILL. Ranks
-        that keep savepoints take one first, within that period, and it is written to the disk.
+        that keep savepoints take one first, within that period, and it is written to the disk. After Ctrl-C they get
+        SIGINT instead.
         """
         if self._closed:
             return
@@ -330,9 +331,10 @@ class Supervisor:
         if self._savepoints is not None:
             self._savepoints.allow_sigterm()
         running = [(rank, state.process) for rank, state in self._ranks.items() if state.process is not None]
+        ctrl_c = group is not None and self._stop_code == STOPPING[signal.SIGINT]  # passed on as a terminal would
         for _, process in running:
-            # Not to its process group: a rank that is saving its state would fail if one of its workers died.
-            process.signal(signal.SIGTERM)
+            # SIGTERM spares its process group: a rank that is saving its state would fail if one of its workers died.
+            process.signal(signal.SIGINT if ctrl_c else signal.SIGTERM, group=ctrl_c)
             process.signal(signal.SIGCONT, group=True)  # a stopped process does not handle SIGTERM
         try:
             if self._savepoints is not None:
