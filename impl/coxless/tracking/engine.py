@@ -62,10 +62,12 @@ class SlotEngine:
         wrappers: Wrappers,
         warn: Callable[..., None],
         installed: ExitStack,
+        of_session: Iterable[Part],
     ) -> None:
         """Look at the objects, and load the values and the loaders that this start resumes.
 
         installed: gets what removes its hooks. The caller closes it also if a fault ends this constructor.
+        of_session: the parts that outlive this training.
 
         Raises:
             TypeError: An object has state that cannot be saved.
@@ -105,6 +107,7 @@ class SlotEngine:
             GradientsPart(tensors, wrappers),
             self._loaders,
             GeneratorsPart(client, self._objects, Streams(things.generators, device)),
+            *of_session,
         ]
         self.stale = lambda: variables.stale + objects.stale + in_place.stale()
         """After `close`: gives weak references to what a loop has changed, and what cannot be put back."""
@@ -246,7 +249,7 @@ class SlotEngine:
     def take(self, moment: Moment, position: Tree, loop: tuple[Feed, Opened] | None) -> None:
         """Write all state into a slot."""
         draft = Draft(dict(position), {}, moment, loop)
-        with self._signals.undone():
+        with self._signals.uninterrupted(), self._signals.undone():
             self._phase(lambda part: part.save(draft))
             tree = {SHARED: draft.shared, "own": draft.own}
             differing = self._client.save(tree, self._tensors.weights(), self._iterations)

@@ -9,6 +9,7 @@ from typing import Any
 
 from coxless._internal.introspection.sites import Site
 from coxless._internal.introspection.variables.uncarried import Losses
+from coxless._internal.pytorch.state_dicts import read_state
 from coxless._internal.pytorch.switches import switches
 from coxless._internal.state.values import Values
 from coxless.errors import StateMismatchError
@@ -18,7 +19,8 @@ from coxless.savepoints.client import Client, NotProtectedError
 from coxless.savepoints.messages import IN_TRAINING
 from coxless.tracking.engine import SlotEngine
 from coxless.tracking.process import Process
-from coxless.tracking.resumes.files import atomic_saves, repeatable_deletions
+from coxless.tracking.resumes.deletions import Deletions
+from coxless.tracking.resumes.files import atomic_saves
 from coxless.tracking.state.ddp import Wrappers
 from coxless.tracking.state.objects import LARGE, size_of
 from coxless.tracking.state.things import Things
@@ -60,9 +62,9 @@ class Session:
         self._has_begun = self._has_engine = False
         self._switches = {each: each.value for each in switches().values()}
         self._installed = ExitStack()
-        self._installed.enter_context(atomic_saves())
-        if client.restarted or client.resumes:
-            self._installed.enter_context(repeatable_deletions())
+        self._deletions = Deletions(client)
+        self._installed.enter_context(atomic_saves(self._deletions.wrote))
+        self._installed.enter_context(self._deletions.installed())
 
     def claim(self, owner: str) -> None:
         """Begin a training, and end the one before. Raises as `attach`."""
@@ -137,7 +139,7 @@ class Session:
         self.client.row[IN_TRAINING], self._has_engine = 1, True
         self.trained.update([*(module for _, module in things.named_modules()), *things.optimizers.values()])
         for each in things.others.values():  # `close` puts back only the small ones
-            if size_of(each.state_dict()) > LARGE:
+            if size_of(read_state(each)) > LARGE:
                 try:
                     self.trained.add(each)
                 except TypeError:  # it has no hash, or no weak reference
@@ -147,7 +149,7 @@ class Session:
         installed.callback(wrappers.stop)
         self.at_exit.append(lambda _: installed.close())
         self._installed.callback(wrappers.close)
-        engine = SlotEngine(self.client, things, values, wrappers, warn_once, installed)
+        engine = SlotEngine(self.client, things, values, wrappers, warn_once, installed, [self._deletions])
 
         def close(completed: bool) -> None:
             engine.close(completed=completed)

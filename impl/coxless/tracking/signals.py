@@ -132,6 +132,22 @@ class Signals:
                     redo.callback(self._refill, first, last)
             yield
 
+    @contextmanager
+    def uninterrupted(self) -> Iterator[None]:
+        """Put off KeyboardInterrupt until the end of the block. It would cut a message of the launcher in two."""
+        is_main = threading.current_thread() is threading.main_thread()
+        if not is_main or signal.getsignal(signal.SIGINT) is not signal.default_int_handler:
+            yield
+            return
+        received: list[int] = []
+        signal.signal(signal.SIGINT, lambda number, _: received.append(number))
+        try:
+            yield
+        finally:
+            signal.signal(signal.SIGINT, signal.default_int_handler)
+            if received:
+                raise KeyboardInterrupt
+
     def _call_held(self) -> None:
         held, self._held = self._held, None
         for call in held or ():

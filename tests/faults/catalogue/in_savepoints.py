@@ -92,7 +92,7 @@ FAULTS: tuple[Fault, ...] = (
         "the optimizer's moments begin anew after a resume",
         (f"{SHAPES}test_a_fault_at_each_place_changes_no_bit",)),
     Fault("tracking.state.settings:Settings.load_numbers",
-        'scheduler.load_state_dict(copied(state["schedulers"][name]))', "pass",
+        'write_state(scheduler, copied(state["schedulers"][name]))', "pass",
         "a schedule begins anew after a resume",
         (f"{PARTS}test_it_goes_on_as_in_the_unmodified_script",)),
     Fault("tracking.state.objects:Objects.load_generators",

@@ -45,3 +45,26 @@ def test_sigterm_to_all_processes_saves_the_next_step_and_then_calls_the_scripts
     second = Job("handlers.py", 1, tmp_path, checkpoint=saved, **variables).run()
     assert second.code == 0, second.errors
     assert (second.results, second.steps()[0]) == (unmodified("handlers.py", 1, **variables), step + 1)
+
+
+INTERRUPTED = """
+import os, signal, time, coxless
+try:
+    for step in coxless.track().count():
+        if step == 3:
+            os.kill(os.getppid(), signal.SIGINT)
+        time.sleep(0.01)
+except KeyboardInterrupt:
+    print("exported after", step + 1)
+finally:
+    print("cleaned up")
+"""
+
+
+def test_ctrl_c_saves_the_next_step_and_then_raises_keyboard_interrupt_in_the_script(tmp_path):
+    (tmp_path / "train.py").write_text(INTERRUPTED)
+    command = [sys.executable, "-m", "coxless", "run", "--ranks=1", "--checkpoint=saved", "--grace=60", "train.py"]
+    ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    step = int(max(tmp_path.glob("saved/savepoint-*")).name.partition("-")[2])
+    assert ended.returncode == 130, ended.stderr
+    assert f"exported after {step}\n" in ended.stdout and "cleaned up" in ended.stdout

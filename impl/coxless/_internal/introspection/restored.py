@@ -25,6 +25,7 @@ from coxless._internal.introspection.variables.kinds import (
     may_be_address,
 )
 from coxless._internal.introspection.variables.snapshot import fingerprint
+from coxless._internal.pytorch.state_dicts import read_state
 
 _COMPUTED = frozenset({"__dict__", "vars", "setattr", "__setattr__"})
 _DEEPEST = 6
@@ -55,7 +56,7 @@ class Restored:
                 self.left_alone.append(Without(owner, (), is_tracked=True))
                 continue
             chains, is_computed = _closure(type(owner), {("load_state_dict",)})
-            if is_computed and isinstance(state := owner.state_dict(), Mapping):
+            if is_computed and isinstance(state := read_state(owner), Mapping):
                 chains |= {(key, "") for key in state}
             self.left_alone += _used(owner, chains)
 

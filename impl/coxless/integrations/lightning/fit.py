@@ -16,6 +16,7 @@ from fsspec.core import url_to_fs
 from coxless._internal.introspection.libraries import Without
 from coxless._internal.introspection.variables.attributes import Attributes
 from coxless._internal.patching import replaced, skipped, wrapped
+from coxless._internal.pytorch.state_dicts import read_state
 from coxless.errors import StateMismatchError
 from coxless.integrations.lightning import owners
 from coxless.integrations.lightning.arguments import Arguments
@@ -189,7 +190,7 @@ class Fit:
     def _position(self, *, in_epoch: bool) -> Tree:
         self._is_wanted = False
         self._validation.end_pass()
-        self._states.update({name: each.state_dict() for name, each in owners.stateful(self._trainer).items()})
+        self._states.update({name: read_state(each) for name, each in owners.stateful(self._trainer).items()})
         states = self._carrier.state_dict()
         self._states.clear()
         parts: Tree = {"training": self._training, "validation": self._validation, "outputs": self._outputs}

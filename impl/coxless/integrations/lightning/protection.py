@@ -13,6 +13,7 @@ from coxless.integrations.lightning import cluster
 from coxless.integrations.lightning.fit import Fit
 from coxless.integrations.lightning.outputs import Outputs
 from coxless.integrations.lightning.packages import PACKAGES, check_version, package_of, stock
+from coxless.integrations.lightning.requeue import requeue_signal, requeueing
 from coxless.integrations.lightning.saved import Saved
 from coxless.tracking.session import Session, attach, current_session, warn_once
 
@@ -32,6 +33,7 @@ class _Made:
     """What is known of a Trainer from its constructor."""
 
     asked_ranks: int | None
+    requeue_signal: int | None
     session: Callable[[], Session | None] = lambda: None
     """A weak reference."""
     ordinal: int = -1
@@ -85,7 +87,7 @@ def set_up(trainer: Any, construct: Callable[..., None], given: dict[str, Any]) 
     if trainer in _made or not cluster.is_launched():  # the subclass has come here already, or all is stock
         construct(**given)
         return
-    made = _made[trainer] = _Made(cluster.asked_ranks(given))
+    made = _made[trainer] = _Made(cluster.asked_ranks(given), requeue_signal(trainer, given))
     construct(**cluster.arguments_for_launcher(str(package_of(trainer)), given))
     cluster.check_start_method(trainer)
     made.stock_attributes = frozenset(vars(trainer))
@@ -149,6 +151,7 @@ def protected_run(trainer: Any, run: Callable[..., Any], model: Any, ckpt_path: 
             session.warn(_TRAINED, trainer.state.fn.value)
         # SIGTERM is the launcher's: Lightning's handler would make a collective in the middle of a step.
         stack.enter_context(skipped(trainer._signal_connector, "register_signal_handlers"))
+        stack.enter_context(requeueing(trainer, made.requeue_signal))
         try:
             return run(model, ckpt_path=ckpt_path, **named)
         except BaseException as error:

@@ -30,7 +30,7 @@ from coxless.tracking.loading.anatomy import is_wrapper
 from coxless.tracking.loading.threads import gated
 from coxless.tracking.loops.iterators import OTHER_THREAD, Link, Pass
 from coxless.tracking.loops.loops import Loops
-from coxless.tracking.state.things import Things
+from coxless.tracking.state.things import Things, optimizers_within
 
 LONG = 200
 """Updates without a savepoint, after which the user is told."""
@@ -44,6 +44,9 @@ class Hooks:
         """outlived: the ids of the modules that an earlier call of the elastic function has trained."""
         self._loops, self._link, self._savepoints, self._warn = loops, link, loops.savepoints, loops.warn
         self._optimizers = set(map(id, things.optimizers.values()))
+        containers = [each for each in things.others.values() if id(each) in self._optimizers]
+        self._contained = {id(inner) for each in containers for inner in optimizers_within(each).values()}
+        """The optimizers that a tracked one steps and saves."""
         self._schedulers = _with_parts([*things.schedulers.values(), *things.others.values()])
         cursors = [feed.cursor for feed in self._savepoints.feeds.values()]
         self._loaders = _with_parts(things.loaders.values()) | {id(each) for one in cursors for each in one.within()}
@@ -59,7 +62,7 @@ class Hooks:
         install = self._installed.enter_context
         install(self._replay)
         install(register_optimizer_step_post_hook(_uncompiled(self._after_step)))
-        for kind in _SCHEDULERS:
+        for kind in _SCHEDULERS if things.optimizers else ():
             install(_preceded(kind, "step", self._before_schedule))
         for kind in dict.fromkeys([DataLoader, *map(type, things.loaders.values())]):
             if hasattr(kind, "__iter__"):
@@ -80,6 +83,8 @@ class Hooks:
     def _after_step(self, optimizer: Optimizer, *_: object) -> None:
         loops, gradients = self._loops, self._savepoints.gradients
         if id(optimizer) not in self._optimizers:
+            if id(optimizer) in self._contained:
+                return
             self._warn(
                 "The script steps an optimizer (%s) that is not tracked. Its state begins anew after a fault: make it "
                 "before coxless.track(), and name it there.",

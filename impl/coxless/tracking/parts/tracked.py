@@ -73,6 +73,7 @@ class ObjectsPart(Part):
     def save(self, draft: Draft) -> None:
         """Add the states, and checksums of the attributes that they should restore."""
         draft.own.update(objects=draft.moment.objects, checksums=self._restored.state_dict())
+        draft.own["optimizer entries"] = self._optimizer_entries()
         draft.shared["objects"] = draft.moment.large
 
     def load(self, resume: Resume) -> None:
@@ -89,6 +90,17 @@ class ObjectsPart(Part):
         self.load(resume)
 
     preload = restore
+
+    def _optimizer_entries(self) -> dict[str, int]:
+        """For each optimizer, the number of parameters that have a state."""
+        return {name: len(getattr(each, "state", ())) for name, each in self._things.all_optimizers().items()}
+
+    def settle(self, resume: Resume) -> None:
+        """Empty the optimizers that were empty. Their saved `state_dict` may be that of a dummy step."""
+        for name, optimizer in self._things.all_optimizers().items():
+            is_repartitioned = bool(resume.shared["optimizers"].get(name))  # by ZeRO, for other ranks
+            if resume.own.get("optimizer entries", {}).get(name) == 0 and not is_repartitioned:
+                getattr(optimizer, "state", {}).clear()
 
     def verify(self, resume: Resume) -> None:
         """Name what a `load_state_dict` has left out."""

@@ -4,5 +4,6 @@ check.py        records the first step after each savepoint, and compares it aft
 fingerprint.py  what is recorded, and how two records differ
 set_up.py       what the set-up has made differently this time: hyperparameters and folders
 job.py          `coxless.job_info`
-files.py        the script's own checkpoints: atomic saves, and deletions that run again
+files.py        makes the script's own `torch.save` atomic
+deletions.py    lets a repeated step delete a file again
 """

@@ -1,53 +1,33 @@
-"""The script's own checkpoints, which no savepoint rolls back.
+"""Makes `torch.save` atomic. A set-up that loads the script's last checkpoint would find it torn after a kill."""
 
-A set-up that loads the last one would find it torn after a kill, and a rotation that runs again would miss the oldest.
-"""
-
-import logging
 import os
 import shutil
 import stat
 import tempfile
-import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from functools import partial
 from typing import Any
 
-from coxless._internal.patching import wrapped
 from coxless._internal.pytorch.private import wrapping_torch_save
 from coxless.protocol.variables import variable
 
-logger = logging.getLogger(__name__)
-
 _unlink = os.unlink
-"""Past `repeatable_deletions`."""
+"""Past the wrapper of `Deletions`."""
 
 
-def atomic_saves() -> AbstractContextManager[None]:
-    """Within it, the file is replaced when it is whole, however the script has imported `torch.save`."""
-    return wrapping_torch_save(_writer)
+def atomic_saves(wrote: Callable[[str], None] = lambda path: None) -> AbstractContextManager[None]:
+    """Within it, a file is replaced when it is whole, however the script has imported `torch.save`.
 
-
-@contextmanager
-def repeatable_deletions() -> Iterator[None]:
-    """Within it, this thread may delete a file that is gone: the steps before the fault may have deleted it."""
-    thread = os.getpid(), threading.get_ident()
-
-    def delete(original: Callable[..., None], path: Any, **named: Any) -> None:
-        try:
-            original(path, **named)
-        except FileNotFoundError:
-            is_ours = thread == (os.getpid(), threading.get_ident()) and named.get("dir_fd") is None
-            if not (is_ours and os.path.isdir(os.path.dirname(os.path.abspath(path)))):
-                raise
-            logger.info("%r is deleted already", os.fspath(path))
-
-    with wrapped(os, "unlink", delete), wrapped(os, "remove", delete):
-        yield
+    wrote: gets the path of each such file.
+    """
+    return wrapping_torch_save(partial(_writer, wrote))
 
 
 @contextmanager
-def _writer(original: Callable[[Any], AbstractContextManager[Any]], file: Any) -> Iterator[Any]:
+def _writer(
+    wrote: Callable[[str], None], original: Callable[[Any], AbstractContextManager[Any]], file: Any
+) -> Iterator[Any]:
     with ExitStack() as opened:
         target, draft = os.path.realpath(file) if isinstance(file, str) else "", None
         with suppress(OSError):  # torch then says what is wrong, or writes in place
@@ -65,6 +45,7 @@ def _writer(original: Callable[[Any], AbstractContextManager[Any]], file: Any) -
             yield archive
         if draft is not None:
             _replace(draft, target)
+            wrote(file)
 
 
 def _is_replaceable(target: str) -> bool:

@@ -2,7 +2,7 @@
 
 things.py       sorts what the script names
 parameters.py   names the parameters
-tensors.py      parameters, buffers and optimizer state
+tensors.py      parameters, buffers and optimizer state; subclasses.py takes quantized moments apart
 ddp.py          the script's DistributedDataParallel instances
 settings.py     parameter groups, schedulers, scalers, modes
 objects.py      values, metrics, generators, and whatever has a `state_dict`; fields.py gives helpers of torch one

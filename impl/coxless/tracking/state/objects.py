@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import nn
 
+from coxless._internal.pytorch.state_dicts import read_state, write_state
 from coxless._internal.state.placement import moved, paths_on_device
 from coxless._internal.state.values import Values
 from coxless._internal.trees import generators
@@ -49,13 +50,13 @@ class Objects:
             if missing := [name for name in ("_defaults", "_update_count", "_computed") if not hasattr(metric, name)]:
                 raise RuntimeError(f"this torchmetrics has no Metric.{missing[0]}: coxless is tested with version 1.9")
         for name, thing in self._others.items():
-            _refuse_unfit(name, thing.state_dict())
+            _refuse_unfit(name, read_state(thing))
 
     def state_dicts(self) -> tuple[dict[str, Any], dict[str, Any]]:
         """A copy of the private state, and the large objects' state, which is not copied."""
         for collection in self._collections:
             collection.values(copy_state=False)  # metrics that share their state catch up
-        states = {name: each.state_dict() for name, each in self._others.items()}
+        states = {name: read_state(each) for name, each in self._others.items()}
         large = {name: state for name, state in states.items() if size_of(state) > LARGE}
         own = {
             "values": self._values.state_dict(),
@@ -94,8 +95,8 @@ class Objects:
                     "objects in each call and on all ranks, or start with an empty checkpoint folder"
                 )
         for name, thing in self._others.items():
-            if not (name in private["large"] or (self.skips_equal and _equal(thing.state_dict(), own["others"][name]))):
-                thing.load_state_dict(own["others"][name])
+            if not (name in private["large"] or (self.skips_equal and _equal(read_state(thing), own["others"][name]))):
+                write_state(thing, own["others"][name])
         for name, metric in self._metrics.items():
             metric.reset()
             for key, value in own["metrics"][name].items():
@@ -110,7 +111,7 @@ class Objects:
         """Restore the large objects."""
         for name, state in large.items():
             if name in self._others:
-                self._others[name].load_state_dict(state)
+                write_state(self._others[name], state)
 
     def load_generators(self, private: Mapping[str, Any]) -> None:
         """Restore the generators."""

@@ -9,6 +9,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from coxless._internal.pytorch.script_hooks import ScriptHooks
+from coxless._internal.pytorch.state_dicts import read_state, write_state
 from coxless._internal.state.scaler import Scaler
 from coxless._internal.trees.mapping import copied
 from coxless.errors import StateMismatchError
@@ -36,7 +37,7 @@ class Settings:
         things = self._things
         return {
             "groups": {name: list(map(self._group, each.param_groups)) for name, each in things.optimizers.items()},
-            "schedulers": {name: _without_code(copied(each.state_dict())) for name, each in things.schedulers.items()},
+            "schedulers": {name: _without_code(copied(read_state(each))) for name, each in things.schedulers.items()},
             "scalers": {name: each.state_dict() for name, each in things.scalers.items()},
             "evaluating": [name for name, module in self.modules.items() if not module.training],
             "frozen": [name for name, each in self._weights.parameters.items() if not each.requires_grad],
@@ -59,7 +60,7 @@ class Settings:
             for group, saved in zip(optimizer.param_groups, state["groups"][name], strict=False):
                 _assign(group, saved)
         for name, scheduler in self._things.schedulers.items():
-            scheduler.load_state_dict(copied(state["schedulers"][name]))
+            write_state(scheduler, copied(state["schedulers"][name]))
         for name, scaler in self._things.scalers.items():
             if state["scalers"][name]:
                 Scaler(scaler).load_state_dict(state["scalers"][name])

@@ -14,6 +14,7 @@ from coxless.errors import StateMismatchError
 from coxless.savepoints import trees
 from coxless.savepoints.slots import Reader, Stored, tensor_of
 from coxless.tracking.state.parameters import Parameters, parameters_of
+from coxless.tracking.state.subclasses import put_together, taken_apart
 from coxless.tracking.state.things import Things, is_a
 
 _ADVICE = "Build the same model in each start, or begin with an empty checkpoint folder"
@@ -105,7 +106,7 @@ class Tensors(Parameters):
             if not isinstance(key, Tensor):
                 yield (key,), entries
             elif id(key) in self.names:
-                yield self.names[id(key)], entries
+                yield self.names[id(key)], taken_apart(entries)
 
     def _buffers(self) -> Iterator[tuple[str, nn.Module, str, Tensor | None]]:
         for prefix, module in self._things.named_modules():
@@ -169,8 +170,10 @@ class Tensors(Parameters):
                 own = {self.names.get(id(each)): each for each in parameters_of(optimizer)}
                 optimizer.state.clear()
                 for key, entries in state["optimizers"][name].items():
-                    if isinstance(key, tuple) or key in own:
-                        optimizer.state[key[0] if isinstance(key, tuple) else own[key]] = saved.copied(entries)
+                    if isinstance(key, tuple):
+                        optimizer.state[key[0]] = saved.copied(entries)
+                    elif key in own:
+                        optimizer.state[own[key]] = put_together(saved.copied(entries), own[key])
 
 
 def _reshard(things: Things) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from itertools import takewhile
 from typing import Any
 
 from torch import Tensor, nn
@@ -45,6 +46,16 @@ class Things:
     def stateful(self) -> dict[str, Any]:
         """The objects that are saved through their own `state_dict`."""
         return self.others | self.schedulers
+
+    def all_optimizers(self) -> dict[str, Optimizer]:
+        """The tracked optimizers, and those that the objects with a `state_dict` hold."""
+        tracked = set(map(id, self.optimizers.values()))
+        return self.optimizers | {
+            f"{name}.{path}": each
+            for name, owner in self.stateful.items()
+            for path, each in optimizers_within(owner).items()
+            if id(each) not in tracked
+        }
 
     def add(self, thing: Any, name: str | None = None) -> None:
         """Add an object, or each of a list, tuple or dictionary of them. None is left out.
@@ -146,6 +157,19 @@ def is_thing(value: Any) -> bool:
     if is_a(value, "accelerate", "Accelerator"):
         return True
     return isinstance(value, nn.Parameter) or _is_stateful(value) or is_generator(value) or is_loader(value)
+
+
+def optimizers_within(owner: object) -> dict[str, Optimizer]:
+    """The optimizers among an object's attributes, and in its lists and dictionaries of optimizers, by path."""
+    found = {}
+    for name, held in getattr(owner, "__dict__", {}).items():
+        if isinstance(held, Optimizer):
+            found[name] = held
+        elif type(held) in (list, tuple, dict):
+            items = held.values() if isinstance(held, dict) else held
+            leading = takewhile(lambda each: isinstance(each, Optimizer), items)
+            found |= {f"{name}[{number}]": each for number, each in enumerate(leading)}
+    return found
 
 
 def steps_for_each_rank(scheduler: Any) -> bool:

@@ -3,6 +3,7 @@
 import inspect
 import os
 import re
+import signal
 import subprocess
 import sys
 from datetime import timedelta
@@ -26,6 +27,7 @@ from coxless.tracking import session  # noqa: E402
 from coxless_traces.testkit import CrewFailed, kill_at  # noqa: E402
 from tests.impl.savepoints.front_ends import lightning_scripts as scripts  # noqa: E402
 from tests.impl.savepoints.front_ends.lightning_scripts import BARE, PRELOAD  # noqa: E402
+from tests.impl.tracking.tracked.kit import calm, disturbed  # noqa: E402
 from tests.tiers.older_torch.marks import needs_elastic, needs_fsdp2_on_cpu  # noqa: E402
 
 pytestmark = [pytest.mark.usefixtures("loopback"), pytest.mark.filterwarnings("ignore")]
@@ -360,6 +362,28 @@ def test_an_argument_that_a_state_dict_puts_back_is_named():
     assert later.kept("datamodule", {"batch_size": 4}) == {"batch_size": 4}
     assert not later.is_same_kind("callbacks[0]")
     assert re.search("batch_size of Data is 8 in this start, .* puts back 4.*'loss'.*'accuracy'", "".join(told))
+
+
+@pytest.mark.slow
+@needs_elastic
+@pytest.mark.parametrize("requeues", [True, False])
+def test_slurms_warning_saves_and_requeues_unless_the_script_forbids_it(alone, monkeypatch, tmp_path, requeues):
+    class Warned(L.Callback):
+        def on_train_epoch_end(self, *_):
+            if signal.getsignal(signal.SIGUSR1) is not signal.SIG_DFL:
+                signal.raise_signal(signal.SIGUSR1)
+
+    def script(*_):
+        plugins = None if requeues else L.pytorch.plugins.environments.SLURMEnvironment(auto_requeue=False)
+        trained(Trainer(max_epochs=1, callbacks=[Warned()], plugins=plugins, **BARE), line_of(L))
+
+    commands = []
+    monkeypatch.setattr("lightning.pytorch.trainer.connectors.signal_connector.call", commands.append)
+    os.environ.update(SLURM_JOB_ID="77", SLURM_NTASKS="1", SLURM_JOB_NAME="train")
+    disturbed(script, fault=calm)
+    assert commands == [["scontrol", "requeue", "77"]] * requeues
+    assert (tmp_path / "hpc_ckpt_1.ckpt").exists() == requeues
+    assert signal.getsignal(signal.SIGUSR1) is signal.SIG_DFL
 
 
 def test_the_signature_is_lightnings():
