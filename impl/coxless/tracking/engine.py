@@ -33,7 +33,9 @@ from coxless.tracking.resizing.old_ranks import OldRanks
 from coxless.tracking.resizing.resized import Resized
 from coxless.tracking.resizing.streams import Streams
 from coxless.tracking.resumes.check import Check, Context
-from coxless.tracking.resumes.set_up import SetUp
+from coxless.tracking.resumes.edits import Edits
+from coxless.tracking.resumes.names import Names
+from coxless.tracking.resumes.paths import Paths
 from coxless.tracking.signals import Signals
 from coxless.tracking.state import settings
 from coxless.tracking.state.ddp import Wrappers
@@ -87,7 +89,7 @@ class SlotEngine:
             raise TypeError(f"coxless.track cannot keep the state of these objects: {error}") from None
         self.count = self._steps = self._last_savepoints = 0
         self._iterations: list[int] = []
-        self.has_later_weights = self._resumes_checkpoint = False
+        self.has_later_weights = self._resumes_checkpoint = self._is_set_up = False
         self._first_step, self._size_before = client.step, len(client.resume) or client.size
         self.resized = self._size_before != client.size
 
@@ -97,19 +99,23 @@ class SlotEngine:
         self.gradients.on_step = self.check.update
         for feed in self.feeds.values():
             feed.on_batch = partial(self.check.batch, feed.name)
+        built = self.moment()
         uncarried = Uncarried("The training", set(map(id, things.given)), warn)
         self._parts: list[Part] = [  # in the order of each phase
-            SetUp(client, things, self._settings.state_dict(), vars(values), warn),
+            Edits(client, things, tensors, self._settings, built, warn),
+            Paths(client, warn),
             variables := VariablesPart(),
             ModelPart(things, tensors, self._settings, warn),
-            objects := ObjectsPart(things, self._objects, self._settings, self._restored, warn),
+            objects := ObjectsPart(things, self._objects, self._settings, self._restored, built, warn),
             in_place := InPlacePart(tensors, uncarried, self._signals, client.size),
             GradientsPart(tensors, wrappers),
             self._loaders,
             GeneratorsPart(client, self._objects, Streams(things.generators, device)),
             *of_session,
         ]
-        self.stale = lambda: variables.stale + objects.stale + in_place.stale()
+        self.stale: Callable[[], list[Callable[[], object]]] = lambda: (
+            variables.stale + objects.stale + in_place.stale()
+        )
         """After `close`: gives weak references to what a loop has changed, and what cannot be put back."""
 
         with self._refusing():
@@ -124,6 +130,11 @@ class SlotEngine:
     def resumed(self) -> Tree | None:
         """The small state to resume, until the script has come to the resume point."""
         return self._resume.own if self._resume else None
+
+    @property
+    def context(self) -> Context:
+        """Until the resume point: takes the edits and differences that a framework finds in its own state."""
+        return self._resume.context if self._resume else Context()
 
     def _phase(self, call: Callable[[Part], None]) -> None:
         with self._refusing():
@@ -154,14 +165,16 @@ class SlotEngine:
 
     def _open(self) -> Resume:
         client, old, resized = self._client, None, None
+        names = Names(self._settings.modules)
         if self.resized:
-            old = OldRanks(client.resume, client.rank, client.size)
+            old = OldRanks(client.resume, client.rank, client.size, names.translate)
             self._check_names(old[old.donor])
             resized = Resized(old, client.rank, client.size, self._things, self._tensors, self._warn)
             saved = Saved(resized.tree, resized.stored, foreign=True)
         else:
             saved = Saved.of_rank(client.resume, client.rank)
             self._check_names(saved.tree)
+            names.translate(saved.tree)
         saved.use_meshes_of(self._tensors.parameters.values())
         return Resume(saved, saved.copied(saved.tree["own"]), old, resized, Context(self.resized))
 
@@ -206,7 +219,13 @@ class SlotEngine:
         of_cursors = [each for feed in self.feeds.values() for each in feed.cursor.left_alone()]
         return [*left_alone, *of_cursors, *self._restored.left_alone]
 
+    def _end_set_up(self) -> None:
+        if not self._is_set_up:
+            self._is_set_up = True
+            self._phase(lambda part: part.end_set_up(self._resume))
+
     def _begin_loop(self, loop: LoopStart) -> None:
+        self._end_set_up()
         self._client.row[PAST_SET_UP] = 1
         self._phase(lambda part: part.begin_loop(loop, self._resume))
 
@@ -284,6 +303,7 @@ class SlotEngine:
     def load_weights(self) -> None:
         """Load the large state, as far as the script has made its objects."""
         if not self.has_later_weights and (resume := self._resume) is not None:
+            self._end_set_up()
             self._phase(lambda part: part.preload(resume))
             self.has_later_weights = True
 

@@ -20,7 +20,7 @@ IMPL = Path(coxless.__file__).parent
 ALLOWED = {
     ("savepoints/messages.py", "new_name"): "a part of a job's name, for people",
     ("savepoints/launcher/server.py", ""): "with the next: whether to warn of a file that the set-up has cut",
-    ("tracking/resumes/set_up.py", "_size"): "decides only that warning",
+    ("tracking/resumes/paths.py", "_size"): "decides only that warning",
     ("runtime/housekeeping.py", "_beat_if_due"): "a label in the heartbeat: only people read it",
     ("cli/log.py", ""): "the import for the next",
     ("cli/log.py", "stamp"): "the times of --log-times, for people",

@@ -92,6 +92,22 @@ def uncompiled(module: Any) -> Any:
     return dict(children_of(module).items()).get("_orig_mod", module) if isinstance(module, nn.Module) else module
 
 
+WRAPPED = ("_orig_mod", "_checkpoint_wrapped_module")
+"""The names under which `torch.compile` and activation checkpointing hold a module."""
+
+
+def unwrapped(module: nn.Module) -> nn.Module:
+    """The module within such wrappers; any other as it is."""
+    children = vars(module).get(CHILDREN)
+    inner = next((children[each] for each in WRAPPED if each in children), None) if isinstance(children, dict) else None
+    return module if inner is None else unwrapped(inner)
+
+
+def without_wrappers(name: str) -> str:
+    """The dotted name that a module or a parameter would have without such wrappers."""
+    return ".".join(each for each in name.split(".") if each not in WRAPPED)
+
+
 def communication_hooks_of(ddp: nn.Module) -> Sequence[tuple[Any, Any]]:
     """The communication hooks of a DDP, each with its state."""
     return getattr(ddp, "_comm_hooks", ())
@@ -104,7 +120,7 @@ def allows_uneven_inputs(ddp: Any) -> bool:
 
 # --- Optimizers and schedulers
 
-LAST_RATES, STEP_COUNT, INNER_SCHEDULERS = "_last_lr", "_step_count", "_schedulers"
+LAST_RATES, STEP_COUNT, INNER_SCHEDULERS, SWITCHES = "_last_lr", "_step_count", "_schedulers", "_milestones"
 """Attributes of a scheduler, and keys of its `state_dict`."""
 OPTIMIZER_CACHES = ("_opt_called", "_numel_cache")
 

@@ -3,6 +3,7 @@
 values.py               plain values of the script
 buffers.py, scaler.py   restore a buffer and a gradient scaler
 placement.py            which tensors belong on the device
-hyperparameters.py      merges those that the user has changed before a resume
+changes.py              decides which edits of the user apply at a resume
+hyperparameters.py      does that for optimizers and schedulers
 dataset_fingerprint.py  compares datasets without loading a sample
 """

@@ -5,15 +5,11 @@ from collections.abc import Callable
 from typing import Any
 
 from coxless._internal.pytorch.state_dicts import read_state
+from coxless._internal.state.changes import Change, applied, compare
 from coxless.integrations.lightning import owners
-from coxless.integrations.lightning.packages import PACKAGES
 
 Tree = dict[str, Any]
 _KEY = "state key"
-_RESTORED = (
-    "%s of %s is %r in this start, and its state_dict puts back %r. To change it, let load_state_dict leave it alone, "
-    "or begin with an empty checkpoint folder."
-)
 _REPLACED = (
     "The Trainer's %s was %s, and is now %s, so it does not get the saved state_dict. Callbacks are known by their "
     "places in the list, and may get attributes of the one that was there."
@@ -35,17 +31,15 @@ class Arguments:
             self._warn(_REPLACED, name, then, now)
         return bool(then == now)
 
-    def kept(self, name: str, state: Any) -> Any:
-        """The state to load. Only of Lightning's own classes is it known that an argument is not drawn at random."""
-        kind, then = type(self._owners[name]), self._earlier[name]
-        for key, now in self.given[name].items():
-            if now == then.get(key, now) or state.get(key, now) == now or key == "dirpath":  # Lightning keeps that
-                continue
-            if kind.load_state_dict.__module__.startswith(PACKAGES) and state[key] == then[key]:
-                state = state | {key: now}
-            else:
-                self._warn(_RESTORED, key, kind.__name__, now, state[key])
-        return state
+    def merged(self, name: str, state: Any, *, applies: bool) -> tuple[Any, list[Change]]:
+        """Return the state to load, and the edits. A string stays as saved: it may be an id that each start draws."""
+        now = {key: each for key, each in self.given[name].items() if key not in (_KEY, "dirpath")}  # Lightning's
+        kind = type(self._owners[name]).__name__
+        changes = {
+            key: each._replace(applies=each.applies and not isinstance(each.now, str))
+            for key, each in compare(self._earlier[name], state, now, f"`{kind}.{{}}`".format, applies=applies).items()
+        }
+        return state | applied(changes) if changes else state, list(changes.values())
 
 
 def _arguments_of(owner: Any) -> Tree:

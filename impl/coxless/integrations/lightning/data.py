@@ -20,6 +20,7 @@ from coxless.tracking.loading.anatomy import Anatomy
 from coxless.tracking.loading.cursor import resumable
 from coxless.tracking.loading.resplit import data_parallel_place
 from coxless.tracking.resizing.weighting import Weighting
+from coxless.tracking.resumes.check import Context
 from coxless.tracking.session import Session
 
 Tree = dict[str, Any]
@@ -100,6 +101,8 @@ class Loaders:
         """Whether the loaders have no DistributedSampler only because the training began with one process."""
         self._unweight: Callable[[], None] = lambda: None
         self._fetcher: Any = None
+        self._moved_to: int | None = None
+        """The batch at which the pass goes on, if the user has edited a loader."""
         self._behind: Tree | None = None
         """The place before the batch that Lightning fetches ahead from a loader without a length."""
         self._installed = ExitStack()
@@ -267,6 +270,19 @@ class Loaders:
         if self._attributes is not None and saved["attributes"] is not None:
             self._attributes.load_state_dict(saved["attributes"])
 
+    def resumed(self, context: Context) -> None:
+        """Lightning's counters are restored: fit them to edited loaders, and tell what the cursors have found."""
+        for feed in self.feeds:
+            context.add_loader("train_dataloader" if self._trains else "val_dataloaders", feed.cursor)
+        if self._trains and self._moved_to is not None:
+            progress = self._loop.epoch_loop.batch_progress
+            progress.is_last_batch = self._fetcher.done
+            for name, value in vars(progress.current).items():
+                vars(progress.current)[name] = self._moved_to
+                vars(progress.total)[name] = (
+                    self.feeds[0].cursor.rebatched(vars(progress.total)[name] - value) + self._moved_to
+                )
+
     def _resume_pass(self, saved: Tree) -> None:
         fetcher = self._fetcher
         for feed, state in zip(self.feeds, saved["cursors"], strict=True):
@@ -274,6 +290,9 @@ class Loaders:
         fetcher.iterator = iter(fetcher.combined_loader)
         fetcher.reset()
         fetcher.fetched = saved["fetched"]
+        if any(feed.cursor.changes for feed in self.feeds):
+            fetcher.fetched = self._moved_to = max(feed.cursor.consumed for feed in self.feeds)
+            fetcher.done = fetcher.fetched == fetcher.length
         if saved["cycled"]:
             self._loop._combined_loader._iterator._consumed = list(saved["cycled"])
         if "generators" in saved:

@@ -228,23 +228,30 @@ class Fit:
             self._rest_of_batch = decoder().restore(self._trainer, self._session, self._progress, self._move)
             in_epoch: bool = saved.part(saved.donor, "in epoch")
         else:
-            own = self._marked.resumed[KEY]
+            own, context = self._marked.resumed[KEY], self._marked.engine.context
+            is_edit = client.is_new_launch and not client.replays
             in_epoch, self._is_wanted = own["in epoch"], False
             inherited = [saved.part(rank, "logged") for rank in range(client.rank, saved.size, client.size)]
             self._carrier.load_state_dict(own["states"])
             for name, owner in owners.stateful(self._trainer).items():
                 if self._states.get(name) and self._arguments.is_same_kind(name):
-                    owner.load_state_dict(self._arguments.kept(name, self._states[name]))
+                    state, changes = self._arguments.merged(name, self._states[name], applies=is_edit)
+                    owner.load_state_dict(state)
+                    context.changes += changes
             self._states.clear()
             self._progress.load_state_dict(own["progress"])
             if self._training.are_stale() or self._validation.are_stale():
                 self._marked.load_roots()  # the hooks that make the loaders may read them
             self._move()
             self._progress.load_state_dict(own["progress"])
+            self._training.resumed(context)
+            self._validation.resumed(context)
             self._marked.restore()
             self._logged.load_state_dict(own["logged"])
             if saved.size != client.size:
                 self._logged.inherit(inherited)
+            if is_edit and self._trainer.should_stop and self._trainer.fit_loop._can_stop_early and not in_epoch:
+                owners.reconsider_stop(self._trainer)
         owners.restart_clocks(self._trainer)
         self._outputs.resume()
         self._updates = self._count_updates()

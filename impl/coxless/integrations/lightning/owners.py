@@ -1,5 +1,6 @@
 """The objects of a training, sorted by how their state is carried."""
 
+import copy
 import time
 from typing import Any
 
@@ -69,6 +70,28 @@ def with_attributes(trainer: Any) -> dict[str, Any]:
     kinds = stock(trainer, "callbacks")
     passed_over = kinds.ProgressBar, kinds.Timer, type(trainer.precision_plugin)
     return {name: each for name, each in stateful(trainer).items() if not isinstance(each, passed_over)}
+
+
+def reconsider_stop(trainer: Any) -> None:
+    """A new launch goes on after a stop by a callback, unless one of Lightning's would stop it again as it is now."""
+    kinds = stock(trainer, "callbacks")
+    stoppers = [each for each in trainer.callbacks if isinstance(each, kinds.EarlyStopping)]
+    left = [each.time_remaining() for each in trainer.callbacks if isinstance(each, kinds.Timer)]
+    stands = any(_still_stops(each, trainer) for each in stoppers) or any(
+        each is not None and each <= 0 for each in left
+    )
+    trainer.should_stop = trainer.strategy.reduce_boolean_decision(stands, all=False)
+    for each in () if trainer.should_stop else stoppers:
+        each.stopped_epoch, each.stopping_reason_message = 0, None
+        each.stopping_reason = type(each.stopping_reason).NOT_STOPPED
+
+
+def _still_stops(stopper: Any, trainer: Any) -> bool:
+    if not stopper.stopping_reason.value or (score := trainer.callback_metrics.get(stopper.monitor)) is None:
+        return False
+    again = copy.copy(stopper)
+    again.wait_count -= 1  # it has counted this score already
+    return bool(again._evaluate_stopping_criteria(score.squeeze())[0])
 
 
 def restart_clocks(trainer: Any) -> None:

@@ -42,6 +42,8 @@ class Progress:
     """Between logs, evaluations and saves, as the arguments have them."""
     stream: dict[str, Any] | None = None
     """The state of the feed, from the time on at which a stream was dealt to another number of ranks."""
+    stopped_pass: dict[str, Any] | None = None
+    """The state of the feed when the training was told to stop within an epoch. A later launch goes on from there."""
     epoch: int = 0
     updates: int = 0
     """Of this epoch."""
@@ -92,6 +94,13 @@ class Progress:
         now = {name: getattr(state, name) for name in INTERVALS}
         self.state |= {name: each for name, each in now.items() if each != (self.intervals or self.state).get(name)}
         self.intervals = now
+
+    def reopen(self) -> None:
+        """Take back the end of the training, and that of an epoch which it has cut short."""
+        if self.output is not None:
+            self.counters["_total_loss_scalar"] -= self.loss  # the Trainer has added the rest
+        self.output, self.control["should_training_stop"] = None, False
+        self.epoch_ended &= self.stopped_pass is None
 
     def load_into(self, trainer: Any, others: dict[str, Any]) -> None:
         """Undo `state_dict`, within the objects that the training loop holds."""

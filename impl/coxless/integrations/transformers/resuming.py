@@ -14,24 +14,27 @@ from typing import Any, NoReturn
 import torch
 from accelerate.data_loader import BatchSamplerShard, DataLoaderDispatcher, IterableDatasetShard
 from torch import Tensor
-from transformers import TrainerState
+from transformers import EarlyStoppingCallback, TrainerState
 from transformers import trainer as stock_module
 from transformers.trainer_utils import TrainOutput, has_length
 
 from coxless._internal.patching import replaced
+from coxless._internal.state.changes import Change, compare
 from coxless.errors import StateMismatchError
 from coxless.integrations.samplers import refuse
 from coxless.integrations.transformers import checkpoints
 from coxless.integrations.transformers.batches import Batches
-from coxless.integrations.transformers.progress import INTERVALS, Progress, saved_stream
+from coxless.integrations.transformers.progress import INTERVALS, KIND, Progress, callbacks_of, saved_stream
 from coxless.integrations.transformers.requirements import LOADS
 from coxless.integrations.transformers.resizing import Weights, WithLength, is_dealt
 from coxless.integrations.transformers.streams import Redealt
 from coxless.integrations.transformers.training import Call, Training
+from coxless.tracking.loading.edited import ANY, may_change
 from coxless.tracking.loops.feeds import Feed
 from coxless.tracking.session import Session
 
 _OTHERWISE = "Give the arguments of the first start, or use resume_from_checkpoint and an empty checkpoint folder"
+_TO_GO_ON = "To go on, use resume_from_checkpoint and an empty checkpoint folder"
 _REDEALT = (
     "With %d ranks in place of %d, the stream keeps its global batches. They are dealt to the ranks that are here."
 )
@@ -61,6 +64,11 @@ class ResumedTraining(Training):
         """The savepoint lies after the end of its epoch."""
         self._owed_loss: float | None = None
         """The saved sum, until it is in the loop's own variable."""
+        self._is_edit = session.client.is_new_launch and not session.client.replays
+        self._is_reopened, self._batch_size = False, progress.batch_size
+        self._changes: list[Change] = []
+        self._has_other_epochs, self._last_weights = False, ""
+        """The Trainer's checkpoint of the last update, if the savepoint has the best weights instead."""
 
     def _train(self, stock: Callable[[Any], Any], checkpoint: Any) -> Any:
         trainer, progress, install = self._trainer, self._progress, self._installed.enter_context
@@ -77,9 +85,9 @@ class ResumedTraining(Training):
             install(replaced(trainer.args, "gradient_accumulation_steps", progress.accumulation))
             self._wrap(trainer, training_step=self._weights.training_step)
         self._wrap(trainer, training_step=self._training_step)
+        output = stock(self._stand_in)
         if progress.output is None:
-            return super()._train(stock, self._stand_in)
-        stock(self._stand_in)
+            return self._finish(output)
         self._restore()
         return TrainOutput(*progress.output)
 
@@ -160,7 +168,8 @@ class ResumedTraining(Training):
             loader = WithLength(loader, progress.length)
         values = original(args, loader, *arguments, **named)
         epochs, self._updates_per_epoch, max_steps = values[0], values[1], values[-1]
-        self._check_plan(len(loader) if has_length(loader) else None, epochs, max_steps)
+        self._check_batches(loader)
+        self._check_end(epochs, max_steps)
         progress.follow(args, max_steps)
         if progress.output is not None:
             self._write_stand_in(epochs * self._updates_per_epoch)
@@ -170,20 +179,72 @@ class ResumedTraining(Training):
         self._steer()
         return values
 
-    def _check_plan(self, length: int | None, epochs: int, max_steps: int) -> None:
+    def _check_batches(self, loader: Any) -> None:
+        """The loop counts in updates, so these have to keep their samples."""
         progress, accumulation = self._progress, self._trainer.args.gradient_accumulation_steps
-        if (length, accumulation) != (progress.length, progress.accumulation):
+        length, now = len(loader) if has_length(loader) else None, progress.batch_size or 1
+        then = self._batch_size or now
+        if (length, accumulation) == (progress.length, progress.accumulation):
+            return
+        has_reason = then != now or may_change(getattr(loader, "dataset", None))
+        if then * progress.accumulation != now * accumulation or not has_reason:
             raise StateMismatchError(
                 f"the state to resume has {progress.length} batches in an epoch and {progress.accumulation} in an "
-                f"update, and the script now has {length} and {accumulation}. {_OTHERWISE}"
+                f"update, and the script now has {length} and {accumulation}. The batch size times the accumulation "
+                f'has to stay, and a changed dataset needs the attribute coxless_fingerprint = "{ANY}". {_OTHERWISE}'
             )
+        self._has_other_epochs = then == now
+        self._note("gradient_accumulation_steps", progress.accumulation, accumulation)
+        progress.length, progress.accumulation, progress.skipped = length, accumulation, progress.skipped * then // now
+
+    def _check_end(self, epochs: int, max_steps: int) -> None:
+        """Decide whether a training that has ended goes on."""
+        progress = self._progress
         step, planned = progress.state["global_step"], progress.state["max_steps"]
-        is_over = progress.output is not None or step >= min(planned, max_steps) or progress.epoch >= epochs
-        if max_steps != planned and is_over:
+        has_more = step < max_steps and progress.epoch < epochs
+        has_ended = progress.output is not None or step >= planned
+        if max_steps != planned and not (has_more and (self._is_edit or not has_ended)):
             raise StateMismatchError(
                 f"the state to resume is at update {step} of {planned}, and the script now asks for {max_steps}. "
                 f"{_OTHERWISE}"
             )
+        self._note("max_steps", planned, max_steps)
+        was_stopped = progress.control.get("should_training_stop") or max_steps != planned
+        if not (self._is_edit and has_ended and has_more and was_stopped) or self._has_no_patience():
+            return
+        if obstacle := self._prepare_to_go_on(step):
+            text = f"training has ended at update {step}, and {obstacle}. {_TO_GO_ON}"
+            if max_steps != planned:
+                raise StateMismatchError(f"the {text}")
+            self._session.warn("The %s.", text)
+        else:
+            self._is_reopened = True
+            progress.reopen()
+
+    def _prepare_to_go_on(self, step: int) -> str:
+        """Find the weights of the last update. Returns why the training cannot go on, or ""."""
+        progress, args = self._progress, self._trainer.args
+        is_cut = progress.epoch_ended and progress.updates < self._updates_per_epoch and progress.length is not None
+        if is_cut and progress.stopped_pass is None and progress.output is not None and not self._has_other_epochs:
+            return "its place in that epoch was not saved"
+        best = progress.state.get("best_global_step")
+        if args.load_best_model_at_end and progress.output is not None and best not in (None, step):
+            if not (last := Path(args.output_dir, f"checkpoint-{step}")).is_dir():
+                return f"load_best_model_at_end has replaced its weights by those of update {best}, and {last} is gone"
+            self._last_weights = str(last)
+        return ""
+
+    def _has_no_patience(self) -> bool:
+        """Whether an early stop stands with the patience that the script gives now."""
+        return any(
+            self._progress.exported.get(name, {}).get("early_stopping_patience_counter", 0)
+            >= each.early_stopping_patience
+            for name, each in callbacks_of(self._trainer).items()
+            if isinstance(each, EarlyStoppingCallback)
+        )
+
+    def _note(self, name: str, then: int, now: int) -> None:
+        self._changes += compare({name: then}, {name: then}, {name: now}).values()
 
     def _steer(self) -> None:
         """Make the loop skip, and not evaluate at its start. Callbacks and the engine see the script's own values."""
@@ -193,7 +254,16 @@ class ResumedTraining(Training):
     def _begin(self) -> None:
         self._files.close()  # now, since a kill would leave them behind
         self._track()
-        self._loop.engine.load_weights()
+        engine, progress = self._loop.engine, self._progress
+        engine.context.changes += self._changes
+        if progress.stopped_pass is not None and engine.resumed is not None:
+            progress.stopped_pass = self._loop.resumed[KIND]["stopped_pass"]  # with its tensors
+            for name, state in progress.stopped_pass.items() if self._is_reopened else ():
+                if self._stream is None:
+                    engine.resumed["loaders"][name] |= state
+                else:
+                    progress.stream = state
+        engine.load_weights()
         self._progress.load_into(self._trainer, {})
 
     def _call_event(self, original: Call, event: str, args: Any, state: Any, control: Any, **named: Any) -> Any:
@@ -248,6 +318,9 @@ class ResumedTraining(Training):
             self._loop.load_roots()
             self._stream.resume(self._progress.stream, self._batches.loop[1])
         self._loop.restore(None if self._batches is None else self._batches.loop)
+        if self._last_weights:
+            model = trainer.model_wrapped if trainer.is_fsdp_enabled else None
+            type(trainer)._load_from_checkpoint(trainer, self._last_weights, model)
         self._progress.load_into(trainer, self._of_the_state)
         self._is_restored = True
 

@@ -60,7 +60,9 @@ class Training:
         return output
 
     def _train(self, stock: Callable[[Any], Any], checkpoint: Any) -> Any:
-        output = stock(checkpoint)
+        return self._finish(stock(checkpoint))
+
+    def _finish(self, output: Any) -> Any:
         self._rotation.catch_up(at_end=True)
         self._batches, self._progress.output = None, list(output)
         self._mark(wanted=True)
@@ -166,6 +168,10 @@ class Training:
         self._progress.grad_norm, self._progress.learning_rate = grad_norm, named.get("learning_rate")
         self._loss, self._has_saved = loss, False
         original(loss, grad_norm, *arguments, **named)
+        if not self._progress.epoch_ended:
+            feed, opened = self._own_batches().loop
+            is_cut = self._trainer.control.should_training_stop and self._progress.updates < self._updates_per_epoch
+            self._progress.stopped_pass = {feed.name: feed.state_dict(opened)} if is_cut and opened.is_open else None
         self._mark(wanted=self._has_saved)  # a save may delete files to which the last savepoint refers
         self._loss = None
         if self._progress.epoch_ended:

@@ -12,8 +12,10 @@ from torch.utils.data import DataLoader
 
 from coxless._internal.introspection.counting import resumed_batch
 from coxless._internal.introspection.libraries import Without
+from coxless._internal.state.changes import Change, Text
 from coxless._internal.state.dataset_fingerprint import dataset_fingerprint
 from coxless.errors import StateMismatchError
+from coxless.tracking.loading import edited
 from coxless.tracking.loading.anatomy import Anatomy, datasets_within, is_wrapper
 from coxless.tracking.loading.contents import Contents
 from coxless.tracking.loading.passes import Lasting, Pass, Progress
@@ -75,6 +77,10 @@ class Cursor:
         """See `Resplit.weighted`."""
         self._lasting = Lasting(parts)
         self._samples = "" if parts.stream or parts.dataset is None else dataset_fingerprint(parts.dataset)
+        self._may_change, self._count = edited.may_change(parts.dataset), self._count_samples()
+        self.changes: list[Change] = []
+        """What the user has edited since the loaded state."""
+        self._sizes, self._has_other_samples = (1, 1), False
         self._progress: Progress | None = None
         self._at_start: State = {}
         self._unsettled: State | None = None
@@ -160,6 +166,8 @@ class Cursor:
             "rank": self._rank,
             "size": self._size,
             "samples": self._samples,
+            "count": self._count,
+            "may change": self._may_change,
             "layout": self._layout,
             "generators": self._own.get(),
             "numbers": self._numbers(),
@@ -177,11 +185,8 @@ class Cursor:
         Raises StateMismatchError if the script has made a dataset with other samples this time.
         """
         own = state["rank"] == self._rank
-        if own and state["size"] == self._size and state["samples"] != self._samples:
-            raise StateMismatchError(
-                f"the dataset of rank {self._rank} has other samples, or another order, than before the fault. Give "
-                "random_split and the like a generator with a fixed seed, and sort lists of files"
-            )
+        if own and state["size"] == self._size:
+            self._find_changes(state)
         self._end_pass()
         self._parts.forget_loaded_place()
         if self._lasting.running or state["seed"] is not None:
@@ -213,6 +218,26 @@ class Cursor:
             )
         self._keep_layout(state["layout"])
         self._set(state, state)
+
+    def _find_changes(self, state: State) -> None:
+        is_allowed, count = self._may_change or state.get("may change"), state.get("count", self._count)
+        if state["samples"] != self._samples and not is_allowed:
+            raise StateMismatchError(
+                f"the dataset of rank {self._rank} has other samples, or another order, than before the fault. Give "
+                "random_split and the like a generator with a fixed seed, and sort lists of files. If you have changed "
+                f'the data on purpose, set dataset.coxless_fingerprint = "{edited.ANY}" for this resume'
+            )
+        sizes = edited.batch_sizes(state, self._own_layout)
+        self._sizes, self.changes = sizes or (1, 1), [Change("batch_size", *sizes, True, sizes[0])] if sizes else []
+        is_new = self._may_change and state["samples"] != self._samples
+        self._has_other_samples = is_new or count != self._count
+        if self._has_other_samples:
+            then = Text(f"{count} samples" if "count" in state else "?")
+            self.changes.append(Change("dataset", then, Text(f"{self._count} samples"), True, then))
+
+    def rebatched(self, batches: int) -> int:
+        """Return how many batches of the present size hold as many samples as these of the loaded state."""
+        return batches * self._sizes[0] // self._sizes[1]
 
     def close(self) -> None:
         """End the open pass and all workers, and leave the loader as the script made it."""
@@ -312,7 +337,9 @@ class Cursor:
         if "chain" not in recorded:  # An older release has another digest, and nothing by which to check a place.
             recorded["last"] = recorded["place"] = None
         if state["rank"] == self._rank and state["size"] == self._size:
-            return recorded
+            if len(recorded.get("workers", ())) != self._parts.workers:
+                recorded.pop("workers", None)
+            return self._edited(recorded) if self.changes else recorded
         if self._resplit is not None and state["size"] == self._layout["size"]:
             self._resplit.known = recorded["consumed"] - 1, state["rank"], recorded["last"]
         recorded["last"] = recorded["contents"] = recorded["inner"] = None
@@ -325,6 +352,19 @@ class Cursor:
             if not self._layout["rank"]:  # It would draw the very samples of the other rank.
                 recorded |= {"start": {}, "batches": {}, "indices": {}}
         return recorded
+
+    def _edited(self, recorded: State) -> State:
+        parts, (then, now) = self._parts, self._sizes
+        moved = edited.moved(recorded, self._sizes, None if parts.stream else self._length())
+        keeps_order = type(parts.samplers[0]).__name__ in ("BatchSampler", "BatchSamplerShard")
+        is_exact = keeps_order and not (parts.stream and parts.workers > 1) and not recorded["consumed"] * then % now
+        if (self._has_other_samples or not is_exact) and moved["consumed"] != self._length() and not self._rank:
+            self._warn(
+                "The loader has changed, and goes on at its batch %d. In this pass some samples may come twice and "
+                "others not at all.",
+                moved["consumed"],
+            )
+        return moved | {"contents": None} if self._has_other_samples else moved
 
     def _set(self, state: State, values: State) -> None:
         generators = values["generators"]
@@ -379,6 +419,12 @@ class Cursor:
         parts = self._parts
         try:  # A DataLoader that was asked for the length of a stream warns when that is exceeded.
             return len(parts.dataset if parts.stream else parts.loader)  # type: ignore[arg-type]
+        except (TypeError, NotImplementedError):
+            return None
+
+    def _count_samples(self) -> int | None:
+        try:
+            return None if self._parts.stream else len(self._parts.dataset)
         except (TypeError, NotImplementedError):
             return None
 

@@ -120,6 +120,10 @@ class Feed:
             return
         vars(opened).update(facts)
         opened.iterator = self.cursor.begin(state["cursor"])
+        if self.cursor.changes:
+            opened.before, opened.consumed = self.cursor.rebatched(opened.before), self.cursor.consumed
+            shift = opened.before + opened.consumed - facts["before"] - facts["consumed"]
+            opened.counts = [each + shift for each in opened.counts]
         self._batches = opened.before + opened.consumed
 
     def close(self) -> None:

@@ -28,7 +28,7 @@ class Draft(NamedTuple):
 
 
 class LoopStart(NamedTuple):
-    """A loop that begins. No part may keep its frame."""
+    """A loop that begins. No part may keep its frame beyond the resume point."""
 
     depth: int
     name: str
@@ -74,6 +74,9 @@ class Part:
 
     def attach(self, resume: Resume | None) -> None:
         """At the end of `track`: begin to follow the objects. This phase may make collectives."""
+
+    def end_set_up(self, resume: Resume | None) -> None:
+        """Just before the first loop: look at what the script has built."""
 
     def preload(self, resume: Resume) -> None:
         """Restore the large state as far as it fits, since code of the script runs before the resume point."""

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 from coxless._internal.introspection.restored import Restored
 from coxless._internal.introspection.variables.in_place import Reference
-from coxless._internal.pytorch.private import mark_stepped
+from coxless._internal.pytorch.private import LAST_RATES, mark_stepped
 from coxless.savepoints.client import Client
 from coxless.tracking.loops.engine import OTHER_HOOKS, Moment
 from coxless.tracking.parts.part import Draft, LoopStart, Part, Resume
@@ -62,11 +62,17 @@ class ObjectsPart(Part):
     """The named values, the metrics, and the objects with a `state_dict`."""
 
     def __init__(
-        self, things: Things, objects: Objects, settings: Settings, restored: Restored, warn: Callable[..., None]
+        self,
+        things: Things,
+        objects: Objects,
+        settings: Settings,
+        restored: Restored,
+        built: Moment,
+        warn: Callable[..., None],
     ) -> None:
         self._things, self._objects, self._settings = things, objects, settings
         self._restored, self._warn = restored, warn
-        self._built = Moment(settings.state_dict(), objects.state_dicts()[0], objects.generators(), {})
+        self._built = built._replace(large={})
         self.stale: list[Callable[[], object]] = []
         """Weak references to the objects that `rewind` could not put back."""
 
@@ -104,7 +110,10 @@ class ObjectsPart(Part):
 
     def verify(self, resume: Resume) -> None:
         """Name what a `load_state_dict` has left out."""
-        if not resume.resized and (lost := self._restored.check(resume.own.get("checksums", {}), self._warn)):
+        saved = resume.own.get("checksums", {})
+        if resume.context.is_edited:  # the rates that a scheduler remembers follow an edit
+            saved = {path: each for path, each in saved.items() if not path.endswith(LAST_RATES)}
+        if not resume.resized and (lost := self._restored.check(saved, self._warn)):
             resume.context.suspect(f"load_state_dict has not restored {lost}.")
 
     def rewind(self) -> None:

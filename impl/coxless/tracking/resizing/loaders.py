@@ -131,6 +131,7 @@ class Loaders(Part):
         for feed in self.feeds.values():
             if feed.name in resume.own["loaders"]:
                 feed.resume(resume.own["loaders"][feed.name], own_pass(resume.loop, feed))
+                resume.context.add_loader(feed.name, feed.cursor)
         resume.has_read_batches = any(feed.cursor.is_open for feed in self.feeds.values())
         self._consumed = {feed.name: _consumed(feed) for feed in self.feeds.values()}
         self._resumed_at = dict(self._consumed)

@@ -1,6 +1,6 @@
 """Reads and compares what the old ranks have saved. A slot may lie on another machine, so all is read on demand."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -23,8 +23,11 @@ class Unread:
 class OldRanks:
     """Their trees, with an `Unread` for each tensor."""
 
-    def __init__(self, slots: Sequence[Reader], rank: int, size: int) -> None:
-        """rank, size: of this start."""
+    def __init__(
+        self, slots: Sequence[Reader], rank: int, size: int, adapt: Callable[[Tree], None] = lambda tree: None
+    ) -> None:
+        """rank, size: of this start. adapt: changes each tree when it is read."""
+        self._adapt = adapt
         self.slots, self.size = slots, len(slots)
         self.donor = rank % self.size
         """The one whose state this rank goes on with."""
@@ -37,6 +40,7 @@ class OldRanks:
         if rank not in self._trees:
             index = self.slots[rank].index
             self._trees[rank] = trees.rebuilt(index.tree, lambda name: Unread(rank, index.tensors[name]))
+            self._adapt(self._trees[rank])
         return self._trees[rank]
 
     def __iter__(self) -> Iterator[Tree]:

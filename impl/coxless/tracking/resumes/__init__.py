@@ -2,7 +2,8 @@
 
 check.py        records the first step after each savepoint, and compares it after a fault. Start here
 fingerprint.py  what is recorded, and how two records differ
-set_up.py       what the set-up has made differently this time: hyperparameters and folders
+edits.py        applies what the user has edited; groups.py and names.py fit parameter groups and layer names
+paths.py        warns of folders and files that the set-up treats differently
 job.py          `coxless.job_info`
 files.py        makes the script's own `torch.save` atomic
 deletions.py    lets a repeated step delete a file again

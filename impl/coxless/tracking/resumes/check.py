@@ -12,9 +12,11 @@ from dataclasses import dataclass, field
 
 from torch.optim import Optimizer
 
+from coxless._internal.state.changes import Change
 from coxless.savepoints.calls import Checked, Fingerprint, GetExpected
 from coxless.savepoints.client import Client
 from coxless.savepoints.messages import STEP, Result
+from coxless.tracking.loading.cursor import Cursor
 from coxless.tracking.resumes import fingerprint
 from coxless.tracking.resumes.fingerprint import Entry, Finding
 from coxless.tracking.state.parameters import Parameters
@@ -51,10 +53,22 @@ class Context:
     """What is not restored. It is a difference unless the step shows that it does not matter."""
     unapplied: str = ""
     """The hyperparameters for which the script has other values than the training. That is a difference."""
-    applied: str = ""
-    """Those that the user has changed, so that the update has to differ."""
+    changes: list[Change] = field(default_factory=list)
+    """The edits of the user, for the table."""
+    has_other_batches: bool = False
+    """Whether one of them changes the batches."""
     changed: str = ""
     """The other numbers that the set-up has computed differently. They may be harmless."""
+
+    @property
+    def is_edited(self) -> bool:
+        """Whether an edit applies, so that the update has to differ."""
+        return any(each.applies for each in self.changes)
+
+    def add_loader(self, name: str, cursor: Cursor) -> None:
+        """Take the findings of a loader that is at its position."""
+        self.changes += [each._replace(name=f"`{name}.{each.name}`") for each in cursor.changes]
+        self.has_other_batches |= bool(cursor.changes)
 
     def suspect(self, sentence: str) -> None:
         """Note something that is not restored. The first finding is told."""
@@ -98,8 +112,10 @@ class Check:
     def resumed(self, savepoint: int, rank: int, context: Context) -> None:
         """All is restored. rank: the one whose state this is."""
         expected = self._client.call(GetExpected(savepoint, rank)).entries
-        if context.applied:
-            expected = {key: each for key, each in expected.items() if key.startswith(_BATCH)}
+        if context.is_edited:
+            expected = {
+                key: each for key, each in expected.items() if key.startswith(_BATCH) and not context.has_other_batches
+            }
         self._steps = [step := _Step(savepoint, is_own=not context.resized)]
         self._comparison = _Comparison(step, expected, context)
         if context.unapplied:
@@ -185,7 +201,7 @@ class Check:
 
 
 def _why_unchecked(comparison: _Comparison) -> str:
-    if comparison.context.applied:
+    if comparison.context.is_edited:
         return "the script has changed its hyperparameters"
     if not comparison.results:
         return "there is no record of the step after the savepoint"

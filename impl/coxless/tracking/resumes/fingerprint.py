@@ -12,7 +12,7 @@ from torch.optim import Optimizer
 from coxless._internal.introspection.libraries import loop_targets
 from coxless._internal.introspection.variables.snapshot import storage_of
 from coxless._internal.pytorch.dtensors import local
-from coxless._internal.pytorch.private import sparse_parts
+from coxless._internal.pytorch.private import sparse_parts, without_wrappers
 from coxless._internal.trees.checksum import checksum
 from coxless.savepoints.messages import Result
 from coxless.tracking.state.parameters import parameters_of
@@ -158,7 +158,7 @@ def _batches(then: Entry, now: Entry) -> Finding:
 
 
 def _sums_of(kind: str, then: Entry, now: Entry) -> Finding:
-    old, new = ([tuple(each) for each in entry[kind]] for entry in (then, now))
+    old, new = ([(without_wrappers(name), *rest) for name, *rest in entry[kind]] for entry in (then, now))
     if [each[:2] for each in old] != [each[:2] for each in new]:
         counts = [sum(each[1] for each in buckets) for buckets in (new, old)]
         return Finding(Result.DIFFERS, f"other parameters have {kind}: {counts[0]}, in place of {counts[1]}.")

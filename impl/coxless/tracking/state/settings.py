@@ -27,6 +27,9 @@ class Settings:
         self.find()
         self._built_groups = [(each, len(each.param_groups)) for each in things.optimizers.values()]
         self._built_trained = [(each, each.requires_grad) for each in weights.parameters.values()]
+        self._built_modes = [(each, each.training) for each in self.modules.values()]
+        self.edited: set[str] = set()
+        """The parameters and modules whose flag the user has changed. A load leaves it as it is."""
 
     def find(self) -> None:
         """Look again which modules there are."""
@@ -36,9 +39,19 @@ class Settings:
         """A copy."""
         things = self._things
         return {
-            "groups": {name: list(map(self._group, each.param_groups)) for name, each in things.optimizers.items()},
+            "groups": self.groups(),
             "schedulers": {name: _without_code(copied(read_state(each))) for name, each in things.schedulers.items()},
             "scalers": {name: each.state_dict() for name, each in things.scalers.items()},
+            **self.flags(),
+        }
+
+    def groups(self) -> dict[str, Any]:
+        """A copy of each optimizer's parameter groups, with the names of their parameters."""
+        return {name: list(map(self._group, each.param_groups)) for name, each in self._things.optimizers.items()}
+
+    def flags(self) -> dict[str, list[str]]:
+        """The names of the modules in evaluation mode, and those of the frozen parameters."""
+        return {
             "evaluating": [name for name, module in self.modules.items() if not module.training],
             "frozen": [name for name, each in self._weights.parameters.items() if not each.requires_grad],
         }
@@ -54,11 +67,15 @@ class Settings:
         own = {key: copied(value) for key, value in group.items() if key != "params" and not callable(value)}
         return own | {"params": [names.get(id(each)) for each in group["params"]]}
 
-    def load_numbers(self, state: Mapping[str, Any]) -> None:
-        """Restore schedulers, scalers, and the hyperparameters of the groups that the script has made so far."""
+    def load_groups(self, state: Mapping[str, Any]) -> None:
+        """Restore the hyperparameters of the groups that the script has made so far."""
         for name, optimizer in self._things.optimizers.items():
             for group, saved in zip(optimizer.param_groups, state["groups"][name], strict=False):
                 _assign(group, saved)
+
+    def load_numbers(self, state: Mapping[str, Any]) -> None:
+        """Restore those, the schedulers and the scalers."""
+        self.load_groups(state)
         for name, scheduler in self._things.schedulers.items():
             write_state(scheduler, copied(state["schedulers"][name]))
         for name, scaler in self._things.scalers.items():
@@ -76,7 +93,9 @@ class Settings:
         for name, optimizer in self._things.optimizers.items():
             self._regroup(name, optimizer, state["groups"][name])
         self.load_numbers(state)
-        evaluating, frozen = set(state["evaluating"]), set(state["frozen"])
+        evaluating, frozen = (
+            (set(state[key]) - self.edited) | self.edited.intersection(now) for key, now in self.flags().items()
+        )
         for name, module in self.modules.items():
             if module.training == (name in evaluating):
                 module.train(name not in evaluating)  # a subclass may do more. Its children follow it in this loop
@@ -107,6 +126,9 @@ class Settings:
             del optimizer.param_groups[count:]
         for parameter, trained in self._built_trained:
             parameter.requires_grad_(trained)
+        for module, training in self._built_modes:
+            if module.training != training:
+                module.train(training)
 
 
 def _assign(group: dict[str, Any], saved: Mapping[str, Any]) -> None:

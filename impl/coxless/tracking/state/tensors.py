@@ -6,6 +6,7 @@ from typing import Any, Self
 import torch
 from torch import Tensor, nn
 
+from coxless._internal.introspection.variables.snapshot import storage_of
 from coxless._internal.pytorch.dtensors import is_dtensor, local
 from coxless._internal.pytorch.private import buffers_of, non_persistent_buffers_of, own_parameters_of
 from coxless._internal.state.buffers import put_buffer
@@ -112,6 +113,14 @@ class Tensors(Parameters):
         for prefix, module in self._things.named_modules():
             for own, buffer in buffers_of(module).items():
                 yield f"{prefix}.{own}" if prefix else own, module, own, buffer
+
+    def non_persistent_buffers(self) -> dict[str, Tensor]:
+        """The dense buffers that the modules' `state_dict` leaves out."""
+        return {
+            name: each
+            for name, module, own, each in self._buffers()
+            if own in non_persistent_buffers_of(module) and each is not None and _has_numbers(each) and storage_of(each)
+        }
 
     def weights(self) -> dict[str, Tensor]:
         """What the modules' `state_dict` has, without a call of that, which may be a collective."""

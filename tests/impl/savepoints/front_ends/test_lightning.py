@@ -6,6 +6,7 @@ import re
 import signal
 import subprocess
 import sys
+from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -340,7 +341,7 @@ def test_a_checkpoint_stays_until_a_savepoint_that_does_not_name_it_is_committed
     assert removed == ["second", "first"]
 
 
-def test_an_argument_that_a_state_dict_puts_back_is_named():
+def test_an_argument_that_a_state_dict_holds_applies_unless_the_training_has_changed_it():
     class Data(L.LightningDataModule):
         def __init__(self, batch_size):
             super().__init__()
@@ -359,9 +360,11 @@ def test_an_argument_that_a_state_dict_puts_back_is_named():
 
     told = []
     later = start(8, "accuracy", start(4, "loss").given)
-    assert later.kept("datamodule", {"batch_size": 4}) == {"batch_size": 4}
+    for saved, result in ((4, 8), (6, 6)):
+        state, changes = later.merged("datamodule", {"batch_size": saved}, applies=True)
+        assert (state, changes) == ({"batch_size": result}, [("`Data.batch_size`", 4, 8, saved == 4, saved)])
     assert not later.is_same_kind("callbacks[0]")
-    assert re.search("batch_size of Data is 8 in this start, .* puts back 4.*'loss'.*'accuracy'", "".join(told))
+    assert re.search("'loss'.*'accuracy'", "".join(told))
 
 
 @pytest.mark.slow
@@ -384,6 +387,47 @@ def test_slurms_warning_saves_and_requeues_unless_the_script_forbids_it(alone, m
     assert commands == [["scontrol", "requeue", "77"]] * requeues
     assert (tmp_path / "hpc_ckpt_1.ckpt").exists() == requeues
     assert signal.getsignal(signal.SIGUSR1) is signal.SIG_DFL
+
+
+def edited_fit(_track, _fault, patience=9, deadline=99, fails_at=None, batch_size=4, kind=Trainer):
+    class Events(L.Callback):
+        def on_train_batch_start(self, trainer, module, *_):
+            module.log("score", 1.0)
+            if trainer.global_step == fails_at:
+                raise MemoryError
+
+        def on_train_epoch_end(self, trainer, _):
+            trainer.should_stop |= trainer.current_epoch == deadline
+
+    torch.manual_seed(0)
+    model, callbacks = line_of(L), [Events(), L.pytorch.callbacks.EarlyStopping("score", patience=patience)]
+    trainer = kind(max_epochs=5, accumulate_grad_batches=4 // batch_size, callbacks=callbacks, **BARE)
+    trainer.fit(model, torch.utils.data.DataLoader(scripts.Points(12, 0), batch_size, shuffle=True))
+    return [trainer.global_step, *model.net.weight[0].tolist()]
+
+
+@pytest.mark.slow
+@needs_elastic
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        ({"patience": 1}, {"patience": 3}),
+        ({"patience": 1}, {"patience": 1}),
+        ({"deadline": 0}, {"deadline": 2}),
+        ({"fails_at": 5}, {"batch_size": 2}),
+        ({"fails_at": 4, "batch_size": 2}, {}),
+    ],
+    ids=str,
+)
+def test_a_second_launch_ends_as_if_the_edited_script_had_run_from_the_start(alone, tmp_path, first, second):
+    launch = partial(
+        disturbed, checkpoint=tmp_path / "saved", max_attempts=1, savepoint_every=first.get("fails_at", 99)
+    )
+    with suppress(MemoryError):
+        launch(partial(edited_fit, **first))
+    assert launch(partial(edited_fit, **second)) == pytest.approx(
+        edited_fit(None, None, kind=L.Trainer, **second), abs=1e-6
+    )
 
 
 def test_the_signature_is_lightnings():

@@ -6,6 +6,7 @@ import re
 import shutil
 import subprocess
 import sys
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -24,6 +25,7 @@ from coxless.integrations.transformers.requirements import check
 from coxless_traces.testkit import CrewFailed, kill_at
 from tests.impl.savepoints.front_ends import finetuning as scripts
 from tests.impl.savepoints.front_ends.finetuning import BEST, BY_EPOCHS, BY_STEPS, PRELOAD
+from tests.impl.tracking.tracked.kit import disturbed
 from tests.tiers.older_torch.marks import needs_elastic, needs_fsdp2_on_cpu
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("loopback")]
@@ -368,6 +370,48 @@ def test_a_setting_that_cannot_be_resumed_is_named(trainer, name, value):
     setattr((made := trainer()).args, name, value)  # DeepSpeed is not installed
     with pytest.raises(ValueError, match=f"{name}={value!r} does not work with savepoints"):
         check(made, None, 1)
+
+
+def edited_training(_track, _fault, kind=Trainer, stops_at=None, fails_at=None, patience=None, **arguments):
+    class Events(transformers.TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            control.should_training_stop |= state.global_step == stops_at
+            if state.global_step == fails_at:
+                raise MemoryError
+
+    common, callbacks = {"max_steps": 7, "optim": "sgd", "lr_scheduler_type": "constant"}, [Events()]
+    if patience:
+        common |= BY_STEPS | BEST | {"greater_is_better": True, "save_total_limit": None}
+        callbacks.append(transformers.EarlyStoppingCallback(patience))
+    args, rows = (
+        transformers.TrainingArguments(kind.__module__, **scripts.ARGUMENTS | common | arguments),
+        scripts.rows(16, 1),
+    )
+    made = kind(scripts.tiny_gpt2(0.0), args, train_dataset=rows, eval_dataset=rows, callbacks=callbacks)
+    return [*made.train()[:2], *made.model.lm_head.weight[0].tolist()]
+
+
+@needs_elastic
+@pytest.mark.long_after_first
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        ({"stops_at": 3}, {}),
+        ({"stops_at": 4}, {}),
+        ({"max_steps": 3}, {}),
+        ({"max_steps": 4}, {}),
+        ({"patience": 1}, {"patience": 2}),
+        ({"patience": 1}, {"patience": 1}),
+        ({"fails_at": 3}, {"per_device_train_batch_size": 1, "gradient_accumulation_steps": 4}),
+    ],
+    ids=str,
+)
+def test_a_second_launch_ends_as_if_the_edited_script_had_run_from_the_start(trainer, tmp_path, first, second):
+    launch = partial(disturbed, checkpoint=tmp_path / "saved", max_attempts=1)
+    with suppress(MemoryError):
+        launch(partial(edited_training, **first))
+    wanted = edited_training(None, None, transformers.Trainer, **second)
+    assert launch(partial(edited_training, **second)) == pytest.approx(wanted, abs=1e-6)
 
 
 def test_the_former_best_checkpoint_is_rotated_out_only_after_a_commit():

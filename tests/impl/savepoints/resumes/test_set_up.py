@@ -17,6 +17,7 @@ from coxless._internal.state.hyperparameters import listed, merged
 from coxless.reentry import decorator
 from coxless.reentry.unwinding import Reenter
 from coxless.tracking.resumes.files import atomic_saves
+from tests.impl.savepoints.resumes.tables import rows
 from tests.impl.tracking.tracked.kit import _visits, calm, disturbed, network, outcome, seed, untracked, update
 from tests.tiers.older_torch.marks import needs_elastic
 
@@ -46,10 +47,12 @@ def test_hyperparameters_that_the_user_changes_apply_from_the_checkpoint_on(tmp_
     disturbed(scheduled, 4, 0.125, 0.0, checkpoint=tmp_path)
     resumed = disturbed(scheduled, 7, 0.125 / 4, 0.5, checkpoint=tmp_path)
     assert resumed == scheduled(untracked, calm, 7, 0.125, 0.0, change_at=4)
-    assert warned() == [
-        "The script has changed `optimizer.param_groups[0].lr` (was 0.125, is 0.03125), "
-        "`optimizer.param_groups[0].weight_decay` (was 0.0, is 0.5) since the checkpoint, and the new values apply."
-    ]
+    assert rows(warned()) == {
+        "optimizer.param_groups[0].lr": ["0.125", "0.125", "0.03125", "applies"],
+        "optimizer.param_groups[0].weight_decay": ["0", "0", "0.5", "applies"],
+        "lr": ["0.125", "0.125", "0.03125", "applies"],
+    }
+    assert len(warned()) == 1
 
 
 def test_a_restart_keeps_the_hyperparameters_of_the_first_start_and_says_so(warned, verdicts):
@@ -57,7 +60,8 @@ def test_a_restart_keeps_the_hyperparameters_of_the_first_start_and_says_so(warn
         return scheduled(track, lambda step: step == 3 and fault(), 6, 0.125 / (1 + next(_visits("entries"))), 0.0)
 
     assert disturbed(script) == scheduled(untracked, calm, 6, 0.125, 0.0)
-    assert "(was 0.125, is 0.0625) than before, and the resume restores the saved ones" in warned()[0]
+    assert rows(warned()) == {"optimizer.param_groups[0].lr": ["0.125", "0.125", "0.0625", "NOT APPLIED"]}
+    assert "since this is a restart" in warned()[0]
     assert verdicts[0].startswith("the training goes on with the old values of `optimizer.param_groups[0].lr`")
 
 
@@ -65,6 +69,13 @@ SCHEDULES = {
     "cosine": lambda optimizer, steps: lr_scheduler.CosineAnnealingLR(optimizer, steps),
     "polynomial": lambda optimizer, steps: lr_scheduler.PolynomialLR(optimizer, steps, 2.0),
     "linear": lambda optimizer, steps: lr_scheduler.LinearLR(optimizer, 1.0, 0.0, steps),
+    "milestones": lambda optimizer, steps: lr_scheduler.MultiStepLR(optimizer, [steps // 2, steps - 1]),
+    "steps": lambda optimizer, steps: lr_scheduler.StepLR(optimizer, steps - 2),
+    "longer warm-up": lambda optimizer, steps: lr_scheduler.SequentialLR(
+        optimizer,
+        [lr_scheduler.LinearLR(optimizer, 0.1, 1.0, steps - 2), SCHEDULES["cosine"](optimizer, 2)],
+        [steps - 2],
+    ),
     "warm-up": lambda optimizer, steps: lr_scheduler.SequentialLR(
         optimizer, [lr_scheduler.LinearLR(optimizer, 0.1, 1.0, 2), SCHEDULES["cosine"](optimizer, steps - 2)], [2]
     ),
@@ -97,8 +108,9 @@ def test_values_that_both_the_user_and_the_loop_change_are_named_with_the_way_to
         return state.noise, rate
 
     assert [disturbed(script, *each, checkpoint=tmp_path) for each in ((1.0, 2), (8.0, 3))] == [(0.25, 0.25)] * 2
-    assert "to `state.noise` (was 1.0, is 8.0) than" in warned()[0] and "to `rate` (was 1, is 8) than" in warned()[1]
-    assert all("assign it within the training loop" in each for each in warned()[:2])
+    conflict = ["1", "0.25", "8", "NOT APPLIED"]
+    assert rows(warned()) == {"state.noise": conflict, "rate": conflict, "factor": ["2", "2", "3", "applies"]}
+    assert "assign it within the training loop" in warned()[0]
 
 
 def test_a_merge_keeps_what_both_have_changed_and_all_if_the_script_has_loaded_a_state():

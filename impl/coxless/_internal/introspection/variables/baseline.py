@@ -46,7 +46,10 @@ from coxless._internal.pytorch.private import (
     CHILDREN,
     MODULE_HOOKS,
     PARAMETERS,
+    WRAPPED,
     children_of,
+    unwrapped,
+    without_wrappers,
 )
 from coxless.protocol.variables import path_variable
 
@@ -54,6 +57,7 @@ _BULK, _MANY = 4096, 50_000
 """The items of a container are known by checksums if they weigh more than the first, or all so far than the second."""
 _CONTAINERS = (Kind.COLLECTION, Kind.MAPPING, Kind.TUPLE)
 _LAST_STEP = re.compile(r"(?P<owner>.+)(\.(?P<name>\w+)|\[(?P<key>\d+|'[^'\\]*')\])")
+_WRAPPER = ".<wrapper>"
 _PLAIN = ("argparse", "types")
 _OTHER_HOOKS = "its hooks: register them where it is built"
 _CACHE = 'a functools cache: if it may begin empty, give the function the attribute not_carried = ("cache",)'
@@ -175,6 +179,8 @@ class Baseline:
 
     def find(self, path: str) -> Any:
         """The object of a path, or None. Older releases gave paths to bulk items, and other ones within modules."""
+        if path not in self.objects and (plain := without_wrappers(path)) in self.objects:
+            path = plain
         if path in self.objects or not (step := _LAST_STEP.fullmatch(path)):
             return self.objects.get(path)
         owner = self.find(step["owner"])
@@ -184,6 +190,8 @@ class Baseline:
             return items[key] if type(key) is int and key < len(items) else None
         if kind is Kind.MODULE and key in children_of(owner):
             return children_of(owner)[key]
+        if kind is Kind.MODULE and key in WRAPPED:
+            return owner
         return fields(owner).get(key) if kind in (Kind.MAPPING, Kind.OBJECT, Kind.MODULE) else None
 
     def mark(self, path: str) -> Watched | None:
@@ -260,6 +268,9 @@ class Baseline:
             if kind is Kind.ATOM or (kind is Kind.CONSTANT and cls is not torch.device):
                 continue
             if cls is Global and path in self.objects:
+                continue
+            if kind is Kind.MODULE and _WRAPPER not in path and (inner := unwrapped(value)) is not value:
+                waiting.extendleft([(path + _WRAPPER, value), (path, inner)])  # its paths stay if the user compiles it
                 continue
             path = self.name(path, value)
             self._leave_groups_alone(value)

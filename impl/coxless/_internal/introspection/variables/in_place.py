@@ -26,7 +26,7 @@ from coxless._internal.introspection.variables.snapshot import same, storage_of
 from coxless._internal.introspection.variables.uncarried import Uncarried, has_position
 from coxless._internal.introspection.variables.watched import overwrite
 from coxless._internal.pytorch.dtensors import local
-from coxless._internal.pytorch.private import version_of
+from coxless._internal.pytorch.private import version_of, without_wrappers
 
 Key = tuple[int, str, str]
 """The depth and the name of a loop, and a path in it."""
@@ -190,7 +190,7 @@ class InPlace:
     ) -> None:
         """Undo `state_dict`, for the loops that have begun. strict: all have, so warn of what is missing."""
         for key in (*tensors, *(each for each in rest if each not in tensors)):
-            each = self._seen.get(key)
+            each = self._seen.get(key) or self._seen.get((key[0], key[1], without_wrappers(key[2])))  # an older path
             try:
                 if each is not None and (value := each.get()) is not None:
                     if key in tensors:

@@ -1,0 +1,91 @@
+"""The three-way comparison that decides what becomes of an edit before a resume, and its table. It does no I/O.
+
+Its inputs are what the set-up built then, what the training made of that, and what the set-up builds now.
+"""
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, NamedTuple, TypeVar
+
+_Key = TypeVar("_Key")
+_LISTED, _ROWS, _WIDTH = 6, 16, 40
+"""The most changes in a sentence, applied ones in a table, and characters of a value."""
+
+
+class Text(str):
+    """Describes a value in a message, without quotes."""
+
+    __slots__ = ()
+    __repr__ = str.__str__
+
+
+UNKNOWN = Text("?")
+
+
+class Change(NamedTuple):
+    """Something to which the set-up gives another value than before."""
+
+    name: str
+    was: object
+    now: object
+    applies: bool
+    saved: object = UNKNOWN
+
+
+def compare(
+    then: Mapping[_Key, Any],
+    saved: Mapping[_Key, Any],
+    now: Mapping[_Key, Any],
+    name: Callable[[_Key], str] = "`{}`".format,
+    *,
+    applies: bool = True,
+) -> dict[_Key, Change]:
+    """Return the edits by key. One applies if the training has left its value alone, and `applies` allows it."""
+    return {
+        key: Change(name(key), then[key], value, applies and _same(saved[key], then[key]), saved[key])
+        for key, value in now.items()
+        if key in then and key in saved and not _same(then[key], value)
+    }
+
+
+def applied(changes: Mapping[_Key, Change]) -> dict[_Key, Any]:
+    """Return the new values that replace saved ones."""
+    return {key: each.now for key, each in changes.items() if each.applies}
+
+
+def noteworthy(changes: Iterable[Change]) -> list[Change]:
+    """Leave out the conflicts in which the training and the script have come to the same value."""
+    return [each for each in changes if each.applies or not _same(each.saved, each.now)]
+
+
+def _same(one: object, other: object) -> bool:
+    return one == other or repr(one) == repr(other)  # NaN is not equal to itself
+
+
+def listed(changes: Sequence[Change]) -> str:
+    """Return the changes as a part of a sentence."""
+    told = ", ".join(f"{each.name} (was {each.was!r}, is {each.now!r})" for each in changes[:_LISTED])
+    return told + f" and {len(changes) - _LISTED} more" * (len(changes) > _LISTED)
+
+
+def table(changes: Iterable[Change]) -> list[str]:
+    """Return the lines of a table, with the conflicts first. The same change in many layers takes one row."""
+    alike = defaultdict(list)
+    for each in sorted(changes, key=lambda each: each.applies):
+        values = tuple(map(_shown, (each.was, each.saved, each.now)))
+        alike[each.name.rpartition(".")[2], values, each.applies].append(each.name)
+    rows, omitted = [("what", "built then", "saved", "built now", "result")], 0
+    for (_, values, applies), names in alike.items():
+        if len(rows) > _ROWS * (1 if applies else 2):
+            omitted += len(names)
+            continue
+        for name in names if len(names) < 3 else [f"{names[0]} and {len(names) - 1} more"]:
+            rows.append((name, values[0], values[1], values[2], "applies" if applies else "NOT APPLIED"))
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    lines = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
+    return lines + [f"and {omitted} more"] * bool(omitted)
+
+
+def _shown(value: object) -> str:
+    text = f"{value:.8g}" if type(value) is float else repr(value)
+    return text if len(text) <= _WIDTH else f"{text[: _WIDTH - 3]}..."

@@ -1,0 +1,291 @@
+"""Applies what the user has edited since a checkpoint to the state that is going to be restored, and logs the table.
+
+`_internal.state.changes` decides. This part records what the set-up builds, and gives it the three values of each kind.
+"""
+
+import math
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
+from itertools import islice
+from typing import Any
+
+from coxless._internal.introspection.constants import constants
+from coxless._internal.pytorch.dtensors import local
+from coxless._internal.state import hyperparameters
+from coxless._internal.state.changes import UNKNOWN, Change, Text, applied, compare, listed, noteworthy, table
+from coxless._internal.state.hyperparameters import Path, assigned, leaves, name_of
+from coxless._internal.trees.pieces import content_key
+from coxless.errors import StateMismatchError
+from coxless.protocol.text import printable
+from coxless.savepoints.client import Client
+from coxless.tracking.loops.engine import Moment, Tree
+from coxless.tracking.parts.part import Draft, LoopStart, Part, Resume
+from coxless.tracking.resizing.old_ranks import moments
+from coxless.tracking.resumes.groups import members, regrouped
+from coxless.tracking.state.settings import Settings
+from coxless.tracking.state.tensors import Tensors
+from coxless.tracking.state.things import Things
+
+_LEAVES = 256
+"""So many values of one object's `state_dict` are compared."""
+_OF_THE_PROCESS = ("_", "num_workers", "prefetch_factor", "timeout", "local_rank", "iteration")
+_HEADING = "The set-up builds other values than before the savepoint:"
+_NOT_APPLIED = (
+    "Where a value is not applied, the saved one stays, %s. To change it, assign it within the training loop, or begin "
+    "with an empty checkpoint folder."
+)
+_OTHER_TRAINING = (
+    "the script gives other values to %s than in the training that it has finished at this place. A search has to "
+    "repeat its trials in each start: seed its sampler, and keep its study in memory. For other trainings, give an "
+    "empty checkpoint folder"
+)
+_OTHER_NUMBERS = (
+    "A finished training is restored, for which the set-up had computed other values of %s. Its result is that of the "
+    "old values. If these matter, seed what draws them, and begin with an empty checkpoint folder."
+)
+
+
+class Edits(Part):
+    """What one start has built. Only a new launch has edits: within one, a fault must change nothing."""
+
+    def __init__(
+        self,
+        client: Client,
+        things: Things,
+        tensors: Tensors,
+        settings: Settings,
+        built: Moment,
+        warn: Callable[..., None],
+    ) -> None:
+        """built: the small state before anything is restored."""
+        self._client, self._things, self._tensors, self._settings, self._warn = client, things, tensors, settings, warn
+        self._built: Tree = built.settings | {
+            "values": {name: each for name, each in built.objects["own"]["values"].items() if _is_number(each)},
+            "objects": _numbers_of_objects(things, built.objects["own"]["others"] | built.large),
+            "layers": _numbers_of_layers(things),
+            "is fresh": not self._has_moments(),  # else the script has loaded a checkpoint of its own
+        }
+        self._then: Tree = {}
+        """The same record from the savepoint. That of an older version lacks some keys."""
+        self._is_fresh = self._is_edit = self._applies = self._had_moments = False
+        self._after_track: dict[Path, Any] = {}
+        self._constants: dict[str, str] | None = None
+        self._read_constants: Callable[[], dict[str, str]] | None = None
+
+    def _has_moments(self) -> bool:
+        return any(getattr(each, "state", None) for each in self._things.all_optimizers().values())
+
+    def save(self, draft: Draft) -> None:
+        """Add what the set-up has built."""
+        draft.own["constants"] = self._constants
+        draft.own.setdefault("set-up", {})["built"] = self._built
+
+    def load(self, resume: Resume) -> None:
+        """Merge the named values, and the numbers of the objects with a `state_dict`."""
+        if "set-up" not in resume.own:
+            return
+        then, now, client = resume.own["set-up"]["built"], self._built, self._client
+        self._then, self._is_edit = then, client.is_new_launch and not client.replays
+        self._is_fresh = then["is fresh"] and now["is fresh"] and not hyperparameters.has_advanced(then, now)
+        self._applies = applies = self._is_edit and self._is_fresh and not resume.resized
+        if not client.is_new_launch:
+            return
+        saved = resume.own["objects"]["own"]
+        numbers = {name: each if _is_number(each) else UNKNOWN for name, each in saved["values"].items()}
+        values = compare(then["values"], numbers, now["values"], "`state.{}`".format, applies=applies)
+        trained = _numbers_of_objects(self._things, saved["others"] | resume.shared["objects"])
+        objects = {
+            path: each._replace(applies=each.applies and self._is_attribute(path))
+            for path, each in compare(
+                then.get("objects", {}), trained, now["objects"], name_of, applies=applies
+            ).items()
+        }
+        new = applied(objects) | {("values", name): each for name, each in applied(values).items()}
+        for moment in moments(resume.own):
+            moment["objects"]["own"] = assigned(moment["objects"]["own"], new, ())
+        resume.shared["objects"] = assigned(resume.shared["objects"], new, ("others",))
+        resume.context.changes += [*values.values(), *objects.values()]
+
+    def _is_attribute(self, path: Path) -> bool:
+        """Whether a number is a setting. One in a table, such as a vocabulary, has to stay as the weights know it."""
+        attributes = getattr(self._things.others[path[1]], "__dict__", {})
+        return len(path) == 3 and (path[2] in attributes or f"_{path[2]}" in attributes)
+
+    def attach(self, resume: Resume | None) -> None:
+        """Note the hyperparameters, to see which the script assigns after `track`."""
+        self._after_track, self._had_moments = _group_leaves(self._settings.groups()), self._has_moments()
+
+    def end_set_up(self, resume: Resume | None) -> None:
+        """Complete the record, and merge the settings of the modules, optimizers and schedulers."""
+        self._tensors.find()
+        self._settings.find()
+        groups, built = self._settings.groups(), self._built
+        late = {path: each for path, each in _group_leaves(groups).items() if self._after_track.get(path, each) != each}
+        for name, own in groups.items():
+            for group, at_track in zip(own, built["groups"][name], strict=False):
+                group.update(at_track | {"params": group["params"]})
+        buffers = {name: _digest(each) for name, each in self._tensors.non_persistent_buffers().items()}
+        built |= self._settings.flags() | {"groups": groups, "assigned": late, "buffers": buffers}
+        if resume is None or not self._then:
+            return
+        if self._is_edit:
+            self._merge_flags(resume)
+            self._merge_members(resume)
+            self._merge_buffers(resume)
+        if self._is_fresh or self._client.is_new_launch:  # else the script has loaded what it wrote meanwhile
+            self._merge_hyperparameters(resume)
+
+    def _merge_flags(self, resume: Resume) -> None:
+        """An edited flag is not restored at all, so that the head of the epoch can still set it."""
+        kinds = (
+            ("frozen", "requires_grad", self._tensors.parameters),
+            ("evaluating", "training", self._settings.modules),
+        )
+        for key, attribute, owners in kinds:
+            saved, now = _flags(owners, resume.own["settings"][key]), _flags(owners, self._built[key])
+            unknown = dict.fromkeys(owners if key == "frozen" else (), UNKNOWN)
+            then = _flags(owners, self._then[key]) if key in self._then else unknown
+            changes = compare(then, saved, now, partial(_name_of_flag, attribute))
+            self._settings.edited |= applied(changes).keys()
+            resume.context.changes += changes.values()
+        for name in self._settings.edited.intersection(self._built["frozen"]):
+            resume.shared["gradients"].pop(name, None)
+
+    def _merge_members(self, resume: Resume) -> None:
+        now, saved = members(self._built), members(resume.own["settings"])
+        then: Tree = members(self._then) if "frozen" in self._then else dict.fromkeys(now, UNKNOWN)
+        changes = compare(then, saved, now, "the parameters of `{}`".format)
+        for name in applied(changes):
+            self._then = regrouped(self._then, name, self._built)
+            for moment in moments(resume.own):
+                moment["settings"] = regrouped(moment["settings"], name, self._built)
+        resume.context.changes += changes.values()
+
+    def _merge_buffers(self, resume: Resume) -> None:
+        """A buffer outside the `state_dict`, such as a table of positions, follows from the config."""
+        then, now, views = self._then.get("buffers", {}), self._built["buffers"], resume.shared["buffers"]
+        edited = [name for name in now if then.get(name, now[name]) != now[name] and views.get(name) is not None]
+        saved = {name: _digest(views[name]) for name in edited}
+        changes = compare(then, saved, now, applies=not resume.resized)
+        for name in applied(changes):
+            del views[name]
+        resume.context.changes += changes.values()
+
+    def _merge_hyperparameters(self, resume: Resume) -> None:
+        client, context = self._client, resume.context
+        then, now = (_hyperparameters(each) for each in (self._then, self._built))
+        late = self._assigned_after_track(resume) if self._is_edit else {}
+        for moment in reversed(moments(resume.own)):  # the savepoint's own comes last
+            merged, changes = hyperparameters.merged(then, moment["settings"], now, applies=self._applies)
+            moment["settings"] = assigned(merged, applied(late), ())
+        context.changes += [*changes, *late.values()]
+        if self._is_fresh and not resume.resized:
+            layers = compare(self._then["layers"], self._then["layers"], self._built["layers"])
+            if client.replays and (changes or layers):
+                raise StateMismatchError(_OTHER_TRAINING % listed([*changes, *layers.values()]))
+            if not client.is_new_launch:
+                context.unapplied = listed(changes)
+
+    def _assigned_after_track(self, resume: Resume) -> dict[Path, Change]:
+        """No rate is scaled by these: the script may have computed them from restored values."""
+        then, now = (_group_leaves(each["groups"]) | each.get("assigned", {}) for each in (self._then, self._built))
+        paths = self._built["assigned"] | self._then.get("assigned", {})
+        saved = {path: each for path, each in _group_leaves(resume.own["settings"]["groups"]).items() if path in paths}
+        return compare(then, saved, now, name_of, applies=self._applies and self._had_moments == self._has_moments())
+
+    def begin_loop(self, loop: LoopStart, resume: Resume | None) -> None:
+        """Note the numbers that the first loop can read."""
+        if self._constants is None and loop.frame is not None:
+            read = partial(constants, loop.frame, loop.carrier.objects, loop.left_alone)
+            self._constants, self._read_constants = read(), read if resume else None
+
+    def settle(self, resume: Resume) -> None:
+        """An optimizer with a `load_state_dict` of its own has put back its old hyperparameters."""
+        if resume.context.is_edited:
+            self._settings.load_groups(resume.own["settings"])
+
+    def verify(self, resume: Resume) -> None:
+        """Add the edits of variables and attributes, and log the table."""
+        client, context, carried = self._client, resume.context, list[Change]()
+        read, self._read_constants = self._read_constants, None
+        if resume.resized is not None:
+            resume.resized.report(self._constants or {})
+        elif read is not None:
+            numbers = resume.own.get("constants"), self._constants, read()
+            carried = _observed(*({name: Text(text) for name, text in (each or {}).items()} for each in numbers))
+        if client.replays and not client.rank and (changed := [each for each in carried if each.applies]):
+            self._warn(_OTHER_NUMBERS, listed(changed))
+        if self._is_fresh and not resume.resized:
+            layers = _observed(self._then["layers"], self._built["layers"], _numbers_of_layers(self._things))
+            told = [each for each in layers if not (context.has_other_batches and "batch_size" in each.name)]
+            (context.changes if self._is_edit else carried).extend(told)
+        context.changed = listed([each for each in carried if each.applies])
+        rows = noteworthy([*context.changes, *(carried if self._is_edit else ())])
+        if rows and not client.rank:
+            advice = [_NOT_APPLIED % self._why(resume)] * any(not each.applies for each in rows)
+            self._warn("%s", "\n".join([_HEADING, *(f"  {printable(each)}" for each in table(rows)), *advice]))
+
+    def _why(self, resume: Resume) -> str:
+        if resume.resized:
+            return "since the number of ranks has changed too"
+        if not self._client.is_new_launch:
+            return "since this is a restart"
+        return "since it is a part of the training's state" if self._is_fresh else "since the script loads a state too"
+
+    def rewind(self) -> None:
+        """Let go of the loop's frame."""
+        self._read_constants = None
+
+
+def _observed(then: Tree, now: Tree, restored: Tree) -> list[Change]:
+    """Compare values that the loops carry. Those restore only what they change, so the result tells what was saved."""
+    overwritten = {name: each for name, each in restored.items() if now.get(name) != each}
+    changes = compare(then, then | overwritten, dict(sorted(now.items())))
+    return [each._replace(applies=name not in overwritten) for name, each in changes.items()]
+
+
+def _is_number(value: object) -> bool:
+    return type(value) in (bool, int, float)
+
+
+def _hyperparameters(settings: Tree) -> Tree:
+    return {key: settings.get(key, {}) for key in ("groups", "schedulers", "scalers")}
+
+
+def _group_leaves(groups: Tree) -> dict[Path, Any]:
+    return dict(leaves(groups, ("groups",)))
+
+
+def _flags(names: Iterable[str], cleared: Iterable[str]) -> dict[str, Any]:
+    without = set(cleared)
+    return {name: name not in without for name in names}
+
+
+def _name_of_flag(attribute: str, owner: str) -> str:
+    return f"`{owner or 'model'}.{attribute}`"
+
+
+def _digest(buffer: Any) -> str:
+    return f"{[*local(buffer).shape]} #{content_key(local(buffer))[:12]}"
+
+
+def _numbers_of_objects(things: Things, states: Mapping[str, Any]) -> dict[Path, Any]:
+    """The numbers in each `state_dict`, by path. Tensors count as weights."""
+    return {
+        path: each
+        for name in things.others
+        if name in states and name not in things.optimizers
+        for path, each in islice(leaves(states[name], ("others", name), tensors=False), _LEAVES)
+        if _is_number(each)
+    }
+
+
+def _numbers_of_layers(things: Things) -> dict[str, list[float]]:
+    """Such as the rate of a dropout: for each class and attribute, the values that it has."""
+    found = defaultdict(set)
+    for owner in (*(module for _, module in things.named_modules()), *things.loaders.values()):
+        for key, value in getattr(owner, "__dict__", {}).items():
+            if type(value) in (int, float) and math.isfinite(value) and not key.startswith(_OF_THE_PROCESS):
+                found[f"{type(owner).__name__}.{key}"].add(value)
+    return {name: sorted(values) for name, values in found.items()}
