@@ -19,7 +19,7 @@ OF_OTHER_LIBRARIES = {
     "_target _register_atexit _run_exitfuncs _SimpleCData _lru_cache_wrapper _thread _hashlib _blake2 _sha3 _queue "
     "_getframe _current_frames",
     "accelerate": "_reset_state",
-    "datasets": "_state_dict _starting_state_dict",
+    "datasets": "_state_dict _starting_state_dict _indices",
     "fsspec": "_find _unclosable _get_kwargs_from_urls _strip_protocol",
     "lightning": "_FabricDataLoader _dataloader _trainer _fabric _current_fx_name _metric_attributes "
     "_param_requires_grad_state _device",

@@ -17,7 +17,7 @@ from coxless._internal.state.values import Values
 from coxless.errors import StateMismatchError
 from coxless.runtime.config import COLLECTIVE_TIMEOUT, Settings
 from coxless.savepoints import trees
-from coxless.savepoints.calls import Loaded, Timeout
+from coxless.savepoints.calls import GetExpected, Loaded, Timeout
 from coxless.savepoints.client import SHARED, Client
 from coxless.savepoints.messages import PAST_SET_UP
 from coxless.tracking import checks
@@ -34,6 +34,7 @@ from coxless.tracking.resizing.resized import Resized
 from coxless.tracking.resizing.streams import Streams
 from coxless.tracking.resumes.check import Check, Context
 from coxless.tracking.resumes.edits import Edits
+from coxless.tracking.resumes.inputs import Inputs
 from coxless.tracking.resumes.names import Names
 from coxless.tracking.resumes.paths import Paths
 from coxless.tracking.signals import Signals
@@ -95,7 +96,7 @@ class SlotEngine:
 
         self._loaders = installed.enter_context(closing(Loaders(client, things, warn)))
         self.feeds, self.gradients = self._loaders.feeds, Gradients(things.optimizers, warn)
-        self.check = Check(client, things.optimizers, tensors)
+        self.check = installed.enter_context(closing(Check(client, things.optimizers, tensors)))
         self.gradients.on_step = self.check.update
         for feed in self.feeds.values():
             feed.on_batch = partial(self.check.batch, feed.name)
@@ -104,6 +105,7 @@ class SlotEngine:
         self._parts: list[Part] = [  # in the order of each phase
             Edits(client, things, tensors, self._settings, built, warn),
             Paths(client, warn),
+            Inputs(tensors),
             variables := VariablesPart(),
             ModelPart(things, tensors, self._settings, warn),
             objects := ObjectsPart(things, self._objects, self._settings, self._restored, built, warn),
@@ -284,6 +286,7 @@ class SlotEngine:
 
     def check_end(self) -> None:
         """The training has run to its end."""
+        self.check.training_ended()
         if (
             self._resumes_checkpoint
             and self._client.step == self._first_step
@@ -321,17 +324,21 @@ class SlotEngine:
         resume.loop, resume.load_variables = loop, load_variables
         self._phase(lambda part: part.restore(resume))
         self._phase(lambda part: part.settle(resume))
+        number = None if client.replays else client.resumed_number
+        if number is not None:
+            resume.context.recorded = client.call(
+                GetExpected(number, resume.old.donor if resume.old else client.rank)
+            ).entries
         self._phase(lambda part: part.verify(resume))
         self._resume, self._resumes_checkpoint = None, client.is_new_launch and not client.replays
         self.count, self._steps, self.gradients.pending = 1, self.gradients.steps, False
         self._apply_timeouts()
         client.running()
-        if client.resumed_number is not None and not client.replays:
-            self.check.resumed(client.resumed_number, resume.old.donor if resume.old else client.rank, resume.context)
+        if number is not None:
+            self.check.resumed(number, resume.context)
 
     def close(self, *, completed: bool) -> None:
         """The training is over. Unless it is completed, the next call of its function finds the objects as built."""
-        self.check.close()
         self._resume = None
         self._installed.close()
         if not completed:

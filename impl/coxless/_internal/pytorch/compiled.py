@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -21,6 +21,12 @@ def never_trace(*classes: type) -> None:
     for function in [each for owner in classes for each in vars(owner).values() if inspect.isfunction(each)]:
         frames.set_code_exec_strategy(function.__code__, skip)
         vars(function)["_torchdynamo_disable"] = True  # against inlining
+
+
+def uncompiled_hook(hook: Callable[..., None]) -> Callable[..., None]:
+    """As `torch.compiler.disable`, whose wrapper costs more than the hook in a step that is not compiled."""
+    disabled, is_compiling = torch.compiler.disable(hook), torch.compiler.is_compiling
+    return lambda *arguments: disabled(*arguments) if is_compiling() else hook(*arguments)
 
 
 @contextmanager

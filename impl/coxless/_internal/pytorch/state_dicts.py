@@ -7,6 +7,7 @@ count from 2, and each hook of the optimizer would run once too often.
 import weakref
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from contextvars import ContextVar
 from typing import Any
 
 from torch.optim import Optimizer
@@ -16,6 +17,12 @@ from coxless._internal.trees import generators
 
 _drawing_nothing: weakref.WeakSet[type] = weakref.WeakSet()
 """The classes whose `state_dict` has left the generators alone. To reset those would disturb a thread that draws."""
+_is_reading = ContextVar("is_reading", default=False)
+
+
+def is_reading_state() -> bool:
+    """Return whether a step is a dummy one. A global pre-hook has to ask, since it runs before it can be hidden."""
+    return _is_reading.get()
 
 
 def read_state(owner: Any) -> Any:
@@ -49,6 +56,7 @@ def _dummy_steps(*, undo: bool) -> Iterator[None]:
                 afterwards.callback(_reset_group, group, dict(group))
 
     with ExitStack() as afterwards, register_optimizer_step_pre_hook(before_step):
+        afterwards.callback(_is_reading.reset, _is_reading.set(True))
         yield
 
 

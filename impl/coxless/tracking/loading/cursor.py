@@ -77,9 +77,11 @@ class Cursor:
         """See `Resplit.weighted`."""
         self._lasting = Lasting(parts)
         self._samples = "" if parts.stream or parts.dataset is None else dataset_fingerprint(parts.dataset)
-        self._may_change, self._count = edited.may_change(parts.dataset), self._count_samples()
+        self.may_change, self._count = edited.may_change(parts.dataset), self._count_samples()
         self.changes: list[Change] = []
         """What the user has edited since the loaded state."""
+        self.has_other_batches = False
+        """Whether a resumed pass has not given the same batches again."""
         self._sizes, self._has_other_samples = (1, 1), False
         self._progress: Progress | None = None
         self._at_start: State = {}
@@ -167,7 +169,7 @@ class Cursor:
             "size": self._size,
             "samples": self._samples,
             "count": self._count,
-            "may change": self._may_change,
+            "may change": self.may_change,
             "layout": self._layout,
             "generators": self._own.get(),
             "numbers": self._numbers(),
@@ -220,7 +222,7 @@ class Cursor:
         self._set(state, state)
 
     def _find_changes(self, state: State) -> None:
-        is_allowed, count = self._may_change or state.get("may change"), state.get("count", self._count)
+        is_allowed, count = self.may_change or state.get("may change"), state.get("count", self._count)
         if state["samples"] != self._samples and not is_allowed:
             raise StateMismatchError(
                 f"the dataset of rank {self._rank} has other samples, or another order, than before the fault. Give "
@@ -229,7 +231,7 @@ class Cursor:
             )
         sizes = edited.batch_sizes(state, self._own_layout)
         self._sizes, self.changes = sizes or (1, 1), [Change("batch_size", *sizes, True, sizes[0])] if sizes else []
-        is_new = self._may_change and state["samples"] != self._samples
+        is_new = self.may_change and state["samples"] != self._samples
         self._has_other_samples = is_new or count != self._count
         if self._has_other_samples:
             then = Text(f"{count} samples" if "count" in state else "?")
@@ -311,6 +313,7 @@ class Cursor:
                 "results can differ from now on. Draw them in the dataset, or in the training loop."
             )
         elif not same:
+            self.has_other_batches = True
             self._warn(
                 "The loader gives other batches than before the fault, so in this pass some samples may come twice "
                 "and others not at all. Give its sampler or dataset a generator of its own with a fixed seed."

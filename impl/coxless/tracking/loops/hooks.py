@@ -24,6 +24,7 @@ from coxless._internal.introspection.callers import caller, is_called_from, is_c
 from coxless._internal.introspection.counting import counting_from
 from coxless._internal.introspection.frames import module_of
 from coxless._internal.patching import replaced
+from coxless._internal.pytorch.compiled import uncompiled_hook
 from coxless._internal.pytorch.loaders import ITERATOR_CLASS, batches_given
 from coxless.tracking.loading import passes
 from coxless.tracking.loading.anatomy import is_wrapper
@@ -61,7 +62,7 @@ class Hooks:
         self._installed, self._replay = ExitStack(), ExitStack()
         install = self._installed.enter_context
         install(self._replay)
-        install(register_optimizer_step_post_hook(_uncompiled(self._after_step)))
+        install(register_optimizer_step_post_hook(uncompiled_hook(self._after_step)))
         for kind in _SCHEDULERS if things.optimizers else ():
             install(_preceded(kind, "step", self._before_schedule))
         for kind in dict.fromkeys([DataLoader, *map(type, things.loaders.values())]):
@@ -215,12 +216,6 @@ def warning_of_use(has_later_weights: Callable[[nn.Module], bool], warn: Callabl
         _preceded(nn.Module, "__reduce_ex__", used),  # deepcopy
     ):
         yield
-
-
-def _uncompiled(hook: Callable[..., None]) -> Callable[..., None]:
-    """As `torch.compiler.disable`, whose wrapper costs more than the hook in a step that is not compiled."""
-    disabled, is_compiling = torch.compiler.disable(hook), torch.compiler.is_compiling
-    return lambda *arguments: disabled(*arguments) if is_compiling() else hook(*arguments)
 
 
 def _with_parts(things: Iterable[Any]) -> set[int]:

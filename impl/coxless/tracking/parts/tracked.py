@@ -48,7 +48,11 @@ class ModelPart(Part):
         self._tensors.load_optimizers(resume.saved, resume.shared)
 
     def verify(self, resume: Resume) -> None:
-        """Count the hooks, which no savepoint holds."""
+        """Count the hooks, which no savepoint holds. Read the tensors back, unless a repeated step will show them."""
+        if not resume.context.repeats_a_step:
+            resume.context.verified += ["the restored weights", *["optimizer state"] * bool(self._things.optimizers)]
+            if name := self._tensors.first_difference(resume.shared):
+                resume.context.lost = f"{name} is not as saved, so a load_state_dict or a dataset has changed it."
         if (now := self._settings.hooks()) != (then := resume.own["hooks"]):
             self._warn(OTHER_HOOKS, now, then)
             resume.context.suspect(f"the model has {now} hooks, and had {then}. Register them where it is built.")
@@ -110,6 +114,10 @@ class ObjectsPart(Part):
 
     def verify(self, resume: Resume) -> None:
         """Name what a `load_state_dict` has left out."""
+        for name, now in self._optimizer_entries().items():
+            then = resume.own.get("optimizer entries", {}).get(name, 0)
+            if now < then and name not in self._things.optimizers and not resume.resized:
+                resume.context.lost = f"`{name}` has a state for {now} parameters, and had one for {then}. Track it."
         saved = resume.own.get("checksums", {})
         if resume.context.is_edited:  # the rates that a scheduler remembers follow an edit
             saved = {path: each for path, each in saved.items() if not path.endswith(LAST_RATES)}

@@ -1,7 +1,8 @@
 """What surrounds a resume: its check, and the set-up that runs again.
 
-check.py        records the first step after each savepoint, and compares it after a fault. Start here
+check.py        gives each resume its verdict, and compares a step that runs again. Start here
 fingerprint.py  what is recorded, and how two records differ
+inputs.py       compares the data that the set-up has computed
 edits.py        applies what the user has edited; groups.py and names.py fit parameter groups and layer names
 paths.py        warns of folders and files that the set-up treats differently
 job.py          `coxless.job_info`

@@ -1,6 +1,7 @@
-"""Records the first step after each savepoint, and compares it when a resume runs that step again.
+"""Gives each resume its verdict, from what the parts have verified and from the first step, if that has run before.
 
-Each entry goes to the launcher at once, since the fault may strike in that very step.
+The first step after each savepoint is recorded for that. Each entry goes to the launcher at once, since the fault may
+strike in that very step.
 """
 
 import os
@@ -11,9 +12,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from coxless._internal.pytorch.compiled import uncompiled_hook
+from coxless._internal.pytorch.state_dicts import is_reading_state
 from coxless._internal.state.changes import Change
-from coxless.savepoints.calls import Checked, Fingerprint, GetExpected
+from coxless.savepoints.calls import Checked, Fingerprint
 from coxless.savepoints.client import Client
 from coxless.savepoints.messages import STEP, Result
 from coxless.tracking.loading.cursor import Cursor
@@ -23,7 +27,15 @@ from coxless.tracking.state.parameters import Parameters
 
 _BATCHES = 8
 """Of each loader in one step. Later ones show in the gradients."""
-_BATCH, _UPDATE, _WEIGHTS = "batch ", "update of ", "weights"
+_BATCH, _STATE, _UPDATE, _WEIGHTS = "batch ", "state of ", "update of ", "weights"
+_WORDS = (
+    (_BATCH, "batches"),
+    (_STATE, "optimizer state"),
+    (_UPDATE, "learning rates"),
+    (_UPDATE, "gradients"),
+    (_WEIGHTS, "weights"),
+)
+_LOADERS = "the loaders' positions"
 _OF_DRAWS = "the step draws other random numbers, since code that does not run again has changed what it does."
 _OF_GRADIENTS = (
     "the step depends on something that no savepoint holds, such as an untracked module, a file, the "
@@ -57,8 +69,23 @@ class Context:
     """The edits of the user, for the table."""
     has_other_batches: bool = False
     """Whether one of them changes the batches."""
+    allows_other_data: bool = False
+    """Whether the user has switched off the check of a dataset."""
     changed: str = ""
     """The other numbers that the set-up has computed differently. They may be harmless."""
+    lost: str = ""
+    """State that is not as it was. That is a difference."""
+    other_inputs: str = ""
+    """The data that the set-up has computed differently. That is one too: a single step reads only a part of it."""
+    verified: list[str] = field(default_factory=list)
+    """What the parts have compared, for the verdict."""
+    recorded: dict[str, Entry] = field(default_factory=dict)
+    """The first run's step after the savepoint, as far as it has come."""
+
+    @property
+    def repeats_a_step(self) -> bool:
+        """Whether a whole step of the first run is going to be compared."""
+        return _WEIGHTS in self.recorded and not (self.resized or self.is_edited)
 
     @property
     def is_edited(self) -> bool:
@@ -69,6 +96,11 @@ class Context:
         """Take the findings of a loader that is at its position."""
         self.changes += [each._replace(name=f"`{name}.{each.name}`") for each in cursor.changes]
         self.has_other_batches |= bool(cursor.changes)
+        self.allows_other_data |= cursor.may_change
+        if cursor.has_other_batches:
+            self.suspect(f"{name!r} has given other batches on the way to its position. Seed its sampler and dataset.")
+        elif not (self.resized or cursor.changes) and _LOADERS not in self.verified:
+            self.verified.append(_LOADERS)
 
     def suspect(self, sentence: str) -> None:
         """Note something that is not restored. The first finding is told."""
@@ -100,18 +132,20 @@ class Check:
         """There are several if no step lies between two savepoints."""
         self._comparison: _Comparison | None = None
         self._thread = os.getpid(), threading.get_ident()
+        self._hook = register_optimizer_step_pre_hook(uncompiled_hook(self._before_update))
 
     def close(self) -> None:
         """The training is over. The script may keep an iterator."""
         self._steps, self._comparison = [], None
+        self._hook.remove()
 
     def saved(self, savepoint: int) -> None:
         """This rank has written a savepoint."""
         self._steps = [*self._steps[-2:], _Step(savepoint)]
 
-    def resumed(self, savepoint: int, rank: int, context: Context) -> None:
-        """All is restored. rank: the one whose state this is."""
-        expected = self._client.call(GetExpected(savepoint, rank)).entries
+    def resumed(self, savepoint: int, context: Context) -> None:
+        """All is restored and verified."""
+        expected = dict(context.recorded)
         if context.is_edited:
             expected = {
                 key: each for key, each in expected.items() if key.startswith(_BATCH) and not context.has_other_batches
@@ -120,7 +154,15 @@ class Check:
         self._comparison = _Comparison(step, expected, context)
         if context.unapplied:
             self._tell(Finding(Result.DIFFERS, f"the training goes on with the old values of {context.unapplied}."))
+        if difference := context.lost or context.other_inputs:
+            self._tell(Finding(Result.DIFFERS, difference))
         self._conclude()
+
+    def training_ended(self) -> None:
+        """Give the verdict of a resume that has made no whole step."""
+        if self._comparison is not None:
+            self._comparison.expected = {}
+            self._conclude()
 
     def batch(self, loader: str, number: int, batch: object) -> None:
         """The training has got a batch."""
@@ -131,6 +173,14 @@ class Check:
             if step.batches[loader] <= _BATCHES:
                 entry = entry or fingerprint.of_batch(loader, number, batch)
                 self._note(step, f"{_BATCH}{step.batches[loader]} of {loader}", entry)
+
+    def _before_update(self, optimizer: Optimizer, *_: object) -> None:
+        if not self._steps or is_reading_state() or (name := self._optimizers.get(id(optimizer))) is None:
+            return
+        if steps := [each for each in self._steps if name not in each.updates]:
+            entry = fingerprint.of_state(name, optimizer)
+            for step in steps:
+                self._note(step, _STATE + name, entry)
 
     def update(self, optimizer: Optimizer) -> None:
         """A tracked optimizer has made a step."""
@@ -170,26 +220,16 @@ class Check:
             comparison.results[key] = result
             self._conclude()
             return
-        other = _OF_DRAWS if then.get("draws") != now.get("draws") else _OF_GRADIENTS
+        other = (
+            _OF_DRAWS
+            if any(then[key] != now[key] for key in then.keys() & {"draws", "device draws"})
+            else _OF_GRADIENTS
+        )
         self._tell(Finding(result, f"{reason} Likely cause: {cause or comparison.context.suspicion or other}"))
 
     def _conclude(self) -> None:
-        if (comparison := self._comparison) is None or comparison.expected:
-            return
-        results, context = comparison.results, comparison.context
-        is_cleared = (
-            not context.suspicion or results.get(_WEIGHTS) is Result.EXACT or Result.CLOSE in comparison.updates
-        )
-        if {results.get(_WEIGHTS), *comparison.updates} & {Result.EXACT, Result.CLOSE} and is_cleared:
-            same = ["batches"] * any(each is Result.EXACT for key, each in results.items() if key.startswith(_BATCH))
-            same += ["learning rates", "gradients"] * bool(comparison.updates) + [_WEIGHTS] * (_WEIGHTS in results)
-            listed = " and ".join(filter(None, (", ".join(same[:-1]), same[-1])))
-            result = Result.CLOSE if Result.CLOSE in results.values() else Result.EXACT
-            self._tell(Finding(result, f"its first step has the same {listed} as before"))
-        elif context.suspicion and not context.resized:
-            self._tell(Finding(Result.DIFFERS, context.suspicion))
-        else:
-            self._tell(Finding(Result.UNCHECKED, _why_unchecked(comparison)))
+        if (comparison := self._comparison) is not None and not comparison.expected:
+            self._tell(verdict(comparison.results, comparison.context, is_new_launch=self._client.is_new_launch))
 
     def _tell(self, finding: Finding) -> None:
         comparison, self._comparison = self._comparison, None
@@ -200,11 +240,27 @@ class Check:
             self._client.call(Checked(result, reason[:1500]))
 
 
-def _why_unchecked(comparison: _Comparison) -> str:
-    if comparison.context.is_edited:
-        return "the script has changed its hyperparameters"
-    if not comparison.results:
-        return "there is no record of the step after the savepoint"
-    if comparison.context.resized:
-        return "the ranks divide the batches anew" + ", and the learning rates are as before" * bool(comparison.updates)
-    return "its first step begins as before, and there are no gradients of the first run to compare"
+def verdict(results: Mapping[str, Result], context: Context, *, is_new_launch: bool) -> Finding:
+    """Judge a resume in which no entry has differed, and say what the verdict covers. results: by entry."""
+    if context.resized:
+        rates = ["the learning rates"] * any(key.startswith(_UPDATE) for key in results)
+        return Finding(
+            Result.UNCHECKED, f"the ranks divide the batches anew; {_listed(context.verified + rates)} are as before"
+        )
+    if context.suspicion and results.get(_WEIGHTS) is not Result.EXACT:  # rounding could hide its effect
+        return Finding(Result.DIFFERS, context.suspicion)
+    agreeing = [key for key, each in results.items() if each is not Result.UNCHECKED]
+    same = [word for kind, word in _WORDS if any(key.startswith(kind) for key in agreeing)]
+    clauses = [f"its first step has the same {_listed(same)} as before"] if same else []
+    clauses += [f"{_listed(context.verified)} agree with the savepoint"] if context.verified else []
+    if any(key.startswith((_UPDATE, _WEIGHTS)) for key in agreeing):
+        return Finding(Result.CLOSE if Result.CLOSE in results.values() else Result.EXACT, ", and ".join(clauses))
+    why = "the script was edited" if context.is_edited else "the first run has left none"
+    # Only an update could tell whether the other numbers of a restart matter. Those of a new launch are edits.
+    is_open = not clauses or (context.changed and not is_new_launch)
+    reason = "; ".join(filter(None, (", and ".join(clauses), f"no update is compared, since {why}")))
+    return Finding(Result.UNCHECKED if is_open else Result.EXACT, reason)
+
+
+def _listed(words: list[str]) -> str:
+    return " and ".join(filter(None, (", ".join(words[:-1]), *words[-1:])))

@@ -221,6 +221,8 @@ class Edits(Part):
             told = [each for each in layers if not (context.has_other_batches and "batch_size" in each.name)]
             (context.changes if self._is_edit else carried).extend(told)
         context.changed = listed([each for each in carried if each.applies])
+        if context.is_edited and not self._is_edit:
+            context.lost = f"the set-up has changed {listed(context.changes)} in a restart."
         rows = noteworthy([*context.changes, *(carried if self._is_edit else ())])
         if rows and not client.rank:
             advice = [_NOT_APPLIED % self._why(resume)] * any(not each.applies for each in rows)

@@ -1,6 +1,7 @@
-"""The fingerprint of a step: entries for its first batches, each optimizer's update, and the weights."""
+"""The fingerprint of a step: entries for its first batches, each optimizer's state and update, and the weights."""
 
 import math
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -12,10 +13,13 @@ from torch.optim import Optimizer
 from coxless._internal.introspection.libraries import loop_targets
 from coxless._internal.introspection.variables.snapshot import storage_of
 from coxless._internal.pytorch.dtensors import local
-from coxless._internal.pytorch.private import sparse_parts, without_wrappers
+from coxless._internal.pytorch.private import sparse_parts, tree_leaves, without_wrappers
+from coxless._internal.trees import generators
 from coxless._internal.trees.checksum import checksum
 from coxless.savepoints.messages import Result
 from coxless.tracking.state.parameters import parameters_of
+from coxless.tracking.state.subclasses import taken_apart
+from coxless.tracking.state.things import optimizers_within
 
 Entry = dict[str, Any]
 
@@ -25,6 +29,8 @@ _ROUNDING, _NONDETERMINISTIC = 1e-5, 2e-2
 """Relative tolerances. Even deterministic kernels may sum in another order, as on another processor."""
 _OF_WEIGHTS = 1e-6
 """They are compared only after equal gradients, or if no optimizer is tracked."""
+_OF_A_STATE = 1e-4
+"""An optimizer's state has the same bits, but another processor may sum its norm in another order."""
 _NOISE = 1e-2
 """A group's tolerance is at least that of this share of the whole norm: its gradient may be pure rounding error."""
 
@@ -36,6 +42,7 @@ _OF_A_NUMBER = (
     "something between the loader and the loop counts from 0 again. Use enumerate(), or count in a "
     "variable of the loop."
 )
+_OF_MOMENTS = "the script resets or replaces the optimizer's state in a new process."
 _OF_A_SETTING = "the script computes it from a config or a counter that has another value now."
 
 
@@ -69,6 +76,25 @@ def of_weights(parameters: Mapping[str, Tensor]) -> Entry:
     return {"weights": list(_buckets(weights)), "tolerance": _OF_WEIGHTS if deterministic else _NONDETERMINISTIC}
 
 
+def of_state(name: str, optimizer: Optimizer) -> Entry:
+    """Before an optimizer's step. No gradient has entered its state yet, so that repeats with any kernels."""
+    tensors, counters = defaultdict(list), defaultdict[str, float](float)
+    for key, value in (pair for each in (optimizer, *optimizers_within(optimizer).values()) for pair in _state(each)):
+        if isinstance(value, Tensor) and (value.is_floating_point() or value.is_complex()):
+            tensors[key] += _sums(value)[:1]
+        elif type(value) is int:
+            counters[key] += value**2
+    squares = counters | {key: sum(each.item() for each in own) for key, own in tensors.items()}
+    return {"optimizer": name, "norms": {key: math.sqrt(each) for key, each in squares.items()}}
+
+
+def _state(optimizer: Optimizer) -> Iterator[tuple[str, object]]:
+    """The values in the state of each parameter, with their keys, such as "exp_avg"."""
+    for entries in map(getattr(optimizer, "state", {}).get, parameters_of(optimizer)):
+        for key, value in taken_apart(entries).items() if isinstance(entries, dict) else ():
+            yield from ((str(key), each) for each in tree_leaves(value))
+
+
 def of_update(name: str, optimizer: Optimizer, names: Mapping[int, str], numbers: Mapping[str, int]) -> Entry:
     """After an optimizer's step. names: of the parameters, by id. numbers: of each loader's latest batch."""
     gradients = [(names.get(id(each), "?"), each.grad) for each in parameters_of(optimizer) if each.grad is not None]
@@ -86,6 +112,7 @@ def of_update(name: str, optimizer: Optimizer, names: Mapping[int, str], numbers
         "gradients": list(_buckets(gradients)),
         "tolerance": max((_tolerance(each) for _, each in gradients), default=0.0),
         "draws": xxhash.xxh3_64_hexdigest(torch.default_generator.get_state().numpy()),
+        "device draws": xxhash.xxh3_64_hexdigest(generators.capture().get("accelerator", "").encode()),
     }
 
 
@@ -96,7 +123,11 @@ def _is_number(value: object) -> bool:
 
 
 def _is_deterministic(tensor: Tensor) -> bool:
-    return bool(tensor.is_cpu or torch.are_deterministic_algorithms_enabled())
+    """With `warn_only`, attention keeps its nondeterministic kernel."""
+    is_forced = (
+        torch.are_deterministic_algorithms_enabled() and not torch.is_deterministic_algorithms_warn_only_enabled()
+    )
+    return bool(tensor.is_cpu or is_forced)
 
 
 def _tolerance(gradient: Tensor) -> float:
@@ -131,6 +162,8 @@ def compared(then: Entry, now: Entry, *, resized: bool = False) -> Finding:
     """Compare two entries of one kind. resized: this rank has other samples, so only what all ranks share counts."""
     if "loader" in then:
         return Finding(Result.UNCHECKED) if resized else _batches(then, now)
+    if "optimizer" in then:
+        return Finding(Result.UNCHECKED) if resized else _states(then, now)
     if "weights" in then:
         return _sums_of("weights", then, now)
     for name, value in now["counters"].items():
@@ -155,6 +188,15 @@ def _batches(then: Entry, now: Entry) -> Finding:
             Result.DIFFERS, f"batch {now['number']} of {now['loader']!r} has other contents{where}.", _OF_A_BATCH
         )
     return Finding(Result.UNCHECKED if any(each is False for each in new.values()) else Result.EXACT)
+
+
+def _states(then: Entry, now: Entry) -> Finding:
+    for key in then["norms"] | now["norms"]:
+        old, new = (each["norms"].get(key, 0.0) for each in (then, now))
+        if repr(old) != repr(new) and not math.isclose(old, new, rel_tol=_OF_A_STATE):
+            reason = f"`{key}` of {now['optimizer']!r} has the norm {new:.6g} before the update, and had {old:.6g}."
+            return Finding(Result.DIFFERS, reason, _OF_MOMENTS)
+    return Finding(Result.EXACT if then["norms"] else Result.UNCHECKED)
 
 
 def _sums_of(kind: str, then: Entry, now: Entry) -> Finding:

@@ -10,7 +10,8 @@ from coxless._internal.introspection.variables.snapshot import storage_of
 from coxless._internal.pytorch.dtensors import is_dtensor, local
 from coxless._internal.pytorch.private import buffers_of, non_persistent_buffers_of, own_parameters_of
 from coxless._internal.state.buffers import put_buffer
-from coxless._internal.trees.mapping import mapped
+from coxless._internal.trees.mapping import mapped, mapped_with_paths
+from coxless._internal.trees.pieces import same_bits
 from coxless.errors import StateMismatchError
 from coxless.savepoints import trees
 from coxless.savepoints.slots import Reader, Stored, tensor_of
@@ -183,6 +184,20 @@ class Tensors(Parameters):
                         optimizer.state[key[0]] = saved.copied(entries)
                     elif key in own:
                         optimizer.state[own[key]] = put_together(saved.copied(entries), own[key])
+
+    def first_difference(self, state: Mapping[str, Any]) -> str:
+        """Name a parameter or a tensor of an optimizer that has other bits than in a saved state; or return ""."""
+        own, live, saved = self.state_dict(), dict[str, Tensor](), dict[str, Tensor]()
+        for tree, found in ((own, live), (state, saved)):
+            mapped_with_paths(tree["parameters"], found.__setitem__, path="parameters")
+            for name, optimizer in self._things.optimizers.items():
+                members = {self.names.get(id(each)) for each in parameters_of(optimizer)}
+                entries = {key: each for key, each in tree["optimizers"].get(name, {}).items() if key in members}
+                mapped_with_paths(entries, found.__setitem__, path=f"{name}.state")
+        for path, view in saved.items():
+            if path not in live or (storage_of(live[path]) and not same_bits(local(live[path]).detach(), view)):
+                return f"`{path}`"
+        return ""
 
 
 def _reshard(things: Things) -> None:

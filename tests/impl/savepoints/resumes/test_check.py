@@ -5,7 +5,9 @@ import json
 import math
 import os
 import re
+from types import SimpleNamespace
 
+import numpy as np
 import pytest
 import torch
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
@@ -14,6 +16,8 @@ from coxless.errors import CoxlessError
 from coxless.savepoints.launcher.fingerprints import Fingerprints
 from coxless.savepoints.messages import Result
 from coxless.tracking.resumes import fingerprint
+from coxless.tracking.resumes.check import Context, verdict
+from coxless.tracking.resumes.inputs import differs, digest
 from tests.impl.tracking.tracked.kit import _visits, calm, disturbed, loss_of, outcome, parts, untracked, update
 from tests.tiers.older_torch.marks import needs_elastic
 
@@ -49,9 +53,12 @@ def test_a_resume_that_repeats_an_update_is_found_exact_at_every_place(verdicts)
 
 
 @pytest.mark.slow
-def test_a_resume_whose_update_had_not_been_made_is_not_called_exact(verdicts):
+def test_a_resume_whose_update_had_not_been_made_is_checked_and_says_that_no_update_is_compared(verdicts, caplog):
+    caplog.set_level("INFO", "coxless")
     assert disturbed(sound, "before") == sound(untracked, calm, "before")
-    assert verdicts == ["unchecked"] * 18
+    assert verdicts == ["exact"] * 18
+    assert caplog.text.count("agree with the savepoint; no update is compared") == 18
+    assert "gradients" not in caplog.text
 
 
 def lost_hook(track, fault):
@@ -274,3 +281,103 @@ def test_sparse_gradients_are_compared_and_an_overflow_repeats():
     then = update_with(sparse, overflow)
     assert fingerprint.compared(then, update_with(sparse, overflow)).result is Result.EXACT
     assert fingerprint.compared(then, update_with(2 * sparse, overflow)).result is Result.DIFFERS
+
+
+def with_labels(track, fault, epochs, names):
+    model, optimizer, _ = parts()
+    labels = {name: number for number, name in enumerate(names)}
+    loader = DataLoader(
+        "abab", 2, collate_fn=lambda rows: (torch.eye(2, 4), torch.tensor([[labels[each]] for each in rows]).float())
+    )
+    for _ in track(model, optimizer, loader).range(epochs):
+        for batch in loader:
+            update(model, optimizer, batch)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("epochs", [1, 2])
+@pytest.mark.parametrize(("names", "told"), [("ab", "^exact$"), ("ba", "another order, for `.*labels")])
+def test_a_resume_after_the_last_loop_compares_what_the_set_up_has_computed(verdicts, tmp_path, epochs, names, told):
+    disturbed(with_labels, 1, "ab", checkpoint=tmp_path)
+    disturbed(with_labels, epochs, names, checkpoint=tmp_path)
+    assert len(verdicts) == 1 and re.search(told, verdicts[0])
+
+
+def test_a_load_state_dict_that_drops_the_moments_is_found_without_a_repeated_step(verdicts, tmp_path):
+    class Forgetful(torch.optim.Adam):
+        def state_dict(self):
+            return super().state_dict() | {"state": {}}
+
+    def script(track, fault):
+        model, _, loader = parts()
+        optimizer = Forgetful(model.parameters())
+        for _ in track(model, optimizer).range(1):
+            update(model, optimizer, loader.dataset[:4])
+
+    for _ in range(2):
+        disturbed(script, checkpoint=tmp_path)
+    assert verdicts[0].startswith("`optimizer.state['0.weight']['step']` is not as saved")
+
+
+@pytest.mark.parametrize(
+    ("then", "now", "is_different"),
+    [
+        (["cat", "dog"], ["dog", "cat"], True),
+        ({"cat": 0, "dog": 1}, {"dog": 0, "cat": 1}, True),
+        ({"cat": 0, "dog": 1}, {"dog": 1, "cat": 0}, False),
+        ([30, 60], [60, 120], False),
+        ([(f"/a/{n}.png", n) for n in range(99)], [(f"/b/{n}.png", n) for n in range(99)], False),
+        (list(range(9999)), list(range(1, 10000)), True),
+        (np.eye(3), np.eye(3)[::-1], True),
+        (torch.zeros(1).expand(10**6, 10**6), torch.ones(1).expand(10**6, 10**6), True),
+    ],
+)
+def test_other_data_differs_and_an_edited_setting_or_another_folder_does_not(then, now, is_different):
+    assert differs(digest(then), digest(now)) == is_different
+
+
+@pytest.mark.slow
+def test_the_split_of_an_arrow_dataset_is_compared():
+    rows = pytest.importorskip("datasets", reason="datasets is not installed").Dataset.from_dict(
+        {"text": [*"abcdefgh"]}
+    )
+    first, same, other = (digest(rows.train_test_split(2, seed=seed)["train"]) for seed in (0, 0, 1))
+    assert (differs(first, same), differs(first, other)) == (False, True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("loses", "told"), [(False, "close"), (True, "`exp_avg` of 'optimizer' has the norm 0 before")]
+)
+def test_with_nondeterministic_kernels_lost_moments_differ_and_noise_does_not(verdicts, monkeypatch, loses, told):
+    def script(track, fault):
+        (model, optimizer, loader), is_restarted = parts(), bool(entry())
+        for step in track(model, optimizer).range(6):
+            if loses and is_restarted:
+                for each in optimizer.state.values():
+                    each["exp_avg"].zero_()
+            optimizer.zero_grad()
+            (loss_of(model, loader.dataset[:8]) * (1 + 1e-3 * is_restarted)).backward()
+            optimizer.step()
+            if step == 4:
+                fault()
+
+    monkeypatch.setattr(fingerprint, "_is_deterministic", lambda _: False)
+    disturbed(script, savepoint_every=3)
+    assert len(verdicts) == 1 and verdicts[0].startswith(told)
+
+
+def test_gradients_within_rounding_clear_no_suspicion_and_other_numbers_of_a_restart_leave_the_verdict_open():
+    def result(results, is_new_launch=False, **found):
+        return verdict(results, Context(verified=["weights"], **found), is_new_launch=is_new_launch).result
+
+    assert result({"update of a": Result.CLOSE}, suspicion="a hook") is Result.DIFFERS
+    assert result({"update of a": Result.EXACT, "weights": Result.EXACT}, suspicion="a hook") is Result.EXACT
+    assert [result({}, each, changed="`scale`") for each in (False, True)] == [Result.UNCHECKED, Result.EXACT]
+
+
+@pytest.mark.parametrize(("warn_only", "tolerance"), [(False, 1e-5), (True, 2e-2)])
+def test_kernels_that_only_warn_count_as_nondeterministic(monkeypatch, warn_only, tolerance):
+    monkeypatch.setattr(torch, "are_deterministic_algorithms_enabled", lambda: True)
+    monkeypatch.setattr(torch, "is_deterministic_algorithms_warn_only_enabled", lambda: warn_only)
+    assert fingerprint._tolerance(SimpleNamespace(is_cpu=False, dtype=torch.float32)) == tolerance

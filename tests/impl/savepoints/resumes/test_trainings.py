@@ -35,7 +35,7 @@ def test_each_fold_resumes_and_earlier_ones_give_their_results_without_training_
     expected = folds(untracked, calm)
     assert disturbed(folds) == expected
     assert next(_visits("updates")) == 9 + 4 + 6
-    assert warned() == [] and set(verdicts) == {"unchecked"}
+    assert warned() == [] and set(verdicts) == {"exact"}
 
 
 def skipping(track, fault, numbers, done):

@@ -170,6 +170,11 @@ class Baseline:
                 self._changed[key] = each
         return list(self._changed.values())
 
+    @property
+    def changed(self) -> Iterable[int]:
+        """The ids of the objects that `changes` has found so far."""
+        return self._changed.keys()
+
     def lost_changes(self) -> dict[str, str]:
         """What has changed and can only be named, by path: hooks, functools caches and environment variables."""
         return {path: what for path, (what, read, first) in self._probes.items() if read() != first}
