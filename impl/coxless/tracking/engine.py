@@ -26,6 +26,7 @@ from coxless.tracking.loops.feeds import Feed, Opened
 from coxless.tracking.loops.gradients import Gradients
 from coxless.tracking.loops.loops import RANGE
 from coxless.tracking.parts.part import Draft, LoopStart, Part, Resume
+from coxless.tracking.parts.timers import Timers
 from coxless.tracking.parts.tracked import GeneratorsPart, GradientsPart, ModelPart, ObjectsPart
 from coxless.tracking.parts.variables import InPlacePart, VariablesPart
 from coxless.tracking.resizing.loaders import Loaders
@@ -110,6 +111,7 @@ class SlotEngine:
             ModelPart(things, tensors, self._settings, warn),
             objects := ObjectsPart(things, self._objects, self._settings, self._restored, built, warn),
             in_place := InPlacePart(tensors, uncarried, self._signals, client.size),
+            Timers(client, warn),
             GradientsPart(tensors, wrappers),
             self._loaders,
             GeneratorsPart(client, self._objects, Streams(things.generators, device)),

@@ -21,6 +21,8 @@ ALLOWED = {
     ("savepoints/messages.py", "new_name"): "a part of a job's name, for people",
     ("savepoints/launcher/server.py", ""): "with the next: whether to warn of a file that the set-up has cut",
     ("tracking/resumes/paths.py", "_size"): "decides only that warning",
+    ("_internal/introspection/timers.py", ""): "the type of a script's timer",
+    ("_internal/introspection/timers.py", "read_clocks"): "a script's own timer goes on by the clock that it reads",
     ("runtime/housekeeping.py", "_beat_if_due"): "a label in the heartbeat: only people read it",
     ("cli/log.py", ""): "the import for the next",
     ("cli/log.py", "stamp"): "the times of --log-times, for people",

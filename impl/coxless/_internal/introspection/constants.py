@@ -1,5 +1,6 @@
 """The numbers that the set-up leaves for the loops. Only the script knows whether they may follow the world size."""
 
+import math
 from collections.abc import Iterable, Iterator, Mapping
 from types import CodeType, FrameType, FunctionType
 from typing import Any
@@ -8,6 +9,7 @@ from coxless._internal.introspection import frames
 from coxless._internal.introspection.flow import globals_read, is_module
 from coxless._internal.introspection.libraries import Without, is_script
 from coxless._internal.introspection.liveness import place_of
+from coxless._internal.introspection.timers import clock_of
 from coxless._internal.introspection.variables.kinds import Kind, fields, kind_of
 
 _SHOWN = 10
@@ -15,13 +17,16 @@ _LARGEST = 1e100
 """Python refuses to print an integer of thousands of digits."""
 
 
-def constants(frame: FrameType, objects: Mapping[str, Any], tracked: Iterable[object]) -> dict[str, str]:
+def constants(
+    frame: FrameType, objects: Mapping[str, Any], tracked: Iterable[object], since: float = math.inf
+) -> dict[str, str]:
     """The numbers that a script can read from the head of a loop on, by name, as a message prints them.
 
     Args:
         frame: That of the loop.
         objects: What the loop reaches, by path. Its functions read globals, and its configs have fields.
         tracked: The objects, or the attributes of one, that a resume has restored already.
+        since: The time.time() at which the set-up began. Its readings of a clock are left out.
     """
     code, home = frame.f_code, frames.package_of(frame.f_globals)
     functions = [each for each in objects.values() if type(each) is FunctionType and is_script(each.__globals__, home)]
@@ -41,7 +46,11 @@ def constants(frame: FrameType, objects: Mapping[str, Any], tracked: Iterable[ob
                 if (id(owner), key) not in restored:
                     found[f"{name}.{key}" if kind is Kind.OBJECT else f"{name}[{key!r}]"] = held[key]
     numbers = {name: value for name, value in found.items() if type(value) in (int, float) and abs(value) < _LARGEST}
-    return {name: f"{value:.4g}" if type(value) is float else str(value) for name, value in numbers.items()}
+    return {
+        name: f"{value:.4g}" if type(value) is float else str(value)
+        for name, value in numbers.items()
+        if not clock_of(value, since)
+    }
 
 
 def changes(before: Mapping[str, str], now: Mapping[str, str]) -> str:

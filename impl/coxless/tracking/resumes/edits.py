@@ -11,6 +11,7 @@ from itertools import islice
 from typing import Any
 
 from coxless._internal.introspection.constants import constants
+from coxless._internal.introspection.timers import clock_of
 from coxless._internal.pytorch.dtensors import local
 from coxless._internal.state import hyperparameters
 from coxless._internal.state.changes import UNKNOWN, Change, Text, applied, compare, listed, noteworthy, table
@@ -63,9 +64,13 @@ class Edits(Part):
         self._built: Tree = built.settings | {
             "values": {name: each for name, each in built.objects["own"]["values"].items() if _is_number(each)},
             "objects": _numbers_of_objects(things, built.objects["own"]["others"] | built.large),
-            "layers": _numbers_of_layers(things),
+            "layers": _numbers_of_layers(things, client.began),
             "is fresh": not self._has_moments(),  # else the script has loaded a checkpoint of its own
         }
+        for kind in ("values", "objects"):  # the reading of a clock is no edit
+            self._built[kind] = {
+                key: each for key, each in self._built[kind].items() if not clock_of(each, client.began)
+            }
         self._then: Tree = {}
         """The same record from the savepoint. That of an older version lacks some keys."""
         self._is_fresh = self._is_edit = self._applies = self._had_moments = False
@@ -197,7 +202,7 @@ class Edits(Part):
     def begin_loop(self, loop: LoopStart, resume: Resume | None) -> None:
         """Note the numbers that the first loop can read."""
         if self._constants is None and loop.frame is not None:
-            read = partial(constants, loop.frame, loop.carrier.objects, loop.left_alone)
+            read = partial(constants, loop.frame, loop.carrier.objects, loop.left_alone, self._client.began)
             self._constants, self._read_constants = read(), read if resume else None
 
     def settle(self, resume: Resume) -> None:
@@ -217,7 +222,9 @@ class Edits(Part):
         if client.replays and not client.rank and (changed := [each for each in carried if each.applies]):
             self._warn(_OTHER_NUMBERS, listed(changed))
         if self._is_fresh and not resume.resized:
-            layers = _observed(self._then["layers"], self._built["layers"], _numbers_of_layers(self._things))
+            layers = _observed(
+                self._then["layers"], self._built["layers"], _numbers_of_layers(self._things, client.began)
+            )
             told = [each for each in layers if not (context.has_other_batches and "batch_size" in each.name)]
             (context.changes if self._is_edit else carried).extend(told)
         context.changed = listed([each for each in carried if each.applies])
@@ -283,11 +290,12 @@ def _numbers_of_objects(things: Things, states: Mapping[str, Any]) -> dict[Path,
     }
 
 
-def _numbers_of_layers(things: Things) -> dict[str, list[float]]:
+def _numbers_of_layers(things: Things, since: float) -> dict[str, list[float]]:
     """Such as the rate of a dropout: for each class and attribute, the values that it has."""
     found = defaultdict(set)
     for owner in (*(module for _, module in things.named_modules()), *things.loaders.values()):
         for key, value in getattr(owner, "__dict__", {}).items():
-            if type(value) in (int, float) and math.isfinite(value) and not key.startswith(_OF_THE_PROCESS):
+            is_number = type(value) in (int, float) and math.isfinite(value)
+            if is_number and not key.startswith(_OF_THE_PROCESS) and not clock_of(value, since):
                 found[f"{type(owner).__name__}.{key}"].add(value)
     return {name: sorted(values) for name, values in found.items()}

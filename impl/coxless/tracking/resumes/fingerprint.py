@@ -78,7 +78,7 @@ def of_weights(parameters: Mapping[str, Tensor]) -> Entry:
 
 def of_state(name: str, optimizer: Optimizer) -> Entry:
     """Before an optimizer's step. No gradient has entered its state yet, so that repeats with any kernels."""
-    tensors, counters = defaultdict(list), defaultdict[str, float](float)
+    tensors, counters = defaultdict[str, list[Tensor]](list), defaultdict[str, float](float)
     for key, value in (pair for each in (optimizer, *optimizers_within(optimizer).values()) for pair in _state(each)):
         if isinstance(value, Tensor) and (value.is_floating_point() or value.is_complex()):
             tensors[key] += _sums(value)[:1]
