@@ -334,6 +334,7 @@ class SlotEngine:
         self._phase(lambda part: part.verify(resume))
         self._resume, self._resumes_checkpoint = None, client.is_new_launch and not client.replays
         self.count, self._steps, self.gradients.pending = 1, self.gradients.steps, False
+        self.gradients.has_stepped |= client.step > 0
         self._apply_timeouts()
         client.running()
         if number is not None:

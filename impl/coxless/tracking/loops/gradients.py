@@ -17,20 +17,22 @@ class Gradients:
         self._optimizes = bool(optimizers)
         self.steps = 0
         self.pending = False
+        self.has_stepped = False
+        """Whether an optimizer has, in this process or before the savepoint that it resumes."""
         self.in_epochs = False
         """Whether the iterations hold whole passes over a loader."""
         self.on_step: Callable[[Optimizer], None] = lambda optimizer: None
 
     def stepped(self, optimizer: Optimizer) -> None:
         """A tracked optimizer has made a step."""
-        self.steps, self.pending = self.steps + 1, False
+        self.steps, self.pending, self.has_stepped = self.steps + 1, False, True
         self.on_step(optimizer)
 
     def iteration_ended(self, steps_before: int) -> None:
         """An iteration of a training loop is over. steps_before: `steps` at its start."""
         if self.steps == steps_before:
             self.pending, self.idle = self._optimizes, self.idle + 1
-            if self.pending and self.idle == (_LONG_IN_EPOCHS if self.in_epochs else _LONG) and not self.steps:
+            if self.pending and self.idle == (_LONG_IN_EPOCHS if self.in_epochs else _LONG) and not self.has_stepped:
                 self._warn(
                     "No tracked optimizer has stepped in %d iterations, so their gradients count as being accumulated, "
                     "and no savepoint is taken. If the script updates its weights by other means, track no optimizer.",
