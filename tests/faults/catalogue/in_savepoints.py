@@ -11,6 +11,10 @@ IDENTITY = "impl/savepoints/machines/test_identity.py::"
 SHAPES = "impl/tracking/tracked/test_shapes.py::"
 PARTS = "impl/tracking/tracked/test_parts.py::"
 CHECK = "impl/savepoints/resumes/test_check.py::"
+EDITS = "impl/savepoints/resumes/test_edits.py::"
+PATCHES = "impl/savepoints/resumes/test_patches.py::"
+TIMERS = "impl/savepoints/resumes/test_timers.py::"
+GENERATED = "impl/savepoints/resumes/test_generated_edits.py::"
 RESIZED = "impl/savepoints/resizing/test_jobs.py::"
 DECORATOR = "impl/savepoints/front_ends/reentry/test_decorator.py::"
 TREES = "impl/tracking/test_trees.py::"
@@ -115,6 +119,34 @@ FAULTS: tuple[Fault, ...] = (
         "abs(new_total - total) <= 10 * margin + tolerance * abs(total)", "True",
         "gradients with the other sign pass the check of a resume",
         (f"{CHECK}test_rounding_is_tolerated_and_a_sign_or_a_factor_is_not",)),
+    Fault("_internal.pytorch.state_dicts:_dummy_steps",
+        "afterwards.callback(optimizer.state.clear)", "pass",
+        "a look at an empty optimizer counts as its first step",
+        (f"{PATCHES}test_a_state_dict_that_steps_and_draws_changes_nothing_even_while_one_optimizer_is_empty",)),
+    Fault("tracking.resumes.deletions:Deletions._delete",
+        "self._missed.get(name, -1)", "-1",
+        "a stop file that a lost step has consumed is found too early",
+        (f"{PATCHES}test_a_flag_file_is_found_only_at_the_step_at_which_it_was_there",)),
+    Fault("_internal.state.changes:compare",
+        "_same(saved[key], then[key])", "True",
+        "an edit overwrites what the training has changed",
+        (f"{EDITS}test_an_edit_applies_exactly_where_the_training_has_changed_nothing",)),
+    Fault("tracking.loading.edited:moved",
+        'recorded["consumed"] * sizes[0] // sizes[1]', 'recorded["consumed"]',
+        "with half the batch size a pass repeats half of its samples",
+        (f"{GENERATED}test_each_launch_ends_as_with_the_scripts_own_checkpoint",)),
+    Fault("tracking.resumes.fingerprint:_states",
+        "repr(old) != repr(new)", "False",
+        "with nondeterministic kernels lost moments pass the check",
+        (f"{CHECK}test_with_nondeterministic_kernels_lost_moments_differ_and_noise_does_not",)),
+    Fault("tracking.resumes.inputs:differs",
+        "then[0] != now[0]", "False",
+        "permuted labels are called exact after a stop",
+        (f"{CHECK}test_a_resume_after_the_last_loop_compares_what_the_set_up_has_computed",)),
+    Fault("tracking.parts.timers:Timers.settle",
+        "is_new_launch and places", "False",
+        "each later job of a chain finds its time used up",
+        (f"{TIMERS}test_each_launch_gets_its_own_time_limit_and_a_restart_does_not",)),
     Fault("tracking.resizing.weighting:Weighting._weighted",
         "loss if weight == 1 else loss * weight", "loss",
         "after a resize, the samples of a rank with a smaller batch weigh more",
