@@ -15,7 +15,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from coxless._internal.patching import wrapped
+from coxless._internal.patching import wrapped_builtin
 from coxless.protocol.variables import path_variable
 from coxless.runtime.crew.launchers import MEMBER_FILE
 from coxless.savepoints.client import Client
@@ -86,7 +86,7 @@ class Deletions(Part):
     @contextmanager
     def installed(self) -> Iterator[None]:
         """Wrap `os.remove` and `os.unlink` within the block. `Path.unlink` calls the latter."""
-        with wrapped(os, "unlink", self._delete), wrapped(os, "remove", self._delete):
+        with wrapped_builtin(os, "unlink", self._delete), wrapped_builtin(os, "remove", self._delete):
             yield
 
     def wrote(self, path: str) -> None:

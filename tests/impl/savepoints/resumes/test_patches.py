@@ -6,6 +6,7 @@ import random
 import shutil
 import signal
 import sys
+from multiprocessing.reduction import ForkingPickler
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -165,6 +166,9 @@ def test_the_journal_beside_the_launcher_tells_a_new_process_of_a_deletion(tmp_p
     for restarted in (False, True):
         with Deletions(SimpleNamespace(rank=0, restarted=restarted, tick=0, resume=(), replays=False)).installed():
             assert [consumed(file), consumed(file), consumed(tmp_path / "other")] == [True, False, False]
+            assert (
+                ForkingPickler.loads(ForkingPickler.dumps(os.remove)) is os.remove and os.unlink in os.supports_dir_fd
+            )
 
 
 def test_ctrl_c_waits_for_the_end_of_a_savepoint():
