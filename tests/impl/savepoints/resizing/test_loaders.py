@@ -9,8 +9,14 @@ import torch
 from torch.utils.data import DataLoader, DistributedSampler
 
 from coxless.errors import StateMismatchError
+from coxless.tracking.parts.part import Draft, Resume
 from coxless.tracking.resizing.loaders import Loaders
 from coxless.tracking.state.things import Things
+
+
+def saved_by(loaders, loop):
+    loaders.save(draft := Draft({}, {}, None, loop))
+    return draft.own["loaders"]
 
 
 @pytest.mark.parametrize(
@@ -29,9 +35,9 @@ def test_the_first_start_fixes_the_global_batch(starts, expected, monkeypatch):
         things.add(DataLoader(range(96), 6, sampler=DistributedSampler(range(96), size, 0)))
         client = SimpleNamespace(rank=0, size=size, full_size=full_size, resume=list(saved))
         loaders = Loaders(client, things, lambda text, *_: said.append(text))
-        loaders.load({"loaders": saved, "lengths": {}}, None)
+        loaders.load(Resume(None, {"loaders": saved, "lengths": {}}, None, None))
         found += [size * len(next(feed.cursor.begin())) for feed in loaders.feeds.values()]
-        saved = loaders.state_dict(None)
+        saved = saved_by(loaders, None)
     assert found == expected
     assert any("The job begins with" in each for each in said) == (starts[0] == (2, 4))
 
@@ -45,14 +51,13 @@ def boundaries(size, accumulated, length, saved=None):
     opened = feed.open(sys._getframe(), lazily=True)
     if saved:
         old = Old([{"own": {"loaders": saved}}] * 4)
-        loaders.load({"loaders": saved, "lengths": {}}, old)
-        feed.resume(saved[feed.name], opened)
-        loaders.resumed()
+        loaders.load(resume := Resume(None, {"loaders": saved, "lengths": {}}, old, None, loop=(feed, opened)))
+        loaders.restore(resume)
     while True:
         while opened.consumed < length:
             feed.next(opened)
             if opened.consumed % accumulated == 0 or opened.consumed == length:
-                yield loaders.state_dict((feed, opened)) if loaders.check_accumulation() else None
+                yield saved_by(loaders, (feed, opened)) if loaders.check_accumulation() else None
         assert next(opened.iterator, None) is None
         loaders.check_accumulation()
         opened = feed.open(sys._getframe(), lazily=True)
