@@ -169,7 +169,7 @@ class SlotEngine:
 
     def _open(self) -> Resume:
         client, old, resized = self._client, None, None
-        names = Names(self._settings.modules)
+        names = Names(self._settings.modules, self._tensors.parameters)
         if self.resized:
             old = OldRanks(client.resume, client.rank, client.size, names.translate)
             self._check_names(old[old.donor])

@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Iterable, Iterator, Mapping
+from functools import partial
 from types import CodeType, FrameType, FunctionType
 from typing import Any
 
@@ -51,6 +52,24 @@ def constants(
         for name, value in numbers.items()
         if not clock_of(value, since)
     }
+
+
+def bound_numbers(function: object) -> dict[str, Any]:
+    """The numbers that a function or a partial has besides its arguments: keywords, closure, globals and literals."""
+    found: dict[str, Any] = {}
+    if isinstance(function, partial):
+        found = {f"args[{number}]": each for number, each in enumerate(function.args)} | function.keywords
+    elif type(function) is FunctionType:
+        code = function.__code__
+        found = {name: function.__globals__.get(name) for name in globals_read(code)}
+        for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
+            found[name] = fields(cell).get("cell_contents")
+        for name, owner in list(found.items()):  # a config
+            if kind_of(type(owner)) in (Kind.OBJECT, Kind.MAPPING):
+                found |= {f"{name}.{key}": fields(owner)[key] for key in _words(code) if key in fields(owner)}
+        literals = (each for each in code.co_consts if type(each) in (int, float))
+        found |= {f"literals[{number}]": each for number, each in enumerate(literals)}
+    return {name: each for name, each in found.items() if type(each) in (int, float)}
 
 
 def changes(before: Mapping[str, str], now: Mapping[str, str]) -> str:

@@ -90,6 +90,8 @@ def _rescheduled(saved: Any, new: Any) -> Iterator[tuple[tuple[int, float], floa
             yield from _rescheduled(saved[key], new[key])
     elif saved.get("last_epoch", 0) > 0:
         old_part, part = _active(saved), _active(new)
+        if "gamma" in old_part and "gamma" in part:  # a new factor is for the decays to come
+            part = {**part, "gamma": old_part["gamma"]}
         groups = zip(saved[LAST_RATES], old_part["base_lrs"], part.get("base_lrs", ()), strict=False)
         for number, (rate, old_base, base) in enumerate(groups):
             then, now = _shape(old_part, float(old_base)), _shape(part, float(base))

@@ -3,7 +3,7 @@
 check.py        gives each resume its verdict, and compares a step that runs again. Start here
 fingerprint.py  what is recorded, and how two records differ
 inputs.py       compares the data that the set-up has computed
-edits.py        applies what the user has edited; groups.py and names.py fit parameter groups and layer names
+edits.py        applies what the user has edited; with groups.py, names.py and lambdas.py for three kinds
 paths.py        warns of folders and files that the set-up treats differently
 job.py          `coxless.job_info`
 files.py        makes the script's own `torch.save` atomic

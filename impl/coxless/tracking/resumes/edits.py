@@ -23,10 +23,11 @@ from coxless.savepoints.client import Client
 from coxless.tracking.loops.engine import Moment, Tree
 from coxless.tracking.parts.part import Draft, LoopStart, Part, Resume
 from coxless.tracking.resizing.old_ranks import moments
+from coxless.tracking.resumes import lambdas
 from coxless.tracking.resumes.groups import members, regrouped
 from coxless.tracking.state.settings import Settings
 from coxless.tracking.state.tensors import Tensors
-from coxless.tracking.state.things import Things
+from coxless.tracking.state.things import Things, is_a
 
 _LEAVES = 256
 """So many values of one object's `state_dict` are compared."""
@@ -35,6 +36,10 @@ _HEADING = "The set-up builds other values than before the savepoint:"
 _NOT_APPLIED = (
     "Where a value is not applied, the saved one stays, %s. To change it, assign it within the training loop, or begin "
     "with an empty checkpoint folder."
+)
+_OTHER_PARTITION = (
+    "the ZeroRedundancyOptimizer %r has other parameters than in the checkpoint, so its moments lie on other ranks. "
+    "Give it the same ones, or begin with an empty checkpoint folder"
 )
 _OTHER_TRAINING = (
     "the script gives other values to %s than in the training that it has finished at this place. A search has to "
@@ -132,6 +137,7 @@ class Edits(Part):
                 group.update(at_track | {"params": group["params"]})
         buffers = {name: _digest(each) for name, each in self._tensors.non_persistent_buffers().items()}
         built |= self._settings.flags() | {"groups": groups, "assigned": late, "buffers": buffers}
+        built["lambdas"] = lambdas.numbers(self._things.schedulers, self._client.began)
         if resume is None or not self._then:
             return
         if self._is_edit:
@@ -162,6 +168,8 @@ class Edits(Part):
         then: Tree = members(self._then) if "frozen" in self._then else dict.fromkeys(now, UNKNOWN)
         changes = compare(then, saved, now, "the parameters of `{}`".format)
         for name in applied(changes):
+            if is_a(self._things.optimizers[name], "torch.distributed.optim", "ZeroRedundancyOptimizer"):
+                raise StateMismatchError(_OTHER_PARTITION % name)
             self._then = regrouped(self._then, name, self._built)
             for moment in moments(resume.own):
                 moment["settings"] = regrouped(moment["settings"], name, self._built)
@@ -206,9 +214,15 @@ class Edits(Part):
             self._constants, self._read_constants = read(), read if resume else None
 
     def settle(self, resume: Resume) -> None:
-        """An optimizer with a `load_state_dict` of its own has put back its old hyperparameters."""
-        if resume.context.is_edited:
+        """Give the optimizers the edited hyperparameters, and the rates of edited functions."""
+        if resume.context.is_edited:  # a `load_state_dict` of the optimizer's own has put back the old ones
             self._settings.load_groups(resume.own["settings"])
+        for name, now in self._built["lambdas"].items() if self._applies else ():
+            restored = lambdas.numbers(self._things.schedulers, self._client.began)[name]
+            then = self._then.get("lambdas", {}).get(name, {})
+            if changes := [each for each in _observed(then, now, restored) if each.applies]:
+                lambdas.recompute(self._things.schedulers[name])
+                resume.context.changes += changes
 
     def verify(self, resume: Resume) -> None:
         """Add the edits of variables and attributes, and log the table."""

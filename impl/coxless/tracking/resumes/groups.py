@@ -19,7 +19,10 @@ class Members(tuple[tuple[str | None, ...], ...]):
 
 def members(settings: Tree) -> dict[str, Members]:
     """Return those of each optimizer."""
-    return {name: Members(tuple(each["params"]) for each in own) for name, own in settings["groups"].items()}
+    return {
+        name: Members(tuple(sorted(each["params"], key=str)) for each in own)
+        for name, own in settings["groups"].items()
+    }
 
 
 def regrouped(settings: Tree, name: str, now: Tree) -> Tree:

@@ -14,15 +14,17 @@ _EXTRA = "extra state of "
 class Names:
     """Translates the saved names of modules, parameters and buffers."""
 
-    def __init__(self, modules: Iterable[str]) -> None:
-        """modules: the present names, each wrapper before the module within it."""
+    def __init__(self, modules: Iterable[str], parameters: Iterable[str]) -> None:
+        """Take the present names. Each wrapper comes before the module within it."""
+        self._parameters = {without_wrappers(each): each for each in parameters}
         self._modules = list(modules)
         self._inner = {without_wrappers(each): each for each in self._modules}
 
     def translate(self, tree: Tree) -> None:
         """Rename within a rank's tree."""
         own, shared = tree["own"], tree[SHARED]
-        if "settings" not in own:
+        tensors, evaluating = [*shared["parameters"], *shared["buffers"]], set(own["settings"]["evaluating"])
+        if list(map(self._tensor, tensors)) == tensors and evaluating.issubset(self._modules):
             return
         built = own.get("set-up", {}).get("built", {})
         by_tensor = shared["parameters"], shared["buffers"], shared["gradients"], built.get("buffers", {})
@@ -50,7 +52,7 @@ class Names:
         if not isinstance(name, str):
             return name
         module, _, own = name.rpartition(".")
-        return f"{self._module(module)}.{own}".removeprefix(".")
+        return self._parameters.get(without_wrappers(name)) or f"{self._module(module)}.{own}".removeprefix(".")
 
     def _object(self, name: str) -> str:
         return f"{_EXTRA}{self._module(name[len(_EXTRA) + 1 : -1])!r}" if name.startswith(_EXTRA) else name

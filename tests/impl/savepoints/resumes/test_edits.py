@@ -138,6 +138,17 @@ def test_a_block_may_gain_and_lose_a_wrapper(launch, warned, wrap):
     assert warned() == []
 
 
+def test_a_restart_keeps_the_mode_of_a_block_that_differs_from_its_wrappers():
+    def script(track, fault):
+        block = nn.Linear(1, 1)
+        model = checkpoint_wrapper(nn.Sequential(checkpoint_wrapper(block))).eval()
+        for step in track(model).range(2):
+            fault() if step else block.train()
+        return [each.training for each in model.modules()]
+
+    assert disturbed(script) == [False, False, False, True]
+
+
 class Stopper:
     def __init__(self, number):
         self.patience, self.waited, self.labels = number, number, {"cat": number}

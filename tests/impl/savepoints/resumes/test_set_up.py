@@ -70,6 +70,7 @@ SCHEDULES = {
     "polynomial": lambda optimizer, steps: lr_scheduler.PolynomialLR(optimizer, steps, 2.0),
     "linear": lambda optimizer, steps: lr_scheduler.LinearLR(optimizer, 1.0, 0.0, steps),
     "milestones": lambda optimizer, steps: lr_scheduler.MultiStepLR(optimizer, [steps // 2, steps - 1]),
+    "function": lambda optimizer, steps: lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / steps),
     "steps": lambda optimizer, steps: lr_scheduler.StepLR(optimizer, steps - 2),
     "longer warm-up": lambda optimizer, steps: lr_scheduler.SequentialLR(
         optimizer,
