@@ -1,6 +1,8 @@
 """The numbers that the set-up leaves for the loops. Only the script knows whether they may follow the world size."""
 
+import math
 from collections.abc import Iterable, Iterator, Mapping
+from functools import partial
 from types import CodeType, FrameType, FunctionType
 from typing import Any
 
@@ -8,6 +10,7 @@ from coxless._internal.introspection import frames
 from coxless._internal.introspection.flow import globals_read, is_module
 from coxless._internal.introspection.libraries import Without, is_script
 from coxless._internal.introspection.liveness import place_of
+from coxless._internal.introspection.timers import clock_of
 from coxless._internal.introspection.variables.kinds import Kind, fields, kind_of
 
 _SHOWN = 10
@@ -15,13 +18,16 @@ _LARGEST = 1e100
 """Python refuses to print an integer of thousands of digits."""
 
 
-def constants(frame: FrameType, objects: Mapping[str, Any], tracked: Iterable[object]) -> dict[str, str]:
+def constants(
+    frame: FrameType, objects: Mapping[str, Any], tracked: Iterable[object], since: float = math.inf
+) -> dict[str, str]:
     """The numbers that a script can read from the head of a loop on, by name, as a message prints them.
 
     Args:
         frame: That of the loop.
         objects: What the loop reaches, by path. Its functions read globals, and its configs have fields.
         tracked: The objects, or the attributes of one, that a resume has restored already.
+        since: The time.time() at which the set-up began. Its readings of a clock are left out.
     """
     code, home = frame.f_code, frames.package_of(frame.f_globals)
     functions = [each for each in objects.values() if type(each) is FunctionType and is_script(each.__globals__, home)]
@@ -41,7 +47,29 @@ def constants(frame: FrameType, objects: Mapping[str, Any], tracked: Iterable[ob
                 if (id(owner), key) not in restored:
                     found[f"{name}.{key}" if kind is Kind.OBJECT else f"{name}[{key!r}]"] = held[key]
     numbers = {name: value for name, value in found.items() if type(value) in (int, float) and abs(value) < _LARGEST}
-    return {name: f"{value:.4g}" if type(value) is float else str(value) for name, value in numbers.items()}
+    return {
+        name: f"{value:.4g}" if type(value) is float else str(value)
+        for name, value in numbers.items()
+        if not clock_of(value, since)
+    }
+
+
+def bound_numbers(function: object) -> dict[str, Any]:
+    """The numbers that a function or a partial has besides its arguments: keywords, closure, globals and literals."""
+    found: dict[str, Any] = {}
+    if isinstance(function, partial):
+        found = {f"args[{number}]": each for number, each in enumerate(function.args)} | function.keywords
+    elif type(function) is FunctionType:
+        code = function.__code__
+        found = {name: function.__globals__.get(name) for name in globals_read(code)}
+        for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
+            found[name] = fields(cell).get("cell_contents")
+        for name, owner in list(found.items()):  # a config
+            if kind_of(type(owner)) in (Kind.OBJECT, Kind.MAPPING):
+                found |= {f"{name}.{key}": fields(owner)[key] for key in _words(code) if key in fields(owner)}
+        literals = (each for each in code.co_consts if type(each) in (int, float))
+        found |= {f"literals[{number}]": each for number, each in enumerate(literals)}
+    return {name: each for name, each in found.items() if type(each) in (int, float)}
 
 
 def changes(before: Mapping[str, str], now: Mapping[str, str]) -> str:

@@ -24,13 +24,14 @@ from coxless._internal.introspection.callers import caller, is_called_from, is_c
 from coxless._internal.introspection.counting import counting_from
 from coxless._internal.introspection.frames import module_of
 from coxless._internal.patching import replaced
+from coxless._internal.pytorch.compiled import uncompiled_hook
 from coxless._internal.pytorch.loaders import ITERATOR_CLASS, batches_given
 from coxless.tracking.loading import passes
 from coxless.tracking.loading.anatomy import is_wrapper
 from coxless.tracking.loading.threads import gated
 from coxless.tracking.loops.iterators import OTHER_THREAD, Link, Pass
 from coxless.tracking.loops.loops import Loops
-from coxless.tracking.state.things import Things
+from coxless.tracking.state.things import Things, optimizers_within
 
 LONG = 200
 """Updates without a savepoint, after which the user is told."""
@@ -44,6 +45,9 @@ class Hooks:
         """outlived: the ids of the modules that an earlier call of the elastic function has trained."""
         self._loops, self._link, self._savepoints, self._warn = loops, link, loops.savepoints, loops.warn
         self._optimizers = set(map(id, things.optimizers.values()))
+        containers = [each for each in things.others.values() if id(each) in self._optimizers]
+        self._contained = {id(inner) for each in containers for inner in optimizers_within(each).values()}
+        """The optimizers that a tracked one steps and saves."""
         self._schedulers = _with_parts([*things.schedulers.values(), *things.others.values()])
         cursors = [feed.cursor for feed in self._savepoints.feeds.values()]
         self._loaders = _with_parts(things.loaders.values()) | {id(each) for one in cursors for each in one.within()}
@@ -58,8 +62,8 @@ class Hooks:
         self._installed, self._replay = ExitStack(), ExitStack()
         install = self._installed.enter_context
         install(self._replay)
-        install(register_optimizer_step_post_hook(_uncompiled(self._after_step)))
-        for kind in _SCHEDULERS:
+        install(register_optimizer_step_post_hook(uncompiled_hook(self._after_step)))
+        for kind in _SCHEDULERS if things.optimizers else ():
             install(_preceded(kind, "step", self._before_schedule))
         for kind in dict.fromkeys([DataLoader, *map(type, things.loaders.values())]):
             if hasattr(kind, "__iter__"):
@@ -80,6 +84,8 @@ class Hooks:
     def _after_step(self, optimizer: Optimizer, *_: object) -> None:
         loops, gradients = self._loops, self._savepoints.gradients
         if id(optimizer) not in self._optimizers:
+            if id(optimizer) in self._contained:
+                return
             self._warn(
                 "The script steps an optimizer (%s) that is not tracked. Its state begins anew after a fault: make it "
                 "before coxless.track(), and name it there.",
@@ -210,12 +216,6 @@ def warning_of_use(has_later_weights: Callable[[nn.Module], bool], warn: Callabl
         _preceded(nn.Module, "__reduce_ex__", used),  # deepcopy
     ):
         yield
-
-
-def _uncompiled(hook: Callable[..., None]) -> Callable[..., None]:
-    """As `torch.compiler.disable`, whose wrapper costs more than the hook in a step that is not compiled."""
-    disabled, is_compiling = torch.compiler.disable(hook), torch.compiler.is_compiling
-    return lambda *arguments: disabled(*arguments) if is_compiling() else hook(*arguments)
 
 
 def _with_parts(things: Iterable[Any]) -> set[int]:

@@ -1,8 +1,11 @@
 """What surrounds a resume: its check, and the set-up that runs again.
 
-check.py        records the first step after each savepoint, and compares it after a fault. Start here
+check.py        gives each resume its verdict, and compares a step that runs again. Start here
 fingerprint.py  what is recorded, and how two records differ
-set_up.py       what the set-up has made differently this time: hyperparameters and folders
+inputs.py       compares the data that the set-up has computed
+edits.py        applies what the user has edited; with groups.py, names.py and lambdas.py for three kinds
+paths.py        warns of folders and files that the set-up treats differently
 job.py          `coxless.job_info`
-files.py        the script's own checkpoints: atomic saves, and deletions that run again
+files.py        makes the script's own `torch.save` atomic
+deletions.py    lets a repeated step delete a file again
 """

@@ -6,14 +6,17 @@ from typing import Any, Self
 import torch
 from torch import Tensor, nn
 
+from coxless._internal.introspection.variables.snapshot import storage_of
 from coxless._internal.pytorch.dtensors import is_dtensor, local
 from coxless._internal.pytorch.private import buffers_of, non_persistent_buffers_of, own_parameters_of
 from coxless._internal.state.buffers import put_buffer
-from coxless._internal.trees.mapping import mapped
+from coxless._internal.trees.mapping import mapped, mapped_with_paths
+from coxless._internal.trees.pieces import same_bits
 from coxless.errors import StateMismatchError
 from coxless.savepoints import trees
 from coxless.savepoints.slots import Reader, Stored, tensor_of
 from coxless.tracking.state.parameters import Parameters, parameters_of
+from coxless.tracking.state.subclasses import put_together, taken_apart
 from coxless.tracking.state.things import Things, is_a
 
 _ADVICE = "Build the same model in each start, or begin with an empty checkpoint folder"
@@ -105,12 +108,20 @@ class Tensors(Parameters):
             if not isinstance(key, Tensor):
                 yield (key,), entries
             elif id(key) in self.names:
-                yield self.names[id(key)], entries
+                yield self.names[id(key)], taken_apart(entries)
 
     def _buffers(self) -> Iterator[tuple[str, nn.Module, str, Tensor | None]]:
         for prefix, module in self._things.named_modules():
             for own, buffer in buffers_of(module).items():
                 yield f"{prefix}.{own}" if prefix else own, module, own, buffer
+
+    def non_persistent_buffers(self) -> dict[str, Tensor]:
+        """The dense buffers that the modules' `state_dict` leaves out."""
+        return {
+            name: each
+            for name, module, own, each in self._buffers()
+            if own in non_persistent_buffers_of(module) and each is not None and _has_numbers(each) and storage_of(each)
+        }
 
     def weights(self) -> dict[str, Tensor]:
         """What the modules' `state_dict` has, without a call of that, which may be a collective."""
@@ -169,8 +180,24 @@ class Tensors(Parameters):
                 own = {self.names.get(id(each)): each for each in parameters_of(optimizer)}
                 optimizer.state.clear()
                 for key, entries in state["optimizers"][name].items():
-                    if isinstance(key, tuple) or key in own:
-                        optimizer.state[key[0] if isinstance(key, tuple) else own[key]] = saved.copied(entries)
+                    if isinstance(key, tuple):
+                        optimizer.state[key[0]] = saved.copied(entries)
+                    elif key in own:
+                        optimizer.state[own[key]] = put_together(saved.copied(entries), own[key])
+
+    def first_difference(self, state: Mapping[str, Any]) -> str:
+        """Name a parameter or a tensor of an optimizer that has other bits than in a saved state; or return ""."""
+        own, live, saved = self.state_dict(), dict[str, Tensor](), dict[str, Tensor]()
+        for tree, found in ((own, live), (state, saved)):
+            mapped_with_paths(tree["parameters"], found.__setitem__, path="parameters")
+            for name, optimizer in self._things.optimizers.items():
+                members = {self.names.get(id(each)) for each in parameters_of(optimizer)}
+                entries = {key: each for key, each in tree["optimizers"].get(name, {}).items() if key in members}
+                mapped_with_paths(entries, found.__setitem__, path=f"{name}.state")
+        for path, view in saved.items():
+            if path not in live or (storage_of(live[path]) and not same_bits(local(live[path]).detach(), view)):
+                return f"`{path}`"
+        return ""
 
 
 def _reshard(things: Things) -> None:
