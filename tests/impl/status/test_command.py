@@ -78,7 +78,7 @@ def test_another_kind_of_server_gets_one_error_and_no_backtrace(words):
 def test_watching_goes_on_while_the_store_is_away(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """With --json, each look is a line."""
 
-    class Flaky(source.Source):
+    class Flaky(command.JobSource):
         asked = 0
 
         def ask(self, question: Any) -> Any:
@@ -89,7 +89,7 @@ def test_watching_goes_on_while_the_store_is_away(address: str, monkeypatch: pyt
                 raise KeyboardInterrupt
             return super().ask(question)
 
-    monkeypatch.setattr(command, "Source", Flaky)
+    monkeypatch.setattr(command, "JobSource", Flaky)
     monkeypatch.setattr(command, "PAUSE", 0.0)
     said = status(address, "--watch", "--json")
     assert [json.loads(line)["state"] for line in said.stdout.splitlines()] == ["empty", "empty"]

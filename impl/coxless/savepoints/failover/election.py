@@ -85,7 +85,10 @@ def decide(survey: Survey) -> Propose | Wait | GiveUp:
         if not term.roster.digest and any(answers.get(each) is not Role.BYSTANDER for each in missing):
             delay = 1.0  # they are on their way to the new store
     elif Role.FOLLOWER in answers.values():
-        return Wait()
+        cut = (
+            f"this machine cannot reach the store on {term.peer(term.host).host}, although others can. Check that link"
+        )
+        return Wait(cut * (survey.overdue >= _HALF_WAITS))
     elif survey.me not in term.members:
         return Wait("the job has gone on without this machine, and its store cannot be reached. Check the network")
     else:
@@ -153,6 +156,8 @@ def _obstacle(survey: Survey) -> str:
     training = [each.member in survey.answers for each in term.voters if each.ranks]
     if 2 * sum(training) < len(training):
         return f"{text}. Restore the network: the job has no --checkpoint, and they hold a part of its state"
+    if term.tiebreaker in survey.refusing and term.peer(term.tiebreaker).replaces is not Replacement.NONE:
+        text += f". If the launcher at {term.endpoint} was killed, start it again on that host"
     return (
         f"{text}. Restore the network, or if they are gone, stop the job and resume it from the saved state. A job "
         "with --checkpoint decides this by itself"

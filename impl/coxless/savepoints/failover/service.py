@@ -140,7 +140,7 @@ class Failover:
         while self._looks < looks + 2 and not self._closed.wait(_QUICK_TICK):
             self.wake()
         if self.voter.term is not None and not self.is_host and not (self._host_beat() and self._hears_host()):
-            return "the job has lost its store, and its machines have not chosen another one yet"
+            return "the job has lost its store, and its machines have not chosen another one: see their logs"
         return ""
 
     @property

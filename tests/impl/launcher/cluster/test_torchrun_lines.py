@@ -20,7 +20,8 @@ def test_node_0_may_start_last_and_its_store_stays_until_the_others_end(cluster:
     cluster.until(lambda: "waiting up to 600 s for the launcher at h0:1234" in second.output, "node 1 waits")
     first = h0.start(f"{line} --node_rank 0 {SAY}")
     cluster.until(lambda: "the store stays" in first.output and "is 3 of 4" in second.output, "node 0 waits")
-    assert [line.split()[3] for line in h0.run("ss -Hltn").splitlines()] == [f"{h0.address}:1234"]
+    store, elections = sorted(line.split()[3] for line in h0.run("ss -Hltn").splitlines())
+    assert (store, elections.partition(":")[0]) == (f"{h0.address}:1234", h0.address)
     (cluster.folder / "go").touch()
     assert (first.wait(), second.wait()) == (0, 0)
     assert "[rank 1] is 1 of 4 at h0:1234" in first.output

@@ -48,7 +48,9 @@ def test_the_first_of_the_others_takes_the_store_at_once_and_the_second_gives_it
 
 
 def test_the_store_stays_while_some_machine_hears_its_host():
-    assert decide(Survey(term(), "b", {"b": Role.CANDIDATE, "c": Role.FOLLOWER}, 9.0)) == Wait()
+    seen = Survey(term(), "b", {"b": Role.CANDIDATE, "c": Role.FOLLOWER}, 0.0)
+    assert decide(seen) == Wait()
+    assert "the store on host-a, although others can" in decide(seen._replace(overdue=9.0)).obstacle
 
 
 @pytest.mark.parametrize(("names", "side"), [("abc", "a"), ("abc", "c"), ("ab", "b")])
