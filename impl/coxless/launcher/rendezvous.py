@@ -511,7 +511,8 @@ class _Node:
         while waits():
             watch.read()
             running = sorted(set(watch.running().values()))
-            to_come = serves and self._code == 0 and time.monotonic() < self._deadline
+            is_at_endpoint = serves and self.store == self._first_store  # a moved one has no key of a lost machine
+            to_come = is_at_endpoint and self._code == 0 and time.monotonic() < self._deadline
             if running or (to_come and watch.seen() < self._rendezvous.least):
                 needed = time.monotonic()
             else:  # the spares have to see the end, but the key of a dead one stays

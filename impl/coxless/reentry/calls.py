@@ -42,7 +42,8 @@ class Calls:
         self.options, self._address = options, address or ""
         self.has_failed, self.has_own_launcher = False, not address
         self._client: ElasticClient | None = None
-        self._store: Store | None = None
+        self._store: tuple[str, Store] | None = None
+        """With its address, since it may move."""
         self._returned: list[list[Any]] = []
         """See `results.kept`."""
         self._sites: list[str] = []
@@ -160,9 +161,9 @@ class Calls:
         """The groups use only clones of it, so it need not be connected any more."""
         if client.size == 1:
             return HashStore()
-        if self._store is None:
-            self._store = connect(client.store, timeout=self._timeout)
-        return self._store
+        if self._store is None or self._store[0] != client.store:
+            self._store = client.store, connect(client.store, timeout=self._timeout)
+        return self._store[1]
 
     def _judged(self, error: Exception | None, step: int, *, in_set_up: bool) -> Exception | None:
         """Log an error of the script. Raises it if the process has to end, so that only this rank is restarted."""

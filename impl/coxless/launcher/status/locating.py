@@ -1,6 +1,7 @@
 """Finds the store of a job from its checkpoint folder or any of its machines, and follows it when it moves."""
 
 import os
+import socket
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -63,8 +64,8 @@ class JobSource(Source):
             with suppress(StoreUnreachableError):
                 return super().ask(question)
         raise StoreUnreachableError(
-            f"the job's store at {found} cannot be reached. If its machine is lost, the others move it after the "
-            "heartbeat timeout"
+            f"the job's store at {found} cannot be reached. If its machine is lost, a job with a torchrun line moves "
+            "it after the heartbeat timeout"
         )
 
     def _follow_term(self) -> None:
@@ -120,6 +121,8 @@ def _store_in(folder: Place) -> tuple[str, Term | None]:
             return look.result()
     except FileNotFoundError:
         pass
+    except StoreUnreachableError:
+        raise
     except OSError as error:
         raise StoreUnreachableError(f"the folder {folder} cannot be read: {error}") from None
     raise StoreUnreachableError(
@@ -131,4 +134,9 @@ def _read_store(folder: Place) -> tuple[str, Term | None]:
     if (term := Witness(folder).latest()) is not None:
         return term.store, term
     owner = read_owner(folder)
-    return next((each.store for each in read_leases(folder).values() if each.job == owner.job), ""), None
+    lease = next((each for each in read_leases(folder).values() if each.job == owner.job), None)
+    if lease is None or lease.process.is_alive() is False:
+        return "", None
+    if is_local(lease.store) and lease.host != socket.gethostname():
+        raise StoreUnreachableError(f"only {lease.host} reaches the store of that job: run coxless status there")
+    return lease.store, None

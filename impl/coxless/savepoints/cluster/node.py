@@ -24,6 +24,7 @@ from coxless.savepoints.cluster.messenger import POLL, Fingerprints, Messenger
 from coxless.savepoints.cluster.planning import Fallback
 from coxless.savepoints.cluster.records import Ending, Machine, Pause, Plan, Report
 from coxless.savepoints.cluster.wire import Wire
+from coxless.savepoints.failover.witness import Witness
 from coxless.savepoints.interval import mirror_cost
 from coxless.savepoints.launcher.archiver import Archiver, Progress
 from coxless.savepoints.launcher.driver import Driver
@@ -97,8 +98,10 @@ class Node:
 
     def start(self) -> None:
         """Take part until the launcher has left."""
-        if self.archiver.folder is not None:
-            self._lease = Leaseholder(self._driver, self.archiver.folder)
+        if (folder := self.archiver.folder) is not None:
+            self._lease = Leaseholder(self._driver, folder)
+            if (failover := self._driver.job.failover) is not None:  # an elastic function may only now have named it
+                failover.voter.witness, folder.fence = Witness(folder.path), failover.voter.fence
         threads = {"commits": self._run, "notices": self.messenger.run}
         for name, run in (threads if self._driver.job.alone else threads | {"link": self.messenger.watch_link}).items():
             threading.Thread(target=self._guarded, args=(run,), name=f"coxless-{name}", daemon=True).start()

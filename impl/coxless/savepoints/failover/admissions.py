@@ -27,7 +27,7 @@ class Admissions:
             voters = {each.member: each for each in peers if each}
             voters.setdefault(term.host, term.peer(term.host)._replace(ranks=0, nonce=""))
             roster = asked.roster._replace(owner=asked.roster.owner or roster.owner)
-        spare = self._spare(store)
+        spare = None if roster.owner else self._spare(store)
         # Only the spare that votes renews its offer, so that of another one is from before this term.
         wanted = with_spare(tuple(voters.values()), spare and (old_spare or spare))
         return (term, roster, wanted) if roster.digest and (roster, wanted) != (term.roster, term.voters) else None

@@ -5,8 +5,10 @@ import os
 from types import SimpleNamespace
 
 import pytest
+from click.testing import CliRunner
 
 from coxless._internal.processes import ProcessId
+from coxless.cli.store_commands import status
 from coxless.savepoints.checkpoints import ownership
 from coxless.savepoints.checkpoints.ownership import FolderTakenError, Lease, Owner, Stage
 
@@ -72,3 +74,11 @@ def test_on_the_same_host_the_process_decides_unless_the_folder_is_a_copy(acquir
 def test_the_owner_of_the_last_release_is_read_and_a_damaged_one_names_no_job(tmp_path, content, owner):
     (tmp_path / ".owner").write_bytes(content)
     assert ownership.read_owner(tmp_path) == owner
+
+
+@pytest.mark.parametrize(("job", "said"), [("a", "only there reaches the store"), ("b", "no running job")])
+def test_status_says_why_a_folder_leads_to_no_store(tmp_path, job, said):
+    ownership.write_owner(tmp_path, Owner(job))
+    (tmp_path / ".lease-1").write_text(json.dumps(OTHER._replace(store="127.0.0.1:1")))
+    result = CliRunner().invoke(status, [str(tmp_path)])
+    assert result.exit_code == 1 and said in result.output

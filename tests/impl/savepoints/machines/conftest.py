@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from coxless.stores.listening import bind
 from coxless.stores.server import start_server
 from tests.impl.savepoints.jobs import SCRIPTS
 from tests.tiers.polling import until
@@ -64,7 +65,13 @@ class Launcher:
 class Machines:
     def __init__(self, folder, store):
         self.folder, self.store, self.launchers = folder, store, []
-        self.meeting = f"--store {store}"
+        self.meeting, self.reserved = f"--store {store}", None
+
+    def use_endpoint(self):
+        """Let node 0 run the store. Returns its address."""
+        self.reserved = bind("127.0.0.1", 0)
+        self.meeting = f"--master-addr 127.0.0.1 --master-port {self.reserved.getsockname()[1]}"
+        return f"127.0.0.1:{self.reserved.getsockname()[1]}"
 
     def job(self, script, flags, **variables):
         """Say what all launchers get. Returns `start`."""
@@ -97,6 +104,8 @@ def machines(tmp_path):
     with start_server() as server:
         made = Machines(tmp_path, server.address)
         yield made
+        if made.reserved:
+            made.reserved.close()
         for number, each in enumerate(made.launchers):
             each.kill()
             print(f"--- launcher {number}\n" + re.sub(r"\[rank \d+\] step.*\n", "", each.output))

@@ -1,34 +1,52 @@
 """A job survives the launcher of its store, and keeps its checkpoint folder to itself."""
 
 import json
-import signal
+import os
 
 import pytest
 from click.testing import CliRunner
 
 from coxless.cli.store_commands import status
+from coxless.savepoints.checkpoints.files import names_in
 from coxless.savepoints.checkpoints.ownership import Owner, write_owner
-from coxless.stores.listening import bind
+from coxless.stores.objects import locate
 from tests.impl.savepoints.jobs import real_jobs, unmodified
 
 pytestmark = real_jobs
 
 
-def test_the_store_moves_when_its_launcher_is_killed_and_a_replacement_at_the_old_address_finds_it(machines):
-    folder = machines.folder / "checkpoints"
-    with bind("127.0.0.1", 0) as reserved:
-        port = reserved.getsockname()[1]
-        machines.meeting = f"--master-addr 127.0.0.1 --master-port {port}"
-        flags = f"--nnodes 2 --nproc-per-node 1 --savepoint-every 2 --heartbeat-timeout 4 --checkpoint {folder}"
-        start = machines.job("layouts.py", flags, LAYOUT="zero", FAULTS="lose:0:7")
-        gone, survivor = start(0), start(1)
-        assert gone.wait() == -signal.SIGKILL
-        survivor.until("machine 0 .* is lost")
-        moved = survivor.until(r"store has moved to (\S+)")[1]
-        for place in (f"127.0.0.1:{port}", str(folder)):
-            assert json.loads(CliRunner().invoke(status, ["--json", place]).stdout)["store"] == moved
-        assert machines.finish(survivor, start(0)) == unmodified("layouts.py", 2, LAYOUT="zero")
-    assert [each.name for each in folder.glob(".*")] == [".owner"]
+@pytest.mark.long_after_first
+@pytest.mark.parametrize("storage", ["folder", "s3"])
+def test_the_store_moves_when_its_launcher_is_killed_and_a_replacement_finds_it(machines, request, storage):
+    folder = request.getfixturevalue("s3").url if storage == "s3" else machines.folder / "checkpoints"
+    endpoint, flags = (
+        machines.use_endpoint(),
+        f"--nnodes 2 --savepoint-every 2 --heartbeat-timeout 6 --checkpoint {folder}",
+    )
+    start = machines.job("paced.py", flags)
+    gone, survivor = start(0), start(1)
+    survivor.until(lambda: gone.told("checkpoint_saved", "position") + survivor.told("checkpoint_saved", "position"))
+    gone.kill()
+    survivor.until("machine 0 .* is lost")
+    moved = survivor.until(r"store has moved to (\S+)")[1]
+    for place in (endpoint, str(folder)):
+        assert json.loads(CliRunner().invoke(status, ["--json", place]).stdout)["store"] == moved
+    assert machines.finish(survivor, start(0)) == unmodified("paced.py", 2)
+    assert [name for name in names_in(locate(folder)) if name.startswith((".terms", ".lease"))] == []
+
+
+@pytest.mark.long
+def test_two_of_three_move_the_store_and_train_on_while_their_folder_hangs(machines):
+    machines.use_endpoint()
+    owner = machines.folder / "checkpoints/.owner"
+    flags = f"--nnodes 2:3 --savepoint-every 2 --heartbeat-timeout 4 --rejoin-timeout 0 --checkpoint {owner.parent}"
+    gone, survivor, _ = map(machines.job("paced.py", flags), range(3))
+    survivor.commits()
+    os.mkfifo(machines.folder / "pipe")
+    (machines.folder / "pipe").replace(owner)
+    gone.kill()
+    survivor.until("2 machines start 2 of 3")
+    assert survivor.commits() > survivor.told("job_starting", "position")[-1] > 0
 
 
 @pytest.fixture

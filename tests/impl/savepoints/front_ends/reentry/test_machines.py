@@ -65,3 +65,15 @@ def test_an_error_that_stays_ends_the_job_after_its_attempts(machines):  # noqa:
     assert [each.wait() for each in launchers] == [1, 1]
     assert len((machines.folder / "attempts").read_text()) in (3, 4)  # one more, to tell it from a broken machine
     assert "raise ZeroDivisionError" in "".join(each.output for each in launchers)
+
+
+@pytest.mark.long
+def test_the_survivors_keep_their_process_when_the_store_moves(machines):  # noqa: F811
+    machines.use_endpoint()
+    start = machines.job(
+        SCRIPT, "--nnodes 3 --savepoint-every 1 --heartbeat-timeout 4 --rejoin-timeout 0", STRIKE="lose:0:3", SLOW="1"
+    )
+    gone, *survivors = (start(node, arguments=["told"]) for node in range(3))
+    assert gone.wait() == -signal.SIGKILL
+    assert set(machines.finish(*survivors).values()) == {f"result {TOTAL}"}
+    assert "store has moved" in survivors[0].output and len(processes_of(survivors[0])) == 1
