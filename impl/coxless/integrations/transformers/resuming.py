@@ -140,6 +140,7 @@ class ResumedTraining(Training):
                 self._refuse("the stream is in the epoch that began at resume_from_checkpoint")
             dealt = Redealt(loader, then, client.rank, client.size)
             self._stream = Feed(_LOADER, dealt, 0, then, then, self._session.warn)
+            self._stream.cursor.keeps_batches = True
             self._installed.callback(self._stream.close)
             if not client.rank and client.size != then:
                 self._session.warn(_REDEALT, client.size, then)

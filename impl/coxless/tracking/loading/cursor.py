@@ -80,6 +80,8 @@ class Cursor:
         self.may_change, self._count = edited.may_change(parts.dataset), self._count_samples()
         self.changes: list[Change] = []
         """What the user has edited since the loaded state."""
+        self.keeps_batches = False
+        """Whether the caller makes the saved batches of whatever batch size the loader has."""
         self.has_other_batches = False
         """Whether a resumed pass has not given the same batches again."""
         self._sizes, self._has_other_samples = (1, 1), False
@@ -229,7 +231,7 @@ class Cursor:
                 "random_split and the like a generator with a fixed seed, and sort lists of files. If you have changed "
                 f'the data on purpose, set dataset.coxless_fingerprint = "{edited.ANY}" for this resume'
             )
-        sizes = edited.batch_sizes(state, self._own_layout)
+        sizes = None if self.keeps_batches else edited.batch_sizes(state, self._own_layout)
         self._sizes, self.changes = sizes or (1, 1), [Change("batch_size", *sizes, True, sizes[0])] if sizes else []
         is_new = self.may_change and state["samples"] != self._samples
         self._has_other_samples = is_new or count != self._count
