@@ -297,7 +297,7 @@ class _Node:
         elif endpoint.is_local:
             self._first_store = server.server.address
         if self.failover is not None:
-            self.failover.found(self._first_store)
+            self.failover.found(self._first_store, server.server.address)
 
     def _connect(self, limit: timedelta) -> Connection:
         store = connect(self.store, timeout=limit)

@@ -18,7 +18,8 @@ from coxless.stores.server import allow_many_clients
 logger = logging.getLogger(__name__)
 
 _CALLS_A_SECOND = 32
-_SHORTEST_INTERVAL = 0.3
+_SHORTEST_INTERVAL, _LONGEST_INTERVAL = 0.3, 2.0
+"""Seconds between two calls of one acceptor, at first and after a long wait."""
 _SETTLED_AFTER = CALL_TIMEOUT + 1.0
 """Seconds after which a survey no longer waits for the first answer of the folder."""
 _random = random.SystemRandom()
@@ -42,7 +43,8 @@ class Poll:
 
     def _answered(self, acceptor: str, reply: Reply | OSError) -> None:
         self._roles[acceptor] = reply.standing.role if isinstance(reply, Reply) else reply
-        self._due[acceptor] = time.monotonic() + max(_SHORTEST_INTERVAL, len(self.term.voters) / _CALLS_A_SECOND)
+        backoff = min(_SHORTEST_INTERVAL + (time.monotonic() - self.began) / 60, _LONGEST_INTERVAL)
+        self._due[acceptor] = time.monotonic() + max(backoff, len(self.term.voters) / _CALLS_A_SECOND)
 
     @property
     def answers(self) -> dict[str, Role]:

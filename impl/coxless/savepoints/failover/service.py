@@ -80,7 +80,7 @@ class Failover:
         self._candidate = Candidate(self.voter)
         self._admissions = Admissions(options.timeout)
         self._finder = Finder(self.voter, options.endpoint, options.run, options.line)
-        self._first_store = str(options.endpoint)
+        self._first_store, self._own_store = str(options.endpoint), ""
         self._founding: Term | None = None
         """The first term of a new job, if this launcher runs the store at the endpoint."""
         self._founded_at, self._searched = -math.inf, threading.Event()
@@ -94,9 +94,19 @@ class Failover:
         where = TcpAddress(options.address, options.endpoint.port)
         answer = partial(discovery.answer_until, self._closed, where, self._directions)
         for run in (self._watch_store, self._elect, self._watch_endpoint):
-            start_in_torch(run, "coxless-failover")
+            start_in_torch(partial(self._guarded, run), "coxless-failover")
         for may_hang in (self._search, answer):
             threading.Thread(target=may_hang, name="coxless-discovery", daemon=True).start()
+
+    def _guarded(self, run: Callable[[], None]) -> None:
+        """The crew waits for these threads, so none may end of a fault, such as a lack of descriptors."""
+        while not self._closed.is_set():
+            try:
+                run()
+            except Exception:
+                logger.exception("the store's failover has failed, and begins again")
+                self._looks += 1
+                self._closed.wait(self._options.timeout / 4)
 
     def store_of(self, term: Term | None) -> str:
         """The address of a term's store. Machines may know the first one by different names."""
@@ -118,8 +128,14 @@ class Failover:
         beat = self._host_beat()
         return printable(self._candidate.obstacle or (beat.obstacle if beat and self._hears_host() else ""))
 
-    def found(self, store: str) -> None:
-        """This launcher has started a store at the endpoint. It begins a new job, unless it hears of a running one."""
+    def found(self, store: str, own: str) -> None:
+        """This launcher has started a store at the endpoint. It begins a new job, unless it hears of a running one.
+
+        Args:
+            store: The address for this machine's ranks.
+            own: One that leads to this machine even after the endpoint's name has gone to a replacement.
+        """
+        self._own_store = own
         me, endpoint = self.voter.me, self._options.endpoint
         public = str(TcpAddress(me.address, endpoint.port) if endpoint.is_local else endpoint)
         self._first_store, self._founded_at = store, time.monotonic()
@@ -218,11 +234,12 @@ class Failover:
 
     def _watch_store(self) -> None:
         present = Board(self.store)
-        while self.pause(_TICK):
+        while self.pause(self._interval()):
             term = self.voter.term
-            if present.address != self.store_of(term):
+            address = term.store if term and term.generation else self._own_store or self._first_store
+            if present.address != address:
                 present.close()
-                present = Board(self.store_of(term))
+                present = Board(address)
             with suppress(*STORE_ERRORS):
                 if term is not None and term.host == self._options.token:
                     self._publish(present, term)
@@ -232,6 +249,11 @@ class Failover:
                     self._crew = self._admissions.due(present, term) if term.host == self._options.token else None
             self._looks += 1
         present.close()
+
+    def _interval(self) -> float:
+        """Seconds between two looks, so that a large job does not load its store."""
+        size = len(term.voters) if (term := self.voter.term) and not self.is_host else 0
+        return min(_TICK + size / 500, max(_TICK, self._options.timeout / 8))
 
     def _publish(self, store: Board, term: Term) -> None:
         last = store.get(Beat, board.BEAT)
@@ -319,16 +341,16 @@ class Failover:
         """A replacement at the endpoint starts an empty store there, and would begin a second job."""
         endpoint = Board(self._first_store)
         while self.pause(_TICK):
-            if endpoint.address != self._first_store:
+            if endpoint.address != (address := self._own_store or self._first_store):
                 endpoint.close()
-                endpoint = Board(self._first_store)
+                endpoint = Board(address)
             if (term := self.voter.term) is None:
                 continue
-            calls = self.is_host if self._hears_host() else self._options.token in term.members[:_EARLY_VOTERS]
+            misses_host = self._silence > self._interval() + 3 * _TICK
             with suppress(*STORE_ERRORS):
                 if self._founding is not None:
                     self._answer_callers(endpoint, term)
-                elif self.seat is not None and (calls or self._silence > 4 * _TICK):
+                elif self.seat is not None and (self.is_host or misses_host):
                     beat = endpoint.get(Beat, board.BEAT)
                     if beat is not None and (beat.job != term.job or beat.position < term.position):
                         endpoint.put(board.CALLER, self.voter.me)
