@@ -95,3 +95,16 @@ def test_a_real_job_that_grows_loses_its_store_and_drains(quick_processes, tmp_p
     assert all(one.ended == other.began for one, other in pairwise(parts)) and sum(totals([job]).values()) == job.length
     assert totals([job])["training without a store"] / 1e9 >= first.told("store_back", "seconds")[0] / 2
     assert_fit_the_schema(read_folder(folder)[0])
+
+
+def test_a_hang_that_ends_in_a_death_counts_once_and_its_rank_is_named(tmp_path):
+    def launcher(age, pause):
+        named = told(55, "rank_named", finding="hung", position=12, reason="rank 1 has made no step for 43 s")
+        fault = told(70, "rank_failed", rank=1, position=12, reason="was killed", savepoint=10, age=age)
+        resumed = told(75, "savepoint_resumed", position=10, seconds=pause, repeated=2)
+        return [*BEGUN, named, fault, start(72, 2, 1), resumed, told(75, "training_began"), told(80, "launcher_ended")]
+
+    found = seconds(tmp_path, launcher(age=60, pause=5), launcher(age=2, pause=63))
+    assert (found["making steps that a fault has undone"], found["recovering from faults"]) == (2, 63)
+    assert reported(tmp_path, tmp_path)[0].count("Rank 1 has made no step for 43 s.") == 1
+    assert_fit_the_schema(read_folder(tmp_path)[0])

@@ -19,7 +19,7 @@ from coxless_traces.training.savepoints.failover import FailoverLockstep
 from coxless_traces.training.savepoints.runs import replayed
 from tests.model.test_savepoints import bounds
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 long = pytest.mark.long
 SMALL = (Failover(2, 3, Budgets(link_faults=1)), Failover(2, 3, Budgets(crashes=1, leaves=1, restarts=1)))
 LARGER = (

@@ -80,6 +80,10 @@ def _both(one: _Told, other: _Told) -> _Told:
     line = dict(first.line)
     if name := largest.get(line["event"]):
         line[name] = max(line[name], second.line[name])
+    if line["event"] == "savepoint_resumed":  # after a hang, only its own machine knows since when
+        line["seconds"] = max(line["seconds"], second.line["seconds"] - (second.at - first.at) / 1e9)
+    if line["event"] == "rank_failed" and line["savepoint"] == second.line["savepoint"] is not None:
+        line["age"] = min(line["age"], second.line["age"])
     if line["event"] == "savepoint_committed":
         line["size"] = min(line["size"] + second.line["size"], _LARGEST)
     if line["event"] == "resume_checked":

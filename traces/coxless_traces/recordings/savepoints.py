@@ -107,6 +107,8 @@ class Job:
     starts: list[Start] = field(default_factory=list)
     news: list[tuple[int, str]] = field(default_factory=list)
     """What has happened to the machines, and when."""
+    findings: list[tuple[str, str]] = field(default_factory=list)
+    """The kind and the text of each line that has named a hung, slow or drifting rank."""
     marks: list[Mark] = field(default_factory=list)
     launchers: int = 1
     world_size: int = 0
@@ -225,6 +227,8 @@ def _add_news(job: Job, number: int, line: Line) -> None:
             text, job.kept = str(line["reason"]), 0
         case "job_waiting":
             text = str(line["reason"])
+        case "rank_named":
+            job.findings.append((str(line["finding"]), text := str(line["reason"])))
         case "machine_lost":
             text = f"the machine {line['host']} is lost"
         case "machine_left":

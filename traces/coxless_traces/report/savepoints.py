@@ -81,6 +81,8 @@ def reason(history: History) -> str:
         what = f"{len(faults)} faults" if faults[1:] else f"After step {one.position}, rank {one.rank} {one.reason}"
         told.append(f"{what}: {', '.join(costs)}.")
     told += _exactness(jobs)
+    firsts = dict(reversed([each for job in jobs for each in job.findings]))  # the table of the machines has all
+    told += [f"{text[:1].upper()}{text[1:]}." for text in reversed(firsts.values())]
     if any(job.faults and job.faults[-1].resume is None for job in jobs):
         told.append("No resume is recorded after the last fault.")
     if pauses:

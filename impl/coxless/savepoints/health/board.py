@@ -2,7 +2,7 @@
 
 import json
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from coxless.events import happened
@@ -17,8 +17,8 @@ ADVICE = {
     Kind.HUNG: "If this is long work, such as an evaluation, nothing is wrong. Only the timeout of the collectives "
     "(--collective-timeout) or --stall-timeout restarts the ranks.",
     Kind.STRAGGLER: "Look at that host for other jobs, a hot GPU, a slow disk, or work that only this rank does.",
-    Kind.DRIFT: "Look for a faulty device, or for an update that only some ranks make. With --exact the job stops at "
-    "this, and keeps the savepoint before.",
+    Kind.DRIFT: "Look for a faulty device, or for an update that only some ranks make. For local SGD, call the DDP "
+    "under no_sync(). The last checkpoint before this step is kept.",
 }
 _OVER = {
     Kind.HUNG: "the stall is over",
@@ -39,13 +39,15 @@ def stack_lines(stack: Sequence[str]) -> list[str]:
 class Board:
     """Each launcher logs all findings, since its log may be the only one that is read. The caller holds a lock."""
 
-    def __init__(self, labels: range) -> None:
-        """labels: the ranks of this machine in the metrics."""
-        self._labels = labels
+    def __init__(self, labels: range, record: Callable[[Finding], None] = lambda finding: None) -> None:
+        """labels: the ranks of this machine in the metrics. record: gets each finding that is logged."""
+        self._labels, self._record = labels, record
         self._findings: dict[tuple[int, Kind], Finding] = {}
         self._logged: dict[tuple[int, Kind], Finding] = {}
         self.first_drift = ""
         """It outlives its start, for the job's last lines."""
+        self.drifted_at: int | None = None
+        """The step of the first drift. The last checkpoint before it is not pruned."""
 
     def get(self, author: int, kind: Kind) -> Finding | None:
         """What the machine at this place has posted last."""
@@ -70,9 +72,11 @@ class Board:
         self._findings[key], logged = finding, self._logged.get(key)
         if logged is None or not set(finding.ranks) <= set(logged.ranks) or finding.seconds > 2 * logged.seconds:
             self._logged[key] = finding
+            self._record(_abridged(finding))
             _log(_abridged(finding), host_of(finding.ranks[0]), with_stack=not logged or logged.stack != finding.stack)
         if kind is Kind.DRIFT:
             self.first_drift = self.first_drift or printable(finding.text)
+            self.drifted_at = min(finding.position, self.drifted_at or finding.position)
 
     def clear(self) -> None:
         """The start is over."""

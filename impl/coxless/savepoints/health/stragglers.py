@@ -1,7 +1,7 @@
 """Which rank the others wait for in each step. All make the same steps, so it is the one that waits least."""
 
 from collections.abc import Mapping, Sequence
-from statistics import fmean, median_high
+from statistics import median, median_high
 from typing import NamedTuple
 
 from coxless.runtime.peers.stragglers import MUCH
@@ -58,7 +58,7 @@ def find(watch: Watch, host_of: HostOf) -> Finding | None:
     if not watch.slow:
         return None
     first, *others = watch.slow
-    share, step_time = _cost(watch.windows, first), fmean(each.step_time for each in watch.windows)
+    share, step_time = _cost(watch.windows, first), median(each.step_time for each in watch.windows)
     text = (
         f"{named([first], host_of)} is a straggler: of {step_time:.3g} s for each step, the others wait about "
         f"{share * step_time:.2g} s for it, which is {100 * share:.0f} % of the job's time"
@@ -68,4 +68,5 @@ def find(watch: Watch, host_of: HostOf) -> Finding | None:
 
 
 def _cost(windows: Sequence[Window], rank: int) -> float:
-    return fmean(each.costs[rank] for each in windows)
+    """The median, since one window may hold a long evaluation."""
+    return median(each.costs[rank] for each in windows)

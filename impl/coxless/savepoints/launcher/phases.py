@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from coxless import events
+from coxless.savepoints.health.records import Finding
 from coxless.savepoints.lifecycle.state import GroupPhase, Launcher, Phase
 
 
@@ -47,6 +48,11 @@ class Phases:
             self._write(event)
         elif event == "store_back":
             self._write(event, seconds=details["seconds"])
+
+    def named(self, finding: Finding) -> None:
+        """Record that the log has named a sick rank."""
+        if self._has_begun:
+            self._write("rank_named", finding=finding.kind, position=finding.position, reason=finding.text)
 
     def _write(self, event: str, **fields: object) -> None:
         assert self._record is not None

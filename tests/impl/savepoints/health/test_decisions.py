@@ -84,6 +84,11 @@ def test_a_straggler_is_named_with_its_cost_until_it_recovers(ranks, slow):
     assert (found[10].seconds, found[10].step_time) == pytest.approx((1.0, 2.0), rel=0.2)
 
 
+def test_a_long_evaluation_on_another_rank_does_not_raise_a_stragglers_cost():
+    found = findings(1, 2, lambda rank, step: 200 if (rank, step) == (0, 30) else 0.5 + rank, 400)
+    assert max(each.seconds for each in found if each) == pytest.approx(1.0, rel=0.3)
+
+
 @pytest.mark.parametrize(
     "work",
     [
