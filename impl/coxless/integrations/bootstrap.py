@@ -18,9 +18,9 @@ from pathlib import Path
 from types import ModuleType
 from typing import NoReturn
 
+from coxless._internal.import_hook import ImportHook
 from coxless._internal.introspection.frames import module_of
 from coxless.errors import CoxlessError
-from coxless.integrations.import_hook import ImportHook
 from coxless.integrations.unprotected import Reminder
 
 _TRAINERS = {
