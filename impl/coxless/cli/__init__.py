@@ -9,6 +9,7 @@ from typing import Any
 
 import click
 
+from coxless.cli.checkpoints_command import checkpoints
 from coxless.cli.run_command import run
 from coxless.cli.store_commands import serve, status
 from coxless.errors import CoxlessError
@@ -24,6 +25,7 @@ _USES = {
         "run": "Run a script as several ranks, and restart the ranks that fail.",
         "doctor": "Check that this cluster can run a job, and say what to fix.",
         "status": "Show what a running crew does, and whom it waits for.",
+        "checkpoints": "List the checkpoints of a folder, and verify them.",
         "serve": "Run a store server until Ctrl-C or SIGTERM.",
     },
     "Run property tests": {
@@ -142,5 +144,5 @@ def main() -> None:
         hide_torch_backtraces()
 
 
-for _command in (run, serve, status):
+for _command in (run, serve, status, checkpoints):
     main.add_command(_command)

@@ -124,6 +124,12 @@ Exit code:
     help="Save checkpoints in this folder or URL (s3://, gs://), and go on from the newest one.",
 )
 @click.option(
+    "--resume-from",
+    metavar="STEP[:LABEL]",
+    help="Roll back to this checkpoint of a job with savepoints, and keep the later ones. Each value is applied once, "
+    "so the same line can be requeued. A new LABEL rolls back again.",
+)
+@click.option(
     "--savepoints",
     is_flag=True,
     help="Protect the Trainer of transformers or Lightning in an unmodified SCRIPT. The flag also tells the launcher "

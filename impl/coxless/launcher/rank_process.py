@@ -17,6 +17,7 @@ from typing import IO, Protocol
 
 from coxless.launcher.events import COLD, WARM
 from coxless.launcher.output import OutputForwarder
+from coxless.launcher.standby.startup import with_seeding
 from coxless.launcher.torch_environment import MALLOC, QUIET, quiet_torch
 from coxless.launcher.watch.exits import is_exiting
 from coxless.protocol.values import parse_member
@@ -184,7 +185,7 @@ class RankProcess:
             """Whether it came from the standby, where there is one."""
             self._process: Child = fork or subprocess.Popen(
                 with_parent_death_signal(command),
-                env=standby.observed(full) if standby else full,
+                env=with_seeding(standby.observed(full) if standby else full, folder),
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.PIPE,

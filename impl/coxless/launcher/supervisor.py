@@ -29,6 +29,7 @@ from coxless.launcher.events import Event, Exited, Kind, RestartPolicy, backoff
 from coxless.launcher.output import OnLine, OutputForwarder, print_line
 from coxless.launcher.rank import Rank
 from coxless.launcher.rank_process import RankProcess, rank_environment, whole_environment
+from coxless.launcher.seeds import first_entropy, hash_variable, is_own_python
 from coxless.launcher.signals import STOPPING, handling
 from coxless.launcher.standby.keeper import Keeper, check_command
 from coxless.launcher.standby.keeper import Standby as Standby  # public, but `import *` binds what it always has
@@ -42,9 +43,11 @@ from coxless.runtime.crew.launchers import END_FILE, MEMBER_FILE
 from coxless.runtime.recording import Recorder, recorder_from_env
 from coxless.runtime.run_identity import wanted_run, without_run
 from coxless.savepoints import messages
+from coxless.savepoints.entropy import rank_seed
 from coxless.savepoints.failover.service import Failover
 from coxless.savepoints.launcher.job import Job
 from coxless.savepoints.launcher.keeper import Keeper as SavepointKeeper
+from coxless.savepoints.seeding import SEED
 from coxless.stores.address import normalized, parse
 from coxless_deprecated.signatures import with_max_restarts
 
@@ -202,7 +205,8 @@ class Supervisor:
             self._watcher = Watcher(
                 self.store_address, self.run_id, self._ranks.values(), self.world_size, patience.total_seconds(), script
             )
-            self._watcher.keeps_savepoints = on_linux and _USES_SAVEPOINTS in self._environment
+            is_told = _USES_SAVEPOINTS in self._environment or bool(self._settings.resume_from())
+            self._watcher.keeps_savepoints = on_linux and is_told
             self._watcher.start(cancelled=lambda: self._stop_code is not None)
             if self._given_store is not None:
                 expect_ranks(self._given_store, self.run_id, self._ranks)
@@ -219,6 +223,7 @@ class Supervisor:
                     record=record,
                     line=line_of(self.command, settings),
                     failover=self._failover,
+                    entropy=first_entropy(None if is_told else settings.checkpoint()),
                 )
                 self._savepoints = SavepointKeeper(job)
             if self._standby is not None:
@@ -533,7 +538,17 @@ class Supervisor:
             environment[messages.ADDRESS] = self._savepoints.address(rank - self._first_rank)
         if len(self._ranks) > 1 and variable("OMP_NUM_THREADS", os.environ) is None:
             environment["OMP_NUM_THREADS"] = "1"  # as torchrun does; otherwise each rank uses all cores
-        return environment | self._environment
+        environment = environment | self._environment
+        if self._savepoints is not None:
+            environment |= hash_variable(self._savepoints.entropy, self._number_of(rank), {**os.environ, **environment})
+        return environment
+
+    def _seed_of(self, rank: int) -> dict[str, str]:
+        """Any script may turn out to keep savepoints. One that is restarted without them draws anew."""
+        is_first = not self._ranks[rank].restarts.count and is_own_python(self.command)
+        if self._savepoints is None or not (self._group or is_first):
+            return {}
+        return {SEED: rank_seed(self._savepoints.entropy, self._number_of(rank))}
 
     def _sample_environments(self) -> list[dict[str, str]]:
         """Two processes of each rank: they differ in every variable in which any two processes may."""
@@ -552,7 +567,7 @@ class Supervisor:
 
         def start(end_file: Path) -> RankProcess:
             store = (self._group and self._group.store) or self.store_address
-            environment = {END_FILE: str(end_file), **self._environment_of(rank, store)}
+            environment = {END_FILE: str(end_file), **self._environment_of(rank, store), **self._seed_of(rank)}
             return RankProcess(self._number_of(rank), self.command, environment, forwarder, folder, self._keeper)
 
         self._ranks[rank].launch(folder, start)

@@ -29,6 +29,7 @@ EXACT = "COXLESS_EXACT"
 JOIN_TIMEOUT = "COXLESS_JOIN_TIMEOUT"
 REJOIN_TIMEOUT = "COXLESS_REJOIN_TIMEOUT"
 RESCUE = "COXLESS_RESCUE"
+RESUME_FROM = "COXLESS_RESUME_FROM"
 SAVEPOINT_EVERY = "COXLESS_SAVEPOINT_EVERY"
 SETUP_TIMEOUT = "COXLESS_SETUP_TIMEOUT"
 STALL_TIMEOUT = "COXLESS_STALL_TIMEOUT"
@@ -205,6 +206,7 @@ class Settings:
         self.duration(REJOIN_TIMEOUT, zero=True)
         self.checkpoint()
         self.savepoint_every()
+        self.resume_from()
         self.exact()
         self.drill()
         durations = self._durations()
@@ -250,6 +252,20 @@ class Settings:
                 "most 15 digits"
             )
         return None if text is None else int(text)
+
+    def resume_from(self) -> str:
+        """The step or the name of the checkpoint to roll back to, with its label; or ""."""
+        if (text := self._text(RESUME_FROM)) is None:
+            return ""
+        form = r"(?:0*(\d{1,15})|(savepoint-\d{9,15}(?:/\d{1,20}-[0-9a-f]{13})?)/?)(:[\w.-]{1,40})?"
+        if (found := re.fullmatch(form, text, re.ASCII)) is None:
+            raise ValueError(
+                f"{self._said(RESUME_FROM)} is not allowed: give a step or a name that 'coxless checkpoints' lists, "
+                "such as 1200, or with a label 1200:again"
+            )
+        if self.checkpoint() is None:
+            raise ValueError(f"{self._said(RESUME_FROM)} needs the folder of that checkpoint: give --checkpoint")
+        return "".join(found.groups(""))
 
     def exact(self) -> bool:
         """Whether a resume that differs from the first run ends the job."""

@@ -2,6 +2,7 @@
 
 lifecycle/      the launcher's state machine. Start here
 machine.py      its ledger: which slot is written, when a savepoint is committed, and which one is resumed
+entropy.py      what makes each start's set-up draw the same; seeding.py and trackers.py apply it in a rank
 interval.py     how often savepoints are taken
 progress.py     bytes and time left of long transfers
 slots.py        the format of a slot, and images.py a slot in several files or on another machine

@@ -63,6 +63,8 @@ class Hello(Call[Welcome]):
     world_size: str | None
     only_asks: bool
     elastic: Elastic | None
+    seeded: bool = False
+    """The process has got its share of the job's entropy."""
 
 
 @message
@@ -248,6 +250,20 @@ class Refuse(Call[Done]):
     """The script cannot train with this world size. No answer comes."""
 
     reason: str
+
+
+@message
+class RolledBack:
+    """Why the checkpoints cannot be kept; "" if they are."""
+
+    failure: str = ""
+
+
+@message
+class RollBack(Call[RolledBack]):
+    """A Trainer leaves the savepoint for the file that this argument names."""
+
+    argument: str
 
 
 @message

@@ -17,7 +17,7 @@ from torch import Tensor
 from coxless._internal.pytorch.dtensors import local
 from coxless.errors import CoxlessError
 from coxless.protocol.variables import variable
-from coxless.savepoints import calls, messages, trainings, trees
+from coxless.savepoints import calls, messages, seeding, trainings, trees
 from coxless.savepoints.codec import encode
 from coxless.savepoints.health.sampler import Sampler
 from coxless.savepoints.messages import BOUNDARY, DUE, IN_LOOP, PRIVATE, READY, RELEASED, SEGMENT, STEP, TICK, Elastic
@@ -73,7 +73,8 @@ class Client:
         rank, size = (variable(key, os.environ) for key in ("RANK", "WORLD_SIZE"))
         with ExitStack() as unless_welcome:
             unless_welcome.callback(self._socket.close)
-            welcome, descriptors = self.exchange(calls.Hello(start, process, rank, size, only_asks, elastic))
+            hello = calls.Hello(start, process, rank, size, only_asks, elastic, seeding.is_seeded())
+            welcome, descriptors = self.exchange(hello)
             if welcome.refusal:
                 raise NotProtectedError(welcome.refusal)
             unless_welcome.pop_all()
@@ -153,6 +154,14 @@ class Client:
     def discard(self) -> None:
         """The script does not resume the savepoint."""
         self.resume, self._latest, self.replays, self.resumed_number = (), (), False, None
+
+    def roll_back(self, argument: str) -> None:
+        """Leave the savepoint, since this argument of a Trainer names another checkpoint. Those of the job stay."""
+        if not self.rank and (failure := self.call(calls.RollBack(argument)).failure):
+            raise CoxlessError(f"{argument} asks for a rollback, but the job's checkpoints cannot be kept: {failure}")
+        self.discard()
+        self.earlier.drop([self.training or ""])
+        self._first_tick = self.tick + 1
 
     def begin_training(self, address: str, saved: str | None) -> None:
         """Keep the last savepoint of the training before, and choose `resume`. saved: one of `saved_trainings`."""

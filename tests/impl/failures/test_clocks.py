@@ -24,6 +24,8 @@ ALLOWED = {
     ("_internal/introspection/timers.py", ""): "the type of a script's timer",
     ("_internal/introspection/timers.py", "read_clocks"): "a script's own timer goes on by the clock that it reads",
     ("runtime/housekeeping.py", "_beat_if_due"): "a label in the heartbeat: only people read it",
+    ("savepoints/checkpoints/listing.py", ""): "the import for the next",
+    ("savepoints/checkpoints/listing.py", "_time_of"): "a column of `coxless checkpoints`, for people",
     ("cli/log.py", ""): "the import for the next",
     ("cli/log.py", "stamp"): "the times of --log-times, for people",
     ("events.py", "happened"): "when an event happened, for people",

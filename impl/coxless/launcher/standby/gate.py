@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, NoReturn
 
 from coxless.launcher.standby.journal import Changes, changed, changes, raw_environment, set_environment
+from coxless.launcher.standby.startup import with_seeding
 from coxless.protocol.variables import path_variable
 
 
@@ -101,4 +102,4 @@ class Gate:
             self._complaint.write_text(why, encoding="utf-8", errors="replace")
         with contextlib.suppress(OSError):
             os.chdir(self._folder)
-        os.execve(sys.executable, sys.orig_argv, self._launched)
+        os.execve(sys.executable, sys.orig_argv, with_seeding(self._launched, self._complaint.parent))

@@ -185,6 +185,8 @@ class Keeper:
 
     def fork(self, environment: Mapping[str, str]) -> Fork | None:
         """Start a rank from the standby; None if that is not ready."""
+        if self._process is not None and not self._process.hashes_as(environment):
+            self.close()  # the next one has the job's
         if self._process is None or self._answer is None or self._asked_at is not None:
             return None
         try:

@@ -23,6 +23,7 @@ from coxless._internal.introspection.frames import function_of, module_of, stack
 from coxless.launcher.standby.gate import Imported
 from coxless.launcher.standby.journal import Import, changed, changes, is_import, set_environment
 from coxless.launcher.standby.resources import held_resources
+from coxless.savepoints.seeding import GeneratorWatch
 
 _WHILE_IMPORTING = {"PYTORCH_NVML_BASED_CUDA_CHECK": "1"}
 """Without it, `torch.cuda.is_available()` initializes CUDA, and no fork could use it."""
@@ -50,6 +51,7 @@ class Preloader:
         """The variables that the imports have set."""
         self.added_paths: list[str] = []
         """What they have added to `sys.path`."""
+        self.generators = GeneratorWatch()
         self._named = {name.partition(".")[0] for name in named}
         self._exclude = frozenset(exclude)
         self._varying = frozenset(varying)
@@ -82,6 +84,7 @@ class Preloader:
         set_environment(given := _WHILE_IMPORTING | environment)
         self._current, held = name, held_resources()
         self._tried.add(name)
+        self.generators.used()
         try:
             with self._watching(varying - self.exported.keys()) as read:
                 import_module(name)
@@ -96,6 +99,8 @@ class Preloader:
         )
         self.exported |= self.done[name].exported
         self.added_paths += [each for each in sys.path if each not in path]
+        if used := self.generators.used():
+            self._leave_out([name], f"its import uses the global generator of {used[0]}")
         if held_resources() - held and (left := held_resources(after_fork=True) - held):
             self._leave_out([name], f"its import leaves {min(left)[1]}")
 

@@ -62,6 +62,10 @@ class StandbyProcess:
         self._output = OutputForwarder(lambda rank, stream, line: setattr(self, "last_line", line or self.last_line))
         self._output.follow(0, "stdout", self._process.stdout)
 
+    def hashes_as(self, environment: Mapping[str, str]) -> bool:
+        """Whether it has the hash seed of these variables. A fork cannot take another."""
+        return "PYTHONHASHSEED" not in changes(self._environment, environment)
+
     def learn(self, *, named: bool) -> None:
         """Have it import what is new in the journals, and the `named` modules. `answer` tells when it has."""
         self._channel.send(json.dumps({"named": named}).encode())

@@ -19,6 +19,8 @@ from typing import Any
 from coxless.launcher.standby import journal
 from coxless.launcher.standby.gate import Gate
 from coxless.launcher.standby.preload import Preloader
+from coxless.launcher.standby.startup import take_seed
+from coxless.savepoints.seeding import SEED
 
 LONGEST_MESSAGE = 1 << 20
 JOURNALS = "*.imports"
@@ -75,9 +77,12 @@ def serve(
         _become_child(supervisor, *descriptors)
         journal.set_environment(journal.changed(launched, preloader.exported))
         sys.path += preloader.added_paths
+        preloader.generators.close()
         _renew()
+        take_seed()
         if request["journal"]:
-            journal.keep_journal(request["journal"], launched, skip=[each.name for each in learned])
+            unseeded = journal.changed(launched, {SEED: None})
+            journal.keep_journal(request["journal"], unseeded, skip=[each.name for each in learned])
         imported = {key: each._replace(environment=each.environment | own) for key, each in preloader.done.items()}
         builtins.__import__ = Gate(imported, known, launched, Path(folder, COMPLAINT))
     except BaseException:  # noqa: BLE001  (`site` would print the error and go on to the script)

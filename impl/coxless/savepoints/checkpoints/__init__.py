@@ -2,6 +2,8 @@
 
 folder.py       which checkpoint is resumed, how one is committed, and which ones stay. Start here
 ownership.py    which job may write, and the leases that keep another one out
+rollbacks.py    which checkpoints a rollback has set aside
+listing.py      what `coxless checkpoints` shows
 catalogue.py    the names of the files, and what a listing says about each checkpoint
 manifest.py     the files that make a part and a checkpoint count
 files.py        writing and verifying files in pieces, with checksums

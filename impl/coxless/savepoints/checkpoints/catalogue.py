@@ -78,6 +78,9 @@ class Found:
     home: str = ""
     """The prefix of its manifest and weights. It is empty unless another savepoint of the step has that place."""
     damage: str | None = None
+    kept: bool = False
+    """See `Rollback`, also for `set_aside`."""
+    set_aside: bool = False
 
     @property
     def name(self) -> str:
@@ -125,6 +128,11 @@ class Step:
                         found.manifest, found.damage = manifest, None
             except ValueError as error:
                 self.damage = str(error)
+
+    @property
+    def prunable(self) -> list[Found]:
+        """The savepoints that no rollback keeps."""
+        return [each for each in self.found.values() if not each.kept]
 
     def of(self, saved: Saved) -> Found:
         """What there is of this savepoint, which may be nothing."""

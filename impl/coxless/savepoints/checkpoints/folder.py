@@ -18,7 +18,7 @@ from typing import NamedTuple
 import xxhash
 
 from coxless.errors import CheckpointError, CorruptStateError
-from coxless.savepoints.checkpoints import catalogue, files, legacy
+from coxless.savepoints.checkpoints import catalogue, files, legacy, rollbacks
 from coxless.savepoints.checkpoints.catalogue import (
     RECORD,
     STEP,
@@ -34,6 +34,7 @@ from coxless.savepoints.checkpoints.files import Files, Place
 from coxless.savepoints.checkpoints.manifest import MANIFEST, Manifest, Saved
 from coxless.savepoints.checkpoints.ownership import OWNER, Owner, read_owner, write_owner
 from coxless.savepoints.checkpoints.weights import Weights, non_finite, survey
+from coxless.savepoints.entropy import Entropy
 from coxless.savepoints.progress import count, expect
 from coxless.savepoints.slots import Reader
 
@@ -51,6 +52,7 @@ class Checkpoint(NamedTuple):
     saved: Saved
     parts: tuple[range, ...]
     """The ranks of each machine that had the savepoint."""
+    entropy: Entropy = ()
 
 
 class Folder:
@@ -69,6 +71,8 @@ class Folder:
         """Called before the folder is taken over. It raises CheckpointError if that is not allowed."""
         self.fence: Callable[[], None] = lambda: None
         """Called before a write begins and before it counts. It raises CheckpointError if this machine is left out."""
+        self.entropy: Entropy = ()
+        """The job's, which each checkpoint records."""
         self.keep = keep
         self.released = False
         """Whether elastic functions of an earlier release have left checkpoints, to be resumed if no other is."""
@@ -76,13 +80,14 @@ class Folder:
         self._warned: set[str] = set()
 
     def take(
-        self, passed_over: Mapping[str, str] = {}, progress: Callable[[], None] = lambda: None
+        self, passed_over: Mapping[str, str] = {}, progress: Callable[[], None] = lambda: None, resume_from: str = ""
     ) -> Checkpoint | None:
         """Make the folder, take it over from an earlier job, and return its newest checkpoint. One machine calls this.
 
         Args:
             passed_over: The names of checkpoints that `open_part` has found damaged, each with the reason.
             progress: As for `write_parts`: a checkpoint whose parts are whole may have to be committed.
+            resume_from: The checkpoint to roll back to, unless the folder has seen this request before.
 
         Raises:
             CheckpointError: The job cannot continue from the checkpoints, or cannot write.
@@ -110,6 +115,9 @@ class Folder:
             if damaged != known or read_owner(self.path).ended:
                 write_owner(self.path, Owner(self.job, self._run_id, tuple(sorted(damaged)), self.crew))
             steps = self._list(damaged)  # anew: until the claim, another job could commit and prune
+            if resume_from:
+                self._roll_back(resume_from, steps)
+                steps = self._list(damaged)
             newest = self._newest(steps, passed_over, progress)
             if known is None:  # later, it may be a write of another machine
                 for step in steps:
@@ -122,6 +130,38 @@ class Folder:
                 "user can list, read, create and delete files"
             ) from error
         return newest
+
+    def _roll_back(self, request: str, steps: list[Step]) -> None:
+        history, found = rollbacks.read(self.path), [each for step in steps for each in step.found.values()]
+        before = rollbacks.latest(history)
+        try:
+            if (before.request, before.job) == (request, self.job):
+                if not any(each.name == before.target and each.manifest for each in found):
+                    self._record(history[:-1])  # reading it has shown the damage
+                    raise ValueError("that checkpoint is damaged")
+            elif any(each.request == request for each in history):
+                self._warn(
+                    f"--resume-from {request} was applied by an earlier launch, so the job goes on from its newest "
+                    f"checkpoint. To roll back again, add a new label: {request.partition(':')[0]}:{len(history) + 1}"
+                )
+            else:
+                target = rollbacks.chosen(request, found, before)
+                self._record([*history, rollbacks.to_checkpoint(request, self.job, target, found, before)])
+                self._warn(f"rolling back to step {target.saved.step}. The later checkpoints stay, and are set aside")
+        except ValueError as error:
+            raise CheckpointError(
+                f"--resume-from {request} cannot be resumed from {self.path}: {error}. 'coxless checkpoints' lists them"
+            ) from None
+
+    def keep_all(self, request: str) -> None:
+        """Exempt the present checkpoints from pruning, since a Trainer rolls back. Raises as `write_parts` does."""
+        history = rollbacks.read(self.path)
+        found = [each for step in self._list(self._check_owner()) for each in step.found.values() if each.manifest]
+        self._record([*history, rollbacks.to_own_file(request, self.job, found, rollbacks.latest(history))])
+
+    def _record(self, history: Sequence[rollbacks.Rollback]) -> None:
+        self._check_before_publishing()
+        rollbacks.write(self.path, history)
 
     def check_shared(self) -> None:
         """Raises CheckpointError unless this machine sees the folder that another has taken, OSError in an outage."""
@@ -271,7 +311,7 @@ class Folder:
         """Delete abandoned parts, or else the oldest checkpoint. Returns whether there is more room than before."""
 
         def earlier() -> list[Found]:
-            found = (each for step in self._list(self._check_owner()) for each in step.found.values())
+            found = (each for step in self._list(self._check_owner()) for each in step.prunable)
             return sorted(
                 (each for each in found if each.order[:2] < (saved.step, saved.tick)), key=lambda each: each.order
             )
@@ -315,6 +355,9 @@ class Folder:
         if claimed and OWNER not in names:  # an outage must not look like an empty folder
             raise OSError(f"its listing lacks {OWNER}, which this job has written")
         steps = [Step(self.path, name, damaged) for name in names if STEP.fullmatch(name)]
+        rollback = rollbacks.latest(rollbacks.read(self.path) if rollbacks.ROLLBACKS in names else ())
+        for found in (each for step in steps for each in step.found.values()):
+            found.kept, found.set_aside = found.name in rollback.kept, found.name in rollback.set_aside
         return sorted(steps, key=lambda each: each.step, reverse=True)
 
     def _newest(
@@ -323,12 +366,16 @@ class Folder:
         damage = []
         for step in steps:
             for found in sorted(step.found.values(), key=lambda each: each.order, reverse=True):
+                if found.set_aside:
+                    continue
                 try:
                     if found.name in passed_over:
                         raise ValueError(passed_over[found.name])
                     if manifest := found.manifest or self._commit(found, {}, progress):
                         self._warn_of_weights(found, manifest)
-                        return Checkpoint(found.name, found.saved, tuple(map(ranks_of, manifest.parts)))
+                        return Checkpoint(
+                            found.name, found.saved, tuple(map(ranks_of, manifest.parts)), manifest.entropy
+                        )
                     if found.damage or step.damage:
                         raise ValueError(found.damage or step.damage)
                 except (ValueError, CorruptStateError) as error:
@@ -344,6 +391,11 @@ class Folder:
                     )
             if step.damage and not step.found:
                 damage.append(self._pass_over(step, step.damage))
+        if any(each.set_aside for step in steps for each in step.found.values()):
+            raise CheckpointError(
+                f"{self.path} has no whole checkpoint but those that a rollback has set aside. Choose one with "
+                "--resume-from ('coxless checkpoints' lists them), or give another folder"
+            )
         if self.released:
             return None
         if damage:
@@ -362,7 +414,7 @@ class Folder:
 
     def _warn_of_weights(self, found: Found, manifest: Manifest) -> None:
         if manifest.non_finite.nans:
-            self._warn(f"the checkpoint {found.location} has NaN weights. To continue from an earlier one, delete it")
+            self._warn(f"the checkpoint {found.location} has NaN weights. --resume-from chooses an earlier one")
         for name in manifest.weights:  # a user may have moved them away, and no rank reads them
             if found.step.sizes.get(name) != manifest.files[name].size:
                 self._warn(f"the weights {found.step.path / name} are missing or damaged. Resuming works")
@@ -389,7 +441,8 @@ class Folder:
                     for piece in files.pieces(slots[rank], 0, slots[rank].size):
                         count(file.write(piece))
                 tensors = survey(slots, output, part.replace("/", "."))
-                records.append(Manifest(saved, non_finite(tensors), [part], {}, tensors, _indexes(slots, progress)))
+                indexes = _indexes(slots, progress)
+                records.append(Manifest(saved, non_finite(tensors), [part], {}, tensors, indexes, self.entropy))
                 outputs.append(output)
                 _verify(saved, slots)
             copied()
@@ -411,7 +464,8 @@ class Folder:
         counts, found.home, replaced = non_finite(tensors), "", set()
         for other in step.found.values():
             if other.manifest and not other.home:
-                if other.order > found.order or other.manifest.non_finite < counts:
+                is_kept = other.name in rollbacks.latest(rollbacks.read(self.path)).kept
+                if is_kept or other.order > found.order or other.manifest.non_finite < counts:
                     found.home = f"{key_of(saved)}/"
                 else:
                     replaced = set(other.manifest.weights)
@@ -430,7 +484,8 @@ class Folder:
         for key, reason in weights.left_out.items():
             self._warn(f"the weights in the checkpoints lack {key!r}: {reason}. Resuming works")
         self._check_before_publishing()
-        found.manifest = Manifest(saved, counts, parts, checksums | written, [], [])
+        entropy = max(records[part].entropy for part in parts)
+        found.manifest = Manifest(saved, counts, parts, checksums | written, [], [], entropy)
         files.put(step.path, found.home + MANIFEST, found.manifest.encoded())
         step.sizes.update({name: each.size for name, each in written.items()})
         for name in replaced - written.keys():
@@ -441,7 +496,7 @@ class Folder:
     def _prune(self, written: Found) -> None:
         """Delete earlier checkpoints. Later ones are being written, or are damaged and stay until the job is there."""
         steps = [each for each in self._list(self._check_owner()) if each.step <= written.saved.step]
-        found = [each for step in steps for each in step.found.values() if each.order <= written.order]
+        found = [each for step in steps for each in step.prunable if each.order <= written.order]
         found.sort(key=lambda each: each.order, reverse=True)
         whole = [(each.manifest.non_finite, each) for each in found if each.manifest]
         if not whole or whole[0][1].saved != written.saved:  # a later one has replaced it
@@ -464,7 +519,7 @@ class Folder:
 
     def _delete(self, step: Step, doomed: Callable[[Found], bool]) -> None:
         try:
-            step.delete(list(filter(doomed, step.found.values())))
+            step.delete(list(filter(doomed, step.prunable)))
         except OSError as error:
             self._warn(f"{step.path} cannot be deleted: {error}")
 

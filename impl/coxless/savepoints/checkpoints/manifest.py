@@ -7,6 +7,8 @@ import xxhash
 
 from coxless.errors import CheckpointError
 from coxless.savepoints.checkpoints.files import Checksum
+from coxless.savepoints.codec import typed
+from coxless.savepoints.entropy import Entropy
 from coxless.savepoints.machine import Saved as Saved
 
 FORMAT = 1
@@ -45,6 +47,7 @@ class Manifest(NamedTuple):
     """Only in the record of a part, as is `indexes`."""
     indexes: list[str]
     """The hash of each slot's index, since the machine that commits reads no whole slot."""
+    entropy: Entropy = ()
 
     @property
     def weights(self) -> list[str]:
@@ -61,6 +64,7 @@ class Manifest(NamedTuple):
             "files": {name: checksum._asdict() for name, checksum in self.files.items()},
             "tensors": self.tensors,
             "indexes": self.indexes,
+            "entropy": self.entropy,
         }
         return json.dumps({**content, "xxh3_64": _hash_of(content)}, indent=1).encode() + b"\n"
 
@@ -82,6 +86,7 @@ class Manifest(NamedTuple):
                 {name: Checksum(each["size"], each["xxh3_64"]) for name, each in content["files"].items()},
                 [Surveyed(*each) for each in content["tensors"]],
                 content["indexes"],
+                typed(Entropy, content.get("entropy", [])),
             )
         except (ValueError, TypeError, LookupError) as error:
             raise ValueError(f"{MANIFEST} is not valid ({error})") from None

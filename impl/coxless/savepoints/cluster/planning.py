@@ -27,6 +27,7 @@ from coxless.savepoints.cluster.records import (
     Plan,
     Report,
 )
+from coxless.savepoints.entropy import Entropy, needs_restart, word_of
 from coxless.savepoints.launcher.faults import OF_A_COLLECTIVE
 from coxless.savepoints.machine import Saved
 
@@ -35,6 +36,7 @@ _AGAIN = 60.0
 _SET_UPS = 5
 """The set-up of a restart may take so many times as long as the first one, and at least `_SHORTEST_SET_UP` (s)."""
 _SHORTEST_SET_UP = 60.0
+_RESEEDED = "the ranks start again with the entropy of the checkpoint, which --savepoints with --checkpoint avoids"
 
 
 class Limits(NamedTuple):
@@ -66,6 +68,8 @@ class Fallback(NamedTuple):
     """Why the checkpoint folder cannot be used."""
     unread: bool = False
     """With that error, it may hold a newer checkpoint."""
+    entropy: Entropy = ()
+    """That of the checkpoint."""
 
 
 def plan(reports: Sequence[Report], limits: Limits, fallback: Fallback | None = None) -> Plan | None:
@@ -259,8 +263,9 @@ def _fall_back(draft: Plan, reports: Sequence[Report], limits: Limits, fallback:
     if fallback.saved is not None and (whole is None or _age(whole) < _age(fallback.saved)):
         parts = _spread(dict.fromkeys(fallback.parts, ()), range(len(reports)), 1)
         note = note if step is not None and step > fallback.saved.step else ""
+        past = draft.past._replace(entropy=fallback.entropy or draft.past.entropy)
         return draft._replace(
-            action=Action.LOAD, saved=fallback.saved, parts=parts, checkpoint=fallback.name, note=note
+            action=Action.LOAD, past=past, saved=fallback.saved, parts=parts, checkpoint=fallback.name, note=note
         )
     if fallback.unread and _may_be_stale(reports):
         reason = f"the job may have gone on without these machines, and only its checkpoints can tell: {fallback.error}"
@@ -292,6 +297,9 @@ def _start(draft: Plan, reports: Sequence[Report], limits: Limits) -> Plan:
         parts = _spread(sources, range(len(machines)), 2)
     past = past._replace(identity=identity.identity_of([each.line for each in reports], past.identity))
     adopts = ranks[-1].stop == limits.full and all(each.unplanned for each in reports)
+    past = past._replace(entropy=past.entropy or _first_entropy(reports, ranks, adopts=adopts))
+    if adopts and any(needs_restart(e.entropy, past.entropy, range(*p)) for e, p in zip(reports, ranks, strict=True)):
+        adopts, note = False, "; ".join(filter(None, [note, _RESEEDED]))
     return draft._replace(
         action=Action.START,
         past=past._replace(machines=len(machines), size=ranks[-1].stop),
@@ -303,6 +311,12 @@ def _start(draft: Plan, reports: Sequence[Report], limits: Limits) -> Plan:
         set_up=_set_up_limit(reports, limits),
         uptime=max(each.uptime for each in reports),
     )
+
+
+def _first_entropy(reports: Sequence[Report], ranks: Sequence[Part], *, adopts: bool) -> Entropy:
+    """The entropy of a new job. Ranks that run already keep what their launchers have drawn."""
+    words = [(part.first, word_of(each.entropy, part.first)) for each, part in zip(reports, ranks, strict=True)]
+    return tuple(words if adopts else words[:1]) if all(word for _, word in words) else ()
 
 
 def _set_up_limit(reports: Sequence[Report], limits: Limits) -> float:

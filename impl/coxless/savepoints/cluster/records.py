@@ -7,6 +7,7 @@ from typing import NamedTuple, TypeVar
 from coxless.errors import CorruptStoreError
 from coxless.savepoints.cluster.identity import Identity, Line
 from coxless.savepoints.codec import typed
+from coxless.savepoints.entropy import Entropy
 from coxless.savepoints.machine import Saved
 
 T = TypeVar("T")
@@ -129,6 +130,7 @@ class Past(NamedTuple):
     damaged: tuple[tuple[str, str], ...] = ()
     """Checkpoints, and what is wrong with them."""
     identity: Identity | None = None
+    entropy: Entropy = ()
 
 
 class Pause(NamedTuple):
@@ -188,6 +190,8 @@ class Report(NamedTuple):
     absence: Absence = Absence.NONE
     checkpoints: bool = False
     """It has a checkpoint folder."""
+    entropy: Entropy = ()
+    """What it gives to ranks that start before the first plan. Empty: it does not start its ranks itself."""
 
 
 class Action(StrEnum):

@@ -27,6 +27,7 @@ logger = logging.getLogger(__name__)
 Progress = Callable[[], None]
 Fill = Callable[[Machine, Progress, int, int, int, memoryview], None]
 """As `transfer.fill`, without the wire."""
+UNSEEDED = "so the set-up repeats itself only if the script is seeded and does not depend on the order of a set"
 _TELL_EVERY = 0.2
 """Seconds between two reports of a write's progress."""
 
@@ -147,6 +148,8 @@ class Archiver:
         if order.target is Target.RESCUE and not self._has_rescue:
             folder.take()
             self._has_rescue = True
+        ring = driver.state.ring  # a new machine may write before its first plan is committed
+        folder.entropy = ring.past.entropy or (ring.plan.past.entropy if ring.plan else ())
         parts = {range(*each): slots(each) for each in order.parts}
         what = f"writes the checkpoint of step {saved.step} to {self._name(order.target)}"
         with driver.meter.transfer(what, blocks=driver.state.ring.result is not None or driver.state.leaving):
@@ -159,16 +162,22 @@ class Archiver:
         if self.folder is None:
             return fallback
         self.folder.job = past.job
+        has_started = past.identity is not None
+        resume_from = "" if has_started else self._driver.state.config.resume_from
         try:
-            found = self.folder.take(dict(past.damaged), progress)
+            found = self.folder.take(dict(past.damaged), progress, resume_from)
         except CheckpointError as error:
             return fallback._replace(
                 error=str(error), unread=isinstance(error.__cause__ or error, OSError | FolderTakenError)
             )
+        if self._driver.job.entropy and not past.entropy and (not found.entropy if found else self.folder.released):
+            logger.warning("the checkpoint has no entropy of its job, %s", UNSEEDED)
         if found is None:
             return fallback
         parts = tuple(Part(each.start, each.stop) for each in found.parts)
-        return fallback._replace(saved=found.saved, name=found.name, parts=parts)
+        if resume_from:  # the later steps are not lost
+            fallback = fallback._replace(progress=None)
+        return fallback._replace(saved=found.saved, name=found.name, parts=parts, entropy=found.entropy)
 
     def load(self, task: do.Load, progress: Progress) -> Held:
         """Read parts of a checkpoint. Raises ValueError if it is damaged."""

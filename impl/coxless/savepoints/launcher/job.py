@@ -9,6 +9,7 @@ from coxless.runtime.config import REJOIN_TIMEOUT, SETUP_TIMEOUT, STALL_TIMEOUT,
 from coxless.savepoints.checkpoints.files import Place
 from coxless.savepoints.cluster.identity import Line
 from coxless.savepoints.cluster.planning import Limits
+from coxless.savepoints.entropy import Entropy
 from coxless.savepoints.failover.service import Failover
 from coxless.savepoints.launcher.history import Report
 from coxless.savepoints.launcher.memory import is_other_disk
@@ -49,6 +50,8 @@ class Job(NamedTuple):
     line: Line = ()
     failover: Failover | None = None
     """Moves the store, if one of the launchers runs it."""
+    entropy: Entropy = ()
+    """See `Report.entropy`."""
 
     @property
     def present_store(self) -> str:
@@ -90,6 +93,8 @@ class Job(NamedTuple):
             elastic and elastic.attempts,
             is_other_disk(self.rescue, folder if isinstance(folder, Path) else None),
             self.line,
+            self.entropy,
+            settings.resume_from(),
         )
 
 

@@ -6,12 +6,15 @@ import time
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from coxless.errors import CheckpointError
 from coxless.runtime.config import CHECKPOINT, Settings
 from coxless.savepoints import calls
 from coxless.savepoints.checkpoints import Folder
 from coxless.savepoints.cluster.node import Node
 from coxless.savepoints.cluster.planning import reads_remotely
+from coxless.savepoints.entropy import Entropy
 from coxless.savepoints.launcher.answers import Answers
+from coxless.savepoints.launcher.archiver import UNSEEDED
 from coxless.savepoints.launcher.driver import Driver
 from coxless.savepoints.launcher.faults import Raised
 from coxless.savepoints.launcher.job import Job
@@ -28,6 +31,7 @@ _TOO_LATE = (
     "with --savepoints, or job_info() outside of the elastic function, the launcher needs the checkpoint folder before "
     "the script runs: give --checkpoint"
 )
+_HOW_TO_SEED = "Let 'coxless run' start the script itself, or give it --savepoints and keep its PYTHONPATH"
 _STOPPING = calls.Unparked(over="the job is being stopped")
 _LEFT = Raised("CoxlessError", "it has left its elastic function", "a call of its launcher", "", in_collective=False)
 _NO_FINAL_ONE = (
@@ -50,6 +54,7 @@ class Keeper:
         self._node, self._lock = Node(self.driver), self.driver.lock
         self._answers = Answers(self.driver, self._node.messenger)
         self._elastic: Elastic | None = None
+        self._told_unseeded = False
         self._server = Server(self._answer)
 
     @property
@@ -61,6 +66,11 @@ class Keeper:
     def rescued(self) -> bool:
         """Whether the rescue folder has state that no other place has."""
         return any(target is Target.RESCUE for target, _, _ in self.driver.state.checkpoints.written)
+
+    @property
+    def entropy(self) -> Entropy:
+        """The job's, or before the first plan this launcher's own."""
+        return self.driver.state.ring.past.entropy or self.driver.job.entropy
 
     def address(self, process: int) -> str:
         """The value of `messages.ADDRESS` in the present start. The processes of a launcher count from 0."""
@@ -84,12 +94,22 @@ class Keeper:
     # --- In the threads of the ranks
 
     def _answer(self, peer: Peer, call: calls.Call[Any]) -> Reply:
+        if peer.start is self.start and isinstance(call, calls.RollBack):
+            return self._roll_back(call), ()
         if peer.start is not None:
             return self._answers.answer(peer.start, peer.rank, call)
         with self._lock:
             if not isinstance(call, calls.Hello | calls.Park) or call.start != str(self.start.number):
                 raise ConnectionAbortedError("its start is over")
             return (self._park(call), ()) if isinstance(call, calls.Park) else self._welcome(peer, call)
+
+    def _roll_back(self, call: calls.RollBack) -> calls.RolledBack:
+        try:
+            if (folder := self._node.archiver.folder) is not None:
+                folder.keep_all(call.argument)
+        except (OSError, CheckpointError) as error:
+            return calls.RolledBack(str(error))
+        return calls.RolledBack()
 
     def _welcome(self, peer: Peer, hello: calls.Hello) -> Reply:
         start, driver, archiver = self.start, self.driver, self._node.archiver
@@ -117,6 +137,9 @@ class Keeper:
             start.begun, start.iteration = True, start.number + state.rounds.ledger.rounds + 1
             driver.history.resumed_at = state.saved_step
         peer.start, peer.rank = start, rank
+        if not (hello.seeded or hello.only_asks or self._told_unseeded) and (job.entropy or (saved and hello.elastic)):
+            self._told_unseeded = True
+            logger.warning("the ranks have not got the job's entropy, %s. %s", UNSEEDED, _HOW_TO_SEED)
         if not hello.only_asks:
             driver.journal("resume", rank=rank, saved=saved)
             if saved is not None:

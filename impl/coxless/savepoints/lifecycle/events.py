@@ -8,6 +8,7 @@ from coxless.savepoints.cluster.notices import Notice, Status
 from coxless.savepoints.cluster.planning import Fallback, Limits
 from coxless.savepoints.cluster.records import Machine, Plan, Report
 from coxless.savepoints.codec import message
+from coxless.savepoints.entropy import Entropy
 from coxless.savepoints.launcher.faults import Raised
 
 
@@ -29,6 +30,9 @@ class Config(NamedTuple):
     backs_up: bool = False
     """The rescue folder is on a disk, and on another one than the checkpoint folder."""
     line: Line = ()
+    entropy: Entropy = ()
+    """See `Report.entropy`."""
+    resume_from: str = ""
 
 
 class RankStatus(NamedTuple):

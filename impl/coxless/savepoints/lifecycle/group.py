@@ -301,6 +301,8 @@ def _start(state: Launcher, event: Polled, out: Effects) -> Launcher:
     plan, tick = state.ring.start, state.latest.tick if state.latest else -1
     assert plan is not None
     for rank, process in enumerate(event.processes):
+        if process.code is None and state.starts.reseeds:
+            state = _kill(state, do.Kill(rank, "only a new process can get the job's entropy"), out)
         if process.code is None and (process.parked is None or process.parked > tick):
             state = _kill(state, do.Kill(rank, "only a new process has its objects as they were"), out)
     state, gone = _reap(state, event, out)
@@ -312,4 +314,4 @@ def _start(state: Launcher, event: Polled, out: Effects) -> Launcher:
     culprit = fault.rank if fault and starts.blamed and not state.group.drilled else None
     out.append(do.StartRanks((plan.machines[0].address, plan.rendezvous_port), starts.begun > 0, culprit))
     state = state._replace(group=Group(GroupPhase.RUNNING, state.now, state.now, planned=True))
-    return state.with_starts(begun=starts.begun + 1, blamed=False)
+    return state.with_starts(begun=starts.begun + 1, blamed=False, reseeds=False)

@@ -7,6 +7,7 @@ from coxless.savepoints.cluster import planning
 from coxless.savepoints.cluster.notices import Halt
 from coxless.savepoints.cluster.planning import Fallback
 from coxless.savepoints.cluster.records import Absence, Action, Candidate, Copy, Ending, Machine, Outcome, Plan, Report
+from coxless.savepoints.entropy import needs_restart
 from coxless.savepoints.lifecycle import checkpoints, commits, control, ending, rounds, tasks
 from coxless.savepoints.lifecycle import effects as do
 from coxless.savepoints.lifecycle import events as on
@@ -122,6 +123,7 @@ def _report(state: Launcher) -> Report:
     ring, starts, config, facts = state.ring, state.starts, state.config, state.rounds.facts
     every = f"--savepoint-every {config.every}" if config.every else "no --savepoint-every"
     size = f"a world size of {config.limits.full} (--nnodes times --nproc-per-node)"
+    every += f", --resume-from {config.resume_from}" * bool(config.resume_from)
     fatal = state.fatal or starts.broken * config.alone
     return Report(
         _me(state),
@@ -145,6 +147,7 @@ def _report(state: Launcher) -> Report:
         line=config.line,
         absence=ring.absence,
         checkpoints=config.checkpoints,
+        entropy=config.entropy,
     )
 
 
@@ -262,6 +265,8 @@ def _begin_start(state: Launcher, plan: Plan, me: Machine, out: Effects) -> Laun
     ring, place = state.ring, plan.machines.index(me)
     part = planning.parts_of(plan.machines)[place]
     out.append(do.BeginStart(plan, part))
+    if ring.start is None:
+        state = state.with_starts(reseeds=needs_restart(state.config.entropy, plan.past.entropy, range(*part)))
     moved = ring.start is None or (part, plan.past.size) != (ring.part, ring.start.past.size)
     state = rounds.begin(state, plan.cause.boundary if plan.cause else 0, moved=moved).with_checkpoints(asked=None)
     state = state._replace(control=Control(state.control.task, archived=state.checkpoints.complete)).with_ring(

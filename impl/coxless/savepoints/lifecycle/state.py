@@ -183,6 +183,8 @@ class Starts(NamedTuple):
     """Why this machine can start no rank."""
     blamed: bool = False
     """A plan has named the last start's fault here as the cause."""
+    reseeds: bool = False
+    """The processes from before the first plan have another entropy than the job, so none may stay."""
 
 
 class Phase(Enum):

@@ -1,0 +1,96 @@
+"""Describes the checkpoints of a folder. It only reads, so a job may be using the folder."""
+
+from collections.abc import Iterator
+from contextlib import suppress
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import NamedTuple
+
+import xxhash
+
+from coxless.errors import CheckpointError
+from coxless.savepoints.checkpoints import files, rollbacks
+from coxless.savepoints.checkpoints.catalogue import STEP, Found, Step, cover, key_of
+from coxless.savepoints.checkpoints.files import Place
+from coxless.savepoints.checkpoints.manifest import MANIFEST
+from coxless.savepoints.checkpoints.ownership import read_owner
+from coxless.savepoints.entropy import Entropy
+
+
+class Entry(NamedTuple):
+    """One checkpoint, whole or not."""
+
+    step: int
+    name: str
+    time: datetime | None
+    size: int
+    integrity: str
+    notes: tuple[str, ...] = ()
+
+
+def entries(folder: Place, *, verify: bool) -> list[Entry]:
+    """The checkpoints, the oldest first. verify: compare checksums, not only sizes. Raises OSError, CheckpointError."""
+    state, listed, has_newest = rollbacks.latest(rollbacks.read(folder)), [], False
+    for step in _steps(folder):
+        if step.damage and not step.found:
+            listed.append(Entry(step.step, step.path.name, None, sum(step.sizes.values()), f"damaged: {step.damage}"))
+        for found in sorted(step.found.values(), key=lambda each: each.order, reverse=True):
+            integrity, resumable = _integrity(found, verify=verify)
+            notes = ["set aside"] if found.name in state.set_aside else ["kept"] * (found.name in state.kept)
+            if resumable and not has_newest and found.name not in state.set_aside:
+                has_newest, notes = True, ["resumes next", *notes]
+            if found.manifest and found.manifest.non_finite.nans:
+                notes.append("NaN weights")
+            names = found.manifest.files if found.manifest else [n for n in step.sizes if key_of(found.saved) in n]
+            size = sum(step.sizes.get(name, 0) for name in names)
+            listed.append(Entry(step.step, found.name, _time_of(found), size, integrity, tuple(notes)))
+    return listed[::-1]
+
+
+def stored_entropy(folder: Place) -> Entropy:
+    """The entropy of the newest checkpoint that has one, as far as the folder can be read."""
+    with suppress(OSError, CheckpointError):
+        manifests = (found.manifest for step in _steps(folder) for found in step.found.values())
+        return next((each.entropy for each in manifests if each and each.entropy), ())
+    return ()
+
+
+def _steps(folder: Place) -> Iterator[Step]:
+    names, damaged = sorted(filter(STEP.fullmatch, files.names_in(folder)), key=lambda name: (len(name), name)), set()
+    with suppress(FileNotFoundError):
+        damaged = set(read_owner(folder).damaged)
+    return (Step(folder, name, damaged) for name in reversed(names))
+
+
+def _integrity(found: Found, *, verify: bool) -> tuple[str, bool]:
+    """The verdict, and whether a job can resume the checkpoint."""
+    step, manifest = found.step, found.manifest
+    if manifest is None:
+        if cover(step.records(found.parts), found.saved.ranks):
+            return "uncommitted: all parts are there", True
+        return f"damaged: {damage}" if (damage := found.damage or step.damage) else "incomplete", False
+    for name, expected in sorted(manifest.files.items(), key=lambda each: not each[0].endswith(".slot")):
+        if step.sizes.get(name) != expected.size or (verify and _hash_of(step.path / name) != expected.xxh3_64):
+            if name in manifest.weights:
+                return f"resumable, but {name} is missing or damaged", True
+            return f"damaged: {name} does not match its checksum", False
+    return "ok" if verify else "sizes ok", True
+
+
+def _hash_of(path: Place) -> str:
+    digest = xxhash.xxh3_64()
+    with suppress(FileNotFoundError), path.open("rb") if isinstance(path, Path) else path.reading() as file:
+        while piece := file.read(files.PIECE_BYTES):
+            digest.update(piece)
+    return digest.hexdigest()
+
+
+def _time_of(found: Found) -> datetime | None:
+    path = found.location / MANIFEST
+    with suppress(OSError):  # not every file system tells it
+        if found.manifest and isinstance(path, Path):
+            return datetime.fromtimestamp(path.stat().st_mtime, UTC)
+        if found.manifest and not isinstance(path, Path):
+            modified: datetime = path._find(lambda fs, name: fs.modified(name))
+            return modified
+    return None
