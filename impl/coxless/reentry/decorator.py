@@ -22,7 +22,7 @@ from coxless.reentry.entry import run_alone
 from coxless.reentry.options import Options
 from coxless.runtime.config import Settings
 from coxless.runtime.crew.launchers import refuse_member
-from coxless.savepoints import messages
+from coxless.savepoints import messages, trackers
 from coxless.savepoints.client import NotProtectedError
 from coxless.tracking.session import current, is_attached, warn_once
 
@@ -113,10 +113,12 @@ def elastic(
                 check_torch()
             exits: list[SystemExit] = []
             inputs = Inputs(function, (*arguments, *named.values()))
+            runs = len(trackers.opened)
 
             def enter() -> R | None:
                 exits.clear()
                 inputs.restore()
+                del trackers.opened[runs:]
                 try:
                     return function(*arguments, **named)
                 except SystemExit as ending:
