@@ -6,6 +6,8 @@ MODEL = "traces/training/test_savepoints.py::"
 DECISIONS = "impl/savepoints/test_decisions.py::"
 FOLDER = "impl/savepoints/checkpoints/test_folder.py::"
 PARTS_ON_DISK = "impl/savepoints/checkpoints/test_machines.py::"
+ROLLBACKS = "impl/savepoints/checkpoints/test_rollbacks.py::"
+ENTROPY = "impl/savepoints/resumes/test_entropy.py::"
 BLAME = "impl/savepoints/machines/test_blame.py::"
 IDENTITY = "impl/savepoints/machines/test_identity.py::"
 SHAPES = "impl/tracking/tracked/test_shapes.py::"
@@ -27,6 +29,18 @@ LIGHTNING = "impl/savepoints/front_ends/test_lightning.py::"
 # The formatter would need twice as many lines.
 # fmt: off
 FAULTS: tuple[Fault, ...] = (
+    Fault("savepoints.checkpoints.catalogue:Step.prunable",
+        "not each.kept", "True",
+        "a job prunes the checkpoints that its rollback has set aside",
+        (f"{ROLLBACKS}test_later_checkpoints_never_win_and_keep_every_byte",)),
+    Fault("savepoints.checkpoints.folder:Folder._roll_back",
+        "each.request == request", "False",
+        "each requeue rolls back again",
+        (f"{ROLLBACKS}test_a_requeue_does_not_roll_back_again_and_a_new_label_does",)),
+    Fault("savepoints.cluster.planning:_fall_back",
+        "fallback.entropy or draft.past.entropy", "draft.past.entropy",
+        "a resubmitted job draws another split of its data",
+        (f"{ENTROPY}test_running_ranks_start_again_only_if_the_checkpoint_has_another_entropy",)),
     Fault("savepoints.machine:free_slot",
         "each != ledger.committed.slot", "True",
         "a kill during a savepoint tears the last committed one",
