@@ -8,6 +8,7 @@ difference counts.
 import builtins
 import contextlib
 import os
+import random
 import sys
 import threading
 from collections.abc import Collection, Mapping
@@ -27,6 +28,8 @@ class Imported(NamedTuple):
     """By Python code."""
     exported: Changes
     """What it has set."""
+    draws: bool = False
+    """It has drawn one word from `random`, which a fork repeats at the script's import."""
 
 
 class Gate:
@@ -69,6 +72,8 @@ class Gate:
     def _check(self, name: str) -> None:
         differing: set[str] = set()
         if (package := self._packages.pop(name.partition(".")[0], None)) is not None:
+            if package.draws:
+                random.getrandbits(32)
             differences = changes(package.environment, dict(os.environ)).items() - self._exported.items()
             differing = {variable for variable, _ in differences}
         if (now := raw_environment()) != self._checked:
@@ -76,8 +81,8 @@ class Gate:
             self._checked, news = now, changes(self._at_start, dict(os.environ)).items() - self._known
             differing |= {variable for variable, _ in news} & self._read_lazily
         if (differing or threading.active_count() > 1) and self._is_connected():
-            self._closed = True
-            if builtins.__import__ is self:
+            self._closed = not any(each.draws for each in self._packages.values())
+            if self._closed and builtins.__import__ is self:
                 builtins.__import__ = self._import
         elif differing:
             self._start_cold(f"at the import of {name}, {min(differing)} is not the same in each process")

@@ -6,6 +6,7 @@ half imported. So a standby that has met one only finds out all that are unfit, 
 """
 
 import os
+import random
 import site
 import sys
 import sysconfig
@@ -27,6 +28,8 @@ from coxless.savepoints.seeding import GeneratorWatch
 
 _WHILE_IMPORTING = {"PYTORCH_NVML_BASED_CUDA_CHECK": "1"}
 """Without it, `torch.cuda.is_available()` initializes CUDA, and no fork could use it."""
+_DRAWS_ONCE = "rich.style"
+"""Its import draws one word from `random`. Lightning imports it, and is too slow to be left out for that."""
 _READS = "{} is read at import, and is not the same in each process"
 
 
@@ -85,6 +88,9 @@ class Preloader:
         self._current, held = name, held_resources()
         self._tried.add(name)
         self.generators.used()
+        expected, had_rich = random.Random(), _DRAWS_ONCE in sys.modules
+        expected.setstate(random.getstate())
+        expected.getrandbits(32)
         try:
             with self._watching(varying - self.exported.keys()) as read:
                 import_module(name)
@@ -99,7 +105,10 @@ class Preloader:
         )
         self.exported |= self.done[name].exported
         self.added_paths += [each for each in sys.path if each not in path]
-        if used := self.generators.used():
+        used, brings_rich = self.generators.used(), not had_rich and _DRAWS_ONCE in sys.modules
+        if used == ["random"] and brings_rich and "." not in name and random.getstate() == expected.getstate():
+            self.done[name] = self.done[name]._replace(draws=True)
+        elif used:
             self._leave_out([name], f"its import uses the global generator of {used[0]}")
         if held_resources() - held and (left := held_resources(after_fork=True) - held):
             self._leave_out([name], f"its import leaves {min(left)[1]}")

@@ -189,3 +189,18 @@ def test_a_script_that_imports_under_other_variables_starts_cold_and_one_line_sa
     (lost,) = project.until(lambda: project.of(Kind.STANDBY_LOST))
     assert "X is not the same in each process; restarts are cold from now on" in str(lost)
     assert len(project.of(Kind.EXITED)) == 1
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("source", "ahead"), [("import rich.style", ["heavy"]), ("import random; random.random()", [])]
+)
+def test_an_import_that_draws_leaves_the_generator_as_in_a_cold_rank(project, source, ahead):
+    project.script(
+        "import random\nrandom.seed(1)\nimport heavy\ntell(random=random.random())\ntime.sleep(600)\n", end=""
+    )
+    project.library("heavy", source)
+    cold = project.start(["work/train.py"])[1]
+    project.ready()
+    warm = project.restart(0, 1)
+    assert (warm["ahead"], warm["random"]) == (ahead, cold["random"])
