@@ -18,6 +18,7 @@ from coxless._internal.introspection.variables.attributes import Attributes
 from coxless._internal.patching import replaced, skipped, wrapped
 from coxless._internal.pytorch.state_dicts import read_state
 from coxless.errors import StateMismatchError
+from coxless.integrations import rollback
 from coxless.integrations.lightning import owners
 from coxless.integrations.lightning.arguments import Arguments
 from coxless.integrations.lightning.data import Loaders
@@ -38,6 +39,15 @@ _UNFIT_METRIC = (
     "The metric %r is logged with sync_dist_group, or is no attribute of the module or of a callback. So savepoints "
     "are taken only between epochs."
 )
+
+
+def roll_back_if_asked(session: Session, outputs: Outputs, ckpt_path: Any) -> None:
+    """Leave the savepoint if `ckpt_path` is a rollback. The `Fit` then begins as a first one does."""
+    if not ckpt_path or (setup := (saved := Saved(session)).part(saved.donor, "setup")) is None:
+        return
+    last = None if saved.released else setup.get("last ckpt_path", setup["ckpt_path"] or "")
+    if rollback.rolls_back(session, "ckpt_path", rollback.named(ckpt_path), last, outputs.is_newest):
+        outputs.roll_back()
 
 
 class Fit:
@@ -72,6 +82,8 @@ class Fit:
         if self._setup is None:
             self._setup = {"ckpt_path": ckpt_path and os.fspath(ckpt_path)}
             return ckpt_path
+        if self._session.client.is_new_launch:
+            self._setup["last ckpt_path"] = rollback.named(ckpt_path)
         path = self._setup["ckpt_path"]
         if path is None or url_to_fs(path)[0].exists(path):
             return path

@@ -17,6 +17,7 @@ from fsspec.core import url_to_fs
 from coxless._internal.patching import replaced, wrapped
 from coxless.integrations.lightning import csv_rows
 from coxless.integrations.lightning.packages import package_of, stock
+from coxless.integrations.rollback import is_same
 from coxless.tracking.session import Session
 
 Tree = dict[str, Any]
@@ -61,6 +62,9 @@ class Outputs:
         """For each file to remove, the tick from which no savepoint names it as one of the best."""
         self.unnamed: set[str] = set()
         """The checkpoints that Lightning has saved since the last savepoint was written."""
+        self._newest: dict[str, int] = dict(saved.get("newest", {})) if saved else {}
+        """The checkpoints of the last step at which Lightning has saved any, each with that step."""
+        self._unmute: Callable[[], object] = lambda: None
         self._is_pinned = False
         if self._folders is not None and self._folders["trainer"] == ordinal:
             self._pin(self._folders)
@@ -88,8 +92,8 @@ class Outputs:
         if self._writes:
             csv_rows.reopen(self._trainer)
             if self._replays:
-                unmute = csv_rows.mute(self._trainer)
-                self._at_exit.append(lambda _: unmute())
+                self._unmute = csv_rows.mute(self._trainer)
+                self._at_exit.append(lambda _: self._unmute())
             elif self._saved is None and self._cuts:
                 csv_rows.cut(self._trainer, None, self._warn)
             for path in folders["configs"] if any(not each.already_saved for each in self._config_savers()) else ():
@@ -164,6 +168,8 @@ class Outputs:
 
     def _save(self, save: Callable[..., None], checkpoint: Tree, filepath: Any, *more: Any, **named: Any) -> None:
         self.unnamed.add(os.fspath(filepath))
+        step = self._trainer.global_step
+        self._newest = {path: at for path, at in self._newest.items() if at == step} | {os.fspath(filepath): step}
         self._obsolete.pop(os.fspath(filepath), None)
         save(checkpoint, filepath, *more, **named)
 
@@ -196,9 +202,26 @@ class Outputs:
             "savepoints": self._savepoints,
             "folders": self._folders,
             "orphans": sorted(self._orphans),
+            "newest": self._newest,
             "obsolete": list(self._obsolete),
             "rows": csv_rows.flush(self._trainer) if self._writes else [],
         }
+
+    def is_newest(self, path: str) -> bool:
+        """Whether this checkpoint was saved last, or is one that Lightning finds by itself for a resume."""
+        trainer, kinds = self._trainer, stock(self._trainer, "callbacks")
+        paths = [*self._newest, *self._orphans, trainer._checkpoint_connector._hpc_resume_path or ""]
+        paths += [each.ckpt_path for each in trainer.callbacks if isinstance(each, kinds.OnExceptionCheckpoint)]
+        for saver in self._savers():
+            if saver.dirpath or self._is_pinned:  # else the look could choose a logger's version
+                paths += saver._find_last_checkpoints(trainer)
+        return any(is_same(path, each) for each in paths)
+
+    def roll_back(self) -> None:
+        """The training leaves its savepoint. The files and the rows of the later steps stay."""
+        self._unmute()
+        self._saved, self._replays, self._cuts, self._unmute = None, False, False, lambda: None
+        self._names, self._orphans, self._obsolete, self._newest = {}, set(), {}, {}
 
     def resume(self) -> None:
         """The training is back at its savepoint."""

@@ -10,7 +10,7 @@ from typing import Any
 
 from coxless._internal.patching import replaced, skipped, wrapped
 from coxless.integrations.lightning import cluster
-from coxless.integrations.lightning.fit import Fit
+from coxless.integrations.lightning.fit import Fit, roll_back_if_asked
 from coxless.integrations.lightning.outputs import Outputs
 from coxless.integrations.lightning.packages import PACKAGES, check_version, package_of, stock
 from coxless.integrations.lightning.requeue import requeue_signal, requeueing
@@ -135,7 +135,9 @@ def protected_run(trainer: Any, run: Callable[..., Any], model: Any, ckpt_path: 
         stack.enter_context(replaced(made, "is_running", value=True))
         if (session := _claim(made) if fits else None) is not None:
             cluster.check_fit(trainer)
-            fit = Fit(trainer, session, _outputs(trainer, made, session, is_next=True), made.stock_attributes)
+            outputs = _outputs(trainer, made, session, is_next=True)
+            roll_back_if_asked(session, outputs, ckpt_path)
+            fit = Fit(trainer, session, outputs, made.stock_attributes)
             cluster.check_ranks(trainer, made.asked_ranks, session, resumes=fit.resumes)
             ckpt_path = fit.first_ckpt_path(ckpt_path)
             session.is_running = lambda: True

@@ -11,6 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from coxless.integrations.rollback import is_same
 from coxless.savepoints.client import Client
 
 logger = logging.getLogger(__name__)
@@ -66,6 +67,12 @@ def prepare_to_save_again(output_dir: str, step: int) -> None:
         for left in folder.glob(".tmp*"):  # of safetensors
             left.unlink(missing_ok=True)
         os.utime(folder)
+
+
+def is_newest(output_dir: str, path: str) -> bool:
+    """Whether this is the checkpoint with the highest step, or the highest that is whole."""
+    highest = _folders(output_dir)[-1:]
+    return any(is_same(path, str(each)) for each in highest) or is_same(path, last_whole(output_dir) or "")
 
 
 def last_whole(output_dir: str) -> str | None:

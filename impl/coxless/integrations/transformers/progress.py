@@ -38,6 +38,8 @@ class Progress:
     """The batches of an epoch."""
     batch_size: int | None = None
     """That of the loader which Accelerate was given."""
+    checkpoint: str | None = None
+    """The `resume_from_checkpoint` of the last launch, or "". None: an earlier release has not recorded it."""
     intervals: dict[str, Any] = field(default_factory=dict)
     """Between logs, evaluations and saves, as the arguments have them."""
     stream: dict[str, Any] | None = None

@@ -2,11 +2,13 @@
 
 import weakref
 from collections.abc import Callable
+from functools import partial
 from importlib import import_module
 from typing import Any
 
 from torch.nn.parallel import DistributedDataParallel
 
+from coxless.integrations import rollback
 from coxless.integrations.transformers import checkpoints
 from coxless.integrations.transformers.progress import Progress, saved_progress
 from coxless.integrations.transformers.requirements import check
@@ -38,7 +40,7 @@ def train(
     if trainer in _running or (session := attach(f"{type(trainer).__name__}.train()")) is None:
         return stock(resume_from_checkpoint)
     check(trainer, trial, session.client.size)
-    training = _training_of(trainer, session)
+    training = _training_of(trainer, session, rollback.named(resume_from_checkpoint))
     if resume_from_checkpoint is True and type(training) is Training:
         resume_from_checkpoint = checkpoints.last_whole(str(trainer.args.output_dir)) or True
     if session.reenters:
@@ -59,16 +61,22 @@ def train(
         session.is_running = lambda: False  # a sweep may catch an exception, and go on
 
 
-def _training_of(trainer: Any, session: Session) -> Training:
-    client = session.client
+def _training_of(trainer: Any, session: Session, checkpoint: str) -> Training:
+    client, is_newest = session.client, partial(checkpoints.is_newest, str(trainer.args.output_dir))
     if client.resume:
-        return ResumedTraining(trainer, session, saved_progress(client.resume, client.rank, client.size))
-    if session.released is not None and session.released.size:
+        progress = saved_progress(client.resume, client.rank, client.size)
+        if not rollback.rolls_back(session, "resume_from_checkpoint", checkpoint, progress.checkpoint, is_newest):
+            progress.checkpoint = checkpoint if client.is_new_launch else progress.checkpoint
+            return ResumedTraining(trainer, session, progress)
+    elif session.released is not None and session.released.size:
+        rollback.rolls_back(session, "resume_from_checkpoint", checkpoint, None, is_newest)  # it only warns
         converted: Training = import_module("coxless_deprecated.checkpoints.transformers").convert(
             session.released, trainer, session
         )
         return converted
-    return Training(trainer, session, Progress(client.size, trainer.args.gradient_accumulation_steps))
+    return Training(
+        trainer, session, Progress(client.size, trainer.args.gradient_accumulation_steps, checkpoint=checkpoint)
+    )
 
 
 def _unprepare(trainer: Any) -> None:

@@ -43,7 +43,7 @@ _LOADER = "loader"
 
 
 class ResumedTraining(Training):
-    """A training that has a savepoint. The script's `resume_from_checkpoint` does not count."""
+    """A training that has a savepoint. Its `resume_from_checkpoint` is no rollback, and is not read."""
 
     def __init__(self, trainer: Any, session: Session, progress: Progress) -> None:
         super().__init__(trainer, session, progress)

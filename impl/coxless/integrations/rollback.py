@@ -1,0 +1,51 @@
+"""Whether the checkpoint in a Trainer's argument wins over the job's savepoint."""
+
+import os
+from collections.abc import Callable
+from enum import Enum
+from typing import Any
+
+from coxless.protocol.text import printable
+from coxless.tracking.session import Session
+
+
+class Verdict(Enum):
+    """What the argument means. The value is what the user is told."""
+
+    UNCHANGED = ""
+    NEWEST = "is the script's newest checkpoint, so the job goes on from its savepoint. To load the file, name a copy."
+    UNKNOWN = (
+        "is not loaded, since the savepoint has not recorded whether this argument is new. To go back to that "
+        "checkpoint, name a copy of it in the next launch."
+    )
+    ROLLBACK = "is a rollback: the training goes on from there, and not from its savepoint. The job's checkpoints stay."
+
+
+def named(argument: Any) -> str:
+    """The path in an argument as a savepoint records it; "" if it names none."""
+    return os.fspath(argument) if isinstance(argument, str | os.PathLike) else ""
+
+
+def is_same(path: str, other: str) -> bool:
+    """Whether two paths or URLs name one file."""
+    return bool(path and other) and os.path.realpath(path) == os.path.realpath(other)
+
+
+def verdict(given: str, last: str | None, is_newest: Callable[[str], bool]) -> Verdict:
+    """Judge the argument of a new launch. last: that of the launch before, or None if it is not known."""
+    if not given or is_same(given, last or ""):
+        return Verdict.UNCHANGED
+    if is_newest(given):
+        return Verdict.NEWEST
+    return Verdict.UNKNOWN if last is None else Verdict.ROLLBACK
+
+
+def rolls_back(session: Session, argument: str, given: str, last: str | None, is_newest: Callable[[str], bool]) -> bool:
+    """Leave the savepoint if the argument asks for that, and return whether it does."""
+    client = session.client
+    found = verdict(given, last, is_newest) if client.is_new_launch else Verdict.UNCHANGED
+    if found is Verdict.ROLLBACK:
+        client.roll_back(argument)
+    if found.value and not client.rank:
+        session.warn("%s=%s %s", argument, printable(given), found.value)
+    return found is Verdict.ROLLBACK
