@@ -104,6 +104,7 @@ class Cluster:
             folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="coxless-simulate-"))
             stack.enter_context(patch.object(tempfile, "tempdir", folder))
             stack.enter_context(patch.object(supervising, "_TICK", _TICK))
+            stack.enter_context(patch.object(supervising, "first_entropy", lambda _: ()))  # these ranks draw nothing
             if self.size is not None:
                 stack.enter_context(slow_storage(self.size, self.ranks, self.scheduler))
             stack.callback(self.files.close_all)
