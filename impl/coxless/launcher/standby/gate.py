@@ -8,6 +8,7 @@ difference counts.
 import builtins
 import contextlib
 import os
+import random
 import sys
 import threading
 from collections.abc import Collection, Mapping
@@ -15,6 +16,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, NoReturn
 
 from coxless.launcher.standby.journal import Changes, changed, changes, raw_environment, set_environment
+from coxless.launcher.standby.startup import with_seeding
 from coxless.protocol.variables import path_variable
 
 
@@ -26,6 +28,8 @@ class Imported(NamedTuple):
     """By Python code."""
     exported: Changes
     """What it has set."""
+    draws: bool = False
+    """It has drawn one word from `random`, which a fork repeats at the script's import."""
 
 
 class Gate:
@@ -68,6 +72,8 @@ class Gate:
     def _check(self, name: str) -> None:
         differing: set[str] = set()
         if (package := self._packages.pop(name.partition(".")[0], None)) is not None:
+            if package.draws:
+                random.getrandbits(32)
             differences = changes(package.environment, dict(os.environ)).items() - self._exported.items()
             differing = {variable for variable, _ in differences}
         if (now := raw_environment()) != self._checked:
@@ -75,8 +81,8 @@ class Gate:
             self._checked, news = now, changes(self._at_start, dict(os.environ)).items() - self._known
             differing |= {variable for variable, _ in news} & self._read_lazily
         if (differing or threading.active_count() > 1) and self._is_connected():
-            self._closed = True
-            if builtins.__import__ is self:
+            self._closed = not any(each.draws for each in self._packages.values())
+            if self._closed and builtins.__import__ is self:
                 builtins.__import__ = self._import
         elif differing:
             self._start_cold(f"at the import of {name}, {min(differing)} is not the same in each process")
@@ -101,4 +107,4 @@ class Gate:
             self._complaint.write_text(why, encoding="utf-8", errors="replace")
         with contextlib.suppress(OSError):
             os.chdir(self._folder)
-        os.execve(sys.executable, sys.orig_argv, self._launched)
+        os.execve(sys.executable, sys.orig_argv, with_seeding(self._launched, self._complaint.parent))
