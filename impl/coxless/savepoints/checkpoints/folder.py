@@ -74,6 +74,8 @@ class Folder:
         self.entropy: Entropy = ()
         """The job's, which each checkpoint records."""
         self.keep = keep
+        self.drifted_at: int | None = None
+        """The step from which the replicas differ. The last checkpoint before it is not pruned."""
         self.released = False
         """Whether elastic functions of an earlier release have left checkpoints, to be resumed if no other is."""
         self._run_id = run_id
@@ -507,7 +509,8 @@ class Folder:
         _, finite = min(whole, key=lambda each: each[0])  # of equals, the newest
         if finite.saved != written.saved:
             self._warn(f"the weights of step {written.saved.step} have NaN or infinity, so {finite.location} is kept")
-        doomed = {each.saved for each in found} - {*list(by_step.values())[: self.keep], finite.saved}
+        sound = [saved for step, saved in by_step.items() if step < (self.drifted_at or 0)][:1]
+        doomed = {each.saved for each in found} - {*list(by_step.values())[: self.keep], finite.saved, *sound}
         for step in steps:
             self._delete(step, lambda each: each.saved in doomed or each.damage is not None)
         self._abort_uploads(before=written.saved.step)

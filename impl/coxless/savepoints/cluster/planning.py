@@ -81,6 +81,8 @@ def plan(reports: Sequence[Report], limits: Limits, fallback: Fallback | None = 
     past = verdict.past
     draft = Plan(Action.WAIT, past, tuple(each.machine for each in reports), latest, cause=verdict.cause)
     if (ending := _ending(reports, verdict)) is not None:
+        if draft.cause and draft.cause.lateness == OF_A_COLLECTIVE and any(each.ending for each in reports):
+            draft = draft._replace(cause=None)  # a launcher has ended its ranks, and this one has lost its peers
         return _end(draft, reports, ending)
     if not cut and (candidate := candidate_in(reports)) is not None:
         return Plan(Action.COMMIT, past_of(reports), draft.machines, candidate, uploads=_uploads(reports, candidate))

@@ -42,8 +42,6 @@ class Archiver:
         self._driver, self._fill = driver, fill
         self._discarded: list[Saved] = []
         driver.on_write = self._perform
-        if self.folder is not None and job.failover is not None:
-            self.folder.fence = job.failover.voter.fence
 
     @property
     def address(self) -> str:
@@ -150,6 +148,7 @@ class Archiver:
             self._has_rescue = True
         ring = driver.state.ring  # a new machine may write before its first plan is committed
         folder.entropy = ring.past.entropy or (ring.plan.past.entropy if ring.plan else ())
+        folder.drifted_at = driver.board.drifted_at
         parts = {range(*each): slots(each) for each in order.parts}
         what = f"writes the checkpoint of step {saved.step} to {self._name(order.target)}"
         with driver.meter.transfer(what, blocks=driver.state.ring.result is not None or driver.state.leaving):

@@ -51,7 +51,8 @@ class Driver:
         self.memory = Memory([Path(tempfile.gettempdir()), Path("/var/tmp"), *local, Path()])
         self.history, self.fingerprints = History(job.report), Fingerprints()
         self.news, self.meter = News(job, self.history), Meter(self.clock)
-        self.board, self.phases = Board(job.ranks), Phases(job.record, self.clock)
+        self.phases = Phases(job.record, self.clock)
+        self.board = Board(job.ranks, self.phases.named)
         self.grants: dict[int, do.Granted] = {}
         """By rank, until its thread takes it."""
         self.on_write: Callable[[WriteEffect], None] = lambda effect: None

@@ -336,3 +336,10 @@ def test_the_manifest_counts_nans_and_infinities(folder, slot, dtype):
     weight = torch.tensor([0, largest, -largest, math.inf, -math.inf, math.nan, -math.nan, math.nan], dtype=dtype)
     path = export(folder, [slot(1, 0, {"w": weight, "count": torch.tensor([-1])})])
     assert json.loads((path / "manifest.json").read_text()).items() >= {"nans": 3, "infinities": 2}.items()
+
+
+def test_the_last_checkpoint_before_a_drift_is_not_pruned(folder, save):
+    for step in range(1, 9):
+        folder.drifted_at = 3 if step > 3 else None
+        save(folder, step)
+    assert names(folder.path) == named(2, 6, 7, 8)

@@ -103,6 +103,7 @@ def test_exact_stops_at_a_drift_and_keeps_the_savepoint_before(drift, sick, kept
     launchers = list(map(machines.job("sick.py", flags, DRIFT=drift, SICK=str(sick), STEPS="14"), range(3)))
     assert [(each.wait(), each.told("replicas_differ", "suspect")) for each in launchers] == [(1, [sick])] * 3
     assert max(machines.folder.glob("saved/savepoint-*")).name == f"savepoint-{kept:09}"
+    assert not any(each.told("rank_failed", "rank") for each in launchers)
 
 
 @long
@@ -132,6 +133,7 @@ def test_replicas_that_differ_on_purpose_raise_no_alarm(layout, tmp_path):
     ).run()
     assert (job.code, job.told("replicas_differ", "suspect"), "different" in job.errors) == (0, [], False)
     assert job.told("savepoint_committed", "position")[-1] == 7
+    assert ("no longer compares" in job.errors) == (layout == "local")
 
 
 @long
