@@ -120,7 +120,7 @@ def is_compared(names: Iterable[str], trees: Iterable[ast.AST]) -> bool:
 
 
 def _flows(nodes: list[ast.AST]) -> Iterator[tuple[set[str], set[str]]]:
-    """For each assignment, return and argument: the names that it reads, and those that get its value."""
+    """For each assignment, entry, return and argument: the names that it reads, and those that get its value."""
     functions = {node.name: node for node in nodes if isinstance(node, ast.FunctionDef)}
     for node in nodes:
         match node:
@@ -130,6 +130,11 @@ def _flows(nodes: list[ast.AST]) -> Iterator[tuple[set[str], set[str]]]:
                 yield _names(value), set().union(*map(_names, targets))
             case ast.AugAssign() | ast.AnnAssign() | ast.NamedExpr() if node.value is not None:
                 yield _names(node.value), _names(node.target)
+            case ast.Dict(keys, values):
+                entries = zip(keys, values, strict=True)
+                yield from ((_names(each), {str(key.value)}) for key, each in entries if isinstance(key, ast.Constant))
+            case ast.Call(ast.Name("dict"), _, keywords):
+                yield from ((_names(each.value), {each.arg}) for each in keywords if each.arg)
             case ast.FunctionDef(name):
                 yield set().union(*(_names(each) for each in ast.walk(node) if isinstance(each, ast.Return))), {name}
             case ast.Call(ast.Name(name) | ast.Attribute(_, name), values, keywords) if name in functions:
