@@ -10,6 +10,7 @@ tests/impl/stores/test_server.py, tests/impl/launcher and tests/docs/test_quicks
 import atexit
 import ctypes
 import gc
+import json
 import os
 import pickle
 import runpy
@@ -24,6 +25,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from coxless.launcher.rank_process import with_parent_death_signal
+from coxless.launcher.standby import ROLE
+from coxless.savepoints.messages import ADDRESS
+from coxless.savepoints.seeding import take_seed
 from coxless_traces.testkit.fork_server import skip_static_destructors
 
 _PR_SET_PDEATHSIG = 1
@@ -108,7 +112,7 @@ def _wanted(args: Any, given: Mapping[str, Any]) -> _Wanted | None:
     dies = command[: len(wrapper)] == wrapper
     if dies:
         command = command[len(wrapper) :]
-    environment = dict(os.environ if given["env"] is None else given["env"])
+    environment = _without_seeding_hook(dict(os.environ if given["env"] is None else given["env"]))
     if command[0] != sys.executable or not _finds_the_same(environment):
         return None
     arguments = command[1:]
@@ -119,6 +123,17 @@ def _wanted(args: Any, given: Mapping[str, Any]) -> _Wanted | None:
     folder = os.path.abspath(given["cwd"] or os.getcwd())
     parent, others = os.getpid() if dies else None, subprocess.Popen is Forked
     return _Wanted(arguments, environment, folder, given["start_new_session"], parent, others)
+
+
+def _without_seeding_hook(environment: dict[str, str]) -> dict[str, str]:
+    """A fork takes its seed without a `sitecustomize`. It keeps the hash seed of the process that forks."""
+    role = json.loads(environment.get(ROLE, "{}"))
+    if role.keys() == {"hook", "search"}:
+        del environment[ROLE], environment["PYTHONPATH"]
+        environment |= {} if role["search"] is None else {"PYTHONPATH": role["search"]}
+    if ADDRESS in environment and ROLE not in environment and "PYTHONHASHSEED" not in os.environ:
+        environment.pop("PYTHONHASHSEED", None)
+    return environment
 
 
 def _finds_the_same(environment: Mapping[str, str]) -> bool:
@@ -196,6 +211,7 @@ def _run(wanted: _Wanted, streams: Sequence[int], between: int) -> None:
         subprocess.Popen = Forked  # type: ignore[misc]
         _serve_this_process()
     _prepare()
+    take_seed()
     gc.enable()
     skip_static_destructors()
     if "triton" in sys.modules:  # it comes with CUDA builds, and would print the frozen objects as leaks

@@ -17,7 +17,7 @@ from typing import IO, Protocol
 
 from coxless.launcher.events import COLD, WARM
 from coxless.launcher.output import OutputForwarder
-from coxless.launcher.standby.startup import with_seeding
+from coxless.launcher.standby.hook import with_seeding
 from coxless.launcher.torch_environment import MALLOC, QUIET, quiet_torch
 from coxless.launcher.watch.exits import is_exiting
 from coxless.protocol.values import parse_member

@@ -9,6 +9,7 @@ from typing import Any
 
 from coxless._internal.import_hook import ImportHook
 from coxless.savepoints.entropy import derived
+from coxless.savepoints.trackers import Trackers
 
 SEED = "COXLESS_SEED"
 """The variable with the rank's seed. The script does not see it, so its subprocesses are not seeded."""
@@ -18,6 +19,13 @@ _STATES: dict[str, Callable[[Any], object]] = {
     "torch": lambda module: module.get_rng_state().tolist(),
 }
 _seeded: set[int] = set()
+
+
+def take_seed() -> None:
+    """Apply `SEED`, and hide it from the script."""
+    if seed := os.environ.pop(SEED, None):
+        seed_process(seed)
+        Trackers(seed).install()
 
 
 def seed_process(seed: str) -> None:

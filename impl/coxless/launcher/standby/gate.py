@@ -15,8 +15,8 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn
 
+from coxless.launcher.standby.hook import with_seeding
 from coxless.launcher.standby.journal import Changes, changed, changes, raw_environment, set_environment
-from coxless.launcher.standby.startup import with_seeding
 from coxless.protocol.variables import path_variable
 
 

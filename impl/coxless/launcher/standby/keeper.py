@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
 from coxless.launcher.events import Kind
+from coxless.launcher.standby.hook import hooked
 from coxless.launcher.standby.process import Fork, StandbyProcess
 from coxless.launcher.standby.server import COMPLAINT, JOURNALS
-from coxless.launcher.standby.startup import hooked
 
 _LOOK_EVERY = 0.1
 """Seconds between two looks at the journals."""

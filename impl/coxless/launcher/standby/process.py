@@ -13,9 +13,9 @@ from typing import IO, Any
 
 from coxless.launcher.output import OutputForwarder
 from coxless.launcher.rank_process import with_parent_death_signal
+from coxless.launcher.standby.hook import hooked
 from coxless.launcher.standby.journal import changes
 from coxless.launcher.standby.server import LONGEST_MESSAGE
-from coxless.launcher.standby.startup import hooked
 
 _FORK_WITHIN = 3.0
 """Seconds. A fork takes some milliseconds."""

@@ -19,8 +19,7 @@ from typing import Any
 from coxless.launcher.standby import journal
 from coxless.launcher.standby.gate import Gate
 from coxless.launcher.standby.preload import Preloader
-from coxless.launcher.standby.startup import take_seed
-from coxless.savepoints.seeding import SEED
+from coxless.savepoints.seeding import SEED, take_seed
 
 LONGEST_MESSAGE = 1 << 20
 JOURNALS = "*.imports"

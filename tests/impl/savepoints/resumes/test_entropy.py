@@ -53,7 +53,7 @@ def test_running_ranks_start_again_only_if_the_checkpoint_has_another_entropy(st
 
 @pytest.fixture
 def run(tmp_path, monkeypatch, quick_processes):
-    monkeypatch.delenv("PYTHONHASHSEED", raising=False)
+    monkeypatch.setenv("PYTHONHASHSEED", "")  # so the ranks get another one, and are no forks
 
     def run(ranks=1, **options):
         job = Job("unseeded.py", ranks, tmp_path, every=1, **options).run()

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from coxless.launcher.standby.startup import with_seeding
+from coxless.launcher.standby.hook import with_seeding
 from coxless.savepoints import trackers
 
 OFFLINE = {

@@ -1,0 +1,34 @@
+"""Makes a new Python call `startup.begin` before its script, through a `sitecustomize`."""
+
+import json
+import os
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+
+from coxless.launcher.standby import ROLE
+from coxless.protocol.variables import path_variable
+from coxless.savepoints.seeding import SEED
+
+_HOOK = f"try:\n    from {__package__}.startup import begin\nexcept ImportError:\n    pass\nelse:\n    begin()\n"
+"""A shell script may run another Python too, which has no coxless."""
+
+
+def hooked(environment: Mapping[str, str], folder: Path, role: Mapping[str, object]) -> dict[str, str]:
+    """The environment in which Python calls `begin`. `role` has `journal`, a path, or the arguments of `serve`."""
+    hook = folder / "startup" / "sitecustomize.py"
+    if not hook.exists():
+        hook.parent.mkdir(parents=True, exist_ok=True)
+        hook.with_suffix(".draft").write_text(_HOOK, encoding="ascii")
+        hook.with_suffix(".draft").replace(hook)
+    search = path_variable("PYTHONPATH", environment)
+    told = json.dumps({"hook": str(hook.parent), "search": search, **role})
+    return {**environment, "PYTHONPATH": os.pathsep.join(filter(None, [str(hook.parent), search])), ROLE: told}
+
+
+def with_seeding(environment: Mapping[str, str], folder: Path) -> Mapping[str, str]:
+    """The environment in which Python applies `SEED`, if that is set."""
+    with suppress(OSError):  # on a full disk the rank starts unseeded, and its launcher warns
+        if SEED in environment and ROLE not in environment:
+            return hooked(environment, folder, {})
+    return environment
