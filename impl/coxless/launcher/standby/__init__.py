@@ -6,7 +6,7 @@ exit codes are those of any other start.
 
 `keeper` is the supervisor's side; start there. `startup` is where a process begins: a rank that starts cold writes a
 `journal` of its imports, the standby repeats them (`preload`) and forks (`server`), and a fork checks that the script
-imports under the same variables (`gate`).
+imports under the same variables (`gate`). `hook` leads a process to `startup`.
 """
 
 ROLE = "COXLESS_STANDBY"

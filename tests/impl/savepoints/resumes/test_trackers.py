@@ -1,6 +1,5 @@
-"""The starts of a job continue the same runs. The tests of the real libraries run offline, where they are installed."""
+"""The starts of a job continue the same runs. The real libraries run offline."""
 
-import importlib.util
 import os
 import subprocess
 import sys
@@ -59,11 +58,12 @@ def test_the_choice_of_the_script_wins(start, given):
     assert start("job")(**given) == given
 
 
-def printed(library, script, folder, *starts):
-    if importlib.util.find_spec(library) is None:
-        pytest.skip(f"{library} is not installed")
+def printed(requirement, script, folder, *starts):
+    """The library gets a folder of its own, since the Trainers of other tests would log to it."""
+    subprocess.run([sys.executable, "-m", "pip", "install", "-q", "--target", folder / "site", requirement], check=True)
+    own = {"HOME": str(folder), "PYTHONPATH": str(folder / "site")}
     for seed, argument in starts:
-        environment = with_seeding({**os.environ, **OFFLINE, "HOME": str(folder), "COXLESS_SEED": seed}, folder)
+        environment = with_seeding({**os.environ, **OFFLINE, **own, "COXLESS_SEED": seed}, folder)
         yield subprocess.check_output(
             [sys.executable, "-c", script, argument], env=environment, cwd=folder, text=True
         ).split()
@@ -72,7 +72,7 @@ def printed(library, script, folder, *starts):
 @pytest.mark.processes
 @pytest.mark.long
 def test_mlflow_continues_its_run_after_an_edit(tmp_path):
-    first, edited, other = printed("mlflow", MLFLOW, tmp_path, ("a", "1"), ("a", "2"), ("b", "1"))
+    first, edited, other = printed("mlflow-skinny==3.19.0", MLFLOW, tmp_path, ("a", "1"), ("a", "2"), ("b", "1"))
     assert edited == [first[0], "1", "2"]
     assert other[0] != first[0]
 
@@ -80,5 +80,5 @@ def test_mlflow_continues_its_run_after_an_edit(tmp_path):
 @pytest.mark.processes
 @pytest.mark.long
 def test_wandb_keeps_its_id(tmp_path):
-    first, again = printed("wandb", WANDB, tmp_path, ("a", ""), ("a", ""))
+    first, again = printed("wandb==0.32.0", WANDB, tmp_path, ("a", ""), ("a", ""))
     assert first == again != []
