@@ -67,8 +67,8 @@ class TimeLapse:
         assert bool(found) == bool(ended.returncode), ended.stdout + ended.stderr
         return found
 
-    def fires(self, alert, rank=""):
-        assert until(lambda: (alert, rank) in self.firing(), alert, meanwhile=lambda: self.scrape(5))
+    def fires(self, alert, rank="", meanwhile=lambda: None):
+        assert until(lambda: (alert, rank) in self.firing(), alert, meanwhile=lambda: (meanwhile(), self.scrape(5)))
 
 
 def test_no_alert_is_left_out_here():
@@ -134,7 +134,11 @@ def test_a_broken_machine_a_broken_folder_and_a_full_etcd(machines, small):  # n
     (folder / "saved").rename(folder / "unmounted")
     (folder / "saved").touch()
     lapse.fires("CheckpointsFail")
-    while lack_of_space_at(machines.store, timeout=PATIENT) is None:
-        litter(small, MIB // 8)
-        lapse.scrape()  # etcd counts a write with its next batch
-    lapse.fires("StoreIsNearlyFull")
+
+    def top_up():
+        """Etcd frees the pages of a write a little later, so the share can fall again before the launcher looks."""
+        while lack_of_space_at(machines.store, timeout=PATIENT) is None:
+            litter(small, MIB // 8)
+            lapse.scrape()  # etcd counts a write with its next batch
+
+    lapse.fires("StoreIsNearlyFull", meanwhile=top_up)

@@ -142,6 +142,7 @@ os.environ["SET_BEFORE_THE_IMPORTS"] = "1"
 import coxless, torch
 weight = torch.nn.Parameter(torch.zeros(()))
 optimizer = torch.optim.SGD([weight], lr=1)
+warm = type(__builtins__.__import__).__name__ == "Gate"  # it leaves once the rank is connected and has threads
 for step in {steps}:
     weight.grad = -torch.ones(())
     optimizer.step()
@@ -151,7 +152,7 @@ for step in {steps}:
             time.sleep(0.1)
         open("killed", "w").close()
         os.kill(os.getpid(), 9)
-print("weight", weight.item(), "warm", type(__builtins__.__import__).__name__ == "Gate", flush=True)
+print("weight", weight.item(), "warm", warm, flush=True)
 
 """
 RUN = ("-m", "coxless", "run", "--ranks=1", "--savepoints")

@@ -65,7 +65,7 @@ class Launcher:
 class Machines:
     def __init__(self, folder, store):
         self.folder, self.store, self.launchers = folder, store, []
-        self.meeting, self.reserved = f"--store {store}", None
+        self.meeting = self.reserved = None
 
     def use_endpoint(self):
         """Let node 0 run the store. Returns its address."""
@@ -81,7 +81,8 @@ class Machines:
         return self.start
 
     def start(self, node, flags="", arguments=(), **variables):
-        flags = f"{self.meeting} {self._flags} {flags}" + ("" if node is None else f" --node-rank {node}")
+        meeting = f"--store {self.store}" if self.meeting is None else self.meeting
+        flags = f"{meeting} {self._flags} {flags}" + ("" if node is None else f" --node-rank {node}")
         command = [sys.executable, "-m", "coxless", "run", *flags.split(), str(self._script), *arguments]
         log = self.folder / f"launcher{len(self.launchers)}.log"
         self.launchers.append(Launcher(command, self._variables | variables, log))
