@@ -32,7 +32,7 @@ def test_each_stage_and_precision_ends_as_without_faults(variables, tmp_path):
     assert len(re.findall(r"fp16\S* \S+ \S+ skipped=[1-9]'", result)) >= 5  # overflows have moved the loss scales
 
 
-def test_all_that_initialize_returns_can_be_tracked_and_the_checkpoint_has_whole_weights(variables, tmp_path):
+def test_all_that_initialize_returns_can_be_tracked_and_the_checkpoint_has_whole_weights(variables, tmp_path, caplog):
     check_kill_and_stop("deepspeed_loop.py", 3, tmp_path, FAULTS, ENGINES="3-bf16", **variables)
     dcp_to_torch_save(next(tmp_path.glob("saved/savepoint-*14/model")), tmp_path / "whole.pt")
     whole, gathered = torch.load(tmp_path / "whole.pt"), torch.load(tmp_path / "gathered.pt")
@@ -42,7 +42,7 @@ def test_all_that_initialize_returns_can_be_tracked_and_the_checkpoint_has_whole
         SCRIPTS / "deepspeed_loop.py", 1, tmp_path, restarts=0, checkpoint=tmp_path / "saved", **variables
     ).run()
     assert alone.code
-    assert "cannot become 1: DeepSpeed's partitions" in alone.errors + repr(alone.events)
+    assert "cannot become 1: DeepSpeed's partitions" in caplog.text
 
 
 @pytest.mark.parametrize("engine", ["3-fp32", "2-fp32"])

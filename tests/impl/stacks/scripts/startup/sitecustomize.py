@@ -4,6 +4,8 @@ import logging
 import os
 import sys
 
+_groups = []
+
 
 def _add_faults():
     from transformers.trainer_callback import DefaultFlowCallback
@@ -17,13 +19,24 @@ def _add_faults():
     usual, DefaultFlowCallback.on_step_end = DefaultFlowCallback.on_step_end, on_step_end
 
 
+def _keep_the_group():
+    """Gloo's destructor can deadlock if DDP outlives `destroy_process_group`, as in trl. The reference has to end."""
+    import torch.distributed as dist
+
+    def destroy(*arguments):
+        _groups.append(dist.group.WORLD)
+        usual(*arguments)
+
+    usual, dist.destroy_process_group = dist.destroy_process_group, destroy
+
+
 class _BeforeTheTrainer:
     is_done = False
 
     def find_spec(self, name, path=None, target=None):
         if name == "transformers.trainer" and not self.is_done:
             self.is_done = True
-            _add_faults()
+            _add_faults() if "FAULTS" in os.environ else _keep_the_group()
 
 
 def _noted(*arguments, **named):
@@ -36,4 +49,4 @@ def _noted(*arguments, **named):
 
 if "FAULTS" in os.environ:
     logging.setLogRecordFactory(_noted)
-    sys.meta_path.insert(0, _BeforeTheTrainer())
+sys.meta_path.insert(0, _BeforeTheTrainer())
