@@ -99,16 +99,14 @@ def test_kills_change_no_bit_and_only_the_decorator_keeps_the_survivors_process(
     assert resumed[:2] == [2, 5] and resumed[2] >= 7, "each repeats one update at most"
 
 
-@pytest.mark.long
-@each_front_end(gate=[("ddp", False), ("transformers_trainer", True)])
+@each_front_end()
 def test_rare_savepoints_repeat_more_steps_and_change_no_bit(job, program, decorator, monkeypatch):
     monkeypatch.setenv("COXLESS_SAVEPOINT_EVERY", "5")
     _, (resumed,), _ = job(program, decorator, kill_at("place.step@8", 0))
     assert 5 <= resumed < 8
 
 
-@pytest.mark.long
-@each_front_end(gate=[("ddp", False), ("ddp", True), ("lightning_trainer", True)])
+@each_front_end()
 def test_an_error_that_passes_changes_no_bit_and_under_the_decorator_costs_no_process(job, program, decorator):
     restarts, resumed, _ = job(program, decorator, error_at=6)
     assert (restarts, resumed) == ([0, 0] if decorator else [1, 1], [5])
