@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
@@ -20,6 +20,7 @@ from coxless.tracking.loading import edited, prepared, rereading
 from coxless.tracking.loading.anatomy import Anatomy, datasets_within, is_wrapper
 from coxless.tracking.loading.contents import Contents
 from coxless.tracking.loading.passes import Lasting, Pass, Progress
+from coxless.tracking.loading.readers import warn_of_fallback
 from coxless.tracking.loading.resplit import Resplit, layout_of, named
 from coxless.tracking.loading.sources import (
     Generators,
@@ -310,8 +311,10 @@ class Cursor:
         recorded["place"] = prepared.agreed_place(parts, recorded["place"] if fits else None)
         with Generators.of_process().kept():
             if recorded["place"]:
-                with suppress(Exception):  # If the data is at fault, the error comes again.
+                try:
                     opened, same = self._read_again(state, recorded)
+                except Exception as error:  # noqa: BLE001  (if the data is at fault, the error comes again)
+                    warn_of_fallback(error)
                 is_near = opened is not None and opened.progress.has_arrived and not parts.replays
                 if not prepared.all_agree(parts, same=same or is_near):
                     assert self._progress is not None  # The place has left something out.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import itertools
+import logging
 import time
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -16,6 +17,8 @@ from coxless.tracking.loading.contents import watch_without_models
 from coxless.tracking.loading.sources import Generators, State
 from coxless.tracking.loading.tape import digest
 from coxless.tracking.loading.workers import bare
+
+logger = logging.getLogger(__name__)
 
 ENDED: State = {}
 """In place of the bookmark of a worker whose stream has ended before."""
@@ -91,9 +94,10 @@ class Seeker(Reader):
             return load()
         try:
             return self._fetch(load)
-        except Exception:
+        except Exception as error:
             if self._start and self.report.batches <= self._start["batches"] + self._plan.every:
                 # The resume then reads the whole pass, on all ranks. If the data is at fault, the error comes again.
+                warn_of_fallback(error)
                 raise StopIteration from None
             raise
 
@@ -159,6 +163,11 @@ class Seeker(Reader):
             self.report = self.report._replace(stateless=self.report.batches)
         if (seconds := time.thread_time() - began) > _CHEAP:
             self._look_at = time.monotonic() + _REST * seconds
+
+
+def warn_of_fallback(error: Exception) -> None:
+    """Log the error that makes a resume slow. A worker may call it."""
+    logger.warning("A loader has failed at its saved position, so its pass is read again from the start: %.300r", error)
 
 
 def _note_draws(draws: list[bool], generators: Generators, before: State) -> None:

@@ -242,3 +242,16 @@ def test_a_row_that_differs_after_the_bookmark_leads_to_the_whole_pass():
     state, warnings = s.after(43, make(None)), []
     s.cursor_of(make(10 * state["pass"]["place"]["consumed"]), warnings=warnings).begin(state)
     assert len(warnings) == 1 and "other batches" in warnings[0]
+
+
+def test_an_error_at_the_bookmark_is_named_and_the_whole_pass_leads_to_the_next_batch(monkeypatch, caplog):
+    def unseekable(stream, position, *rest):
+        if position:
+            raise OSError("no range requests")
+        return Rows(stream, position, *rest)
+
+    state, expected = s.after(43, DataLoader(source(), 10)), [*DataLoader(source(), 10)][43]
+    monkeypatch.setattr(readers.datasets, "Rows", unseekable)
+    assert next(s.cursor_of(DataLoader(source(), 10)).begin(state))["n"].tolist() == expected["n"].tolist()
+    (message,) = caplog.messages
+    assert "read again from the start: OSError('no range requests')" in message
