@@ -4,6 +4,7 @@ pytorch/        every private name of torch
 introspection/  all that reads frames or bytecode, and the loop variables that are carried by that
 trees/          encodes, copies and hashes trees of values, tensors and RNG states
 state/          parts of a training state that all front ends keep
+garbage.py      pauses the garbage collector
 patching.py     replaces an attribute for a while
 reasons.py      why a step cannot complete, as types
 stacks.py       lets the launcher ask a rank for its stacks

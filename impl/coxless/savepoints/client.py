@@ -15,6 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from coxless._internal.garbage import no_garbage_collection
 from coxless._internal.pytorch.dtensors import local
 from coxless.errors import CoxlessError
 from coxless.protocol.variables import variable
@@ -265,6 +266,7 @@ class Client:
         yield
         self._began += time.perf_counter() - began
 
+    @no_garbage_collection()  # its many temporary containers would trigger a full collection
     def save(self, tree: Mapping[str, Any], weights: Mapping[str, Tensor], place: object) -> list[Tensor]:
         """Write the savepoint, or prepare the slots for the first one.
 

@@ -12,6 +12,7 @@ import torch
 import xxhash
 from torch import Tensor, nn
 
+from coxless._internal.garbage import no_garbage_collection
 from coxless._internal.pytorch.dtensors import flat_division, is_dtensor, local
 from coxless._internal.pytorch.private import sparse_parts
 from coxless._internal.trees.bits import memory_of
@@ -59,6 +60,7 @@ def _identity(tensor: Tensor) -> object:
     return (is_dtensor(tensor) or bool(flat_division(tensor)), *identity(own)) if own.data_ptr() else id(tensor)
 
 
+@no_garbage_collection()
 def rebuilt(text: str, tensor: Callable[[str], Any], key: str | None = None) -> Any:
     """Undo `Flattened`. tensor: returns the one with a name, or a stand-in. key: only what is under it, or None."""
     tree = unpack(text, [])

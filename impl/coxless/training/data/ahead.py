@@ -10,8 +10,9 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader, default_collate
 
+from coxless._internal.garbage import no_garbage_collection
 from coxless.training.data.loading import Loaded, Loading, Part, Task
-from coxless.training.data.workers import begin_worker, no_garbage_collection
+from coxless.training.data.workers import begin_worker
 
 Numbers = Callable[[Part], list[int]]
 """Returns the samples of a part."""
@@ -99,7 +100,7 @@ class Ahead:
         context = self._loader.multiprocessing_context or multiprocessing
         forked = self._loader.num_workers > 0 and context.get_start_method() == "fork"
         self._loader.worker_init_fn = partial(begin_worker, self._begin, forked)
-        with no_garbage_collection():
+        with no_garbage_collection():  # a forked worker must collect none before `begin_worker`
             return iter(self._loader)
 
 

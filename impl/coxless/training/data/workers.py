@@ -10,8 +10,7 @@ import socket
 import stat
 import threading
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 
 from torch.utils.data import get_worker_info
 
@@ -46,18 +45,6 @@ def begin_worker(then: Callable[[int], None] | None, forked: bool, number: int) 
     object.__setattr__(info, "dataset", dataset.stream if isinstance(dataset, NumberedStream) else dataset)
     if then is not None:
         then(number)
-
-
-@contextmanager
-def no_garbage_collection() -> Iterator[None]:
-    """A worker that is forked within this collects no garbage before `begin_worker`."""
-    enabled = gc.isenabled()
-    gc.disable()
-    try:
-        yield
-    finally:
-        if enabled:
-            gc.enable()
 
 
 def _end_with_rank(parent: int) -> None:

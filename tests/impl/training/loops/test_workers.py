@@ -18,8 +18,8 @@ import pytest
 import torch
 from torch.utils.data import get_worker_info
 
+from coxless._internal.garbage import no_garbage_collection
 from coxless.training import Batches, batch_at
-from coxless.training.data.workers import no_garbage_collection
 from tests.impl.training.loops.datasets import BATCH, SAMPLES, Images, Numbers, step_at
 from tests.tiers.polling import until
 
