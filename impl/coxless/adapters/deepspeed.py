@@ -36,6 +36,7 @@ _ON_LAYERS = (
 _ON_PARAMETERS = (
     *("ds*", "_hp_grad", "_hp_mapping", "_index_in_param_group", "_z3_optimizer", "_zero_optimizer"),
     *("grad_accum", "is_external_param", "param_idx_in_group"),
+    *("get_full_hp_param", "get_full_hp_grad", "set_full_hp_param", "set_full_hp_grad"),  # `load_checkpoint` rebinds
 )
 """Both are ZeRO's bookkeeping on the script's model. Each process builds its own."""
 
