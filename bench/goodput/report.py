@@ -161,15 +161,15 @@ def markdown(results: Mapping[str, Any]) -> str:
 def headline(results: Mapping[str, Any], page: str) -> str:
     """The stress as the README's table, with a link to the method. Raises ValueError if the cells do not support it."""
     cells = {cell["system"]: cell for cell in measured(results, STRESS)}
-    keys = [*([DEFAULT] if DEFAULT in cells else ["track", "track_cold"]), *PEERS]
+    keys = [DEFAULT, *PEERS]
     if missing := [key for key in keys if key not in cells]:
-        wanted = " ".join(dict.fromkeys(f"--system {key if key in PEERS else DEFAULT}" for key in missing))
+        wanted = " ".join(f"--system {key}" for key in missing)
         raise ValueError(f"a system is missing, or has failed: run python -m bench.goodput --setting stress {wanted}")
     shown = [cells[key] for key in keys]
     if (kills := min(cell["kills"] for cell in shown)) < FEWEST_KILLS:
         raise ValueError(f"the stress has {kills} kills, and its intervals need {FEWEST_KILLS}")
     first, ranks = shown[0], shown[0]["work"]["ranks"]
-    command = f" coxless runs as `coxless run --ranks {ranks} {SYSTEMS[DEFAULT].flags}`." * (DEFAULT in cells)
+    command = f" coxless runs as `coxless run --ranks {ranks} {SYSTEMS[DEFAULT].flags}`."
     cores = " and ".join(sorted({cell["machine"].partition(" (")[0] for cell in shown}))
     text = (
         f"[Goodput]({page}) is the training that a job gets done, as a share of the undisturbed script's. Here one of "
