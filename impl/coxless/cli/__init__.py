@@ -79,6 +79,14 @@ class _Commands(click.Group):
             raise _NotInstalledError(_missing(cmd_name, error.name or "")) from None
         return command if isinstance(command, click.Command) else None
 
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        quiet_torch()  # before the command's module can import torch, which reads its log level once
+        if _usual_spelling(args[0]) in ("run", "status", "doctor"):
+            hide_torch_backtraces()
+        return super().resolve_command(ctx, args)
+
     def invoke(self, ctx: click.Context) -> Any:
         try:
             return super().invoke(ctx)
@@ -138,9 +146,6 @@ def main() -> None:
 
     Start a script with `coxless run` in place of torchrun. After a fault its ranks resume from a savepoint in memory.
     """
-    quiet_torch()
-    if click.get_current_context().invoked_subcommand in ("run", "status", "doctor"):
-        hide_torch_backtraces()
 
 
 for _command in (run, serve, status, checkpoints):

@@ -8,8 +8,10 @@ import sys
 import threading
 from datetime import timedelta
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
+import click
 import pytest
 from click.testing import CliRunner, Result
 
@@ -135,3 +137,12 @@ def test_a_loop_that_hangs_is_found_at_its_line(address: str) -> None:
     ranks.join()
     assert "iteration 2 waits for rank 1 (it sends heartbeats, but its training loop has not called the crew" in said
     assert re.search(r"it is at test_command\.py:\d+ in hang\)", said)
+
+
+def test_torchs_backtraces_are_hidden_before_the_doctor_is_imported(monkeypatch):
+    order = []
+    entry = SimpleNamespace(load=lambda: order.append("import") or click.Command("doctor"))
+    monkeypatch.setattr("coxless.cli._entry_points", lambda: {"doctor": entry})
+    monkeypatch.setattr("coxless.cli.hide_torch_backtraces", lambda: order.append("hide"))
+    assert CliRunner().invoke(main, ["doctor"]).exit_code == 0
+    assert order == ["hide", "import"]
