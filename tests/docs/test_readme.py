@@ -32,7 +32,8 @@ def test_the_command_lines_of_the_four_uses_run_from_a_wheel(tmp_path):
 
     assert list(told) == ["run", "hypothesis", "fuzz", "check", "trace", "picture", "replay", "validate"]
     assert "epoch 9: loss" in told["run"]
-    assert told["hypothesis"].count("no run failed") == 2 and "with the library on the store tcp" in told["hypothesis"]
+    assert told["hypothesis"].count("no run failed") == USES.count("    coxless hypothesis")
+    assert "with the library on the store tcp" in told["hypothesis"]
     assert "no run failed" in told["fuzz"]
     assert "hardened: holds" in told["check"]
     assert re.search(r"^training, .*: holds$", told["check"], re.MULTILINE)
