@@ -94,6 +94,8 @@ class Seeker(Reader):
             return load()
         try:
             return self._fetch(load)
+        except StopIteration:
+            raise
         except Exception as error:
             if self._start and self.report.batches <= self._start["batches"] + self._plan.every:
                 # The resume then reads the whole pass, on all ranks. If the data is at fault, the error comes again.

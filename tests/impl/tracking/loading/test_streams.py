@@ -255,3 +255,13 @@ def test_an_error_at_the_bookmark_is_named_and_the_whole_pass_leads_to_the_next_
     assert next(s.cursor_of(DataLoader(source(), 10)).begin(state))["n"].tolist() == expected["n"].tolist()
     (message,) = caplog.messages
     assert "read again from the start: OSError('no range requests')" in message
+
+
+def test_a_stream_that_ends_soon_after_the_bookmark_is_no_error(caplog):
+    stream, plan = source(1, 6), readers.Plan(every=4, ahead=0)
+    first = readers.Seeker(stream, None, plan, None)
+    for _ in range(5):
+        first.fetch(first.__next__)
+    resumed = readers.Seeker(stream, None, plan, first.report.bookmark)
+    assert [*iter(lambda: resumed.fetch(resumed.__next__), None)] == [*stream][4:]
+    assert not caplog.messages
