@@ -1,5 +1,6 @@
 """Ranks with a large model, in whose frozen part a bit flips."""
 
+import threading
 from functools import partial
 
 import pytest
@@ -10,6 +11,7 @@ import coxless
 from coxless._internal.trees import digests
 from coxless._internal.trees.digests import weights_digest
 from coxless.training import DataParallel, DivergedError
+from coxless.training.restart.saver import THREAD
 from coxless_traces.testkit import kill_at
 from coxless_traces.testkit.gpu import blocking_copies, gpu
 from tests.impl.training.joining import learn, same, train, with_a_joiner
@@ -48,6 +50,9 @@ def flips(victim, position, number):
 
 def sound(folder):
     """For each checkpoint, whether its body is as it was built."""
+    for thread in threading.enumerate():
+        if thread.name == THREAD:  # after an error, only the process's exit waits for the write
+            thread.join()
     states = [torch.load(path) for path in folder.glob("position-*.pt")]
     return {state["position"]: bool((state["model"]["body"] == 1).all()) for state in states}
 
