@@ -284,7 +284,8 @@ class Answers:
         if driver.state.latest is None or driver.state.latest.number != number:
             return calls.Noted()
         self.wait(start, lambda: fingerprints.are_complete(number, start.ranks), PATIENCE)
-        self.verdicts.drill, start.drilled = Drill.KILLED, True
+        self.verdicts.begin_drill()
+        start.drilled = True
         return calls.Noted(drill=True)
 
     def _checked(self, start: Start, rank: int, call: calls.Checked) -> None:

@@ -85,8 +85,8 @@ class History:
         self._steps = _Steps()
         self.resumed_at = 0
         """The step of the savepoint that the present start has resumed."""
-        self.last_cost = 0.0, 0
-        """Of the last fault: the pause, and the steps that were repeated."""
+        self.costs: list[tuple[float, int]] = []
+        """Of each outage: its seconds, and the steps that were repeated."""
         self.refusal: str | None = None
         """Why the last round has failed, unless a later one was committed."""
         self.unwritten = ""
@@ -158,7 +158,7 @@ class History:
             pause, repeated, self._outage = time.monotonic() - outage.since, max(outage.step - step, 0), None
             facts = {"seconds": round(pause, 3), "repeated": repeated}
             self._faults[-1].update(facts)
-            self.last_cost = round(pause, 3), repeated
+            self.costs.append((round(pause, 3), repeated))
             again = "1 step is" if repeated == 1 else f"{repeated} steps are"
             text = f"all ranks have resumed at step {step}, after a pause of {pause:.1f} s: {again} repeated"
             self._report("savepoint_resumed", None, text, position=step, **facts)

@@ -35,7 +35,11 @@ class Verdicts:
     def __init__(self, history: History, report: Report, drill: Drill) -> None:
         self._history, self._report, self.drill = history, report, drill
         self._differences: list[str] = []
-        self._drilled = ""
+        self._drilled, self._earlier_outages = "", 0
+
+    def begin_drill(self) -> None:
+        """A rank is about to be killed, so the next outage is the drill's."""
+        self.drill, self._earlier_outages = Drill.KILLED, len(self._history.costs)
 
     def add(self, start: Start, rank: int, result: Result, reason: str) -> str:
         """A rank of this machine has compared its step. Returns the sentence for a start's first difference, or ""."""
@@ -56,8 +60,8 @@ class Verdicts:
         if result is not Result.DIFFERS:
             text = printable(f"the resume at step {step} {_WORDS[result]}: {reason}")
             self._report("resume_checked", None, text, position=step, result=str(result))
-        if self.drill is Drill.KILLED:
-            self.drill, (seconds, repeated) = Drill.DONE, self._history.last_cost
+        if self.drill is Drill.KILLED and (costs := self._history.costs[self._earlier_outages :]):
+            self.drill, (seconds, repeated) = Drill.DONE, costs[0]
             steps = "1 repeated step" if repeated == 1 else f"{repeated} repeated steps"
             self._drilled = f"drill: the resume {_WORDS[result]}. The kill has cost {seconds:.1f} s and {steps}"
             facts = {"result": str(result), "seconds": seconds, "repeated": repeated}
