@@ -6,6 +6,9 @@ from contextlib import ExitStack, suppress
 import pytest
 
 from coxless._internal.garbage import no_garbage_collection
+from coxless.savepoints import client
+from tests.impl.tracking.tracked.kit import calm, disturbed, parts, update
+from tests.tiers.older_torch.marks import needs_elastic
 
 
 @pytest.mark.parametrize("enabled", [True, False])
@@ -19,3 +22,19 @@ def test_the_setting_is_back_only_after_the_last_of_two_overlapping_pauses(enabl
         assert not gc.isenabled()
         raise KeyError
     assert gc.isenabled() == enabled
+
+
+@needs_elastic
+def test_the_collector_is_off_while_the_state_is_laid_out_and_on_in_each_step(monkeypatch):
+    in_savepoints, in_steps, layout = set(), set(), client.Layout
+    monkeypatch.setattr(client, "Layout", lambda *given: in_savepoints.add(gc.isenabled()) or layout(*given))
+
+    def script(track, fault):
+        model, optimizer, loader = parts()
+        for _ in track(model, optimizer, loader).range(1):
+            for batch in loader:
+                update(model, optimizer, batch)
+                in_steps.add(gc.isenabled())
+
+    disturbed(script, fault=calm)
+    assert (in_savepoints, in_steps) == ({False}, {True})

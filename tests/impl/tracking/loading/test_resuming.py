@@ -137,6 +137,18 @@ def test_the_state_of_a_stream_is_used_only_if_enough_batches_can_check_it(saves
     assert next(read) == saves[-1] + 220 - first
 
 
+def test_a_stream_that_cannot_load_its_state_is_named_and_read_from_the_start(caplog):
+    class Unseekable(s.Long):
+        read = itertools.count()
+
+        def load_state_dict(self, state):
+            raise OSError("no range requests")
+
+    _, rest = resumed_late(lambda: stateful(Unseekable(), None))
+    assert list(rest) == list(range(200, 220))
+    assert "read again from the start: OSError('no range requests')" in caplog.text
+
+
 @pytest.mark.long_after_first
 @pytest.mark.slow
 @pytest.mark.parametrize(("kind", "workers"), [("plain", 0), ("shuffled", 0), ("twice", 1)])
