@@ -24,6 +24,7 @@ STAMP  := $(VENV)/installed
 # Most of an install's time would go to compiling modules that are never imported.
 PIP    := $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile
 INSTALL := PIP_CONSTRAINT=constraints.txt $(PIP)
+DEVELOP := --editable '.[etcd,s3,metrics,model,prove,demo-finetune,lightning,bench]' --group dev
 MINUTES ?= 3
 SEED    ?= 7
 AREA    =
@@ -150,8 +151,14 @@ $(VENV)/with-%: pyproject.toml $(VENV)/created
 	$(INSTALL) --editable '.[$*]'
 	touch $@
 
+# With UV=1, uv installs most packages first, on all cores. It reads none of pip's settings, so pip still chooses the
+# build of torch, and installs whatever uv could not.
 $(STAMP): pyproject.toml $(VENV)/created
-	$(INSTALL) --editable '.[etcd,s3,metrics,model,prove,demo-finetune,lightning,bench]' --group dev
+ifeq ($(UV),1)
+	$(INSTALL) --no-deps torch uv
+	-$(BIN)/uv pip install --quiet --system-certs --python $(BIN)/python --constraints constraints.txt $(DEVELOP)
+endif
+	$(INSTALL) $(DEVELOP)
 	$(PIP) --no-deps --upgrade --target $(VENV)/transformers-4.57 \
 		transformers==4.57.6 huggingface_hub==0.36.2 tokenizers==0.22.2 peft==0.17.1 datasets==4.3.0 httpx==0.28.1 httpcore==1.0.9
 	$(PIP) --no-deps --upgrade --target $(VENV)/timm timm==1.0.32
