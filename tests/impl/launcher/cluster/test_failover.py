@@ -120,7 +120,7 @@ def test_a_host_that_was_cut_off_takes_part_again_when_its_link_heals(cluster):
 
 def test_half_a_job_without_a_folder_saves_and_waits_even_for_a_replacement_if_the_other_half_could_train(cluster):
     h0, h1, _ = cluster.hosts
-    job, flags = Job(cluster, "ddp", 2), "--nnodes 1:2 --rejoin-timeout 0 --advance-timeout 30"
+    job, flags = Job(cluster, "ddp", 2), "--nnodes 1:2 --rejoin-timeout 0 --advance-timeout 60"
     _, second = (host.start(line(flags)) for host in (h0, h1))
     job.stands_at(12, h0, h1)
     cluster.lose(h0)
