@@ -28,6 +28,11 @@ from coxless.savepoints.progress import count
 
 logger = logging.getLogger(__name__)
 
+_NOT_EXACT = (
+    "the resume at step %d is not exact, and --exact forbids that. If the first run of that step was the faulty one, "
+    "as after a drift, delete the files fingerprints.* in its checkpoint, and launch again"
+)
+
 _FOR_A_LATE_RANK = 60.0
 _TELL_EVERY = 0.5
 """Seconds between two reports of a read's progress."""
@@ -292,7 +297,5 @@ class Answers:
         driver, first = self._driver, self.verdicts.add(start, rank, call.result, call.reason)
         if call.result is Result.DIFFERS and driver.job.settings.exact():
             if first:
-                driver.dispatch(
-                    on.Fatal(f"the resume at step {driver.history.resumed_at} is not exact, and --exact forbids that")
-                )
+                driver.dispatch(on.Fatal(_NOT_EXACT % driver.history.resumed_at))
             self.wait(start, lambda: False)  # so no later savepoint replaces the right one

@@ -125,6 +125,20 @@ def test_exact_stops_at_a_drift_on_one_machine(layout, tmp_path):
     assert job.told("savepoint_committed", "position") == [4]
 
 
+@long
+def test_a_job_that_has_drifted_in_the_fingerprinted_step_names_a_way_out_that_works(tmp_path, caplog):
+    def launch(**fault):
+        saved = tmp_path / "saved"
+        return Job("sick.py", 2, tmp_path, every=1, checkpoint=saved, COXLESS_EXACT=1, STEPS=7, **fault).run()
+
+    assert launch(DRIFT=4).code == 1
+    assert launch().code == 1 and "delete the files fingerprints.* in its checkpoint" in caplog.text
+    for file in max(tmp_path.glob("saved/savepoint-*")).glob("fingerprints.*"):
+        file.unlink()
+    job = launch()
+    assert (job.code, job.told("savepoint_committed", "position")[-1]) == (0, 7)
+
+
 @pytest.mark.long_after_first
 @pytest.mark.parametrize("layout", ["local", "islands", "bypassed", "fsdp"])
 def test_replicas_that_differ_on_purpose_raise_no_alarm(layout, tmp_path):
