@@ -17,7 +17,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from coxless._internal.pytorch.compiled import uncompiled_hook
 from coxless._internal.pytorch.state_dicts import is_reading_state
-from coxless._internal.state.changes import Change, same
+from coxless._internal.state.changes import UNKNOWN, Change, same
 from coxless.savepoints.calls import Checked, Fingerprint
 from coxless.savepoints.client import Client
 from coxless.savepoints.messages import STEP, Result
@@ -101,6 +101,9 @@ class Context:
         """Add a row to the table in place of those of its name and items, unless the restored value is the new one."""
         saved, now = change.saved, change.now
         if not (math.isclose(saved, now) if isinstance(saved, float) and isinstance(now, float) else same(saved, now)):
+            if change.was is UNKNOWN:
+                was = next((each.was for each in self.changes if each.name == change.name), UNKNOWN)
+                change = change._replace(was=was)
             own = change.name, f"{change.name.removesuffix('`')}["
             self.changes = [*(each for each in self.changes if not each.name.startswith(own)), change]
 

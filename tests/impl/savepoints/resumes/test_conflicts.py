@@ -74,6 +74,19 @@ def test_a_flag_that_ends_each_launch_is_named_with_a_way_out_that_works(launch,
     assert [each[:26] for each in warned() if "no effect" in each] == ["--reset stpo has no effect"]
 
 
+def test_the_row_of_a_named_value_that_is_reset_shows_what_the_first_launch_has_built(launch, warned, monkeypatch):
+    def script(track, fault, steps, noise):
+        state = track(noise=noise)
+        for _ in state.range(steps):
+            state.noise /= 2
+        return state.noise
+
+    launch(script, steps=2, noise=1.0)
+    monkeypatch.setenv("COXLESS_RESET", "state.noise")
+    assert launch(script, steps=3, noise=8.0) == 4.0
+    assert rows(warned())["state.noise"] == ["1", "0.25", "8", "applies"]
+
+
 def test_a_sum_of_times_with_a_limit_goes_on_and_is_named_at_the_resume(launch, warned):
     def script(track, fault, steps):
         spent = for_the_log = losses = 0.0
