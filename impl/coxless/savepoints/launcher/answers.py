@@ -30,7 +30,7 @@ logger = logging.getLogger(__name__)
 
 _NOT_EXACT = (
     "the resume at step %d is not exact, and --exact forbids that. If the first run of that step was the faulty one, "
-    "as after a drift, delete the files fingerprints.* in its checkpoint, and launch again"
+    "as after a drift, delete the files */fingerprints.* in its checkpoint, and launch again"
 )
 
 _FOR_A_LATE_RANK = 60.0

@@ -132,8 +132,8 @@ def test_a_job_that_has_drifted_in_the_fingerprinted_step_names_a_way_out_that_w
         return Job("sick.py", 2, tmp_path, every=1, checkpoint=saved, COXLESS_EXACT=1, STEPS=7, **fault).run()
 
     assert launch(DRIFT=4).code == 1
-    assert launch().code == 1 and "delete the files fingerprints.* in its checkpoint" in caplog.text
-    for file in max(tmp_path.glob("saved/savepoint-*")).glob("fingerprints.*"):
+    assert launch().code == 1 and "delete the files */fingerprints.* in its checkpoint" in caplog.text
+    for file in max(tmp_path.glob("saved/savepoint-*")).glob("*/fingerprints.*"):
         file.unlink()
     job = launch()
     assert (job.code, job.told("savepoint_committed", "position")[-1]) == (0, 7)
