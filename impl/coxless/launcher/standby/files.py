@@ -3,7 +3,6 @@
 import os
 import site
 import sys
-import sysconfig
 from collections.abc import Iterable, Sequence
 from importlib.machinery import PathFinder
 from pathlib import Path
@@ -12,7 +11,8 @@ from typing import Any
 
 def installed_in(path: Sequence[str]) -> tuple[str, ...]:
     """The folders with the standard library and with what an installer has put there. The first is the script's."""
-    folders = [sysconfig.get_path("stdlib"), *site.getsitepackages(), site.getusersitepackages()]
+    # Not from sysconfig: its first use imports a module, and this runs within an import hook.
+    folders = [os.path.dirname(os.__file__), *site.getsitepackages(), site.getusersitepackages()]
     folders += [each for each in path[1:] if each.endswith("lib-dynload") or any(Path(each).glob("*.dist-info"))]
     return tuple(os.path.join(folder, "") for folder in folders)
 

@@ -88,15 +88,22 @@ class _Recorder:
         if name in self._names or os.getpid() != self._pid or not is_import():
             return
         self._names.add(name)
-        if self._preamble is not None and (end := self._preamble.end_before(name)):
+        if late := self._why_late(name):
             self._preamble = None
-            self._write({"late": f"{end} runs before its import"})
+            self._write({"late": late})
         line: list[object] = [name]
         now = raw_environment(), [each for each in sys.path if isinstance(each, str)]
         if now != self._last:
             self._last = now
             line += [changes(self._at_start, dict(os.environ)), now[1]]
         self._write(line)
+
+    def _why_late(self, name: str) -> str:
+        try:
+            end = self._preamble.end_before(name) if self._preamble else ""
+        except Exception as error:  # noqa: BLE001  (it would fail the script's import; the launcher logs the reason)
+            return f"the script's imports could not be followed ({error!r})"
+        return end and f"{end} runs before its import"
 
     def _write(self, line: object) -> None:
         try:

@@ -99,6 +99,13 @@ def test_after_an_edit_one_restart_is_cold_and_one_line_says_why(job, file):
     ]
 
 
+def test_an_error_in_following_the_imports_is_named_and_does_not_reach_the_script(job):
+    job.library("heavy", "import site, sys; del site.getsitepackages; sys.path.append('elsewhere')")
+    job.script("import heavy, later")
+    job.start(standby=AUTOMATIC, ranks=1)
+    assert "the script's imports could not be followed (AttributeError(" in job.ready().detail
+
+
 def test_a_new_module_that_hides_an_installed_one_is_imported(job):
     job.script("import heavy\ntell(file=heavy.__file__)")
     job.start(standby=AUTOMATIC, ranks=1)
