@@ -7,7 +7,7 @@ from types import CodeType, FrameType, FunctionType
 from typing import Any
 
 from coxless._internal.introspection import frames
-from coxless._internal.introspection.flow import globals_read, is_module
+from coxless._internal.introspection.flow import flow_of, globals_read, is_module
 from coxless._internal.introspection.libraries import Without, is_script
 from coxless._internal.introspection.liveness import place_of
 from coxless._internal.introspection.timers import clock_of
@@ -16,6 +16,8 @@ from coxless._internal.introspection.variables.kinds import Kind, fields, kind_o
 _SHOWN = 10
 _LARGEST = 1e100
 """Python refuses to print an integer of thousands of digits."""
+_LOADS_OF_LITERALS = ("LOAD_CONST", "RETURN_CONST", "LOAD_SMALL_INT")
+"""From Python 3.14 on, `co_consts` lacks the integers below 256."""
 
 
 def constants(
@@ -67,7 +69,8 @@ def bound_numbers(function: object) -> dict[str, Any]:
         for name, owner in list(found.items()):  # a config
             if kind_of(type(owner)) in (Kind.OBJECT, Kind.MAPPING):
                 found |= {f"{name}.{key}": fields(owner)[key] for key in _words(code) if key in fields(owner)}
-        literals = (each for each in code.co_consts if type(each) in (int, float))
+        loaded = (each.argument for each in flow_of(code).nodes if each.opname in _LOADS_OF_LITERALS)
+        literals = (each for each in loaded if type(each) in (int, float))
         found |= {f"literals[{number}]": each for number, each in enumerate(literals)}
     return {name: each for name, each in found.items() if type(each) in (int, float)}
 

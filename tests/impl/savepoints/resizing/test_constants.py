@@ -4,13 +4,13 @@ import sys
 
 import pytest
 
-from coxless._internal.introspection.constants import changes, constants
+from coxless._internal.introspection.constants import bound_numbers, changes, constants
 from coxless._internal.introspection.variables.carried import Carried
 
 SCRIPT = """
 import argparse, time
 
-args, config = argparse.Namespace(rate=0.1 * size, spare=size, decay=0.9), {"warmup": 8 // size, "other": size}
+args, config = argparse.Namespace(rate=0.1 * size, spare=size, decay=0.9), dict(warmup=8 // size, other=size)
 meter, TOTAL, before_the_loop = argparse.Namespace(count=size), 96 // size, size
 
 def schedule(step):
@@ -50,3 +50,8 @@ def test_variables_globals_and_fields_are_named_if_the_loop_can_read_them(script
         "`config['warmup']` (was 4, is 8",
     ]
     assert changes(found(script, 2), found(script, 2)) == ""
+
+
+def test_each_literal_of_a_schedule_is_found_however_small_and_however_often():
+    numbers = bound_numbers(lambda step: min(1.0, step / 100, 100 / (step + 1000)))
+    assert list(numbers.values()) == [1.0, 100, 100, 1000]
