@@ -39,7 +39,9 @@ def main() -> None:
     script, *arguments = sys.argv[1 + as_module :]
     sys.argv[:] = ["-m" if as_module else script, *arguments]
     sys.modules["__main__"] = module = ModuleType("__main__")
-    vars(module).update(__builtins__=builtins, __annotations__={})
+    vars(module).update(__builtins__=builtins)
+    if sys.version_info < (3, 14):  # from then on it would hide the script's lazy annotations
+        module.__annotations__ = {}
     actions: dict[str, Callable[[], object]] = {name: partial(_protect, name) for name in _TRAINERS}
     reminder = watch()
     reminder.serve_rank()
