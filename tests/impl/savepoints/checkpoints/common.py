@@ -6,6 +6,7 @@ from pathlib import Path
 import torch
 
 from coxless.savepoints.checkpoints import Folder, Saved
+from coxless.savepoints.messages import memory_file
 from coxless.savepoints.slots import Sealed, tensor_of
 
 BOTH, FIRST, SECOND = range(2), range(1), range(1, 2)
@@ -20,7 +21,7 @@ def nothing():
 
 
 def allocate(size):
-    descriptor = os.memfd_create("downloaded")
+    descriptor = memory_file("downloaded")
     os.ftruncate(descriptor, size + 100)
     return descriptor
 

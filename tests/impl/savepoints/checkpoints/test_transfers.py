@@ -10,6 +10,7 @@ import pytest
 import xxhash
 
 from coxless.savepoints.checkpoints import files, flushing
+from coxless.savepoints.messages import memory_file
 from coxless.stores import activity, transfers
 from coxless.stores.objects import locate
 from tests.tiers.polling import until
@@ -34,7 +35,7 @@ def upload(folder, contents, progress=lambda: None):
 
 
 def download(path, checksum):
-    with open(files.open_verified(path, checksum, lambda _: os.memfd_create("test"), lambda: None), "rb") as file:
+    with open(files.open_verified(path, checksum, lambda _: memory_file("test"), lambda: None), "rb") as file:
         return file.read()
 
 

@@ -17,6 +17,7 @@ from coxless.savepoints.cluster.records import Machine
 from coxless.savepoints.cluster.transfer import Transfers, fill
 from coxless.savepoints.cluster.wire import Wire
 from coxless.savepoints.images import Held, Image, Remote
+from coxless.savepoints.messages import memory_file
 from coxless.savepoints.slots import ALIGNMENT
 from coxless.savepoints.trees import Flattened
 from coxless.savepoints.writer import Layout, Mapped
@@ -43,7 +44,7 @@ def content(slot):
 
 
 def new_file(size):
-    descriptor = os.memfd_create("test")
+    descriptor = memory_file("test")
     os.ftruncate(descriptor, size)
     return descriptor
 

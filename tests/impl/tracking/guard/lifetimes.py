@@ -89,7 +89,7 @@ def beginnings(folder):
         own = dist.group.WORLD.get_group_store()
         own.set(f"from {rank()}", str(rank()))
         seen["store"] = own.get(f"from {1 - rank()}")
-        (seen["worker"],) = DataLoader(_Asking(), batch_size=None, num_workers=1)
+        (seen["worker"],) = DataLoader(_Asking(), batch_size=None, num_workers=1, multiprocessing_context="fork")
         if rank() == 0:
             work = dist.all_reduce(slow := torch.ones(1), async_op=True)
             seen["own timeout"] = raised(work.wait, timedelta(seconds=0.01))

@@ -190,7 +190,7 @@ def test_a_stream_with_more_state_than_its_position_says_so_once_and_is_read_aga
 def test_the_time_of_workers_counts_although_the_script_never_waits(monkeypatch):
     monkeypatch.setattr(rereading, "LONG", 0.1)
     warnings = []
-    loader = DataLoader(Own(), num_workers=1, collate_fn=lambda _: time.sleep(0.02))
+    loader = DataLoader(Own(), num_workers=1, collate_fn=lambda _: time.sleep(0.02), multiprocessing_context="fork")
     cursor = s.cursor_of(loader, warnings=warnings)
     for _ in itertools.islice(cursor.begin(), 8):
         time.sleep(0.04)

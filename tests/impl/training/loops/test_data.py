@@ -46,8 +46,11 @@ def test_rows_that_are_taken_at_once_are_those_that_come_one_by_one(workers: int
             return tuple(2 * each for each in super().__getitem__(number))
 
     tensors = torch.randn(3, SAMPLES).T, torch.arange(SAMPLES)
+    context = "fork" if workers else None  # a local class cannot be pickled
     at_once, doubled = (
-        Batches(kind(*tensors), batch_size=BATCH, num_workers=workers)(step_at(1, 1, 2))
+        Batches(kind(*tensors), batch_size=BATCH, num_workers=workers, multiprocessing_context=context)(
+            step_at(1, 1, 2)
+        )
         for kind in (TensorDataset, Doubled)
     )
     torch.testing.assert_close([2 * each for each in at_once], doubled, check_stride=True)
