@@ -11,10 +11,12 @@ from collections.abc import Iterable, Iterator, Mapping
 from types import CodeType, FrameType, TracebackType
 from typing import Any
 
+from coxless._internal.introspection.flow import flow_of
 from coxless._internal.introspection.liveness import place_of
 
 _ITERATION = ("__next__", "__iter__")
 _MOST_STEPS = 16
+_FORWARDING = ("STORE_FAST", "LOAD_FAST", "JUMP_FORWARD", "JUMP_BACKWARD", "SWAP", "POP_EXCEPT", "NOP")
 
 
 def package_of(namespace: Mapping[str, Any]) -> str:
@@ -90,18 +92,18 @@ def is_next_method(frame: FrameType) -> bool:
 
 def returns_result(code: CodeType, offset: int) -> bool:
     """Whether the function does nothing after the call at this offset but return its result, perhaps by a variable."""
-    steps: list[tuple[str, object]] = []
+    flow, accesses = flow_of(code), list[tuple[str, str]]()
+    index = flow.index(offset)
+    index += flow.nodes[index].opname == "PRECALL"  # Python 3.11 calls some builtins there
+    if not (node := flow.nodes[index]).opname.startswith("CALL"):
+        return False
     for _ in range(_MOST_STEPS):
-        each = next(one for one in dis.get_instructions(code) if one.offset >= offset)
-        is_jump = each.opname.startswith(("JUMP_FORWARD", "JUMP_BACKWARD"))
-        offset = each.argval if is_jump else each.offset + 1
-        if each.opname in ("CALL", "STORE_FAST", "LOAD_FAST"):
-            steps.append((each.opname, each.argval))
-        elif not (is_jump or each.opname in ("PRECALL", "SWAP", "POP_EXCEPT", "NOP")):
+        node = flow.nodes[node.successors[0]]
+        if not node.opname.startswith(_FORWARDING):
             break
-    rest = steps[1:] if steps and steps[0][0] == "CALL" else steps
-    is_unchanged = not rest or rest == [("STORE_FAST", rest[0][1]), ("LOAD_FAST", rest[0][1])]
-    return is_unchanged and each.opname == "RETURN_VALUE"
+        accesses += node.accesses
+    is_unchanged = not accesses or accesses == [("store", accesses[0][1]), ("load", accesses[0][1])]
+    return is_unchanged and node.opname == "RETURN_VALUE"
 
 
 def loop_frame() -> FrameType:
