@@ -18,6 +18,7 @@ from coxless.training.state.transfer import digest_of
 from coxless_deprecated.checkpoints import open_released
 from tests.impl.savepoints.checkpoints.common import flip, newest, opened, peer, resumed, slot_file
 from tests.releases import unpack
+from tests.tiers.older_torch.marks import needs_elastic
 
 DATA = Path(__file__).parent / "released"
 OF_DATA_PARALLEL = Path(__file__).parents[3] / "releases/5e4cb2d/checkpoints/position-000000006.pt"
@@ -102,6 +103,7 @@ def results(text, kind):
     return {int(rank): ast.literal_eval(each) for rank, each in re.findall(rf"{kind} second (\d) (\[.*\])", text)}
 
 
+@needs_elastic
 @pytest.mark.long_after_first
 @pytest.mark.processes
 @pytest.mark.usefixtures("quick_processes")

@@ -112,6 +112,7 @@ def test_an_error_that_passes_changes_no_bit_and_under_the_decorator_costs_no_pr
     assert (restarts, resumed) == ([0, 0] if decorator else [1, 1], [5])
 
 
+@needs_elastic
 @each_front_end(gate=[("ddp", False)])
 def test_a_job_goes_on_from_the_checkpoint_of_one_with_the_other_way_in(job, program, decorator, tmp_path, monkeypatch):
     monkeypatch.setenv("COXLESS_CHECKPOINT", str(tmp_path / "saved"))

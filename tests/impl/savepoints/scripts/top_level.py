@@ -18,7 +18,7 @@ x = torch.randn(24, 4)
 loader = DataLoader(TensorDataset(x, x.sum(1, keepdim=True)), 8, shuffle=True)
 model = nn.Sequential(nn.Linear(4, 8), nn.Dropout(0.3), nn.Linear(8, 1))
 table = nn.Embedding(5, 4, sparse=True)
-optimizer = torch.optim.SGD([*model.parameters()], lr=0.05, momentum=0.9)
+optimizer = torch.optim.SGD([*model.parameters()], lr=0.02, momentum=0.9)
 never_zeroed = torch.optim.SGD(table.parameters(), lr=0.001, momentum=0.5)
 calls, noise, rng = 0, 0.1, np.random.default_rng(0)
 losses, counts, best, best_model = collections.deque(maxlen=4), [0] * 20_000, float("inf"), None

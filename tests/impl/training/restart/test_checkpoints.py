@@ -59,7 +59,7 @@ def die_at_operation(folder: Path, moment: int) -> None:
 def die_at_byte(_: Path, moment: int) -> None:
     """Kills this process when it writes so far into any file."""
     signal.signal(signal.SIGXFSZ, signal.SIG_DFL)
-    resource.setrlimit(resource.RLIMIT_FSIZE, (moment * 97, moment * 97))
+    resource.setrlimit(resource.RLIMIT_FSIZE, (moment * 83, moment * 83))
 
 
 @pytest.mark.slow
