@@ -11,6 +11,8 @@ from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 
+import psutil
+
 from bench.soak import orders
 from bench.soak.history import Line, lines_of
 from bench.soak.savepoints.checks import BATCHES, RANKS, STALL
@@ -137,15 +139,14 @@ class Job:
             self._endings.append({"event": "launcher_ended", "by": kind, "time": time.time()})
             self.launch()
         elif (pid := self.pid(None if kind == "kill standby" else rank)) is not None:
-            with contextlib.suppress(ProcessLookupError), contextlib.ExitStack() as stack:
-                process = os.pidfd_open(pid)  # the launcher may reap it at any time
-                stack.callback(os.close, process)
+            with contextlib.suppress(psutil.NoSuchProcess):
+                process = psutil.Process(pid)  # it detects a reused pid: the launcher may reap the rank at any time
                 number = {"term": signal.SIGTERM, "stop": signal.SIGSTOP}.get(kind, signal.SIGKILL)
-                signal.pidfd_send_signal(process, number)
+                process.send_signal(number)
                 self.done[kind] += 1
                 if kind == "stop":
                     time.sleep(LONGEST * length)
-                    signal.pidfd_send_signal(process, signal.SIGCONT)
+                    process.send_signal(signal.SIGCONT)
 
     def await_line(self, event: str, rank: int, cause: Callable[[], object]) -> None:
         """Call `cause`, and wait until the rank logs this event anew."""
