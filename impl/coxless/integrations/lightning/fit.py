@@ -152,7 +152,8 @@ class Fit:
         """What each `state_dict` of Lightning's protocol has last returned. It may hold any kind of value."""
         self._carrier = Attributes({"the state_dict": self._states}, left_alone=things, warn=warn)
         roots = owners.with_attributes(trainer) | self._training.roots(things) | self._validation.roots(things)
-        self._marked = MarkedLoop(self._session, things, roots | {"trainer": trainer}, [self._not_carried])
+        left_alone = [self._not_carried, *owners.unused_clocks(trainer)]
+        self._marked = MarkedLoop(self._session, things, roots | {"trainer": trainer}, left_alone)
         self._updates = self._count_updates()
 
     def _count_updates(self) -> tuple[int, int]:

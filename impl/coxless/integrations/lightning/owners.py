@@ -7,6 +7,7 @@ from typing import Any
 from torch import nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
 
+from coxless._internal.introspection.libraries import Without
 from coxless.integrations.lightning.packages import stock
 from coxless.tracking.state.fields import Fields
 
@@ -95,6 +96,12 @@ def _still_stops(stopper: Any, trainer: Any) -> bool:
     again = copy.copy(stopper)
     again.wait_count -= 1  # it has counted this score already
     return bool(again._evaluate_stopping_criteria(score.squeeze())[0])
+
+
+def unused_clocks(trainer: Any) -> list[Without]:
+    """The timer of each ModelCheckpoint that does not save by time. If carried, each new launch would warn of it."""
+    savers = [each for each in trainer.callbacks if isinstance(each, stock(trainer, "callbacks").ModelCheckpoint)]
+    return [Without(each, ["_last_time_checked"]) for each in savers if each._train_time_interval is None]
 
 
 def restart_clocks(trainer: Any) -> None:

@@ -430,6 +430,19 @@ def test_a_second_launch_ends_as_if_the_edited_script_had_run_from_the_start(alo
     )
 
 
+@pytest.mark.slow
+@needs_elastic
+@pytest.mark.parametrize("interval", [None, timedelta(hours=1)], ids=["by epochs", "by time"])
+def test_a_new_launch_names_the_timer_of_a_model_checkpoint_only_if_it_saves_by_time(alone, tmp_path, caplog, interval):
+    def script(_track, _fault, epochs):
+        saver = L.pytorch.callbacks.ModelCheckpoint(train_time_interval=interval)
+        trained(Trainer(max_epochs=epochs, callbacks=[saver], logger=False, **scripts.QUIET), line_of(L))
+
+    for epochs in (1, 2):
+        disturbed(script, epochs, checkpoint=tmp_path / "saved", fault=calm)
+    assert ("_last_time_checked" in caplog.text) == bool(interval)
+
+
 def test_the_signature_is_lightnings():
     assert inspect.signature(Trainer) == inspect.signature(L.Trainer)
 
