@@ -26,6 +26,7 @@ _FAULTS_OF = {
     **{guard: {"leaves": 1, "crashes": 1} for guard in ("look_in_folder", "keepers_stay", "leave_last")},
     **{guard: {"suspicions": 1} for guard in ("only_committed", "detach_slots")},
     **{guard: {"failed_votes": 1, "lost_replies": 1} for guard in ("same_tick", "repeat_abort")},
+    "rescue_held": {"stalls": 1, "crashes": 1},
     "doubt_memory": {"suspicions": 1, "crashes": 1},
     "others_too_few": {"link_faults": 1, "restarts": 1},
     "stay_to_vote": {"leaves": 1},

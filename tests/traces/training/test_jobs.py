@@ -10,7 +10,8 @@ from hypothesis import settings
 from coxless.savepoints import machine
 from coxless.savepoints.lifecycle import commits, ending
 from coxless_model import CounterexampleError, JobScenario, hypothesis_machine
-from coxless_model.savepoints.mirrors.state import Budgets
+from coxless_model.checker.system import successors, violations
+from coxless_model.savepoints.mirrors.state import FINISH, Budgets
 from coxless_model.savepoints.mirrors.system import Mirrors
 from coxless_traces import Library
 from coxless_traces.recordings.files import RecordedLines
@@ -89,6 +90,39 @@ def test_they_take_every_transition_of_two_machines(library, faults):
 def test_the_replay_catches_a_planted_bug(library, tmp_path, function, old, new):
     with Mutant(function, old, new, None).applied(), pytest.raises(CounterexampleError, match="the library differs"):
         library.replay(story("a stop in a mirror"), output=tmp_path)
+
+
+def loss_after_a_failed_last_write(victim):
+    """Three machines finish before savepoint 2 is mirrored. One fails to write its part, votes, and is lost."""
+    system, steps = Mirrors(3, 2, Budgets(crashes=1, stalls=1)), []
+    state = system.initial()
+
+    def priority(option):
+        job, action = state.shared, option[0]
+        fault = "crash" if all(job.votes) else "stall"
+        if job.plan and job.plan.action == FINISH and (action.rank, action.name) == (victim, fault):
+            return 3
+        is_unnoticed = action.name == "decide" and action.result[0] == job.members
+        return bool(system.fair(action)) + (is_unnoticed or action.name in ("learn", "write", "finish", "vote_no"))
+
+    while not state.shared.ended:
+        steps.append((state, *max(successors(system, state), key=priority)))
+        assert not violations(system, state := steps[-1][-1])
+    return steps
+
+
+@pytest.mark.parametrize(("victim", "checkpoint", "rescued"), [(0, 1, None), (1, None, 1), (2, None, 1)])
+def test_a_loss_after_a_failed_last_write_leaves_the_last_commit_in_a_folder(library, victim, checkpoint, rescued):
+    steps = loss_after_a_failed_last_write(victim)
+    job = steps[-1][-1].shared
+    assert (job.checkpoint and job.checkpoint.saved.tick, job.rescued and job.rescued.tick) == (checkpoint, rescued)
+    assert replayed(JobLockstep(3, library._opened()), steps) == ""
+
+
+def test_the_replay_catches_survivors_that_do_not_write_their_last_commit(library):
+    with Mutant(ending.held, "committed[-1:]", "()", None).applied():
+        difference = replayed(JobLockstep(3, library._opened()), loss_after_a_failed_last_write(2))
+    assert "the newest state in a folder" in difference
 
 
 @pytest.fixture(scope="module")

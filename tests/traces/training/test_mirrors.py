@@ -42,10 +42,11 @@ WITH_ITS_MIRROR = Mirrors(3, 1, Budgets(crashes=2))
 HAND_OVERS = Mirrors(3, 1, Budgets(leaves=3))
 CUT_SHORT = Mirrors(2, 2, Budgets(crashes=1, leaves=1))
 WAKES_ALONE = Mirrors(2, 2, Budgets(crashes=1, suspicions=1))
+LOSS_IN_A_RESCUE = Mirrors(2, 2, Budgets(crashes=1, stalls=1))
 LONGER = Mirrors(2, 3, Budgets(crashes=1, restarts=1, hangs=1))
 LARGER = (
     *(Mirrors(3, 2, each) for each in ONE_FAULT),
-    *(TWO_LOSSES, WITH_ITS_MIRROR, HAND_OVERS, CUT_SHORT, WAKES_ALONE, LONGER),
+    *(TWO_LOSSES, WITH_ITS_MIRROR, HAND_OVERS, CUT_SHORT, WAKES_ALONE, LOSS_IN_A_RESCUE, LONGER),
     Mirrors(4, 1, Budgets(crashes=1, restarts=1)),
 )
 BOUNDS = {
@@ -63,6 +64,7 @@ BOUNDS = {
     "repeat_abort": LOST_ABORT,
     "doubt_memory": WAKES_ALONE,
     "look_in_folder": CUT_SHORT,
+    "rescue_held": LOSS_IN_A_RESCUE,
     **dict.fromkeys(("rescue", *GUARD_OF.values()), STALL),
 }
 """For the mutants that need more than one loss."""

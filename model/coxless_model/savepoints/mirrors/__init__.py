@@ -4,6 +4,7 @@ commits.py      a machine's steps during a start
 recovery.py     its steps between two starts
 planning.py     the plan that follows from the reports
 writes.py       checkpoints, and the last write
+rescue.py       what is kept if the last write fails
 waits.py        waits that see no progress, and their deadlines
 system.py       the crew and the faults
 properties.py   M1 to M11, L1, and the situations that a search has to reach

@@ -24,6 +24,7 @@ GUARDS = {
     "keep_candidate": "M9",
     "await_write": "M9",
     "rescue": "M9",
+    "rescue_held": "M9",
     "look_in_folder": "M9",
     "pull_deadline": "M10",
     "write_deadline": "M10",

@@ -9,7 +9,7 @@ from itertools import count
 from typing import Any, NamedTuple
 
 from coxless_model.checker.system import ENVIRONMENT, Action, Goal, Invariant, Situation, State, Step
-from coxless_model.savepoints.mirrors import commits, planning, properties, recovery, waits, writes
+from coxless_model.savepoints.mirrors import commits, planning, properties, recovery, rescue, waits, writes
 from coxless_model.savepoints.mirrors.state import (
     ABSENT,
     ADMIT,
@@ -31,7 +31,6 @@ from coxless_model.savepoints.mirrors.state import (
     START,
     TRAINING,
     Budgets,
-    Copy,
     Decision,
     Job,
     Machine,
@@ -157,6 +156,8 @@ class Mirrors(NamedTuple):
         """A member that is gone may stay on the list, if it has voted."""
         present = job.present
         unnoticed = present and present != job.members and all(job.votes[who] for who in job.members)
+        if unnoticed and job.members[0] not in present and rescue.is_needed(job):
+            unnoticed = False  # the others wait for its vote after the rescue, and then plan again
         for stayers in (present, job.members) if unnoticed else (present,):
             choices = list(_joiners(job, stayers))
             for joiners in (choices[1:] or choices) if ADMIT in job.votes else choices:
@@ -221,12 +222,9 @@ def _joiners(job: Job, stayers: tuple[int, ...]) -> Iterator[tuple[int, ...]]:
 
 def _followed(job: Job, plan: Plan, missing: str) -> Job:
     job = job._replace(ghost=properties.after_plan(job, plan))
-    if plan.action in ENDINGS:  # the first member rescues what the folder has not taken
-        is_missing = plan.saved and not writes.is_stored(job, Copy(plan.saved, frozenset(range(plan.saved.ranks))))
-        rescues = plan.saved and is_missing and job.unwritten and properties.is_whole(job, plan.saved)
-        return job._replace(
-            ended=True, outcome=plan.action, rescued=plan.saved if rescues and missing != "rescue" else None
-        )
+    if plan.action in ENDINGS:
+        rescued = rescue.rescued(job, plan, missing) if rescue.is_needed(job) else None
+        return job._replace(ended=True, outcome=plan.action, rescued=rescued)
     if plan.action != START:
         return job
     # A start's number is used again when nothing refers to it, which merges states.

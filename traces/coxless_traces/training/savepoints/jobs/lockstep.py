@@ -25,6 +25,7 @@ from coxless.savepoints.lifecycle import effects as do
 from coxless.savepoints.lifecycle import events as on
 from coxless.savepoints.lifecycle.state import GroupPhase, Phase, Stage
 from coxless_model.checker.system import Action, State
+from coxless_model.savepoints.mirrors import rescue
 from coxless_model.savepoints.mirrors import state as model
 from coxless_model.savepoints.mirrors.planning import PATIENT, TRIAL
 from coxless_model.savepoints.mirrors.writes import is_stored
@@ -339,11 +340,10 @@ class JobLockstep:
         """The first member sees that the state is in a folder, and all leave."""
         for who in job.present:
             self._end_pull(who)
-        if job.present != job.members:  # the others would plan again, and so write at least as much
+        if job.present != job.members:
+            self._end_after_a_loss(job)
             return
-        leader = self._launchers[job.members[0]]
-        while not leader.state.ring.task:
-            leader.end_write() if leader.running_write() else leader.dispatch(on.CrewIdle())
+        _end_writes(leader := self._launchers[job.members[0]])
         self._round(job.members, ok=True)
         for who in job.members:
             self._launchers[who].end_idle_writes()
@@ -354,6 +354,31 @@ class JobLockstep:
         is_written = job.checkpoint and self._before.plan and job.checkpoint.saved == self._before.plan.saved
         if not (job.unwritten and is_written):  # after a failed write the library does not ask that folder again
             compare("the rescued state", _newest(leader.rescue), job.rescued)
+
+    def _end_after_a_loss(self, job: model.Job) -> None:
+        """A member is lost after its last vote, while the first one gathers the parts."""
+        if not rescue.is_needed(self._before):
+            return
+        for who in set(job.members) - set(job.present):
+            self._crash(who)
+        survivors = [self._launchers[who] for who in job.present]
+        for who, launcher in zip(job.present, survivors, strict=True):
+            _end_writes(launcher)
+            self._votes[who] = launcher.task(do.Vote)
+        self._iterate(job.members, ())
+        for who, launcher in zip(job.present, survivors, strict=True):
+            self._end_pull(who)
+            _end_writes(launcher)
+            launcher.task(do.Leave)
+        kept = max(filter(None, map(_newest, (self._folder / "checkpoints", survivors[0].rescue))), default=None)
+        promised = max(filter(None, (job.rescued, job.checkpoint and job.checkpoint.saved)), default=None)
+        if kept is None or self._before.plan is None or kept != self._before.plan.saved:  # else it was gathered
+            compare("the newest state in a folder", kept, promised)
+
+
+def _end_writes(launcher: SteppedLauncher) -> None:
+    while not launcher.state.ring.task:
+        launcher.end_write() if launcher.running_write() else launcher.dispatch(on.CrewIdle())
 
 
 def _tell(
