@@ -107,7 +107,8 @@ def loss_after_a_failed_last_write(victim):
 
     while not state.shared.ended:
         steps.append((state, *max(successors(system, state), key=priority)))
-        assert not violations(system, state := steps[-1][-1])
+        state = steps[-1][-1]
+        assert not violations(system, state)
     return steps
 
 
