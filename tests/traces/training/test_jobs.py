@@ -112,7 +112,8 @@ def loss_after_a_failed_last_write(victim):
     return steps
 
 
-@pytest.mark.parametrize(("victim", "checkpoint", "rescued"), [(0, 1, None), (1, None, 1), (2, None, 1)])
+@pytest.mark.long_after_first
+@pytest.mark.parametrize(("victim", "checkpoint", "rescued"), [(2, None, 1), (1, None, 1), (0, 1, None)])
 def test_a_loss_after_a_failed_last_write_leaves_the_last_commit_in_a_folder(library, victim, checkpoint, rescued):
     steps = loss_after_a_failed_last_write(victim)
     job = steps[-1][-1].shared
