@@ -1,6 +1,5 @@
 """The end of a job whose last checkpoint has failed. The rescue and the vote on it are part of the last decision."""
 
-from coxless_model.savepoints.mirrors.properties import is_whole
 from coxless_model.savepoints.mirrors.state import ENDINGS, Copy, Job, Plan, Saved
 from coxless_model.savepoints.mirrors.writes import is_stored
 
@@ -13,14 +12,20 @@ def is_needed(job: Job) -> bool:
 
 
 def rescued(job: Job, plan: Plan, missing: str) -> Saved | None:
-    """The savepoint that is certain to be written.
+    """The newest savepoint that the rescue completes.
 
-    The first member gathers the plan's. That may fail if a member is lost, and each then writes its last commit.
+    The first member gathers the plan's. If a source is lost, each member writes its last commit and its candidate.
     """
-    if job.present == job.members:
-        return plan.saved if plan.saved and is_whole(job, plan.saved) and missing != "rescue" else None
+    if plan.saved is None or len(plan.parts) < plan.saved.ranks or missing == "rescue":
+        return None
+    if all(sources[0] in job.present for _, sources, _ in plan.parts):
+        return plan.saved
+    copies = list(job.stored)
+    for own in (job.machines[who] for who in job.present if missing != "rescue_held"):
+        copies += [each for each in own.copies if each.committed and each.parts][-1:]
+        if own.candidate:
+            copies.append(Copy(own.candidate.saved, frozenset({own.candidate.part})))
     written: dict[Saved, set[int]] = {}
-    for who in job.present if missing != "rescue_held" else ():
-        for copy in [each for each in job.machines[who].copies if each.committed and each.parts][-1:]:
-            written.setdefault(copy.saved, set()).update(copy.parts)
+    for copy in copies:
+        written.setdefault(copy.saved, set()).update(copy.parts)
     return max((saved for saved, parts in written.items() if len(parts) == saved.ranks), default=None)

@@ -372,8 +372,7 @@ class JobLockstep:
             launcher.task(do.Leave)
         kept = max(filter(None, map(_newest, (self._folder / "checkpoints", survivors[0].rescue))), default=None)
         promised = max(filter(None, (job.rescued, job.checkpoint and job.checkpoint.saved)), default=None)
-        if kept is None or self._before.plan is None or kept != self._before.plan.saved:  # else it was gathered
-            compare("the newest state in a folder", kept, promised)
+        compare("the newest state in a folder", kept, promised)
 
 
 def _end_writes(launcher: SteppedLauncher) -> None:
