@@ -10,9 +10,9 @@ from hypothesis import settings
 from coxless.savepoints import machine
 from coxless.savepoints.lifecycle import commits, ending
 from coxless_model import CounterexampleError, JobScenario, hypothesis_machine
-from coxless_model.checker.system import successors, violations
 from coxless_model.savepoints.mirrors.state import FINISH, Budgets
 from coxless_model.savepoints.mirrors.system import Mirrors
+from coxless_model.testing.run import Run
 from coxless_traces import Library
 from coxless_traces.recordings.files import RecordedLines
 from coxless_traces.training.savepoints.jobs.lockstep import JobLockstep
@@ -94,25 +94,22 @@ def test_the_replay_catches_a_planted_bug(library, tmp_path, function, old, new)
 
 def loss_after_a_failed_last_write(victim):
     """Three machines finish before savepoint 2 is mirrored. One fails to write its part, votes, and is lost."""
-    system, steps = Mirrors(3, 2, Budgets(crashes=1, stalls=1)), []
-    state = system.initial()
+    run = Run(Mirrors(3, 2, Budgets(crashes=1, stalls=1)))
 
     def priority(option):
-        job, action = state.shared, option[0]
+        job, action = run.state.shared, option.action
         fault = "crash" if all(job.votes) else "stall"
         if job.plan and job.plan.action == FINISH and (action.rank, action.name) == (victim, fault):
             return 3
         is_unnoticed = action.name == "decide" and action.result[0] == job.members
-        return bool(system.fair(action)) + (is_unnoticed or action.name in ("learn", "write", "finish", "vote_no"))
+        return (not option.fault) + (is_unnoticed or action.name in ("learn", "write", "finish", "vote_no"))
 
-    while not state.shared.ended:
-        steps.append((state, *max(successors(system, state), key=priority)))
-        state = steps[-1][-1]
-        assert not violations(system, state)
-    return steps
+    while not run.state.shared.ended:
+        run.take(max(run.options(), key=priority))
+        assert run.failure is None
+    return list(run.trace.steps)
 
 
-@pytest.mark.long_after_first
 @pytest.mark.parametrize(("victim", "checkpoint", "rescued"), [(2, None, 1), (1, None, 1), (0, 1, None)])
 def test_a_loss_after_a_failed_last_write_leaves_the_last_commit_in_a_folder(library, victim, checkpoint, rescued):
     steps = loss_after_a_failed_last_write(victim)
