@@ -71,6 +71,7 @@ CAMPAIGNS = {
         commands=(
             "{python} -m coxless hypothesis --seed {seed}",
             "{python} -m coxless hypothesis --seed {seed} --target tcp",
+            "{python} -m coxless hypothesis mirrors --seed {seed}",
             "{python} -m coxless fuzz --seed {seed} --seconds 30",
             "{python} -m coxless_traces.simulation.campaign --seed {seed} --minutes 5 --out out/bench",
         )
