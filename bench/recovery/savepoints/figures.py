@@ -108,6 +108,8 @@ def costs(workload: Workload, savepoints: int, kills: int) -> Costs:
         for _ in range(kills):
             time.sleep(max(start.first_line + WARM - time.monotonic(), 0))
             killed, start = job.kill(), job.await_start()
+            if not killed <= start.first_line <= start.track <= start.step:
+                raise job.failure(f"reports times that do not follow its kill at {killed}: {start}")
             restarts.append(Start(*(each - killed for each in start)))
             job.steps(1)
             await_slots(job)

@@ -35,6 +35,7 @@ class Pacer:
         self._orders: Connection | None = None
         self._buffers: tuple[Tensor, ...] = ()
         self._left = 0
+        self._first_line = FIRST_LINE  # a resume restores the global, as it does any timer of the set-up
         self._set_up = self._began = self._ended = 0.0
 
     def set_up(self) -> None:
@@ -49,7 +50,7 @@ class Pacer:
         now = time.monotonic()
         if self._orders is None:
             self._orders = Client(self._address)
-            self._orders.send((os.getpid(), FIRST_LINE, self._set_up, now))
+            self._orders.send((os.getpid(), self._first_line, self._set_up, now))
         else:
             self._orders.send((now - self._began, now - self._ended))
         while (order := self._orders.recv()) == "copy":
