@@ -7,12 +7,13 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cached_property, partial
 from pathlib import Path
-from typing import IO, Any, NamedTuple, cast
+from typing import IO, Any, NamedTuple
 
 import torch
 import xxhash
 from torch import Tensor
 
+from coxless._internal.pytorch import serialization
 from coxless.savepoints.checkpoints.flushing import flush
 from coxless.savepoints.progress import count
 from coxless.savepoints.slots import Reader, Sealed
@@ -71,7 +72,7 @@ class Output:
         """Append what `torch.save` makes of a value."""
         self._starts.clear()
         try:
-            torch.save(value, cast("IO[bytes]", self))
+            serialization.save(value, self)
         except RuntimeError:
             if self._error is None:
                 raise

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from coxless._internal.pytorch import serialization
 from coxless._internal.pytorch.private import tree_leaves
 from coxless.errors import CheckpointError, StateMismatchError
 from coxless.protocol.text import printable
@@ -191,7 +192,7 @@ class Checkpoints:
             self.folder.mkdir(parents=True, exist_ok=True)
             with partial.open("xb") as file:
                 doing(f"writing {_name(position)}", SLOW)
-                torch.save(content, InPieces(file, _name(position)))
+                serialization.save(content, InPieces(file, _name(position)))
                 size = file.tell()
                 doing(f"flushing {_name(position)}", SLOW, size=size)
                 file.flush()
@@ -220,7 +221,7 @@ class Checkpoints:
         position = int(content["position"])
         self._refuse_other_run()  # also finds an outage before the state is sent
         with url.writing() as file:
-            torch.save(content, InPieces(file, url.name))
+            serialization.save(content, InPieces(file, url.name))
             self._refuse_other_run()
             doing(f"writing {url.name}", SLOW)
         self._put(json.dumps({"format": FORMAT, "non_finite": own}), self.folder / _manifest(position))

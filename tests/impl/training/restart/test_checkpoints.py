@@ -238,8 +238,8 @@ def test_two_ranks_that_save_at_once_do_not_disturb_each_other(tmp_path: Path, m
     checkpoints = Checkpoints(tmp_path)
     save = torch.save
 
-    def meanwhile(*arguments: Any) -> None:
-        save(*arguments)
+    def meanwhile(*arguments: Any, **options: Any) -> None:
+        save(*arguments, **options)
         monkeypatch.undo()
         checkpoints.write(state_at(2), TRAINS)  # the former first rank is slower, and finds its file deleted
 
@@ -259,9 +259,9 @@ def test_all_bytes_are_on_the_disk_before_the_name_and_the_name_before_the_last_
         synced.append((what, positions(tmp_path)))
         fsync(descriptor)
 
-    def save(content, file, save=torch.save):
+    def save(content, file, save=torch.save, **options):
         whole = io.BytesIO()
-        save(content, whole)
+        save(content, whole, **options)
         file.write(whole.getvalue()[:-9])
         file.write(whole.getvalue()[-9:])  # stays in the buffer: torch does not promise to flush
 

@@ -183,8 +183,8 @@ def test_two_ranks_may_save_one_position_at_once(tmp_path: Path, monkeypatch: py
     """The quicker one deletes the partial file of the other. Over NFS, that one's next write then fails."""
     save = torch.save
 
-    def meanwhile(*arguments: Any) -> None:
-        save(*arguments)
+    def meanwhile(*arguments: Any, **options: Any) -> None:
+        save(*arguments, **options)
         monkeypatch.undo()
         Checkpoints(tmp_path).write(state_at(1), TRAINS)
         if stale:
