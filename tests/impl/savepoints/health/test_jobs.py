@@ -14,6 +14,7 @@ from coxless.savepoints.health import monitor, stalls, stragglers
 from tests.impl.savepoints.jobs import Job, real_jobs
 from tests.impl.savepoints.machines.conftest import machines  # noqa: F401
 from tests.impl.status.test_savepoints import fits
+from tests.tiers.older_torch.marks import needs_elastic, needs_fsdp2_on_cpu
 from tests.tiers.polling import until
 
 pytestmark = real_jobs
@@ -50,7 +51,10 @@ def status_with(address, words):
 
 
 @pytest.mark.long_after_first
-@pytest.mark.parametrize("layout", ["ddp", "fsdp", "islands", "elastic"])
+@pytest.mark.parametrize(
+    "layout",
+    ["ddp", pytest.param("fsdp", marks=needs_fsdp2_on_cpu), "islands", pytest.param("elastic", marks=needs_elastic)],
+)
 def test_a_rank_that_hangs_or_is_slow_is_named_and_not_restarted(layout, impatient, tmp_path, caplog):
     job = Job("sick.py", 4 if layout == "islands" else 2, tmp_path, LAYOUT=layout, PACE=0.05)
     with running(job):
@@ -140,7 +144,7 @@ def test_a_job_that_has_drifted_in_the_fingerprinted_step_names_a_way_out_that_w
 
 
 @pytest.mark.long_after_first
-@pytest.mark.parametrize("layout", ["local", "islands", "bypassed", "fsdp"])
+@pytest.mark.parametrize("layout", ["local", "islands", "bypassed", pytest.param("fsdp", marks=needs_fsdp2_on_cpu)])
 def test_replicas_that_differ_on_purpose_raise_no_alarm(layout, tmp_path):
     job = Job(
         "sick.py", 4 if layout == "islands" else 2, tmp_path, every=1, COXLESS_EXACT=1, LAYOUT=layout, STEPS=7

@@ -13,6 +13,7 @@ from coxless.savepoints.cluster.records import Copy, Machine, Part, Past, Report
 from coxless.savepoints.machine import Saved
 from tests.impl.savepoints.jobs import Job
 from tests.impl.savepoints.machines.conftest import machines  # noqa: F401
+from tests.tiers.older_torch.marks import needs_elastic
 
 LIMITS, SAVED = Limits(4, 4, 0, 0, 0), Saved(1, 1, 1, 4)
 
@@ -110,6 +111,7 @@ def test_a_fork_of_the_standby_and_a_resume_of_the_rescue_folder_draw_the_same(r
 
 @pytest.mark.processes
 @pytest.mark.long
+@needs_elastic
 def test_a_folder_that_only_the_decorator_names_gives_its_entropy_too(run, tmp_path):
     first, second = run(DECORATED=tmp_path / "c", FAULTS="raise:0:1"), run(DECORATED=tmp_path / "c", STEPS=5)
     assert (drawn(second), second.steps()) == (drawn(first), [3, 4])
