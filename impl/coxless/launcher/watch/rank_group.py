@@ -15,7 +15,7 @@ from coxless.savepoints.launcher.keeper import Keeper
 from coxless.savepoints.lifecycle import effects as do
 from coxless.savepoints.lifecycle import events as on
 from coxless.savepoints.lifecycle.state import GroupPhase
-from coxless.savepoints.messages import IN_CALL
+from coxless.savepoints.messages import IN_CALL, WAITED
 from coxless.stores.address import TcpAddress
 
 ANY_LATER_STORE = "127.0.0.1:1"
@@ -88,7 +88,8 @@ class RankGroup:
             return on.Process(rank.returncode or 0, rank.leftovers(), rank.watchdog or printed, finished)
         pid, parked = rank.process.pid, self._keeper.parked.get(self._keeper.processes[number])
         stopped, exiting = self._kernel.get(pid, (False, False))
-        return on.Process(None, (pid,), rank.watchdog, finished, stopped, exiting, parked.since if parked else None)
+        parked_since, waited = parked.since if parked else None, self._driver.start.rows[number][WAITED]
+        return on.Process(None, (pid,), rank.watchdog, finished, stopped, exiting, parked_since, waited)
 
     def _perform(self, effect: do.ProcessEffect) -> None:
         keeper = self._keeper

@@ -65,6 +65,8 @@ class Process(NamedTuple):
     exiting: bool = False
     parked: int | None = None
     """See `calls.Park.since`."""
+    waited: int = 0
+    """The microseconds that it has spent in collectives. See `messages.WAITED`."""
 
 
 class View(NamedTuple):

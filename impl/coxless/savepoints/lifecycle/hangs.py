@@ -17,6 +17,10 @@ _STOPPED = 600.0
 """Seconds for which a rank may be stopped, unless its collectives have a timeout that is known."""
 _FOR_A_READER = 30.0
 """Seconds for which the ranks that have loaded a savepoint wait for the others, while none of those reads."""
+_FOR_THE_CULPRIT = 5.0
+"""Seconds added to the stall timeout of a rank in a collective, so that the rank it waits for times out first."""
+_SAMPLE_AGE = 2.0
+"""Seconds for which a sample of a rank's activity holds. `health.sampler` pauses for 1.5 at most."""
 SET_UP, RESUME = "set-up", "resume"
 
 
@@ -31,6 +35,8 @@ def observed(state: Launcher, event: Polled) -> Launcher:
             now if waits or status.tick != old.tick or not status.running else old.moved_at,
             min(old.stopped_at, now) if process.stopped else math.inf,
             min(old.dying_at, now) if process.exiting or process.code is not None else old.dying_at,
+            process.waited,
+            now if process.waited > old.waited else old.waited_at,
         )
         for status, process, old in zip(state.ranks, event.processes, before, strict=True)
     )
@@ -64,9 +70,10 @@ def _evidence(state: Launcher, event: Polled, rank: int, raised: faults.Raised |
             return seen._replace(raised=faults.NOT_RESUMED)
         return seen
     hangs, limit = "", state.config.stall_timeout or (event.timeout_is_ours and event.timeout)
+    in_collective = now - times.waited_at < _SAMPLE_AGE
     if now - times.stopped_at > (event.timeout or _STOPPED):
         hangs = f"has been stopped for {now - times.stopped_at:.0f} s"
-    elif status.in_loop and limit and now - times.moved_at > limit:
+    elif status.in_loop and limit and now - times.moved_at > limit + _FOR_THE_CULPRIT * in_collective:
         hangs = f"has made no step for {limit:g} s"
     signalled = status.signalled and (rounds.last_is_over(state) or now - state.group.signalled_at > state.config.grace)
     printed = process.printed if state.config.attempts is None else None  # an elastic function outlives its groups

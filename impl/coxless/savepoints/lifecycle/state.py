@@ -130,6 +130,9 @@ class RankTimes(NamedTuple):
     moved_at: float
     stopped_at: float = math.inf
     dying_at: float = math.inf
+    waited: int = 0
+    waited_at: float = -math.inf
+    """When `Process.waited` last grew."""
 
 
 class Group(NamedTuple):

@@ -155,6 +155,28 @@ def test_a_rank_that_stands_still_shows_its_stacks_and_is_restarted(given, polle
     assert job[0].times(do.DumpStacks) < job[0].times(do.Kill)
 
 
+def stalled(job, waiting, within):
+    """Stall all ranks, of which these are in a collective. Returns the ranks that each machine takes for hung."""
+
+    def is_restarted():
+        for rank in waiting:
+            rank.become(waited=rank.process.waited + 1)
+        return job[0].effects(do.StartRanks)[1:]
+
+    job[0].ranks[0].hangs = True
+    return [[each.rank for each in host.effects(do.DumpStacks)] for host in job.until(is_restarted, within).members]
+
+
+def test_the_stall_timeout_blames_the_rank_that_the_others_wait_for():
+    job = Job(2, ranks=2, stall_timeout=4.0).to_step(6)
+    assert stalled(job, [*job[0].ranks, job[1].ranks[0]], within=8) == [[], [1]]
+
+
+def test_the_stall_timeout_also_ends_a_deadlock():
+    job = Job(ranks=2, stall_timeout=4.0).to_step(6)
+    assert 0 in stalled(job, job[0].ranks, within=11)[0]
+
+
 def test_a_rank_that_waits_for_its_launcher_does_not_hang():
     assert Job(2, steps=4, mirror=20.0, stall_timeout=4.0).to_the_end()[0].causes == []
 

@@ -39,8 +39,9 @@ def test_a_bug_of_all_ranks_or_of_one_ends_the_job_and_blames_no_machine(machine
 
 
 @pytest.mark.long
-def test_a_rank_that_hangs_is_named_by_the_machines_that_wait_for_it(machines):
-    start = machines.job("paced.py", "--nnodes 2 --collective-timeout 4 --savepoint-every 8", FAULTS="hang:1:20")
+@pytest.mark.parametrize("timeout", ["--collective-timeout", "--stall-timeout"])
+def test_a_rank_that_hangs_is_named_by_the_machines_that_wait_for_it(machines, timeout):
+    start = machines.job("paced.py", f"--nnodes 2 {timeout} 4 --savepoint-every 8", FAULTS="hang:1:20")
     waiting, hung = start(0), start(1)
     assert machines.finish(waiting, hung) == unmodified("paced.py", 2)
     assert (waiting.told("rank_failed", "rank"), waiting.told("job_starting", "position")) == ([1], [0, 16])
