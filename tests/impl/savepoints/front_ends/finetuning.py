@@ -365,6 +365,7 @@ def files(folder):
         return hashlib.sha256(b"".join(tensors[name].numpy().tobytes() for name in sorted(tensors))).hexdigest()
 
     found = sorted(each for each in (folder / "out").rglob("*") if each.is_file())
+    found = [each for each in found if not each.match(".tmp??????")]  # of safetensors, if it is killed in a write
     return {str(each.relative_to(folder)): digest(each) if each.suffix == ".safetensors" else "" for each in found}
 
 

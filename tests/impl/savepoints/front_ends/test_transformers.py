@@ -7,6 +7,7 @@ import shutil
 import subprocess
 import sys
 from contextlib import suppress
+from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -44,12 +45,13 @@ def before_updates(*steps):
 def both(crew, torchrun, tmp_path):
     """Runs the unmodified script under torchrun, and the ported one with faults."""
 
-    def run(options, *faults, script=scripts.ported, ranks=2, **own):
+    def run(options, *faults, script=scripts.ported, ranks=2, timeout=timedelta(minutes=2), **own):
         usual, disturbed = tmp_path / "usual", tmp_path / "disturbed"
         usual.mkdir(exist_ok=True)
         disturbed.mkdir(exist_ok=True)
         expected = torchrun(ranks, partial(scripts.plain, **options), preload=PRELOAD, cwd=usual).results
-        return expected, crew(ranks, partial(script, **options, **own), *faults, preload=PRELOAD, cwd=disturbed)
+        ported = partial(script, **options, **own)
+        return expected, crew(ranks, ported, *faults, preload=PRELOAD, cwd=disturbed, timeout=timeout)
 
     return run
 
@@ -190,10 +192,12 @@ LOADERS = {
 
 @processes
 @long
+@pytest.mark.timeout(450)
 @pytest.mark.parametrize("options", LOADERS.values(), ids=LOADERS)
 def test_the_batches_go_on_within_an_epoch_and_after_its_last(same_as_unmodified, options):
     warns = ["The persistent workers of the evaluation are started anew"] * ("dataloader_persistent_workers" in options)
-    same_as_unmodified(options, *before_updates(3, 5), warns=warns)
+    # From Python 3.14 on, workers are not forked from the rank, and each imports transformers.
+    same_as_unmodified(options, *before_updates(3, 5), warns=warns, timeout=timedelta(minutes=5))
 
 
 @processes
