@@ -222,7 +222,7 @@ FAULTS: tuple[Fault, ...] = (
         "what a loop writes into an array or a tensor is lost at a resume",
         (f"{CARRIED}test_a_loop_that_is_resumed_gives_what_it_gives_undisturbed",)),
     Fault("_internal.introspection.sites:Site.is_at",
-        "(saved.label, saved.function) != (self.label, self.function)", "False",
+        "saved.label != self.label", "False",
         "a fold resumes the savepoint of another fold",
         (f"{TRAININGS}test_a_script_may_skip_its_finished_folds_and_may_not_run_others",)),
     Fault("integrations.transformers.progress:Progress.load_into",

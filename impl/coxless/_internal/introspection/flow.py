@@ -41,6 +41,8 @@ class Node:
     swallowed: int | None
     """Where it goes on if it ends a `with` block whose context manager swallows an exception."""
     in_comprehension: bool
+    inlined_accesses: tuple[tuple[str, str], ...]
+    """As `accesses`, for the variables of an inlined comprehension."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -133,7 +135,8 @@ def flow_of(code: CodeType) -> Flow:
         }
         accesses = tuple(access for access in _accesses(each, code) if access[1] not in hidden)
         inside = bool(hidden) or code.co_name in COMPREHENSIONS
-        nodes.append(Node(each.opname, each.argval, span, accesses, tuple(successors), swallowed, inside))
+        inlined = tuple(access for access in _slot_accesses(each) if access[1] in hidden) if hidden else ()
+        nodes.append(Node(each.opname, each.argval, span, accesses, tuple(successors), swallowed, inside, inlined))
     return Flow(tuple(nodes), offsets)
 
 
@@ -172,6 +175,11 @@ def _accesses(instruction: dis.Instruction, code: CodeType) -> Iterable[tuple[st
             return [("load", each) for each in variables_of(code) if each in globals_read(instruction.argval)]
         own = name in ("LOAD_NAME", "STORE_NAME", "DELETE_NAME") and instruction.argval in variables_of(code)
         return [(name.partition("_")[0].lower(), instruction.argval)] if own else []
+    return _slot_accesses(instruction)
+
+
+def _slot_accesses(instruction: dis.Instruction) -> Iterable[tuple[str, str]]:
+    name = instruction.opname
     if name in _PAIRS:
         return zip(_PAIRS[name], instruction.argval, strict=True)
     verb = name.partition("_")[0].lower()

@@ -7,6 +7,7 @@ import dis
 import gc
 import inspect
 import sys
+from collections import ChainMap
 from collections.abc import Iterable, Iterator, Mapping
 from types import CodeType, FrameType, TracebackType
 from typing import Any
@@ -128,19 +129,31 @@ def can_resume(frame: FrameType) -> bool:
 def read(frame: FrameType, names: Iterable[str]) -> dict[str, Any]:
     """The values of those of these locals and cells that are bound."""
     variables = frame.f_locals
-    values = {name: variables[name] for name in names if name in variables}
+    visible = ChainMap(variables, frame.f_globals) if _is_in_top_level_comprehension(frame) else variables
+    values = {name: visible[name] for name in names if name in visible}
     _forget(frame, variables)
     return values
 
 
 def write(frame: FrameType, values: Mapping[str, Any]) -> None:
     """Assigns to locals and cells."""
+    if _is_in_top_level_comprehension(frame):
+        frame.f_globals.update(values)
+        return
     variables = frame.f_locals
     for name, value in values.items():
         variables[name] = value
     if sys.version_info < (3, 13):
         ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
     _forget(frame, variables)
+
+
+def _is_in_top_level_comprehension(frame: FrameType) -> bool:
+    """There `f_locals` is a copy of the globals in 3.12, and has only the comprehension's variables from 3.13 on."""
+    if frame.f_code.co_name != "<module>" or frame.f_locals is frame.f_globals:
+        return False
+    flow = flow_of(frame.f_code)
+    return flow.nodes[flow.index(frame.f_lasti)].in_comprehension
 
 
 def _forget(frame: FrameType, variables: dict[str, Any]) -> None:

@@ -66,14 +66,14 @@ def place_of(code: CodeType, offset: int) -> Place:
 
 
 @functools.lru_cache(maxsize=1024)
-def targets_at(code: CodeType, offset: int) -> tuple[str, ...]:
-    """The variables that the `for` statements around an instruction assign."""
+def targets_at(code: CodeType, offset: int, *, inlined: bool = True) -> tuple[str, ...]:
+    """The variables that the `for` statements and comprehensions around an instruction assign."""
     flow, names = flow_of(code), []
     for head in flow.fors_around(flow.index(offset)):
         for node in flow.nodes[head + 1 :]:
             if not node.opname.startswith(("STORE_", "UNPACK_", "EXTENDED_ARG")):
                 break
-            names += [name for verb, name in node.accesses if verb == "store"]
+            names += [name for verb, name in node.accesses + node.inlined_accesses * inlined if verb == "store"]
     return tuple(names)
 
 

@@ -19,7 +19,9 @@ import xxhash
 from torch import Tensor
 
 from coxless._internal.introspection.flow import flow_of
+from coxless._internal.introspection.frames import read
 from coxless._internal.introspection.libraries import is_script, loop_targets, script_frames
+from coxless._internal.introspection.liveness import targets_at
 from coxless._internal.trees.checksum import checksum
 
 _SHOWN = 60
@@ -41,7 +43,7 @@ class Site(NamedTuple):
     @classmethod
     def here(cls, function: int = 0, number: int = 0) -> Self:
         """That of the caller."""
-        label = ", ".join(f"{name}={_shown(value)}" for name, value in loop_targets().items())
+        label = _label(loop_targets())
         calls = [(each.f_code.co_qualname, _calls(each.f_code).get(_index(each), "")) for each in script_frames()]
         return cls(label, calls[::-1], function, number)
 
@@ -61,12 +63,25 @@ class Site(NamedTuple):
     def is_at(self, address: str) -> bool:
         """Whether a savepoint's training is this one. Call it from where this was made."""
         saved = self.at(address)
-        if (saved.label, saved.function) != (self.label, self.function):
+        if saved.function != self.function or (saved.label != self.label and saved.label != _legacy_label()):
             return False
         for (function, call), own, frame in zip(saved.calls, self.calls, script_frames()[::-1], strict=False):
             if (function, call) != own:
                 return function != own[0] or not _runs_beside(frame, call)
         return True
+
+
+def _label(targets: Mapping[str, object]) -> str:
+    return ", ".join(f"{name}={_shown(value)}" for name, value in targets.items())
+
+
+def _legacy_label() -> str:
+    """The label in a checkpoint of 0.4.0, which lacks the variables that an inlined comprehension has or hides."""
+    found: dict[str, Any] = {}
+    for frame in script_frames():
+        names = [each for each in targets_at(frame.f_code, frame.f_lasti, inlined=False) if each in frame.f_locals]
+        found = read(frame, names) | found
+    return _label(found)
 
 
 def _index(frame: FrameType) -> int:
