@@ -2,6 +2,7 @@
 
 import csv
 import logging
+import multiprocessing
 import os
 import signal
 import warnings
@@ -134,6 +135,11 @@ def outcome(trainer, **more):
     if trainer.checkpoint_callback is not None:
         result["best"] = Path(trainer.checkpoint_callback.best_model_path).name
     return result | more
+
+
+def preload_workers():
+    """From Python 3.14 on, loader workers come from a fork server. Each would import Lightning anew."""
+    multiprocessing.set_forkserver_preload([__name__])
 
 
 def left_in(folder):
@@ -301,6 +307,7 @@ def averaged(trainer_class):
             return super().training_step(batch["long"], batch_idx) + self.net[0](batch["short"][0]).square().mean()
 
     trainer = trainer_class(devices=2, max_epochs=2, logger=False, callbacks=[EMAWeightAveraging(decay=0.5)], **QUIET)
+    preload_workers()
     workers = {"num_workers": 1, "persistent_workers": True}
     training = {"long": loaders(**workers)[0], "short": loaders(16)[0]}
     trainer.fit(Paired(), training, DataLoader(Points(8, 1), batch_size=4, **workers))
@@ -500,6 +507,7 @@ def with_random_validation(trainer_class):
     saver = ModelCheckpoint("models", "best", monitor="step", mode="max", save_top_k=2)
     options = {"check_val_every_n_epoch": 2, "num_sanity_val_steps": 0, "logger": False, **QUIET}
     trainer = trainer_class(max_epochs=6, callbacks=[saver], **options)
+    preload_workers()
     shuffled = {"shuffle": True, "generator": torch.Generator().manual_seed(3), "persistent_workers": True}
     validation = DataLoader(Points(8, 1, noise=0.3), batch_size=4, num_workers=1, **shuffled)
     trainer.fit(Plain(), loaders(8, shuffle=True, num_workers=1)[0], validation)
