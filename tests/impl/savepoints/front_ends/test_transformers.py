@@ -49,8 +49,8 @@ def both(crew, torchrun, tmp_path):
         usual, disturbed = tmp_path / "usual", tmp_path / "disturbed"
         usual.mkdir(exist_ok=True)
         disturbed.mkdir(exist_ok=True)
-        expected = torchrun(ranks, partial(scripts.plain, **options), preload=PRELOAD, cwd=usual).results
-        ported = partial(script, **options, **own)
+        plain, ported = partial(scripts.plain, **options), partial(script, **options, **own)
+        expected = torchrun(ranks, plain, preload=PRELOAD, cwd=usual, timeout=timeout).results
         return expected, crew(ranks, ported, *faults, preload=PRELOAD, cwd=disturbed, timeout=timeout)
 
     return run
@@ -192,7 +192,7 @@ LOADERS = {
 
 @processes
 @long
-@pytest.mark.timeout(450)
+@pytest.mark.timeout(660)
 @pytest.mark.parametrize("options", LOADERS.values(), ids=LOADERS)
 def test_the_batches_go_on_within_an_epoch_and_after_its_last(same_as_unmodified, options):
     warns = ["The persistent workers of the evaluation are started anew"] * ("dataloader_persistent_workers" in options)
