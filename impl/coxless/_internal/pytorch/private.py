@@ -21,6 +21,11 @@ write_count: Callable[[Tensor], int] = attrgetter("_version")
 """As `version_of`, at less cost. It raises for an inference tensor."""
 
 
+def storage_id(tensor: Tensor) -> int:
+    """The identity of its storage. Unlike `data_ptr()`, it survives `share_memory_()`."""
+    return int(tensor.untyped_storage()._cdata)
+
+
 def version_of(tensor: Tensor) -> int:
     """How many writes torch has counted. It counts none through `.data`, and none for an inference tensor."""
     return 0 if tensor.is_inference() else write_count(tensor)

@@ -22,7 +22,7 @@ from coxless._internal.introspection.variables.kinds import (
     set_field,
 )
 from coxless._internal.introspection.variables.snapshot import fingerprint, is_overwritten, storage_of
-from coxless._internal.pytorch.private import version_of
+from coxless._internal.pytorch.private import storage_id, version_of
 from coxless._internal.trees.generators import set_state, state_of
 
 LARGE_BYTES = 1 << 20
@@ -72,7 +72,9 @@ class Watched:
         value = self.value
         if self.kind is not Kind.TENSOR:
             return fingerprint(value)
-        address = storage_of(value) and value.data_ptr()
+        address: object = storage_of(value) and value.data_ptr()
+        if address and value.is_cpu:  # a worker that is not forked has its dataset moved into shared memory
+            address = storage_id(value), value.storage_offset()
         return version_of(value), address, value.is_cpu and value.nbytes <= LARGE_BYTES and fingerprint(value)
 
     @functools.cached_property
