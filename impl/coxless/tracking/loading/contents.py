@@ -57,6 +57,7 @@ class Contents:
         private = [
             each.path
             for each in changes
-            if each.kind is not Kind.CELL and not (isinstance(each.value, Tensor) and (pickled or each.value.is_shared()))
+            if each.kind is not Kind.CELL
+            and not (isinstance(each.value, Tensor) and (pickled or each.value.is_shared()))
         ]
         return ", ".join(f"`{path}`" for path in private if path.startswith(("dataset", "collate_fn")))
