@@ -4,15 +4,15 @@ Before 2.10, each call defines a subclass of `Pickler` whose `persistent_id` ref
 reference cycle, so they live until a garbage collection (https://github.com/pytorch/pytorch/pull/165204).
 """
 
-import pickle
 from contextlib import suppress
+from pickle import Pickler
 from types import SimpleNamespace
 from typing import Any
 
 import torch
 
 
-class _SingleUsePickler(pickle.Pickler):
+class _SingleUsePickler(Pickler):
     def dump(self, value: object, /) -> None:
         try:
             super().dump(value)
@@ -21,9 +21,9 @@ class _SingleUsePickler(pickle.Pickler):
                 del type(self).persistent_id
 
 
-_PICKLE = SimpleNamespace(__name__="pickle", Pickler=_SingleUsePickler) if torch.__version__ < "2.10" else pickle
-
-
 def save(value: object, file: Any) -> None:
     """Write the same bytes as `torch.save`. The file needs only `write` and `flush`."""
-    torch.save(value, file, pickle_module=_PICKLE)
+    if torch.__version__ < "2.10":
+        torch.save(value, file, pickle_module=SimpleNamespace(__name__="pickle", Pickler=_SingleUsePickler))
+    else:
+        torch.save(value, file)
