@@ -12,6 +12,7 @@ from click.testing import CliRunner
 import coxless
 from coxless.protocol.closing import unsuspected
 from coxless.protocol.state import RankState
+from coxless.runtime.config import LONGEST_PATIENCE
 from coxless.runtime.run_identity import without_run
 from coxless.stores.server import StoreServer
 from coxless_traces.simulation.scale import sharing
@@ -48,10 +49,12 @@ def named(request: str) -> str:
 
 
 @pytest.mark.processes
-def test_a_simulated_rank_sends_what_a_real_one_sends(server: StoreServer) -> None:
+def test_a_simulated_rank_sends_what_a_real_one_sends(server: StoreServer, monkeypatch: pytest.MonkeyPatch) -> None:
     """On the connection of its training thread, from its first step of the protocol on."""
+    # The barrier after a failed step times out within milliseconds, which the proxy may need for its reply.
+    monkeypatch.setattr("coxless.runtime.patience.PER_RANK", LONGEST_PATIENCE.total_seconds())
     with Proxy(server.address, parse=True) as proxy:
-        with coxless.join(proxy.addresses[0], rank=0, world_size=1, run_id="scale") as crew:
+        with coxless.join(proxy.addresses[0], rank=0, world_size=1, run_id="scale", patience=LONGEST_PATIENCE) as crew:
             for ok in (True, True, True, False, True):
                 crew.advance(ok)
         requests = [each for each, _ in proxy.requests()]
