@@ -3,6 +3,7 @@
 import functools
 import hashlib
 import logging
+import multiprocessing
 import os
 import random
 import shutil
@@ -79,6 +80,13 @@ class Places(TrainerCallback):
 
     def on_train_end(self, args, state, control, **_):
         reached("best_loaded")
+
+
+class BarrierAtEnd(TrainerCallback):
+    """Orders a kill at `best_loaded` before rank 0's `save_model`."""
+
+    def on_train_end(self, args, state, control, **_):
+        torch.distributed.barrier()
 
 
 class Meddler(TrainerCallback):
@@ -244,6 +252,7 @@ def finetune(
     **arguments,
 ):
     """18 samples are 5 batches for each of 2 ranks, so the last of an epoch's 3 updates is incomplete."""
+    multiprocessing.set_forkserver_preload([__name__])  # or on Python 3.14 each loader worker imports transformers
     model = tiny_gpt2(dropout, lora=lora) if model is None else model
     args = TrainingArguments("out", **ARGUMENTS | arguments)
     data, held_out = Stream(samples) if stream else rows(samples, 1), rows(6, 2)
@@ -365,7 +374,6 @@ def files(folder):
         return hashlib.sha256(b"".join(tensors[name].numpy().tobytes() for name in sorted(tensors))).hexdigest()
 
     found = sorted(each for each in (folder / "out").rglob("*") if each.is_file())
-    found = [each for each in found if not each.match(".tmp??????")]  # of safetensors, if it is killed in a write
     return {str(each.relative_to(folder)): digest(each) if each.suffix == ".safetensors" else "" for each in found}
 
 

@@ -7,7 +7,6 @@ import shutil
 import subprocess
 import sys
 from contextlib import suppress
-from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -45,13 +44,12 @@ def before_updates(*steps):
 def both(crew, torchrun, tmp_path):
     """Runs the unmodified script under torchrun, and the ported one with faults."""
 
-    def run(options, *faults, script=scripts.ported, ranks=2, timeout=timedelta(minutes=2), **own):
+    def run(options, *faults, script=scripts.ported, ranks=2, **own):
         usual, disturbed = tmp_path / "usual", tmp_path / "disturbed"
         usual.mkdir(exist_ok=True)
         disturbed.mkdir(exist_ok=True)
-        plain, ported = partial(scripts.plain, **options), partial(script, **options, **own)
-        expected = torchrun(ranks, plain, preload=PRELOAD, cwd=usual, timeout=timeout).results
-        return expected, crew(ranks, ported, *faults, preload=PRELOAD, cwd=disturbed, timeout=timeout)
+        expected = torchrun(ranks, partial(scripts.plain, **options), preload=PRELOAD, cwd=usual).results
+        return expected, crew(ranks, partial(script, **options, **own), *faults, preload=PRELOAD, cwd=disturbed)
 
     return run
 
@@ -87,7 +85,7 @@ def resumed_steps(ended):
 @processes
 def test_kills_in_training_evaluation_saving_and_rotating_change_nothing(same_as_unmodified):
     same_as_unmodified(
-        BY_STEPS | BEST,
+        BY_STEPS | BEST | {"callbacks": [scripts.BarrierAtEnd]},
         kill_at("place.evaluating@2", rank=0),
         kill_at("place.stepping@3", rank=1),
         kill_at("place.saving@4", rank=0),
@@ -192,12 +190,10 @@ LOADERS = {
 
 @processes
 @long
-@pytest.mark.timeout(660)
 @pytest.mark.parametrize("options", LOADERS.values(), ids=LOADERS)
 def test_the_batches_go_on_within_an_epoch_and_after_its_last(same_as_unmodified, options):
     warns = ["The persistent workers of the evaluation are started anew"] * ("dataloader_persistent_workers" in options)
-    # From Python 3.14 on, workers are not forked from the rank, and each imports transformers.
-    same_as_unmodified(options, *before_updates(3, 5), warns=warns, timeout=timedelta(minutes=5))
+    same_as_unmodified(options, *before_updates(3, 5), warns=warns)
 
 
 @processes
