@@ -6,7 +6,6 @@ the weights of a sampler, or the attributes with which the workers were forked.
 
 from __future__ import annotations
 
-import multiprocessing
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -39,7 +38,6 @@ class Contents:
             left_alone = [*left_alone, parts.dataset]
         roots["sampler"] = parts.samplers[0]
         self._attributes = watch_without_models(roots, left_alone, lambda *_: None)
-        self._context = getattr(parts.base, "multiprocessing_context", None) or multiprocessing
 
     def state_dict(self) -> dict[str, Any]:
         """Return what has changed since this was made."""
@@ -53,11 +51,9 @@ class Contents:
     def changed_for_workers(self) -> str:
         """Return the paths of what has changed and is not shared with running workers, for a message."""
         changes = self._attributes.carrier.baseline.changes()
-        pickled = self._context.get_start_method() != "fork"  # which moves each tensor into shared memory
         private = [
             each.path
             for each in changes
-            if each.kind is not Kind.CELL
-            and not (isinstance(each.value, Tensor) and (pickled or each.value.is_shared()))
+            if each.kind is not Kind.CELL and not (isinstance(each.value, Tensor) and each.value.is_shared())
         ]
         return ", ".join(f"`{path}`" for path in private if path.startswith(("dataset", "collate_fn")))

@@ -225,6 +225,27 @@ def test_persistent_workers_from_before_the_cursor_are_reported_at_a_resume():
     assert len(warnings) == 1 and "no pass over it before track()" in warnings[0]
 
 
+@pytest.mark.processes
+@pytest.mark.long
+@pytest.mark.parametrize("replaced", [False, True])
+def test_a_resume_warns_of_a_tensor_of_spawned_persistent_workers_only_if_its_data_was_replaced(replaced):
+    def make():
+        dataset = torch.utils.data.TensorDataset(torch.arange(2.0))
+        return DataLoader(dataset, num_workers=1, persistent_workers=True, multiprocessing_context="spawn")
+
+    first, warnings = s.cursor_of(loader := make()), []
+    list(first.begin())
+    if replaced:
+        loader.dataset.tensors[0].data = torch.full((2,), 7.0)
+    batches = first.begin()
+    assert next(batches)[0].item() == 0
+    second = s.cursor_of(make(), warnings=warnings)
+    list(second.begin(first.state_dict()))
+    first.close()
+    second.close()
+    assert any("did not see before the fault" in each for each in warnings) == replaced
+
+
 def test_a_pass_resumes_in_which_another_has_run():
     loader = DataLoader(s.Plain(), 2, shuffle=True)
     cursor = s.cursor_of(loader)
