@@ -149,7 +149,10 @@ def write(frame: FrameType, values: Mapping[str, Any]) -> None:
 
 
 def _is_in_top_level_comprehension(frame: FrameType) -> bool:
-    """There `f_locals` is a copy of the globals in 3.12, and has only the comprehension's variables from 3.13 on."""
+    """Whether a module's own frame is in an inlined comprehension.
+
+    There `f_locals` is a copy of the globals in 3.12, and has only the comprehension's variables from 3.13 on.
+    """
     if frame.f_code.co_name != "<module>" or frame.f_locals is frame.f_globals:
         return False
     flow = flow_of(frame.f_code)

@@ -7,6 +7,7 @@ the user has edited, or one in another branch of an `if`, still leads to the sam
 import dataclasses
 import json
 import linecache
+import logging
 import sys
 from argparse import Namespace
 from collections import Counter
@@ -23,6 +24,8 @@ from coxless._internal.introspection.frames import read
 from coxless._internal.introspection.libraries import is_script, loop_targets, script_frames
 from coxless._internal.introspection.liveness import targets_at
 from coxless._internal.trees.checksum import checksum
+
+logger = logging.getLogger(__name__)
 
 _SHOWN = 60
 _DEEPEST = 6
@@ -63,8 +66,19 @@ class Site(NamedTuple):
     def is_at(self, address: str) -> bool:
         """Whether a savepoint's training is this one. Call it from where this was made."""
         saved = self.at(address)
-        if saved.function != self.function or (saved.label != self.label and saved.label != _legacy_label()):
+        if saved.function != self.function or not self._has_calls_of(saved):
             return False
+        if saved.label != self.label:
+            if saved.label != _legacy_label():
+                return False
+            logger.warning(
+                "The savepoint does not name the variables of the comprehension, so %s resumes it by its order. "
+                "If the script skips finished trainings, that is another training's state: stop, and let it skip none.",
+                self,
+            )
+        return True
+
+    def _has_calls_of(self, saved: Self) -> bool:
         for (function, call), own, frame in zip(saved.calls, self.calls, script_frames()[::-1], strict=False):
             if (function, call) != own:
                 return function != own[0] or not _runs_beside(frame, call)

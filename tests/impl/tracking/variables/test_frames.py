@@ -77,7 +77,9 @@ def test_a_variable_outside_a_running_comprehension_is_read_and_written(form):
     ("form", "labels"),
     [("top level", {11: "seed=7, fold=1", 12: "seed=7", 13: ""}), ("function", {11: "seed=7, fold=1", 12: "seed=7"})],
 )
-def test_a_training_in_a_comprehension_resumes_its_checkpoint_of_0_4_0_and_no_other_fold(form, labels):
+def test_a_training_in_a_comprehension_resumes_its_checkpoint_of_0_4_0_and_warns_if_that_names_no_fold(
+    form, labels, caplog
+):
     """The labels are those that the release writes, from each minor version of Python on."""
     released, matches = labels[min(sys.version_info.minor, max(labels))], []
 
@@ -88,3 +90,4 @@ def test_a_training_in_a_comprehension_resumes_its_checkpoint_of_0_4_0_and_no_ot
 
     run("[train() for fold in range(1, 2)]", FORMS[form], train=train)
     assert matches == [True, False]
+    assert ("resumes it by its order" in caplog.text) == ("fold" not in released)
