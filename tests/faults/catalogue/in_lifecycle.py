@@ -284,7 +284,7 @@ FAULTS: tuple[Fault, ...] = (
         "event.timeout_is_ours and event.timeout", "None",
         "an older torch has no collective timeout",
         (f"{RANKS}test_a_rank_that_stands_still_shows_its_stacks_and_is_restarted",)),
-    Fault("savepoints.lifecycle.hangs:_evidence",
+    Fault("savepoints.lifecycle.hangs:_extension",
         "_FOR_THE_CULPRIT * in_collective", "0",
         "the stall timeout blames a rank that only waits",
         (f"{RANKS}test_the_stall_timeout_blames_the_rank_that_the_others_wait_for",)),

@@ -10,6 +10,7 @@ from coxless.launcher.events import Kind
 from coxless.launcher.rank import Rank
 from coxless.launcher.rank_process import state_of
 from coxless.savepoints.calls import Unparked
+from coxless.savepoints.health import records
 from coxless.savepoints.launcher import faults
 from coxless.savepoints.launcher.keeper import Keeper
 from coxless.savepoints.lifecycle import effects as do
@@ -70,7 +71,8 @@ class RankGroup:
         with driver.lock:
             start, processes = driver.start, tuple(map(self._process, range(len(self._ranks))))
             told = tuple(start.raised.items()), start.refusal, start.drilled, start.timeout, start.timeout_is_ours
-            effects = driver.dispatch(on.Polled(processes, *told, standby_pending))
+            stall = driver.board.get(0, records.Kind.HUNG)
+            effects = driver.dispatch(on.Polled(processes, *told, standby_pending, stall.ranks if stall else ()))
         for effect in effects:
             self._perform(effect)
 

@@ -160,6 +160,8 @@ class Polled:
     """Of the script's collectives; 0 if it is not known."""
     timeout_is_ours: bool = False
     standby_pending: bool = False
+    stalled: tuple[int, ...] = ()
+    """The ranks of the whole job that `health.stalls` has named as holding it up."""
 
 
 @message

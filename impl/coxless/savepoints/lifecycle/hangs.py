@@ -18,7 +18,7 @@ _STOPPED = 600.0
 _FOR_A_READER = 30.0
 """Seconds for which the ranks that have loaded a savepoint wait for the others, while none of those reads."""
 _FOR_THE_CULPRIT = 5.0
-"""Seconds added to the stall timeout of a rank in a collective, so that the rank it waits for times out first."""
+"""Seconds added to the stall timeout of a rank in a collective, until `health.stalls` has named a rank."""
 _SAMPLE_AGE = 2.0
 """Seconds for which a sample of a rank's activity holds. `health.sampler` pauses for 1.5 at most."""
 SET_UP, RESUME = "set-up", "resume"
@@ -70,14 +70,21 @@ def _evidence(state: Launcher, event: Polled, rank: int, raised: faults.Raised |
             return seen._replace(raised=faults.NOT_RESUMED)
         return seen
     hangs, limit = "", state.config.stall_timeout or (event.timeout_is_ours and event.timeout)
-    in_collective = now - times.waited_at < _SAMPLE_AGE
     if now - times.stopped_at > (event.timeout or _STOPPED):
         hangs = f"has been stopped for {now - times.stopped_at:.0f} s"
-    elif status.in_loop and limit and now - times.moved_at > limit + _FOR_THE_CULPRIT * in_collective:
+    elif status.in_loop and limit and now - times.moved_at > limit + _extension(state, event, rank, limit):
         hangs = f"has made no step for {limit:g} s"
     signalled = status.signalled and (rounds.last_is_over(state) or now - state.group.signalled_at > state.config.grace)
     printed = process.printed if state.config.attempts is None else None  # an elastic function outlives its groups
     return Evidence(rank, step, None, raised or printed, hangs=hangs, signalled=bool(signalled))
+
+
+def _extension(state: Launcher, event: Polled, rank: int, limit: float) -> float:
+    """Seconds added to the stall timeout of a rank that only waits, so that the hung one times out first."""
+    if event.stalled:  # two ranks reach a boundary at most one timeout apart
+        return 0.0 if state.ring.part.first + rank in event.stalled else limit
+    in_collective = state.now - state.group.times[rank].waited_at < _SAMPLE_AGE
+    return _FOR_THE_CULPRIT * in_collective
 
 
 def _stage(state: Launcher, status: RankStatus) -> str:

@@ -172,6 +172,19 @@ def test_the_stall_timeout_blames_the_rank_that_the_others_wait_for():
     assert stalled(job, [*job[0].ranks, job[1].ranks[0]], within=8) == [[], [1]]
 
 
+def test_the_stall_timeout_blames_a_named_rank_that_hangs_within_backward():
+    job = Job(2, ranks=2, stall_timeout=4.0).to_step(6)
+    for host in job:
+        host.polled["stalled"] = (3,)
+    assert stalled(job, [*job[0].ranks, *job[1].ranks], within=8) == [[], [1]]
+
+
+def test_the_stall_timeout_ends_the_wait_for_a_named_rank_that_never_times_out():
+    job = Job(ranks=2, stall_timeout=4.0).to_step(6)
+    job[0].polled["stalled"] = (2,)
+    assert 0 in stalled(job, job[0].ranks, within=10)[0]
+
+
 def test_the_stall_timeout_also_ends_a_deadlock():
     job = Job(ranks=2, stall_timeout=4.0).to_step(6)
     assert 0 in stalled(job, job[0].ranks, within=11)[0]
