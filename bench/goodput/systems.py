@@ -52,12 +52,18 @@ _ELASTIC = replace(_TRACK, title="`@coxless.elastic`", script="with_track elasti
 # Published results name their systems by these keys, so a key never gets another set-up.
 SYSTEMS = {
     DEFAULT: _TRACK,
-    "elastic_default": _ELASTIC,
+    "elastic_default": replace(_ELASTIC, usual="in the stress"),
     "track": replace(_TRACK, title="coxless, `--standby`", flags=_WARM, usual="on request"),
     "track_cold": replace(_TRACK, title="coxless, cold restarts", standby=False, flags=_COLD, usual="in the stress"),
     "elastic": replace(_ELASTIC, title="`@coxless.elastic`, `--standby`", flags=_WARM, usual="on request"),
     "data_parallel": System(
-        "`DataParallel`, `--standby`", "coxless", "coxless", "with_data_parallel", standby=True, flags=_WARM
+        "`DataParallel`, `--standby`",
+        "coxless",
+        "coxless",
+        "with_data_parallel",
+        standby=True,
+        flags=_WARM,
+        usual="in the stress",
     ),
     "data_parallel_cold": System(
         "`DataParallel`", "coxless", "coxless", "with_data_parallel", flags=_COLD, usual="on request"
