@@ -40,6 +40,8 @@ def timeline(reports: Sequence[Report], batch: int) -> list[Commit]:
     commits: list[Commit] = []
     progress, reporters = {0: 0}, set[int]()
     for report in reports:
+        if report["what"] == "imported":  # a new process had no part in the last commit, even if it repeats that step
+            reporters.add(report["rank"])
         if report["what"] != "committed":
             continue
         position, participants = report["position"], report["participants"]

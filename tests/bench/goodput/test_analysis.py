@@ -223,3 +223,10 @@ def test_a_seed_fixes_the_schedule_and_every_rank_dies_equally_often():
     first, again, other = (draw(seed, kills=6, ranks=3, gap=10, calm=1) for seed in (1, 1, 2))
     assert first == again != other
     assert sorted(rank for rank, _ in first.kills) == [0, 0, 1, 1, 2, 2]
+
+
+def test_a_repeated_step_is_a_new_commit_even_if_the_killed_rank_had_not_reported_it():
+    step = {"what": "committed", "position": 1, "participants": 2}
+    events = [(step, 0), ({"what": "imported"}, 0), ({"what": "imported"}, 1), (step, 1), (step, 0)]
+    reports = [event | {"rank": rank, "time": time} for time, (event, rank) in enumerate(events)]
+    assert [commit.time for commit in timeline(reports, 1)] == [0, 3]
