@@ -194,6 +194,7 @@ LOADERS = {
 
 @processes
 @long
+@pytest.mark.timeout(420)  # beyond the deadlines of both jobs
 @pytest.mark.parametrize("options", LOADERS.values(), ids=LOADERS)
 def test_the_batches_go_on_within_an_epoch_and_after_its_last(same_as_unmodified, options):
     warns = ["The persistent workers of the evaluation are started anew"] * ("dataloader_persistent_workers" in options)
