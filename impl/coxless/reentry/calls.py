@@ -18,7 +18,7 @@ from coxless.errors import AttemptsFailedError, CoxlessError, DivergedError, Sta
 from coxless.reentry import results
 from coxless.reentry.client import ElasticClient, park
 from coxless.reentry.devices import fault_of_device
-from coxless.reentry.entry import Entry
+from coxless.reentry.entry import Entry, start_timeout
 from coxless.reentry.options import Options
 from coxless.reentry.unwinding import Reenter
 from coxless.runtime.crew.launchers import be_represented
@@ -162,7 +162,8 @@ class Calls:
         if client.size == 1:
             return HashStore()
         if self._store is None or self._store[0] != client.store:
-            self._store = client.store, connect(client.store, timeout=self._timeout)
+            self._store = client.store, connect(client.store, timeout=start_timeout(self._timeout))
+            self._store[1].set_timeout(self._timeout)
         return self._store[1]
 
     def _judged(self, error: Exception | None, step: int, *, in_set_up: bool) -> Exception | None:

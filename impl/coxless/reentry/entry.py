@@ -16,6 +16,7 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from coxless.errors import CollectiveError, DivergedError, StateMismatchError
+from coxless.reentry.barrier import barrier
 from coxless.reentry.client import ElasticClient
 from coxless.reentry.guard.broadcasts import sparing_broadcasts
 from coxless.reentry.guard.groups import Groups
@@ -24,15 +25,11 @@ from coxless.runtime.config import JOIN_TIMEOUT, duration_from_env
 from coxless.runtime.fault_injection import COLLECTIVE, VOTE, EventObserver
 from coxless.savepoints.calls import Failed
 from coxless.savepoints.launcher.faults import Raised
-from coxless.stores.torch_stores import close_store, fresh_clone
 from coxless.tracking.loops.hooks import warning_of_use
 from coxless.tracking.process import described
 from coxless.tracking.session import Session, current, warn_once
 
 _TRACK = "call coxless.track(model, optimizer, ...) before the loop, or import Trainer from coxless.integrations"
-_LEAST_NAP, _NAP_FOR_EACH_RANK = 0.01, 0.0001
-"""Seconds. The store gets at most 10,000 requests a second from a barrier."""
-_OBJECTION = 1 << 30
 _JOIN_TIMEOUT = timedelta(minutes=5)
 
 
@@ -88,8 +85,7 @@ class Entry:
                 entered.enter_context(sparing_broadcasts())
             client.before_savepoint, client.after_savepoint = self._vote, self._after_savepoint
             try:
-                # The time that a restarted rank needs for its imports counts against no collective.
-                self._barrier("start", max(self._timeout, duration_from_env(JOIN_TIMEOUT, _JOIN_TIMEOUT)))
+                self._barrier("start", start_timeout(self._timeout))
                 self._tell("entered", position=client.position)
                 value = function()
                 self._return()
@@ -147,26 +143,22 @@ class Entry:
         return not self._barrier("vote", self._timeout, objects=not vote)
 
     def _barrier(self, place: str, timeout: timedelta, *, objects: bool = False) -> bool:
-        """Returns whether any rank objects. It needs no process group, since the script makes and destroys those."""
-        if self._client.size == 1:
+        """Returns whether any rank objects. Raises Reenter."""
+        client, seconds = self._client, timeout.total_seconds()
+        if client.size == 1:
             return objects
-        key, deadline, nap = f"entry:{self._name}:{place}", time.monotonic() + timeout.total_seconds(), 0.001
+        key, deadline = f"entry:{self._name}:{place}", time.monotonic() + seconds
+
+        def may_wait() -> bool:
+            return not client.trouble() and time.monotonic() < deadline
+
         try:
-            with ExitStack() as opened:
-                opened.callback(close_store, store := fresh_clone(self._store))
-                arrived = store.add(key, 1 + objects * _OBJECTION)
-                while (
-                    arrived % _OBJECTION < self._client.size
-                    and not self._client.trouble()
-                    and time.monotonic() < deadline
-                ):
-                    time.sleep(nap := min(1.3 * nap, _NAP_FOR_EACH_RANK * self._client.size + _LEAST_NAP))
-                    arrived = store.add(key, 0)
+            objected = barrier(self._store, key, client.rank, client.size, objects=objects, may_wait=may_wait)
         except (OSError, RuntimeError) as error:
             raise Reenter(f"the store has failed: {error}") from None
-        if arrived % _OBJECTION < self._client.size:
-            raise Reenter(f"timed out after {timeout.total_seconds():g} s at the {place} of the function")
-        return bool(arrived >= _OBJECTION)
+        if objected is None:
+            raise Reenter(f"timed out after {seconds:g} s at the {place} of the function")
+        return objected
 
     # --- Failures
 
@@ -196,6 +188,11 @@ class Entry:
     def _tell(self, event: str, /, **details: object) -> None:
         for observer in self._observers:
             observer(event, SimpleNamespace(number=self._client.iteration), details)
+
+
+def start_timeout(collective_timeout: timedelta) -> timedelta:
+    """How long an entry waits for the store and the other ranks. A restart of either counts against no collective."""
+    return max(collective_timeout, duration_from_env(JOIN_TIMEOUT, _JOIN_TIMEOUT))
 
 
 def run_alone(function: Callable[[], Any], timeout: timedelta) -> Any:

@@ -13,6 +13,7 @@ LOST = "releases/distributed/test_lost_ranks.py::"
 SKIPS = f"{HABITS}test_a_rank_that_skips_a_batch_alone_is_told_and_changes_no_update"
 ELASTIC = "impl/tracking/"
 DECORATOR = "impl/savepoints/front_ends/reentry/test_decorator.py::"
+BARRIER = "impl/savepoints/front_ends/reentry/test_barrier.py::"
 REENTRY = "impl/savepoints/front_ends/reentry/test_faults.py::"
 FEWER = f"{ELASTIC}loading/test_fewer_ranks.py::"
 COUNTING = f"{ELASTIC}loading/test_counting.py::"
@@ -106,6 +107,14 @@ FAULTS: tuple[Fault, ...] = (
         "bool(self.session.trained or self._stepped)", "False",
         "a survivor trains on with a model from outside that no savepoint has restored",
         (f"{REENTRY}test_a_survivor_keeps_a_model_from_outside_only_if_a_savepoint_restores_it",)),
+    Fault("reentry.barrier:barrier",
+        "is_transient(error) and may_wait()", "False",
+        "an outage of the store uses up the attempts",
+        (f"{BARRIER}test_both_ranks_pass_after_an_outage_with_the_vote_from_before_it",)),
+    Fault("reentry.barrier:_arrive",
+        "store.add(marker, 1) == 1", "True",
+        "a rank that reconnects counts twice",
+        (f"{BARRIER}test_a_rank_that_reconnects_does_not_pass_alone",)),
     Fault("reentry.calls:Calls._judged",
         "fault_of_device(error)", "None",
         "one broken GPU ends the whole job",

@@ -151,7 +151,7 @@ def first_cause(
 
 def with_remedy(fault: Fault, *, in_set_up: bool, is_repeated: bool) -> Fault:
     """Add the likely remedy to an error in code that has run before. is_repeated: its step has."""
-    if fault.identity is None or fault.hung:
+    if fault.identity is None or fault.hung or fault.lateness == OF_A_COLLECTIVE:
         return fault
     of_files = is_repeated and fault.identity[0] in ("FileExistsError", "FileNotFoundError")
     remedy = _OF_THE_SET_UP if in_set_up else _OF_A_REPEAT * of_files

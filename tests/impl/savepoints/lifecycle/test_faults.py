@@ -103,6 +103,13 @@ def test_a_script_that_ends_in_the_set_up_of_a_restart_has_failed_and_gets_the_r
     assert "without going on with the training. That is in the set-up" in restarted(job)[0].causes[1].reason
 
 
+def test_a_lost_connection_in_the_set_up_of_a_restart_gets_no_remedy_for_the_script():
+    job = Job().to_step(2)
+    job[0].ranks[0].kill()
+    restarted(job)[0].ranks[0].raised = CLOSED
+    assert restarted(job)[0].causes[1].reason.endswith(CLOSED.message)
+
+
 def test_sigterm_to_a_rank_takes_a_savepoint_and_restarts_all():
     job = Job(2, every=100).to_step(3)
     job[1].ranks[0].show(signalled=1)

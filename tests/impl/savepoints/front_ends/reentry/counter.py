@@ -125,6 +125,14 @@ def an_error_once(step):
         raise OSError("the disk hiccups")
 
 
+def a_fault_without_a_store(step):
+    if step == 3 and dist.get_rank() == 1 and first_time("struck"):
+        os.kill(int(os.environ["STORE_PID"]), signal.SIGKILL)
+        if os.environ["FAULT"] == "kill":
+            os.kill(os.getpid(), signal.SIGKILL)
+        raise OSError("the disk hiccups")
+
+
 def a_hang_once(step):
     if step == 3 and dist.get_rank() == 1 and first_time("hung"):
         time.sleep(1000)
@@ -163,6 +171,7 @@ def exits_inside():
 CASES = {
     "bug": lambda: coxless.elastic(max_attempts=3)(train)(STEPS, a_bug_on_rank_1),
     "passing error": lambda: coxless.elastic(train)(STEPS, an_error_once),
+    "outage": lambda: coxless.elastic(timeout=timedelta(seconds=5))(train)(STEPS, a_fault_without_a_store),
     "hang": lambda: coxless.elastic(timeout=timedelta(seconds=10))(train)(STEPS, a_hang_once),
     "diverges": coxless.elastic(compare_every=1)(diverges),
     "exits": lambda: (coxless.elastic(exits_inside)(), Path("went on").touch()),

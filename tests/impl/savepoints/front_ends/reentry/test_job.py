@@ -5,6 +5,8 @@ import re
 import signal
 import subprocess
 import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -12,6 +14,7 @@ import torch
 
 from coxless.stores.server import start_server
 from tests.impl.savepoints.front_ends.reentry.counter import STEPS, TOTAL
+from tests.tiers.polling import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("loopback", "quick_processes")]
 SCRIPT = Path(__file__).with_name("counter.py")
@@ -48,6 +51,19 @@ def result(folder):
 
 def steps_in(output, prefix=r"\[rank 0\] "):
     return list(map(int, re.findall(rf"^{prefix}step (\d+)", output, re.MULTILINE)))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("fault", ["raise", "kill"])
+def test_after_a_fault_the_ranks_wait_for_a_store_that_is_away_and_use_no_attempt(run, tmp_path, fault):
+    with start_server() as server, ThreadPoolExecutor() as pool:
+        job = pool.submit(run, "outage", "--store", server.address, code=0, STORE_PID=str(server.pid), FAULT=fault)
+        until((tmp_path / "struck").exists, seconds=100)
+        time.sleep(10)  # longer than a restart and the collective timeout
+        server.kill()
+        server.start()
+        told = job.result()
+    assert (result(tmp_path), re.findall(r"after step \d+, rank (\d)", told)) == (TOTAL, ["1"])
 
 
 @pytest.mark.long
