@@ -12,7 +12,7 @@ from statistics import mean
 from tests.tiers.selection import GATE, LONG, QUICK
 
 FILE = Path(__file__).with_name("durations.json")
-BUDGETS = {QUICK: 340, GATE: 2900}
+BUDGETS = {QUICK: 340, GATE: 2750}
 """Seconds of all workers together. The rest of the 4 and the 25 minutes is for installs, lint, collection and docs."""
 RECORD_FROM = 0.5
 """Seconds for all cases of an unmarked function, below which it is not recorded."""

@@ -12,7 +12,7 @@ pytestmark = [needs_fsdp2_on_cpu, pytest.mark.filterwarnings("ignore:FSDP is swi
 
 
 @pytest.mark.processes
-@pytest.mark.long_after_first
+@pytest.mark.long
 @pytest.mark.usefixtures("quick_processes")
 @pytest.mark.parametrize(("ranks", "settings"), [(2, {}), (4, {"ALL": 1})])
 def test_it_resumes_bit_for_bit_and_its_checkpoint_has_the_unwrapped_weights(ranks, settings, tmp_path):

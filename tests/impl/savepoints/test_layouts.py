@@ -22,11 +22,15 @@ LAYOUTS = {
     "bucket_views": 3,
     "static_graph": 3,
 }
+GATE = "fsdp", "ddp", "tensor", "pipeline", "diloco", "power_sgd"
 
 
 def cases(numbers):
-    sharded = ("fsdp", "fsdp_tensor", "hsdp")
-    return [pytest.param(*each, marks=[needs_fsdp2_on_cpu] * (each[0] in sharded)) for each in numbers.items()]
+    def marks(layout):
+        sharded = layout in ("fsdp", "fsdp_tensor", "hsdp")
+        return [needs_fsdp2_on_cpu] * sharded + [pytest.mark.long] * (layout not in GATE)
+
+    return [pytest.param(*each, marks=marks(each[0])) for each in numbers.items()]
 
 
 @pytest.mark.parametrize(("layout", "ranks"), cases(LAYOUTS))

@@ -113,6 +113,7 @@ def with_deadline(track, fault, clocks):
 
 
 @pytest.mark.slow
+@pytest.mark.long_after_first
 @pytest.mark.parametrize("script", [flagged, lazy, with_deadline])
 def test_each_form_of_a_time_limit_holds_through_restarts_and_begins_anew_in_a_launch(clocks, tmp_path, script):
     assert [disturbed(script, clocks, checkpoint=tmp_path) for _ in range(3)] == [3, 6, 9]

@@ -81,6 +81,7 @@ def undisturbed(store: Any, total: int) -> torch.nn.Module:
     return together([partial(rank, 0), partial(rank, 1)])[0]
 
 
+@pytest.mark.long
 def test_a_job_that_is_killed_as_a_whole_goes_on_to_the_bits_of_one_that_was_not(
     loopback: None, store: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
