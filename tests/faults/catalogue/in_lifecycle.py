@@ -285,7 +285,7 @@ FAULTS: tuple[Fault, ...] = (
         "an older torch has no collective timeout",
         (f"{RANKS}test_a_rank_that_stands_still_shows_its_stacks_and_is_restarted",)),
     Fault("savepoints.lifecycle.hangs:_extension",
-        "if event.stalled:", "if False:",
+        "state.ring.part.first + rank in event.stalled", "True",
         "the stall timeout blames another rank than the log has named",
         (f"{RANKS}test_the_stall_timeout_blames_a_named_rank_that_hangs_within_backward",)),
     Fault("savepoints.lifecycle.hangs:_extension",
