@@ -6,12 +6,15 @@ from contextlib import ExitStack, suppress
 
 from torch.distributed import Store
 
+from coxless.errors import CoxlessError
 from coxless.stores.torch_stores import close_store, fresh_clone, is_transient
 
 _LEAST_NAP, _NAP_FOR_EACH_RANK = 0.01, 0.0001
 """Seconds. The store gets at most 10,000 requests a second from a barrier."""
 _RECONNECT_PAUSE = 0.1
 _OBJECTION = 1 << 30
+_COUNTED = 1 << 30
+"""Added to a rank's marker once the store has acknowledged its arrival."""
 
 
 def barrier(
@@ -19,7 +22,8 @@ def barrier(
 ) -> bool | None:
     """Wait for all ranks, and return whether any objects; None if some are missing when `may_wait` turns false.
 
-    Raises the store's OSError or RuntimeError if the store is still away then.
+    Raises the store's OSError or RuntimeError if the store is still away then, and CoxlessError at once if a cut
+    connection leaves it unknown whether this rank was counted.
     """
     while True:
         try:
@@ -37,8 +41,12 @@ def _arrive(
 ) -> bool | None:
     # After a reconnect the rank counts again only if the store has lost its data, and this marker with it.
     marker, nap = f"{key}:{rank}", 0.001
-    is_first = store.add(marker, 1) == 1
-    arrived = store.add(key, is_first * (1 + objects * _OBJECTION))
+    marks = store.add(marker, 1)
+    arrived = store.add(key, (marks == 1) * (1 + objects * _OBJECTION))
+    if arrived % _OBJECTION < size and marks < _COUNTED:
+        if marks > 1:  # `add` is not idempotent: a retry could open the barrier early
+            raise CoxlessError(f"it was interrupted as rank {rank} arrived at a barrier")
+        store.add(marker, _COUNTED)
     while arrived % _OBJECTION < size and may_wait():
         time.sleep(nap := min(1.3 * nap, _NAP_FOR_EACH_RANK * size + _LEAST_NAP))
         arrived = store.add(key, 0)

@@ -112,7 +112,7 @@ FAULTS: tuple[Fault, ...] = (
         "an outage of the store uses up the attempts",
         (f"{BARRIER}test_both_ranks_pass_after_an_outage_with_the_vote_from_before_it",)),
     Fault("reentry.barrier:_arrive",
-        "store.add(marker, 1) == 1", "True",
+        "marks == 1", "True",
         "a rank that reconnects counts twice",
         (f"{BARRIER}test_a_rank_that_reconnects_does_not_pass_alone",)),
     Fault("reentry.calls:Calls._judged",

@@ -1,4 +1,4 @@
-"""The barrier of an elastic function counts each rank once, whatever happens to the store."""
+"""The barrier of an elastic function counts no rank twice when a connection is cut or the store restarts."""
 
 import pytest
 from torch.distributed import HashStore
@@ -7,16 +7,20 @@ from coxless.reentry import barrier as module
 
 
 class FaultyStore:
-    """Refuses the next `failures` calls of `add`."""
+    """Refuses the next `failures` calls of `add`. `losses` says what each call after those loses, if anything."""
 
     def __init__(self):
-        self.data, self.failures = HashStore(), 0
+        self.data, self.failures, self.losses = HashStore(), 0, []
 
     def add(self, key, amount):
         if self.failures:
             self.failures -= 1
             raise ConnectionRefusedError
-        return self.data.add(key, amount)
+        lost = self.losses.pop(0) if self.losses else None
+        value = None if lost == "request" else self.data.add(key, amount)
+        if lost:
+            raise ConnectionResetError
+        return value
 
     def delete_key(self, key):
         return self.data.delete_key(key)
@@ -64,6 +68,23 @@ def test_both_ranks_pass_after_an_outage_with_the_vote_from_before_it(store, fau
 @pytest.mark.parametrize("fault", ["cut", "restart"])
 def test_a_rank_that_reconnects_does_not_pass_alone(store, fault):
     assert arrive(store, 0, getattr(store, fault), idle, idle, idle) is None
+
+
+@pytest.mark.parametrize("losses", [["reply"], [None, "request"], [None, "reply"], [None, None, "request"]], ids=str)
+def test_a_rank_whose_arrival_is_in_doubt_fails_without_waiting(store, losses):
+    store.losses = list(losses)
+    with pytest.raises(RuntimeError, match="rank 0 arrived"):
+        arrive(store, 0, idle, lambda: pytest.fail("it waits"))
+
+
+def test_the_last_rank_passes_with_the_others_when_its_reply_is_lost(store):
+    late = []
+
+    def last_arrives():
+        store.losses = [None, "reply"]
+        late.append(arrive(store, 1, idle, objects=True))
+
+    assert (arrive(store, 0, last_arrives), late) == (True, [True])
 
 
 def test_an_outage_beyond_the_deadline_raises_the_stores_error(store):
