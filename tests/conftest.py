@@ -6,6 +6,7 @@ Hypothesis tries the same examples in every run, unless `--hypothesis-profile lo
 """
 
 import gc
+import multiprocessing
 import os
 import random
 import signal
@@ -45,6 +46,8 @@ So a test can write keys into a store before the crew starts, and the crew takes
 """
 os.environ["COXLESS_RUN_ID"] = RUN
 quiet_torch()  # as `coxless run` does
+# Python 3.14 starts loader workers from a fork server, and each would import torch anew.
+multiprocessing.set_forkserver_preload(["__main__", "torch"])
 
 # Under nohup, or in a background shell, these signals are ignored. The processes of the tests would inherit that.
 for number, usual in ((signal.SIGINT, signal.default_int_handler), (signal.SIGHUP, signal.SIG_DFL)):
