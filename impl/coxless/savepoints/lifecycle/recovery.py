@@ -242,6 +242,8 @@ def _wait(state: Launcher, plan: Plan, me: Machine, out: Effects) -> Launcher:
 
 def _adopt(state: Launcher, plan: Plan, me: Machine, out: Effects) -> Launcher:
     """Keep only what the plan gives this machine."""
+    if state.rounds.facts.saved is not None:  # left open, the next start would vote on it without its slots
+        state = rounds.drop(state.with_facts(saved=None, reason="that step is loaded from its checkpoint"), out)
     saved, ledger, loaded = plan.saved, state.rounds.ledger, plan.action is Action.LOAD
     parts = plan.kept_by(me)
     if loaded or saved != state.latest:

@@ -71,6 +71,17 @@ def test_the_plan_waits_for_the_parts_that_the_other_machines_still_write():
     assert job.until(lambda: job[0].starts[1:])[0].starts[1] == (9, 2)
 
 
+def test_a_hand_over_that_is_loaded_from_the_folder_is_not_taken_for_a_new_savepoint():
+    job = Job(3, every=100, upload=1.0, least=1).to_step(8)
+    job.mirror = 100.0
+    job[1].stop()
+    job.until(lambda: job.checkpoints)[1].alive = False
+    job.mirror, spare = 0.0, job.add(1)
+    job.until(lambda: spare.starts).run(5)
+    for each in (job[0], job[2]):
+        assert each.effects(do.Load) and [opened.saved.step for opened in each.effects(do.OpenSlots)] == [9, 10]
+
+
 def test_a_hand_over_that_nothing_fits_falls_back_and_says_why():
     job = Job(2, every=3, least=1).to_step(4)
     job.mirror = 100.0
