@@ -11,6 +11,7 @@ import logging
 import os
 import re
 import socket
+from functools import cache
 from typing import TYPE_CHECKING, Any
 
 from coxless.errors import AddressError
@@ -60,6 +61,7 @@ def takes_a_socket() -> bool:
     return [int(number) for number in numbers[:2]] >= [2, 8]
 
 
+@cache
 def _torch_version() -> str:
     try:
         return importlib.metadata.version("torch")

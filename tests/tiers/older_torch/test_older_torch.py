@@ -67,6 +67,7 @@ def test_a_torch_that_was_never_installed_tells_its_version_itself(monkeypatch: 
         raise importlib.metadata.PackageNotFoundError(name)
 
     monkeypatch.setattr(importlib.metadata, "version", not_found)
+    monkeypatch.setattr(binding, "_torch_version", binding._torch_version.__wrapped__)
     assert binding.takes_a_socket() == (tuple(map(int, torch.__version__.split(".")[:2])) >= (2, 8))
 
 
