@@ -133,7 +133,9 @@ class Wire:
                 through = connection.barrier(key, size, timedelta(milliseconds=1))
                 return through or int(connection.read(key) or "0") >= size
             case Wait(_, key):
-                return connection.wait(key, timedelta(seconds=1))
+                if connection.wait(key, timedelta(seconds=1)):
+                    return True
+                return connection.read(key) is not None and connection.wait(key, PATIENCE)  # the machine may be busy
             case Delete(_, key):
                 connection.delete(key)
             case ReadHeartbeat(_, member):

@@ -47,8 +47,15 @@ class Reply(NamedTuple):
 class Voter:
     """Answers calls from its construction until `close`. Any thread may use it."""
 
-    def __init__(self, token: str, address: str, folder: Place | None, standing: Callable[[], Standing]) -> None:
-        """Raises OSError if it cannot listen at this IP address."""
+    def __init__(
+        self,
+        token: str,
+        address: str,
+        folder: Place | None,
+        standing: Callable[[], Standing],
+        listen: Callable[..., Wire] = Wire,
+    ) -> None:
+        """Raises OSError if it cannot listen at this IP address. listen: a replay gives a wire of its own."""
         self.witness = None if folder is None else Witness(folder)
         self.acceptor: Acceptor | None = None
         """None until the launcher knows of a job whose store can move."""
@@ -58,7 +65,7 @@ class Voter:
         self.replacement = Replacement.NONE, 0.0
         """The last caller at the endpoint that is no voter, and when it has called."""
         self._standing, self._round = standing, 0
-        self._wire = Wire(address, self._answer, CALL_TIMEOUT)
+        self._wire = listen(address, self._answer, CALL_TIMEOUT)
         host = printable(socket.gethostname())
         self.me = Peer(token, host, address, self._wire.port, self._wire.secret, ProcessId.own())
 

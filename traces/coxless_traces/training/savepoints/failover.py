@@ -1,12 +1,10 @@
-"""Takes the steps of the model of the failover with the library's voters, over TCP and in a real folder.
+"""Takes the steps of the model of the failover with the library's voters, and a real folder.
 
 The trace says who reaches whom and when a timeout has passed, so no store and no heartbeat runs.
 """
 
 import math
-import tempfile
 from contextlib import ExitStack, closing
-from pathlib import Path
 
 from coxless.errors import CheckpointError
 from coxless.savepoints.checkpoints.ownership import Owner, write_owner
@@ -20,6 +18,8 @@ from coxless_model.checker.system import Action, State
 from coxless_model.savepoints.failover import elections
 from coxless_model.savepoints.failover import state as model
 from coxless_traces.training.savepoints.lockstep import Mismatch
+from coxless_traces.training.savepoints.network import Network
+from coxless_traces.training.savepoints.scratch import scratch_folder
 
 _RANKS = 2
 """Of each machine, so that a count of machines does not pass for one of ranks."""
@@ -30,8 +30,8 @@ class FailoverLockstep:
     """`step` raises Mismatch where the library differs from the model."""
 
     def __init__(self) -> None:
-        self._opened = ExitStack()
-        self._folder = Path(self._opened.enter_context(tempfile.TemporaryDirectory(prefix="coxless-replay-")))
+        self._opened, self._network = ExitStack(), Network()
+        self._folder = self._opened.enter_context(scratch_folder())
         write_owner(self._folder, Owner(_JOB))
         self._witness = Witness(self._folder)
         self._voters: list[Voter] = []
@@ -42,7 +42,7 @@ class FailoverLockstep:
         job, who = after.shared, action.rank
         other = action.result if isinstance(action.result, int) else model.FOLDER
         while len(self._voters) < len(job.machines):
-            voter = Voter(_name(len(self._voters)), "127.0.0.1", self._folder, Standing)
+            voter = Voter(_name(len(self._voters)), "127.0.0.1", self._folder, Standing, self._network.listen)
             if job.at_endpoint(len(self._voters)):
                 voter.me = voter.me._replace(replaces=Replacement.SAME_ADDRESS)
             self._voters.append(self._opened.enter_context(closing(voter)))

@@ -12,6 +12,7 @@ from coxless.savepoints.cluster.records import Ending, Machine, decoded
 from coxless.savepoints.lifecycle.effects import Vote
 from coxless.savepoints.lifecycle.events import Decision, View
 from coxless_traces.replay.targets import Torch
+from coxless_traces.training.savepoints.network import Network
 
 T = TypeVar("T")
 
@@ -21,6 +22,7 @@ class SteppedCrew:
 
     def __init__(self, target: Torch, machines: int) -> None:
         self.store, self._size = target.store, machines
+        self.network = Network()
         self._ranks: dict[int, protocol.RankState] = {}
         self._nonces = count()
         self.epoch = self.iteration = ""

@@ -11,8 +11,9 @@ import torch
 
 from coxless.runtime import config
 from coxless.savepoints import messages
-from coxless.savepoints.cluster.node import Node
+from coxless.savepoints.cluster.node import LOOPBACK, Node
 from coxless.savepoints.cluster.records import Machine
+from coxless.savepoints.launcher.archiver import Progress
 from coxless.savepoints.launcher.driver import Driver
 from coxless.savepoints.launcher.job import Job
 from coxless.savepoints.lifecycle import checkpoints
@@ -31,12 +32,20 @@ Record = Callable[..., None]
 ALIVE, KILLED, EXITED = on.Process(pids=(1,)), on.Process(-signal.SIGKILL), on.Process(0, finished=True)
 _LONGEST_WAIT = 3600.0
 """Seconds on its clock after which a wait counts as endless."""
+_FREE_MEMORY = 1 << 40
+"""Bytes. In the model a slot always fits, whatever else runs on this host."""
 _SETTINGS = {config.SAVEPOINT_EVERY: "1", config.MIN_RANKS: "1", config.SETUP_TIMEOUT: "900"}
 
 
 def contents(slot: Reader) -> list[int]:
     """The step and the rank that `SteppedLauncher.write` has put into a slot."""
-    return list(map(int, slot.tensor(*slot.index.tensors)))
+    return list(slot.tensor(*slot.index.tensors).tolist())
+
+
+class _SteppedNode(Node):
+    def _aside(self, work: Callable[[Progress], T]) -> T:
+        """Read the folder in this thread. The wait for another one would dispatch events by the real clock."""
+        return work(lambda: None)
 
 
 class SteppedLauncher:
@@ -57,11 +66,13 @@ class SteppedLauncher:
         )
         self.driver = Driver(job, lambda: self.now)
         self.driver.state = self.state.with_ring(past=self.state.ring.past._replace(job="replay"))
-        self.node = Node(self.driver)
+        vars(self.driver.memory)["free"] = lambda: _FREE_MEMORY
+        self.node = _SteppedNode(self.driver)
         vars(self.node.archiver)["spawn"] = lambda write, work: self.writes.update({write.number: work})
         self.dispatch(on.Protected(job.config(None, folder)._replace(grace=_LONGEST_WAIT), started=False))
         self.task(do.Join)
-        self.member = SteppedMember(crew, self.node.listen_to_peers(Machine(name, who, 1, name, "127.0.0.1")))
+        wire = self.node.messenger.wire = crew.network.listen(LOOPBACK, self.node.messenger.answer, math.inf)
+        self.member = SteppedMember(crew, Machine(name, who, 1, name, LOOPBACK, port=wire.port, secret=wire.secret))
         self.node.member = self.member
 
     def _hear(self, *_: object, **__: object) -> None:
@@ -76,6 +87,7 @@ class SteppedLauncher:
 
     def close(self) -> None:
         self.node.leave(None)
+        self.node.messenger.wire.close()
         self.node.close()
         self.driver.close()
 

@@ -5,8 +5,6 @@ names. All else comes from the library: slots, votes, decisions, plans, copies, 
 """
 
 import logging
-import os
-import tempfile
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
@@ -34,10 +32,10 @@ from coxless_traces.training.savepoints.jobs.crew import SteppedCrew
 from coxless_traces.training.savepoints.jobs.launcher import EXITED, KILLED, Record, SteppedLauncher, contents
 from coxless_traces.training.savepoints.lockstep import compare
 from coxless_traces.training.savepoints.plans import in_model_terms
+from coxless_traces.training.savepoints.scratch import scratch_folder
 
 _STARTS = 1000
 """A savepoint's step is its tick times this, plus the number of its start: so library and model order them alike."""
-_IN_MEMORY = "/dev/shm"
 _ERROR = "an error that has come before"
 
 
@@ -58,10 +56,7 @@ class JobLockstep:
         log = logging.getLogger("coxless.savepoints")
         self._opened.callback(log.setLevel, log.level)
         log.setLevel(logging.CRITICAL)
-        parent = _IN_MEMORY if os.access(_IN_MEMORY, os.W_OK) else None  # else the flushes would take most of the time
-        self._folder = Path(
-            self._opened.enter_context(tempfile.TemporaryDirectory(prefix="coxless-replay-", dir=parent))
-        )
+        self._folder = self._opened.enter_context(scratch_folder())
         self._opened.callback(target.clear)
         self._crew = SteppedCrew(target, machines)
         self._launchers: dict[int, SteppedLauncher] = {}

@@ -1,0 +1,53 @@
+"""Calls between the launchers of a replay. They run in the caller's thread, so no load can make one time out."""
+
+import json
+import os
+from collections.abc import Callable
+
+from coxless.savepoints.cluster.wire import Answer, Callee, Check, Sink, Wire
+from coxless.savepoints.messages import Message
+
+
+class Network:
+    """The wires of one run."""
+
+    def __init__(self) -> None:
+        self._wires: list[DirectWire] = []
+
+    def listen(self, address: str, answer: Callable[[Message], Answer], silence: float) -> Wire:
+        """Open a wire. The arguments are those of `Wire`."""
+        self._wires.append(DirectWire(self._wires, answer))
+        return self._wires[-1]
+
+
+class DirectWire(Wire):
+    """A `Wire` without sockets. Messages still pass through JSON, and the bytes of slots are copied."""
+
+    def __init__(self, wires: list["DirectWire"], answer: Callable[[Message], Answer]) -> None:
+        self._wires, self._answer, self._received = wires, answer, 0
+        self.port = len(wires)
+        self.secret = f"{self.port:032x}"
+
+    def call(self, peer: Callee, message: Message, check: Check, sink: Sink | None = None) -> Message:
+        if (callee := self._wires[peer.port]).secret != peer.secret:
+            raise ConnectionResetError("the connection is closed")
+        answer, extents = callee._answered(_transmitted(message))
+        if "error" in answer:
+            raise ConnectionError(str(answer["error"]))
+        for file, offset, length in extents:
+            self._count(sink, memoryview(os.pread(file.descriptor, length, offset)))
+        return _transmitted(answer)
+
+    def forget(self) -> None:
+        """There are no connections to close."""
+
+    def close(self) -> None:
+        self._answer = _refuse
+
+
+def _refuse(_: Message) -> Answer:
+    raise ConnectionRefusedError("the launcher has ended")
+
+
+def _transmitted(message: Message) -> Message:
+    return dict(json.loads(json.dumps(message)))
