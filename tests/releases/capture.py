@@ -4,19 +4,22 @@ Run it once for each release, and commit the new folder. Only this script needs 
 """
 
 import ast
-import io
 import json
 import os
 import re
 import shutil
+import socket
 import subprocess
 import sys
 import tarfile
 import tempfile
 from collections import defaultdict
+from contextlib import ExitStack
 from pathlib import Path
 
+from tests.releases import unpack
 from tests.releases.programs import running
+from tests.tiers.polling import until
 
 HERE = Path(__file__).parent
 PARTS = ("impl", "model", "traces")
@@ -40,7 +43,7 @@ RESUME_FROM = defaultdict(lambda: 7, lightning_trainer=9)
 """The first checkpoint from this position on is stored. It is meant to lie within an epoch, and not the first."""
 RECORDED = ("savepoints_ddp", "savepoints_machines")
 """The programs of which a recording and the events are stored, with a kill."""
-COUNTEREXAMPLES = ("savepoints:await_unpin", "mirrors:mirror_first")
+COUNTEREXAMPLES = ("savepoints:await_unpin", "mirrors:mirror_first", "failover:ask_folder")
 """Mutants whose traces are stored: the corpus has none of these models."""
 
 
@@ -67,7 +70,7 @@ def capture_program(script: Path, work: Path, environment: dict[str, str]) -> No
     whole = running.run(script, work / "whole", environment | recording)
     stored = {"whole": whole}
     checkpoints = work / "whole" / running.CHECKPOINTS
-    if running.has_savepoints(script):  # no flag keeps every checkpoint, so a job fails where one is wanted
+    if running.has_savepoints(script):  # not each step is written, so a job fails where one is wanted
         failing = environment | {"FAIL_AFTER": str(RESUME_FROM[script.stem])}
         running.launch(script, work / "failed", failing, "--savepoint-every=1", code=1)
         checkpoints = work / "failed" / running.CHECKPOINTS
@@ -91,12 +94,35 @@ def capture_program(script: Path, work: Path, environment: dict[str, str]) -> No
     running.result_of(script).write_text(json.dumps(stored) + "\n")
 
 
+def capture_killed_job(script: Path, work: Path, environment: dict[str, str]) -> None:
+    """Store the folder of two machines that were killed at step 6, after a rollback from step 7 to step 5."""
+    for updates in (5, 2):  # each launch leaves a checkpoint of its last step
+        running.launch(script, work, environment | {"FAIL_AFTER": str(updates)}, "--savepoint-every=1", code=1)
+        for losses in work.glob("losses*.txt"):
+            losses.unlink()
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        endpoint = f"127.0.0.1:{free.getsockname()[1]}"
+    line = f"--nnodes=2 --nproc-per-node=1 --rdzv-endpoint={endpoint} --checkpoint={running.CHECKPOINTS}"
+    line += " --resume-from=5 --savepoint-every=1"
+    folder = work / running.CHECKPOINTS
+    before = len(list(folder.glob("*6/**/manifest.json")))
+    with ExitStack() as stack:
+        for node in range(2):
+            words = [sys.executable, "-m", "coxless", "run", *line.split(), f"--node-rank={node}", script.name]
+            launcher = stack.enter_context(subprocess.Popen(words, cwd=work, env=environment | {"PAUSE": "1"}))
+            stack.callback(launcher.kill)
+        until(lambda: list(folder.glob(".lease-*"))[1:] and list(folder.glob("*6/**/manifest.json"))[before:])
+    with tarfile.open(script.parents[1] / "killed_job.tar.xz", "w:xz") as archive:
+        archive.add(folder, running.CHECKPOINTS)
+
+
 def capture_programs(folder: Path, work: Path, environment: dict[str, str]) -> None:
     """The release keeps its own copy of the programs, so that a later edit cannot hide a break."""
     shutil.copytree(HERE / "programs/scripts", folder / "programs", ignore=shutil.ignore_patterns("__pycache__"))
     (folder / "results").mkdir()
     for script in running.scripts(folder):
         capture_program(script, work / script.stem, environment)
+    capture_killed_job(folder / "programs/savepoints_frozen.py", work / "killed", environment)
 
 
 def capture_counterexamples(archive: Path, work: Path, environment: dict[str, str]) -> None:
@@ -112,9 +138,8 @@ def capture_counterexamples(archive: Path, work: Path, environment: dict[str, st
 def capture(commit, tree):
     folder = HERE / commit
     folder.mkdir()
-    archive = subprocess.run(["git", "archive", commit], capture_output=True, check=True).stdout
-    with tarfile.open(fileobj=io.BytesIO(archive)) as files:
-        files.extractall(tree, filter="data")
+    subprocess.run(["git", "archive", "--output", tree / "release.tar", commit], check=True)
+    unpack(tree / "release.tar", tree)
     environment = os.environ | {"PYTHONPATH": os.pathsep.join([*(str(tree / part) for part in PARTS), str(HERE)])}
     environment.pop("PYTHONDONTWRITEBYTECODE", None)
 

@@ -13,6 +13,8 @@ import coxless
 from coxless.cli import main
 from coxless.events import EVENTS
 from coxless.protocol import keys, values
+from coxless.savepoints.checkpoints import Folder, listing, ownership
+from coxless.savepoints.failover.witness import Witness
 from coxless.training import DataParallel
 from coxless_model.checker.system import violations
 from coxless_model.runs import itf
@@ -72,12 +74,25 @@ def test_the_recording_of_a_job_with_savepoints_is_admitted_and_its_report_has_t
 def test_the_traces_of_savepoints_and_mirrors_open_with_all_their_steps_and_their_violation(stored, tmp_path):
     unpack(stored, tmp_path)
     texts = [file.read_text(encoding="utf-8") for file in tmp_path.iterdir()]
-    assert len(texts) == 2
+    assert len(texts) == (2 if version_of(stored.parent) == "0.4.0" else 3)
     for text in texts:
         written, trace = json.loads(text), itf.loads(text)
         run = itf.executed(trace.system, trace)
         assert len(run.states) == len(written["states"])
         assert written["#meta"]["property"] in dict(violations(trace.system, run.states[-1]))
+
+
+@pytest.mark.slow
+@each_stored("killed_job.tar.xz")
+def test_the_folder_of_a_killed_job_opens_with_its_leases_terms_rollback_and_base(stored, tmp_path):
+    unpack(stored, tmp_path)
+    owner = ownership.read_owner(folder := tmp_path / "checkpoints")
+    assert [each.job for each in ownership.read_leases(folder).values()] == [owner.job] * 2
+    assert len(Witness(folder).latest().members) == 2
+    entries = listing.entries(folder, verify=True)
+    assert {(each.integrity, each.notes[-1]) for each in entries} == {("ok", "needs 36 MiB in frozen/")}
+    assert {(5, "kept"), (6, "resumes next"), (7, "set aside")} <= {(each.step, each.notes[0]) for each in entries}
+    assert Folder(folder, "requeued").take(resume_from="5").saved.step == 6
 
 
 def assert_goes_on_as_plain_torch(trainer, saved):
