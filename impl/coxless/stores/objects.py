@@ -11,7 +11,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, wait
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -21,7 +21,16 @@ from urllib.parse import parse_qsl, quote, unquote
 from coxless.protocol.text import printable
 from coxless.protocol.variables import variable
 from coxless.stores import activity
-from coxless.stores.transfers import PART, STREAMS, Body, Threads, Upload, Window, download
+from coxless.stores.transfers import (
+    PART,
+    STREAMS,
+    Body,
+    Threads,
+    Upload,
+    Window,
+    download,
+    open_bodies_for_each_attempt,
+)
 
 T = TypeVar("T")
 
@@ -132,6 +141,14 @@ class Url:
 
         return download(fetch, start, end, parallel=fsspec.get_filesystem_class(self.scheme).async_impl)
 
+    def size(self) -> int | None:
+        """The bytes in the file; None if there is none."""
+        try:
+            info = self._find(lambda fs, path: fs.info(path))
+        except FileNotFoundError:
+            return None
+        return None if info["type"] == "directory" else int(info["size"])
+
     def version(self) -> str:
         """A text that is another one once the file is replaced: a hash of its ETag, time and size."""
         return self._find(lambda fs, path: str(fs.ukey(path)))
@@ -147,12 +164,18 @@ class Url:
         with self._stream(self._find(lambda fs, path: fs.open(path, "rb", block_size=PART)), self._find) as stream:
             yield stream
 
-    def writing(self, window: Window | None = None) -> AbstractContextManager[BinaryIO]:
-        """A new file. In a bucket it appears as a whole at the end of the block, and not at all after an error.
+    @contextmanager
+    def writing(self, window: Window | None = None) -> Iterator[BinaryIO]:
+        """A new file. In a bucket it appears as a whole at the end of the block, and not at all after an error in it.
 
-        On S3 its parts go up in parallel. Files that share a `window` share that memory, and end together.
+        The block ends without an error only if the storage then reports the size that was written. On S3 the parts go
+        up in parallel. Files that share a `window` share that memory, and end together.
         """
-        return self._writing_parts(window or Window()) if self.scheme in _S3 else self._writing_in_order()
+        with self._writing_parts(window or Window()) if self.scheme in _S3 else self._writing_in_order() as stream:
+            yield stream
+            written = stream.tell()
+        if (stored := self.size()) != written:
+            raise OSError(f"{self}: the storage has {stored or 'none'} of the {written} bytes written")
 
     @contextmanager
     def _writing_parts(self, window: Window) -> Iterator[BinaryIO]:
@@ -261,7 +284,9 @@ class Url:
         kind = next((each for each in (NoBucketError, PermissionError) if isinstance(error, each)), OSError)
         if isinstance(error, FileNotFoundError) and key in _clients:
             kind = missing
-        elif not getattr(_clients.get(key), "async_impl", True):  # such a client has one connection, and keeps it
+        elif not getattr(_clients.get(key), "async_impl", True) or _may_have_expired(
+            error
+        ):  # such a client has one connection, and keeps it
             _clients.pop(key, None)
         raise kind(f"{self}: {self._redacted(str(error) or type(error).__name__)}")
 
@@ -295,7 +320,10 @@ class Url:
                 threading.Thread(target=loop.run_forever, name="coxless-objects", daemon=True).start()
                 _clients[os.getpid(),] = loop
             options["loop"] = loop
-        return kind(**options | {"use_listings_cache": False, "skip_instance_cache": True})
+        fs = kind(**options | {"use_listings_cache": False, "skip_instance_cache": True})
+        if self.scheme in _S3:
+            open_bodies_for_each_attempt(fs)
+        return fs
 
     def _redacted(self, text: str) -> str:
         secrets = {*self.userinfo.split(":", 1), *_secrets(self._options())}
@@ -313,6 +341,12 @@ def _answers(future: Future[Any], body: Body | None) -> bool:
     while left > 0 and not wait([future], left).done:
         left = 0 if body is None else body.read_at + DEADLINE - time.monotonic()
     return future.done()
+
+
+def _may_have_expired(error: BaseException) -> bool:
+    """Whether S3 may have refused a token for its age. The answer to a HEAD has no code but its status."""
+    response = getattr(error.__cause__, "response", None)
+    return isinstance(response, dict) and response.get("Error", {}).get("Code") in ("ExpiredToken", "400")
 
 
 def _secrets(options: dict[str, Any]) -> Iterator[str]:

@@ -66,20 +66,52 @@ def download(fetch: Callable[[int, int], bytes], start: int, end: int, *, parall
         yield piece
 
 
-class Body(io.BytesIO):
-    """The body of a request. It notes when the client has last taken bytes, and fails once it is cancelled."""
+class Body:
+    """The payload of a request. It is no stream, since s3fs would repeat a request with one that is used up."""
 
     def __init__(self, data: bytes, cancelled: threading.Event) -> None:
-        super().__init__(data)
-        self._cancelled = cancelled
+        self._data, self.cancelled = data, cancelled
+        self._streams: list[io.BytesIO] = []
         self.read_at = 0.0
+        """When the client has last taken bytes."""
+
+    def open(self) -> io.BytesIO:
+        """A new stream of all the bytes, for one attempt."""
+        self._streams.append(_BodyStream(self._data, self))
+        return self._streams[-1]
+
+    def close(self) -> None:
+        """Free the memory, which the client's reference cycles would keep."""
+        del self._data
+        while self._streams:
+            self._streams.pop().close()
+
+
+class _BodyStream(io.BytesIO):
+    def __init__(self, data: bytes, body: Body) -> None:
+        super().__init__(data)
+        self._body = body
 
     def read(self, size: int | None = -1, /) -> bytes:
-        """Raises ValueError after a cancellation: the clients retry an OSError."""
-        if self._cancelled.is_set():
-            raise ValueError("the upload is cancelled")
-        self.read_at = time.monotonic()
+        if self._body.cancelled.is_set():
+            raise ValueError("the upload is cancelled")  # the clients retry an OSError
+        self._body.read_at = time.monotonic()
         return super().read(size)
+
+
+def open_bodies_for_each_attempt(fs: Any) -> None:
+    """Let the botocore clients of an `S3FileSystem` take a `Body`. Its retries call the client anew."""
+    get_s3 = fs.get_s3
+
+    def with_stream(params: dict[str, Any], **_: object) -> dict[str, Any] | None:
+        return params | {"Body": body.open()} if isinstance(body := params.get("Body"), Body) else None
+
+    async def get_client(*arguments: Any, **named: Any) -> Any:
+        client = await get_s3(*arguments, **named)
+        client.meta.events.register("provide-client-params.s3", with_stream, unique_id="coxless-body")
+        return client
+
+    fs.get_s3 = get_client
 
 
 class Window:
@@ -116,7 +148,7 @@ class Window:
             done = wait(self._running, _POLL, FIRST_COMPLETED).done
             for each in done:
                 each.result()
-                self._running.pop(each).close()  # the client's reference cycles would keep its memory
+                self._running.pop(each).close()
             if done or any(each.read_at >= since for each in self._running.values()):
                 self._progress()
 

@@ -107,7 +107,7 @@ def test_a_slow_part_shows_progress_while_its_bytes_move_and_none_while_it_hangs
     def request(body):
         time.sleep(0.05)
         assert not signs
-        until(lambda: body.read(1) and signs)
+        until(lambda: body.open().read(1) and signs)
 
     window = transfers.Window(lambda: signs.append(1))
     window.send(request, bytes(1 << 20))
