@@ -26,6 +26,7 @@ NO_MEMORY = "the recordings in {} do not fit into the memory: record with a lowe
 TORN, FULL = "torn", "full"
 WENT_ON = f"{FULL}: the process went on, and nothing more of it was recorded (COXLESS_TRACE_LIMIT)"
 CUT_SHORT = "the file may end before its process did: was it copied while the job ran?"
+SAME_PROCESS = "{} is of the same process: move the copy away"
 _NAME = re.compile(r"(rank|training)([0-9]{1,9})\.([0-9]{1,18})\.|supervisor")
 _AS_RECORDED = re.compile(r"[a-z]+[0-9]*\.[0-9]+\.[0-9]+\.jsonl")
 _LONG = 40
@@ -95,7 +96,24 @@ def read_folder(folder: Path, progress: Progress = no_progress) -> tuple[list[Re
         lines = [(number, _shared(fields, texts)) for number, fields in lines_of(path, flaws)]
         files.append(RecordedLines(path.name, kind or "supervisor", int(rank or -1), int(pid or 0), lines))
         done += size
-    return files, flaws
+    return _without_copies(files, flaws), flaws
+
+
+def _without_copies(files: list[RecordedLines], flaws: list[Flaw]) -> list[RecordedLines]:
+    """Of a file and its renamed copies, keep the longest. Each other one is a flaw."""
+    renamed = {each.name for each in files if not _AS_RECORDED.fullmatch(plain_name(Path(each.name)))}
+    kept: dict[tuple[str, int], list[RecordedLines]] = defaultdict(list)
+    copies = set()
+    for file in sorted(files if renamed else (), key=lambda each: (-len(each.lines), each.name in renamed)):
+        for other in kept[file.kind, file.rank] if file.lines else ():
+            pairs = zip(file.lines, other.lines, strict=False)
+            if renamed & {file.name, other.name} and all(own == theirs for (_, own), (_, theirs) in pairs):
+                flaws.append(Flaw(file.name, 1, SAME_PROCESS.format(other.name), damaged=True))
+                copies.add(file.name)
+                break
+        else:
+            kept[file.kind, file.rank].append(file)
+    return [each for each in files if each.name not in copies]
 
 
 def ranks_in(folder: Path) -> set[int]:

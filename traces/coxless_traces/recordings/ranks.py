@@ -8,7 +8,16 @@ from typing import Any, NamedTuple
 
 from coxless.errors import CorruptStoreError
 from coxless_model.spec.environment import SPARED
-from coxless_traces.recordings.files import CUT_SHORT, MAX_RANKS, WENT_ON, Flaw, Progress, RecordedLines, no_progress
+from coxless_traces.recordings.files import (
+    CUT_SHORT,
+    MAX_RANKS,
+    SAME_PROCESS,
+    WENT_ON,
+    Flaw,
+    Progress,
+    RecordedLines,
+    no_progress,
+)
 from coxless_traces.translation import Words
 
 EVENTS = ("vote", "decision", "left", "end")
@@ -99,9 +108,7 @@ def recordings_of(run: list[RecordedLines], progress: Progress = no_progress) ->
         if (recording := reader.recording(file.rank, file.pid)) is not None:
             same = recordings.setdefault((recording.rank, recording.nonce, recording.begin), recording)
             if same is not recording:
-                flaws.append(
-                    Flaw(file.name, 1, f"{same.name} is of the same process: move the copy away", damaged=True)
-                )
+                flaws.append(Flaw(file.name, 1, SAME_PROCESS.format(same.name), damaged=True))
     return sorted(recordings.values(), key=lambda one: (one.first_moment, one.name)), flaws
 
 
