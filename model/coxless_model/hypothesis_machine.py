@@ -25,6 +25,7 @@ from coxless_model.savepoints.failover.system import Failover
 from coxless_model.savepoints.mirrors.system import Mirrors
 from coxless_model.spec.environment import Budgets, Hardened
 from coxless_model.testing.counterexamples import CounterexampleError, Folder, counterexample, folder_named
+from coxless_model.testing.isolation import rare_collections, without_local_constants
 from coxless_model.testing.reach import Reach, count, nothing_yet
 from coxless_model.testing.run import Failure, Run
 from coxless_model.testing.shrink import in_a_smaller_job, shrunk
@@ -68,6 +69,8 @@ def own_profile(max_examples: int) -> settings:
     return settings(max_examples=max_examples)
 
 
+@without_local_constants()
+@rare_collections()
 def check(
     system: System,
     profile: settings,

@@ -1,0 +1,44 @@
+"""Keeps the rest of the process from changing the examples of a random search, and from slowing it."""
+
+import gc
+from collections.abc import Iterator
+from contextlib import contextmanager
+from importlib import import_module
+from unittest import mock
+
+_ALLOCATIONS = 50_000
+"""Between two garbage collections. The cached states have no cycles, so scanning them often frees nothing."""
+
+
+@contextmanager
+def without_local_constants() -> Iterator[None]:
+    """Make Hypothesis's examples depend on the seed alone.
+
+    It also draws constants from the source of the imported modules outside site-packages, and has no setting against
+    that. So a checkout and an installed wheel would get different examples.
+    """
+    try:
+        providers = import_module("hypothesis.internal.conjecture.providers")
+        _, none, cached = providers._get_local_constants, providers.Constants, providers.CONSTANTS_CACHE.cache
+    except (ImportError, AttributeError):  # a version without these internals
+        providers = None
+    if providers is None:
+        yield
+        return
+    cached.clear()
+    try:
+        with mock.patch.object(providers, "_get_local_constants", none):
+            yield
+    finally:
+        cached.clear()
+
+
+@contextmanager
+def rare_collections() -> Iterator[None]:
+    """Run the garbage collector less often."""
+    first, *others = gc.get_threshold()
+    gc.set_threshold(first and max(first, _ALLOCATIONS))
+    try:
+        yield
+    finally:
+        gc.set_threshold(first, *others)
