@@ -1,6 +1,6 @@
 """Typed messages and records as JSON. Decoding checks each value against its annotation."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, is_dataclass
 from enum import Enum
 from types import UnionType
@@ -47,14 +47,18 @@ def typed(kind: Any, value: object, plausible: Callable[[float], bool] | None = 
         return value
     if isinstance(kind, UnionType):  # with None
         return None if value is None else typed(get_args(kind)[0], value, plausible)
+    if isinstance(value, list) and hasattr(kind, "_fields"):
+        return kind(*_items(kind.__annotations__.values(), value, plausible))
     if isinstance(value, list) and get_origin(kind) is tuple:
         kinds = get_args(kind)
-        pairs = zip(kinds[:1] * len(value) if kinds[-1] is ... else kinds, value, strict=True)
-        return tuple(typed(*pair, plausible) for pair in pairs)
-    if isinstance(value, list) and hasattr(kind, "_fields"):
-        return kind(*(typed(*pair, plausible) for pair in zip(kind.__annotations__.values(), value, strict=True)))
+        return tuple(_items(kinds[:1] * len(value) if kinds[-1] is ... else kinds, value, plausible))
     if isinstance(value, dict) and isinstance(kind, type) and is_dataclass(kind):
         return kind(*(typed(each.type, value.get(name), plausible) for name, each in kind.__dataclass_fields__.items()))
     if (type(value), kind) == (int, float) or (type(value) is str and isinstance(kind, type(Enum))):
         return kind(value)
     raise ValueError(f"not a value of {kind}")
+
+
+def _items(kinds: Iterable[Any], values: list[object], plausible: Callable[[float], bool] | None) -> list[Any]:
+    pairs = zip(kinds, values, strict=True)
+    return [each if type(each) is kind and plausible is None else typed(kind, each, plausible) for kind, each in pairs]

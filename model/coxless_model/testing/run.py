@@ -118,19 +118,30 @@ def _options(system: System, state: State) -> tuple[Option, ...]:
 
 @lru_cache(maxsize=REMEMBERED, typed=True)
 def _options_paid_by(system: Any, state: State, paid_by: frozenset[str]) -> tuple[Option, ...]:
-    # While stale reads may happen, every write keeps the old value. No other budget changes the steps without faults.
-    if not isinstance(system, Hardened) or state.shared.budgets.stale_reads:
+    if not (hidden := _separable(system, state) - paid_by):
         return tuple(each for each in _options(system, state) if not each.budget or each.budget in paid_by)
     left = state.shared.budgets
-    allowed = Budgets(**{name: getattr(left, name) for name in paid_by})
-    hidden = left._replace(**dict.fromkeys(paid_by, 0))
 
     def restored(each: Option) -> Option:
         # One step can spend two budgets: a failed vote whose reply is lost.
-        rest = Budgets(*map(max, hidden, each.after.shared.budgets)) if each.budget else left
-        return each._replace(after=_with_budgets(each.after, rest))
+        rest = (
+            each.after.shared.budgets._replace(**{name: getattr(left, name) for name in hidden})
+            if each.budget
+            else left
+        )
+        return Option(each.action, _with_budgets(each.after, rest), each.fault, each.budget)
 
-    return tuple(map(restored, _options(system, _with_budgets(state, allowed))))
+    offered = _options(system, _with_budgets(state, left._replace(**dict.fromkeys(hidden, 0))))
+    return tuple(restored(each) for each in offered if not each.budget or each.budget in paid_by)
+
+
+def _separable(system: System, state: State) -> set[str]:
+    """The unspent budgets that only enable their own faults. With one set to 0, all other steps stay the same."""
+    if isinstance(system, Hardened):  # while stale reads may happen, every write keeps the old value
+        names = () if state.shared.budgets.stale_reads else Budgets._fields
+    else:
+        names = getattr(system, "separable", ())
+    return {name for name in names if getattr(state.shared.budgets, name)}
 
 
 def _with_budgets(state: State, left: Budgets) -> State:

@@ -8,11 +8,13 @@ from coxless_model.savepoints.failover.state import FOLDER, Acceptor, Job, Move,
 
 def steps(job: Job, who: int, missing: str) -> Iterator[Move]:
     """Those of a machine that runs or is leaving. The bound on the ballots is the caller's to keep."""
-    own = job.machines[who]
-    for other in sorted(job.answering(who) | {each for each in range(len(job.machines)) if job.reaches(who, each)}):
-        if (theirs := job.acceptor(other).term).position > own.term.position:
+    position = (own := job.machines[who]).term.position
+    for other in range(FOLDER if job.folder else 0, len(job.machines)):
+        if (theirs := job.acceptor(other).term).position == position or not job.reaches(who, other):
+            continue
+        if theirs.position > position:
             yield move(who, "learn", job.teach(who, theirs), other)
-        elif other == FOLDER and theirs.position < own.term.position:
+        elif other == FOLDER:
             yield move(who, "record", job.teach(FOLDER, own.term))
     if own.proposal:
         asked = sorted(job.answering(who) - own.proposal.granted)

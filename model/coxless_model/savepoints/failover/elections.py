@@ -18,11 +18,13 @@ def is_quorum(job: Job, term: Term, acceptors: frozenset[int], missing: str = ""
 def is_due(job: Job, who: int) -> bool:
     """Whether this machine surveys the acceptors, and has learnt all that they know."""
     own = job.machines[who]
-    if own.at != RUNNING or own.proposal or any(job.acceptor(each).term != own.term for each in job.answering(who)):
+    if own.at != RUNNING or own.proposal:
         return False
     if who == own.term.host:
-        return (job.crew(who), job.electorate(who)) != (own.term.crew, own.term.voters)
-    return not own.is_spare and not job.hears_host(who)
+        has_cause = (job.crew(who), job.electorate(who)) != (own.term.crew, own.term.voters)
+    else:
+        has_cause = not own.is_spare and not job.hears_host(who)
+    return has_cause and all(job.acceptor(each).term == own.term for each in job.answering(who))
 
 
 def is_replaced(job: Job, who: int) -> bool:

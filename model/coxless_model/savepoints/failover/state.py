@@ -143,13 +143,13 @@ class Job(NamedTuple):
     def reaches(self, who: int, other: int) -> bool:
         """Whether the other one answers a call."""
         answers = self.folder is not None if other == FOLDER else self.machines[other].at in (RUNNING, LEAVING)
-        return answers and (min(who, other), max(who, other)) not in self.cut
+        return answers and ((who, other) if who < other else (other, who)) not in self.cut
 
     def hears_host(self, who: int) -> bool:
-        own = self.machines[who]
-        host = self.machines[own.term.host]
-        serves = host.at == RUNNING and host.term.server == own.term.server
-        return serves and self.reaches(who, own.term.host) and not (own.replaces and not own.term.generation)
+        term = (own := self.machines[who]).term
+        host = self.machines[term.host]
+        serves = host.at == RUNNING and host.term.server == term.server
+        return serves and self.reaches(who, term.host) and not (own.replaces and not term.generation)
 
     def crew(self, host: int) -> tuple[int, ...]:
         """The machines that meet in this one's store."""

@@ -5,6 +5,7 @@ store, so there is no symmetry to use.
 """
 
 from collections.abc import Hashable, Iterator, Mapping
+from functools import lru_cache
 from itertools import combinations, product
 from typing import Any, NamedTuple
 
@@ -67,6 +68,11 @@ class Failover(NamedTuple):
     def _first(self) -> Term:
         return Term(0, tuple(range(self.ranks)), crew=tuple(range(self.ranks)))
 
+    @property
+    def separable(self) -> tuple[str, ...]:
+        """The budgets that only enable their own faults. A random run does not generate those that it will not take."""
+        return Budgets._fields
+
     def initial(self) -> State:
         first = self._first
         machines = (Machine(Acceptor(first)),) * self.ranks
@@ -124,8 +130,11 @@ class Failover(NamedTuple):
                 yield from _newcomers(job.spend("restarts"), who, self.ranks)
         if job.cut:
             yield move(ENVIRONMENT, "heal", job._replace(cut=frozenset()))
-        for cut in _cuts(job) if left.link_faults else ():
-            yield move(ENVIRONMENT, "cut", job.spend("link_faults")._replace(cut=frozenset(cut)), cut)
+        if left.link_faults:
+            spent, alive = job.spend("link_faults"), (who for who, own in enumerate(job.machines) if own.at != GONE)
+            for cut in _cuts(frozenset(alive), has_folder=job.folder is not None):
+                if (links := frozenset(cut)) != job.cut:
+                    yield move(ENVIRONMENT, "cut", spent._replace(cut=links), cut)
 
     def permute_shared(self, shared: Job, perm: tuple[int, ...]) -> Job:
         return shared
@@ -158,12 +167,12 @@ def _newcomers(job: Job, who: int, size: int) -> Iterator[Move]:
         yield move(new, name, job._replace(machines=machines, cut=cut), who)
 
 
-def _cuts(job: Job) -> list[tuple[tuple[int, int], ...]]:
+@lru_cache(maxsize=256)
+def _cuts(everybody: frozenset[int], *, has_folder: bool) -> list[tuple[tuple[int, int], ...]]:
     """Each single link, and each partition, with the folder on one side, on both or on none."""
-    everybody = {who for who, own in enumerate(job.machines) if own.at != GONE}
     cuts: set[tuple[tuple[int, int], ...]] = {(link,) for link in combinations(sorted(everybody), 2)}
     for side in (set(each) for size in range(len(everybody)) for each in combinations(everybody, size)):
         across = [(min(link), max(link)) for link in product(side, everybody - side)]
-        for blind in (set(), side, everybody) if job.folder else (set(),):
+        for blind in ((), side, everybody) if has_folder else ((),):
             cuts.add(tuple(sorted([*across, *((FOLDER, who) for who in blind)])))
-    return sorted(cuts - {(), tuple(sorted(job.cut))})
+    return sorted(cuts - {()})

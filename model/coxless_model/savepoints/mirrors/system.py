@@ -78,6 +78,11 @@ class Mirrors(NamedTuple):
     def goals(self) -> tuple[Goal, ...]:
         return (properties.GOAL,)
 
+    @property
+    def separable(self) -> tuple[str, ...]:
+        """The budgets that only enable their own faults. A random run does not generate those that it will not take."""
+        return "crashes", "hangs", "failed_votes", "lost_replies", "leaves", "stalls"
+
     def initial(self) -> State:
         machines, members = (Machine(RECOVERING),) * self.ranks, tuple(range(self.ranks))
         return State(Job(machines, members, ("",) * self.ranks, self.budgets, edition=self.edition), (None,))

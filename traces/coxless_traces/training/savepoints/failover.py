@@ -4,7 +4,10 @@ The trace says who reaches whom and when a timeout has passed, so no store and n
 """
 
 import math
-from contextlib import ExitStack, closing
+import os
+from contextlib import ExitStack, closing, suppress
+from functools import lru_cache
+from io import FileIO
 
 from coxless.errors import CheckpointError
 from coxless.savepoints.checkpoints.ownership import Owner, write_owner
@@ -13,7 +16,7 @@ from coxless.savepoints.failover.election import Propose, Role, Survey
 from coxless.savepoints.failover.paxos import Acceptor, Ballot, Phase, Proposal, Request
 from coxless.savepoints.failover.terms import WITNESS, Peer, Replacement, Roster, Term, with_spare
 from coxless.savepoints.failover.voter import Standing, Voter
-from coxless.savepoints.failover.witness import Witness
+from coxless.savepoints.failover.witness import FOLDER, Witness
 from coxless_model.checker.system import Action, State
 from coxless_model.savepoints.failover import elections
 from coxless_model.savepoints.failover import state as model
@@ -33,10 +36,11 @@ class FailoverLockstep:
         self._opened, self._network = ExitStack(), Network()
         self._folder = self._opened.enter_context(scratch_folder())
         write_owner(self._folder, Owner(_JOB))
-        self._witness = Witness(self._folder)
+        self._witness, self._terms = Witness(self._folder), str(self._folder / FOLDER)
         self._voters: list[Voter] = []
         self._proposals: dict[int, Proposal] = {}
         self._first: Term
+        self._last_read: tuple[dict[str, bytes], Acceptor] | None = None
 
     def step(self, before: State, action: Action, after: State) -> None:
         job, who = after.shared, action.rank
@@ -121,7 +125,12 @@ class FailoverLockstep:
         self._voters[who].apply(Request(proposal.value if proposal.phase is Phase.CHOSEN else reply.term))
 
     def _acceptor(self, who: int) -> Acceptor:
-        return self._witness.read(self._first) if who == model.FOLDER else self._voters[who].apply(None)
+        if who != model.FOLDER:
+            return self._voters[who].apply(None)
+        requests = _requests_in(self._terms)
+        if self._last_read is None or self._last_read[0] != requests:  # parsing them takes longer than most steps
+            self._last_read = requests, self._witness.read(self._first)
+        return self._last_read[1]
 
     def _compare(self, job: model.Job) -> None:
         alive = [who for who, own in enumerate(job.machines) if own.at != model.GONE]
@@ -144,6 +153,16 @@ class FailoverLockstep:
         self._opened.close()
 
 
+def _requests_in(folder: str) -> dict[str, bytes]:
+    """The files of the witness, by name."""
+    found = {}
+    with suppress(FileNotFoundError), os.scandir(folder) as entries:
+        for entry in (each for each in entries if each.name.endswith(".json")):
+            with FileIO(entry) as file:
+                found[entry.name] = file.readall()
+    return found
+
+
 def _name(who: int) -> str:
     return WITNESS if who == model.FOLDER else f"machine{who:02d}"
 
@@ -160,6 +179,7 @@ def _roster(job: model.Job, crew: tuple[int, ...]) -> Roster:
     return Roster(" ".join(map(str, crew)), least=_RANKS * job.least, owner=_JOB * (job.folder is not None))
 
 
+@lru_cache(maxsize=64)
 def _in_model_terms(real: Term | None) -> model.Term | None:
     if real is None:
         return None
