@@ -37,8 +37,8 @@ Each check fails if:
   interfaces  GLOO_SOCKET_IFNAME names no interface, or ranks on several
               hosts would listen on the loopback
   links       a host cannot connect to another, or large packets are lost
-  checkpoint  the folder hangs, is not writable, cannot rename, has no
-              room, or differs between the hosts
+  checkpoint  the folder hangs, has no room, differs between the hosts,
+              or cannot create, list, read, replace or delete a file
   backend     no process group forms, or a collective is wrong or hangs
   recovery    after a kill the others do not go on, the rank does not
               rejoin, or the weights differ from a run without the kill

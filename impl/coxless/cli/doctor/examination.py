@@ -221,11 +221,12 @@ class Examination:
         folder = Folder(path, self._me)
         opened.callback(folder.remove_folders)  # at the very end, when the other hosts have removed their files
         try:
-            if not (found := self._exchange_findings("folder", folder.write())):
+            found = self._exchange_findings("folder", folder.write())
+            if all(each.level is Level.WARNING for each in found):
                 hosts = [self._me] if self._board is None else self._board.hosts
                 told = self._exchange("folder shared", [host.nonce for host in folder.unseen(hosts)])
                 unseen = {host: [each for each in told if each.nonce in nonces] for host, nonces in told.items()}
-                found = findings.judge_sharing(str(folder.path), unseen)
+                found = [*findings.judge_sharing(str(folder.path), unseen), *found]
         finally:
             folder.remove_file()
         self._say("checkpoint", found)

@@ -177,8 +177,7 @@ def judge_sharing(folder: str, unseen: Mapping[Host, Sequence[Host]]) -> list[Fi
         )
         return [Finding(Level.FAILED, text)]
     shared = f", and all {len(unseen)} hosts see the same" if len(unseen) > 1 else ""
-    also = " and listed" if "://" in folder else ", files can be renamed there"
-    return [Finding(Level.OK, f"{folder} can be written{also}{shared}")]
+    return [Finding(Level.OK, f"{folder} can be written and listed, files can be replaced and deleted there{shared}")]
 
 
 def judge_backend(backend: str, outcomes: Mapping[int, Outcome], size: int) -> list[Finding]:

@@ -9,7 +9,10 @@ from pathlib import Path
 from typing import TypeVar
 
 from coxless.cli.doctor.findings import Finding, Host, Level
+from coxless.errors import CheckpointError
+from coxless.savepoints.checkpoints import requirements
 from coxless.stores.blocking_calls import Attempt
+from coxless.stores.disks import CACHED
 from coxless.stores.objects import Url, locate
 from coxless.training.restart.folder_check import check_folder
 from coxless.training.restart.mount import suspect_of
@@ -18,8 +21,6 @@ T = TypeVar("T")
 
 HANG = 10.0
 """A file system that has not answered for so long (s) hangs."""
-_CACHED = 5.0
-"""For how long (s) the file of another host may stay hidden by the caches of a network file system."""
 
 
 class Folder:
@@ -46,7 +47,7 @@ class Folder:
         """Those whose file is not here. All have called `write`."""
 
         def look() -> list[Host]:
-            deadline = time.monotonic() + _CACHED
+            deadline = time.monotonic() + CACHED
             while True:
                 names = self.path.names() if isinstance(self.path, Url) else os.listdir(self.path)
                 missing = [host for host in hosts if _name_of(host) not in names]
@@ -55,7 +56,7 @@ class Folder:
                 time.sleep(0.25)
 
         try:
-            return self._within(_CACHED + HANG, look)
+            return self._within(CACHED + HANG, look)
         except OSError:
             return [host for host in hosts if host != self._me]
 
@@ -74,8 +75,12 @@ class Folder:
     def _write(self) -> list[Finding]:
         if isinstance(self.path, Path):
             self._made = [folder for folder in (self.path, *self.path.parents) if not os.path.lexists(folder)]
-        if (trouble := check_folder(self.path, HANG)) is not None:
-            return [Finding(Level.FAILED, trouble)]
+        try:
+            requirements.prepare(self.path)
+        except OSError as error:
+            return [Finding(Level.FAILED, str(requirements.refusal(self.path, error)))]
+        except CheckpointError as error:
+            return [Finding(Level.FAILED, str(error))]
         (self.path / _name_of(self._me)).write_bytes(b"")
         if isinstance(self.path, Url):
             return []
@@ -86,7 +91,9 @@ class Folder:
         if (free := shutil.disk_usage(self.path).free) < largest:
             text = f"{self.path} has {free >> 20} MiB free, and a checkpoint there has {largest >> 20} MiB: make room"
             return [Finding(Level.FAILED, text)]
-        return []
+        trouble = check_folder(self.path, HANG)
+        warnings = requirements.mount_warning(self.path), trouble and f"with DataParallel, {trouble}"
+        return [Finding(Level.WARNING, each) for each in warnings if each]
 
     def _within(self, limit: float, action: Callable[[], T]) -> T:
         attempt = Attempt(action)

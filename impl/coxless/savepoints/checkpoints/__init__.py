@@ -1,6 +1,9 @@
 """Savepoints in a folder or a bucket, which several machines write together. See docs/reference/formats.md.
 
-folder.py       which checkpoint is resumed, when one is committed, and which ones stay. Start here
+folder.py       which checkpoint is resumed, and when one is committed. Start here
+retention.py    which ones stay
+pruning.py      deleting the others
+requirements.py what the storage has to give
 ownership.py    which job may write, and the leases that keep another one out
 rollbacks.py    which checkpoints a rollback has set aside
 parts.py        writing a part, and the weights and the manifest that commit a checkpoint

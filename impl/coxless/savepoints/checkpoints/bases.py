@@ -63,12 +63,13 @@ def data_of(key: str) -> str:
     return f"{FROZEN}/{key}.distcp"
 
 
-def lack(listed: Mapping[str, int], key: str, size: int) -> str | None:
-    """What is wrong with a base, as far as the sizes of the files in `FROZEN` tell."""
-    for name in (f"{key}.distcp", f"{key}.json"):
-        if name not in listed:
+def lack(root: Place, listed: Mapping[str, int], key: str, size: int) -> str | None:
+    """What is wrong with a base, as far as the sizes of its files tell. listed: those in `FROZEN`, perhaps stale."""
+    sizes = {name: listed.get(name) or files.size_of(root / FROZEN / name) for name in (f"{key}.distcp", f"{key}.json")}
+    for name, found in sizes.items():
+        if found is None:
             return f"{FROZEN}/{name}, which belongs beside the checkpoints, is missing"
-    if (found := listed[f"{key}.distcp"]) != size:
+    if (found := sizes[f"{key}.distcp"]) != size:
         return f"{data_of(key)} has {found} bytes instead of {size}"
     return f"{data_of(key)} is marked by {key}.damaged" if f"{key}.damaged" in listed else None
 
@@ -83,8 +84,8 @@ class StoredBases:
 
     def contents(self, key: str) -> Contents:
         """Read the description of a base."""
-        data = (self.root / FROZEN / f"{key}.json").read_bytes()
-        with suppress(ValueError, TypeError, LookupError):
+        with suppress(ValueError, TypeError, LookupError, RecursionError):
+            data = files.read_metadata(self.root / FROZEN / f"{key}.json")
             contents: Contents = typed(Contents, json.loads(data)[0])
             if contents.encoded() == data:
                 return contents
@@ -99,7 +100,7 @@ class StoredBases:
         if f"{key}.json" in listed:
             try:
                 size = self.contents(key).checksum.size
-                if reason := lack(listed, key, size):
+                if reason := lack(self.root, listed, key, size):
                     raise ValueError(reason)
                 if key not in self._versions or self._versions[key] != self._version(key):
                     self.verify(key, progress)
@@ -172,14 +173,14 @@ class StoredBases:
         path = self.root / data_of(key)
         return "" if isinstance(path, Path) else path.version()
 
-    def prune(self, claimed: Callable[[], Container[str]]) -> bool:
+    def prune(self, unclaimed: Callable[[set[str]], Container[str]]) -> bool:
         """Delete the bases that no part claims. Returns whether there were any.
 
         A part makes its claim before it writes a base, so the claims are listed after the bases.
         """
         found = list(filter(None, map(_FILE.fullmatch, files.sizes_in(self.root / FROZEN))))
-        keys = claimed() if found else ()
-        doomed = sorted((each[0] for each in found if each[1] not in keys), reverse=True)  # the description first
+        keys = unclaimed({each[1] for each in found}) if found else ()
+        doomed = sorted((each[0] for each in found if each[1] in keys), reverse=True)  # the description first
         for name in doomed:
             files.remove(self.root / FROZEN / name)
         return bool(doomed)

@@ -11,26 +11,34 @@ So machines agree on the place without a word, and no file that a job resumes fr
 import os
 import re
 from collections.abc import Collection, Iterable
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
+from typing import Self
 
 from coxless.errors import CheckpointError
 from coxless.savepoints.checkpoints import bases
-from coxless.savepoints.checkpoints.files import Place, remove, sizes_in
+from coxless.savepoints.checkpoints.files import Place, read_metadata, remove, size_of, sizes_in
 from coxless.savepoints.checkpoints.manifest import MANIFEST, Manifest, Saved
 
 RECORD = "part.json"
 CLAIM = "/uses-"
 """Between a part and the key of a base: a file that keeps the base from being pruned."""
+PERMANENT = "keep"
+"""A file that exempts its step from pruning."""
 STEP = re.compile(r"savepoint-(\d{9,})")
 FINGERPRINTS = re.compile(r"fingerprints\.ranks(\d{1,9})-\d+\.json")
+_WEIGHTS = re.compile(r"(?:\d+-[0-9a-f]{13}/)?model(?:-rank\d+)?(?:\.pt|/\.metadata)")
 _PART = re.compile(r"((\d+)-([0-9a-f]{13}))/ranks(\d+)-(\d+)of(\d+)\.[0-9a-f]{8}")
 
 
 def folder_of(saved: Saved) -> str:
     """The folder of a savepoint's step. All other names are relative to it."""
     return f"savepoint-{saved.step:09d}"
+
+
+def step_of(folder: str) -> int:
+    """The step in a name that matches `STEP`."""
+    return int(folder.partition("-")[2])
 
 
 def key_of(saved: Saved) -> str:
@@ -99,21 +107,45 @@ class Found:
         return self.step.path / key_of(self.saved) if self.home else self.step.path
 
     @property
+    def flaw(self) -> str | None:
+        """Why `Step.records` has left out one of its parts."""
+        return next(filter(None, map(self.step.flaws.get, self.parts)), None)
+
+    @property
     def order(self) -> tuple[int, int, int]:
         """The number only breaks ties, so that two checkpoints never prune each other."""
         return self.saved.step, self.saved.tick, self.saved.number
 
 
 class Step:
-    """The folder of one step, as it was listed."""
+    """The folder of one step. A listing may be stale, so a file counts as missing only if a direct lookup agrees."""
 
-    def __init__(self, root: Place, name: str, damaged: Collection[str]) -> None:
-        """damaged: the parts to pass over. Raises OSError, or CheckpointError if the format is newer."""
-        self.path, self.step = root / name, int(name.partition("-")[2])
-        self._root, self.sizes = root, sizes_in(self.path)
+    def __init__(self, root: Place, name: str, damaged: Collection[str], written: Iterable[str] = ()) -> None:
+        """damaged: the parts to pass over. written: parts that are known to be there."""
+        self.path, self.step, self._root = root / name, step_of(name), root
+        self.sizes: dict[str, int] = {}
         self.found: dict[Saved, Found] = {}
         self.damage: str | None = None
         """What is wrong with the manifest of a step that had one."""
+        self.flaws: dict[str, str] = {}
+        """By part: why `records` has left it out."""
+        self.error: OSError | CheckpointError | None = None
+        """Why nothing is known of the step: the storage fails, or the format is newer."""
+        try:
+            self._scan(damaged, written)
+        except (OSError, CheckpointError) as error:
+            self.found, self.damage, self.error = {}, None, error
+
+    def checked(self) -> Self:
+        """This step, for a caller that cannot do without it. Raises its `error`."""
+        if self.error is not None:
+            raise self.error
+        return self
+
+    def _scan(self, damaged: Collection[str], written: Iterable[str]) -> None:
+        self.sizes = sizes_in(self.path)
+        for name in (MANIFEST, *(f"{part}/{RECORD}" for part in written)):
+            self.size_of(name)
         for file in self.sizes:
             if part := _PART.match(file):
                 found = self.of(Saved(int(part[3], 16), int(part[2]), self.step, int(part[6])))
@@ -121,20 +153,36 @@ class Step:
                     found.damage = "a slot does not match its checksum"
                 elif file == f"{part[0]}/{RECORD}":
                     found.parts.append(part[0])
-        # The weights are written when all parts are whole. Before that, only parts and their shards lie here.
-        if MANIFEST not in self.sizes and not all(_PART.match(each) or ".ranks" in each for each in self.sizes):
+        if MANIFEST not in self.sizes and any(map(_WEIGHTS.fullmatch, self.sizes)):  # all parts were whole
             self.damage = f"{MANIFEST} is missing"
         for home in [*(f"{key_of(saved)}/" for saved in self.found), ""]:
             try:
                 if home + MANIFEST in self.sizes:
                     manifest = self._read(home + MANIFEST)
-                    found = self.of(manifest.saved)
-                    found.home, found.damage = home, self._lacks(manifest) or found.damage
+                    found, lack = self.of(manifest.saved), self._lacks(manifest)
+                    found.home, found.damage = home, lack or found.damage
                     found.lacks_base = bool(self._lacks_base(manifest))
-                    if not self._lacks(manifest) and not any(part in damaged for part in manifest.parts):
+                    if not lack and not any(part in damaged for part in manifest.parts):
                         found.manifest, found.damage = manifest, None
             except ValueError as error:
                 self.damage = str(error)
+
+    def size_of(self, name: str, expected: int | None = None) -> int | None:
+        """The bytes in a file, or None. The storage is asked unless the listing has it as expected."""
+        is_listed = name in self.sizes and expected in (None, self.sizes[name])
+        if not is_listed and (size := size_of(self.path / name)) is not None:
+            self.sizes[name] = size
+        return self.sizes.get(name)
+
+    @property
+    def is_resumable(self) -> bool:
+        """Whether it has a whole checkpoint that no rollback has set aside."""
+        return any(each.manifest and not each.set_aside for each in self.found.values())
+
+    @property
+    def is_permanent(self) -> bool:
+        """Whether it is marked to stay for good."""
+        return PERMANENT in self.sizes
 
     @property
     def prunable(self) -> list[Found]:
@@ -155,14 +203,21 @@ class Step:
         """The records of those of these parts that are whole."""
         records = {}
         for part in parts:
-            with suppress(ValueError):  # without a rename, a kill can leave half a record
-                if not self._lacks(record := self._read(f"{part}/{RECORD}")):
-                    records[part] = record
+            try:
+                if lack := self._lacks(record := self._read(f"{part}/{RECORD}")):
+                    raise ValueError(lack)
+            except ValueError as error:  # without a rename, a kill can leave half a record
+                self.flaws[part] = str(error)
+            else:
+                records[part] = record
         return records
 
-    def delete(self, doomed: Collection[Found]) -> None:
-        """Delete these savepoints, and the folder if it has no others."""
-        if len(doomed) == len(self.found):
+    def delete(self, doomed: Collection[Found], *, spare_foreign: bool = False) -> None:
+        """Delete these savepoints, and the folder if it has no others. spare_foreign: nor other programs' files."""
+        is_spared = spare_foreign and not all(_PART.match(each) or ".ranks" in each for each in self.sizes)
+        if len(doomed) == len(self.found) and not is_spared:
+            if self.size_of(PERMANENT) is not None:
+                return
             if not os.path.islink(str(self.path)):  # its target is not ours
                 remove(self.path / MANIFEST)  # first, so that half a checkpoint never counts
             remove(self.path)
@@ -177,7 +232,13 @@ class Step:
 
     def _read(self, name: str) -> Manifest:
         try:
-            manifest = Manifest.decoded((self.path / name).read_bytes())
+            if not self.sizes[name]:
+                raise ValueError("it is empty")
+            manifest = Manifest.decoded(read_metadata(self.path / name, self.sizes[name]))
+            if not manifest.files.keys() >= {*slots_of(manifest.parts).values()}:
+                raise ValueError("it does not list all its slots")
+        except ValueError as error:
+            raise ValueError(f"{name} is not valid ({error})") from None
         except FileNotFoundError:
             if name in sizes_in(self.path):  # an outage, and not another machine that prunes
                 raise
@@ -192,14 +253,15 @@ class Step:
 
     def _lacks(self, manifest: Manifest) -> str | None:
         for name in slots_of(manifest.parts).values():
-            if name not in self.sizes:
+            if self.size_of(name, manifest.files[name].size) is None:
                 return f"{name} is missing"
             if self.sizes[name] != manifest.files[name].size:
                 return f"{name} has {self.sizes[name]} bytes instead of {manifest.files[name].size}"
         return self._lacks_base(manifest)
 
     def _lacks_base(self, manifest: Manifest) -> str | None:
-        return next(filter(None, (bases.lack(self._bases, *each) for each in manifest.bases.items())), None)
+        lacks = (bases.lack(self._root, self._bases, *each) for each in manifest.bases.items())
+        return next(filter(None, lacks), None)
 
     @cached_property
     def _bases(self) -> dict[str, int]:

@@ -1,9 +1,10 @@
 """Files that are written and verified in pieces: a write can be cancelled, and needs no memory for its size."""
 
 import errno
+import json
 import os
-import shutil
-from collections.abc import Callable, Iterator
+import re
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cached_property, partial
 from pathlib import Path
@@ -17,7 +18,7 @@ from coxless._internal.pytorch import serialization
 from coxless.savepoints.checkpoints.flushing import flush
 from coxless.savepoints.progress import count
 from coxless.savepoints.slots import Reader, Sealed
-from coxless.stores import activity
+from coxless.stores import activity, disks
 from coxless.stores.objects import Url
 from coxless.stores.transfers import Window
 
@@ -27,6 +28,9 @@ FULL = errno.ENOSPC, errno.EDQUOT
 _GONE = FileNotFoundError, NotADirectoryError
 _NO_RENAME = {errno.ENOSYS, errno.EOPNOTSUPP, errno.EPERM, errno.EXDEV, errno.EINVAL, errno.EEXIST}
 PIECE_BYTES = 4 << 20
+_LARGEST_METADATA = 256 << 20
+"""Bytes. The record of a part with a million tensors fits."""
+_STAGED = re.compile(r"\.new-(\d{1,9})-[0-9a-f]{8}$")
 
 
 class Checksum(NamedTuple):
@@ -117,14 +121,14 @@ class Files(ExitStack):
         return self._outputs[name][0]
 
     def sync(self) -> dict[str, Checksum]:
-        """Flush all files and their names to the storage, close them, and return their checksums."""
+        """Flush all files and their names, close them, confirm their sizes, and return their checksums."""
         for _, opened in self._outputs.values():
             self.progress()
             opened.close()
         for folder in self._folders:
-            _sync_folder(folder)
+            disks.sync_folder(folder)
         if self._folders and not self._shared:
-            _sync_folder(min(self._folders).parent)
+            disks.sync_folder(min(self._folders).parent)
         return {name: output.checksum for name, (output, _) in self._outputs.items()}
 
     def _clean_up(self, kind: type[BaseException] | None, *_: object) -> None:
@@ -213,14 +217,102 @@ def put(folder: Place, name: str, content: bytes) -> None:
 
 
 def overwrite(folder: Place, name: str, text: bytes) -> None:
-    """As `put`, for JSON that has to be renewed on a full disk too. There it reuses the block of the old file."""
-    try:
+    """Replace a JSON file, so that `read_json` finds the old or the new one at every moment, also after a crash.
+
+    Without rename, a staged copy stands in while the file is written. On a full disk, the old file's block is reused.
+    """
+    if isinstance(folder, Url):
         put(folder, name, text)
+        return
+    leftovers = _staged_copies(name, names_in(folder))
+    staged = folder / f"{name}.new-{max(leftovers.values(), default=0) + 1}-{os.urandom(4).hex()}"
+    try:
+        with _writing(staged, False) as file:
+            file.write(text)
     except OSError as error:
-        if error.errno not in FULL or not isinstance(folder, Path) or not (folder / name).exists():
+        if error.errno not in FULL or not (folder / name).exists():
             raise
-        with (folder / name).open("r+b") as file:
-            file.write(text.ljust(os.fstat(file.fileno()).st_size))
+        with (folder / name).open("r+b") as old:
+            old.write(text.ljust(os.fstat(old.fileno()).st_size))
+        return
+    _move(staged, folder / name)
+    disks.sync_folder(folder)
+    for each in leftovers:
+        remove(folder / each)
+
+
+def read_json(folder: Place, name: str) -> Any:
+    """Parse what `overwrite` has written. Raises OSError, or ValueError if the file is damaged."""
+    if isinstance(folder, Url):
+        return _parsed(folder / name)
+    for _ in range(2):  # the writer may end between the listing and the read
+        staged = _staged_copies(name, names_in(folder))  # a listing also refreshes the cache of a mount
+        for each in (name, *sorted(staged, key=staged.__getitem__, reverse=True)):
+            with suppress(OSError, ValueError):
+                return _parsed(folder / each)
+    return _parsed(folder / name)
+
+
+def original_of(name: str) -> str:
+    """The name of the file for which a staged copy stands in. Any other name is returned as it is."""
+    return _STAGED.sub("", name)
+
+
+def remove_json(folder: Place, name: str) -> None:
+    """Delete what `overwrite` has written."""
+    for each in (*(_staged_copies(name, names_in(folder)) if isinstance(folder, Path) else ()), name):
+        remove(folder / each)
+
+
+def _staged_copies(name: str, names: Iterable[str]) -> dict[str, int]:
+    """By name: a number that grows with each attempt."""
+    return {each: int(found[1]) for each in names if (found := _STAGED.search(each)) and original_of(each) == name}
+
+
+def _parsed(path: Place) -> Any:
+    try:
+        return json.loads(read_metadata(path))
+    except RecursionError:
+        raise ValueError("it is nested too deeply") from None
+
+
+def read_metadata(path: Place, size: int | None = None) -> bytes:
+    """All of a small file. size: if it is known. Raises OSError, or ValueError if damage has made it huge."""
+    if (size := (size_of(path) or 0) if size is None else size) > _LARGEST_METADATA:
+        raise ValueError(f"it has {size} bytes")
+    return path.read_bytes()
+
+
+def size_of(path: Place) -> int | None:
+    """The bytes in a file, without a listing; None if there is no such file."""
+    return path.size() if isinstance(path, Url) else disks.size_of(path)
+
+
+def new_probe_name() -> str:
+    """A unique name for a file that is deleted at once."""
+    return f".probe-{os.urandom(4).hex()}"
+
+
+def await_listed(folder: Place, name: str) -> list[str]:
+    """The first listing that shows a file which was just written. Raises OSError if none does."""
+    if not (names := disks.poll(lambda: found if name in (found := names_in(folder)) else [])):
+        raise OSError(f"the listing of {folder} is stale: after {disks.CACHED:g} s it lacks the new file {name}")
+    return names
+
+
+def fresh_names_in(folder: Place) -> list[str]:
+    """As `names_in`, with proof that the listing is not stale: it shows a file that is written for the purpose."""
+    marker = new_probe_name()
+    try:
+        put(folder, marker, b"\n")
+        return [name for name in await_listed(folder, marker) if name != marker]
+    except OSError as error:
+        if error.errno not in FULL:
+            raise
+        return names_in(folder)
+    finally:
+        with suppress(OSError):
+            remove(folder / marker)
 
 
 def names_in(folder: Place) -> list[str]:
@@ -292,8 +384,9 @@ def _writing(path: Path, atomic: bool) -> Iterator[IO[bytes]]:
     try:
         yield file
         file.flush()
-        flush(file.fileno(), file.tell())
+        flush(file.fileno(), size := file.tell())
         file.close()
+        disks.confirm_size(target, size)
         if atomic:
             _move(target, path)
         activity.moved()
@@ -310,22 +403,33 @@ def _move(source: Path, target: Path) -> None:
     except OSError as error:
         if error.errno not in _NO_RENAME:
             raise
+        if not _is_same(source, target):  # a checkpoint may depend on what another machine has written there
+            _copy(source, target)
+        source.unlink()
+
+
+def _is_same(source: Path, target: Path) -> bool:
+    if disks.size_of(target) != source.stat().st_size:
+        return False
+    with suppress(FileNotFoundError), source.open("rb") as one, target.open("rb") as other:
+        while (piece := one.read(PIECE_BYTES)) == other.read(PIECE_BYTES):
+            if not piece:
+                return True
+            activity.moved()
+    return False
+
+
+def _copy(source: Path, target: Path) -> None:
+    with source.open("rb") as original:
         try:  # a mounted bucket shows a file once it is closed
             file = target.open("wb")
         except PermissionError:  # and may not overwrite
             target.unlink()
             file = target.open("wb")
-        with file, source.open("rb") as original:
-            shutil.copyfileobj(original, file, PIECE_BYTES)
+        with file:
+            while piece := original.read(PIECE_BYTES):
+                file.write(piece)
+                activity.moved()
             file.flush()
             flush(file.fileno(), file.tell())
-        source.unlink()
-
-
-def _sync_folder(path: Path) -> None:
-    """Flush the names in a folder to the disk, where the file system can do that."""
-    descriptor = os.open(path, os.O_RDONLY)
-    with suppress(OSError):
-        os.fsync(descriptor)
-    os.close(descriptor)
-    activity.moved()
+    disks.confirm_size(target, source.stat().st_size)

@@ -1,44 +1,33 @@
-"""A folder of checkpoints: which one is resumed, when one is committed, and which ones stay.
+"""A folder of checkpoints: which one is resumed, and when one is committed.
 
 Each machine writes its part, and then looks for the others. The last to finish sees them all, writes the weights and
 the manifest, and prunes. All of that follows from the parts, so anybody may do it, also twice.
 """
 
 import logging
-import operator
 import os
-import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
-from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 from coxless.errors import CheckpointError, CorruptStateError
-from coxless.savepoints.checkpoints import catalogue, files, legacy, rollbacks
+from coxless.savepoints.checkpoints import catalogue, files, legacy, requirements, rollbacks
 from coxless.savepoints.checkpoints.bases import FROZEN, StoredBases
-from coxless.savepoints.checkpoints.catalogue import (
-    STEP,
-    Found,
-    Step,
-    cover,
-    folder_of,
-    ranks_of,
-    slots_of,
-)
+from coxless.savepoints.checkpoints.catalogue import STEP, Found, Step, folder_of, ranks_of, slots_of, step_of
 from coxless.savepoints.checkpoints.files import Place
 from coxless.savepoints.checkpoints.manifest import MANIFEST, Manifest, Saved
 from coxless.savepoints.checkpoints.ownership import OWNER, Owner, read_owner, write_owner
 from coxless.savepoints.checkpoints.parts import PartWriter
+from coxless.savepoints.checkpoints.pruning import Pruner
+from coxless.savepoints.checkpoints.retention import KEEP, Retention
 from coxless.savepoints.entropy import Entropy
 from coxless.savepoints.images import File
 from coxless.savepoints.progress import expect
 from coxless.savepoints.slots import Base, Reader
+from coxless.stores import disks
 
 logger = logging.getLogger(__name__)
-
-_CACHED = 5.0
-"""Seconds for which a network file system may hide another machine's claim."""
 
 
 class Checkpoint(NamedTuple):
@@ -55,8 +44,8 @@ class Checkpoint(NamedTuple):
 class Folder:
     """The checkpoints of one job, as one machine sees them. Its methods block for as long as the storage does."""
 
-    def __init__(self, place: Place, run_id: str, *, keep: int = 3) -> None:
-        """Nothing is read or written yet. `keep` is the number of checkpoints that stay."""
+    def __init__(self, place: Place, run_id: str, *, keep: int = KEEP, keep_every: int | None = None) -> None:
+        """Nothing is read or written yet. For `keep` and `keep_every` see `Retention`."""
         if keep < 1:
             raise ValueError(f"keep is {keep}: at least 1 checkpoint has to stay")
         self.path = place
@@ -70,7 +59,7 @@ class Folder:
         """Called before a write begins and before it counts. It raises CheckpointError if this machine is left out."""
         self.entropy: Entropy = ()
         """The job's, which each checkpoint records."""
-        self.keep = keep
+        self.keep, self.keep_every = keep, keep_every
         self.drifted_at: int | None = None
         """The step from which the replicas differ. The last checkpoint before it is not pruned."""
         self.released = False
@@ -79,6 +68,7 @@ class Folder:
         self._warned: set[str] = set()
         self._bases = StoredBases(place)
         self._writer = PartWriter(self._bases, self._check_before_publishing, self._warn)
+        self._pruner = Pruner(self._bases, self._steps, self._warn)
 
     def take(
         self, passed_over: Mapping[str, str] = {}, progress: Callable[[], None] = lambda: None, resume_from: str = ""
@@ -94,48 +84,48 @@ class Folder:
             CheckpointError: The job cannot continue from the checkpoints, or cannot write.
         """
         try:
-            if isinstance(self.path, Path):
-                self.path.mkdir(parents=True, exist_ok=True)
             try:
                 known = self._check_owner()
             except CheckpointError:
                 known = None
             if known is None:
-                self.acquire(progress)
-            damaged = set(known or ())
-            steps = self._list(damaged, claimed=False)
+                self._acquire(progress)
+            damaged, names = set(known or ()), files.names_in(self.path)
             self.released = legacy.has_elastic(self.path)
-            if not steps and not self.released:
+            if not any(map(STEP.fullmatch, names)) and not self.released:
                 legacy.refuse_others(self.path)
-                if known is None and OWNER in files.names_in(self.path):
+                if known is None and OWNER in names:
                     self._warn(f"there is no checkpoint to resume: an earlier job has left none in {self.path}")
-            for step in steps:
-                for found in step.found.values():
-                    if found.name in passed_over and not found.lacks_base:
+            for name in passed_over:
+                for found in Step(self.path, name.partition("/")[0], damaged).checked().found.values():
+                    if found.name == name and not found.lacks_base:
                         damaged.update(found.manifest.parts if found.manifest else found.parts)
             if damaged != known or read_owner(self.path).ended:
                 write_owner(self.path, Owner(self.job, self._run_id, tuple(sorted(damaged)), self.crew))
-            steps = self._list(damaged)  # anew: until the claim, another job could commit and prune
+            steps = self._list(progress)  # only now: until the claim, another job could commit and prune
             if resume_from:
                 self._roll_back(resume_from, steps)
-                steps = self._list(damaged)
+                steps = self._list(progress)
             newest = self._newest(steps, passed_over, progress)
             if known is None:  # later, it may be a write of another machine
-                for step in steps:
-                    if not step.damage:  # debris may take the room that the first write needs
-                        self._delete(step, lambda each: not (each.parts or each.manifest or each.damage))
-                self._abort_uploads(lambda name: bool(STEP.match(name)) or name.startswith(f"{FROZEN}/"))
-                self._bases.remove_debris()
+                self._warn_of_damage(step for step in steps if newest and step.step < newest.saved.step)
+                self._pruner.remove_debris(steps)
         except OSError as error:
-            raise CheckpointError(
-                f"no checkpoint can be written to {self.path}: {error}. Give a folder that answers, and in which this "
-                "user can list, read, create and delete files"
-            ) from error
+            raise requirements.refusal(self.path, error) from error
         return newest
+
+    def _acquire(self, progress: Callable[[], None]) -> None:
+        requirements.prepare(self.path)
+        if warning := requirements.mount_warning(self.path):
+            self._warn(warning)
+        self.acquire(progress)
 
     def _roll_back(self, request: str, steps: list[Step]) -> None:
         history, found = rollbacks.read(self.path), [each for step in steps for each in step.found.values()]
         before = rollbacks.latest(history)
+        for step in steps:
+            if step.step >= rollbacks.step_in(request):  # it is chosen, or has to be set aside
+                step.checked()
         try:
             if (before.request, before.job) == (request, self.job):
                 if not any(each.name == before.target and each.manifest for each in found):
@@ -158,7 +148,7 @@ class Folder:
     def keep_all(self, request: str) -> None:
         """Exempt the present checkpoints from pruning, since a Trainer rolls back. Raises as `write_parts` does."""
         history = rollbacks.read(self.path)
-        found = [each for step in self._list(self._check_owner()) for each in step.found.values() if each.manifest]
+        found = [each for step in self._list() for each in step.checked().found.values() if each.manifest]
         self._record([*history, rollbacks.to_own_file(request, self.job, found, rollbacks.latest(history))])
 
     def _record(self, history: Sequence[rollbacks.Rollback]) -> None:
@@ -166,22 +156,50 @@ class Folder:
         rollbacks.write(self.path, history)
 
     def check_shared(self) -> None:
-        """Raises CheckpointError unless this machine sees the folder that another has taken, OSError in an outage."""
-        deadline = time.monotonic() + _CACHED
-        while True:
-            with suppress(CheckpointError, FileNotFoundError):
-                for folder in (self.path.parent, self.path) if isinstance(self.path, Path) else ():
-                    with suppress(OSError):
-                        os.close(os.open(folder, os.O_RDONLY))  # NFS then asks its server
+        """Verify that this machine can write to the folder that another one has taken.
+
+        Raises:
+            CheckpointError: It sees another folder.
+            OSError: The storage fails.
+        """
+
+        def is_ours() -> bool:
+            for folder in (self.path.parent, self.path) if isinstance(self.path, Path) else ():
+                with suppress(OSError):
+                    os.close(os.open(folder, os.O_RDONLY))  # NFS then asks its server
+            with suppress(CheckpointError):
                 self._check_owner()
-                self.released = legacy.has_elastic(self.path)
-                return
-            if time.monotonic() >= deadline:
-                raise CheckpointError(
-                    f"{self.path} is not the same folder on all machines, or another job has taken it over. Give "
-                    "--checkpoint a folder on a shared file system, or a URL such as s3://bucket/run"
-                )
-            time.sleep(0.2)
+                return True
+            return False
+
+        if not disks.poll(is_ours):
+            raise CheckpointError(
+                f"{self.path} is not the same folder on all machines, or another job has taken it over. Give "
+                "--checkpoint a folder on a shared file system, or a URL such as s3://bucket/run"
+            )
+        try:
+            requirements.probe(self.path)
+        except OSError as error:
+            if error.errno not in files.FULL:  # the next write makes room
+                raise
+        self.released = legacy.has_elastic(self.path)
+
+    def newest_committed(self) -> Saved | None:
+        """The newest whole checkpoint. It only reads. Raises OSError, or CheckpointError if the job is another."""
+        for step in self._steps(files.names_in(self.path)):
+            if whole := [each for each in step.checked().found.values() if each.manifest and not each.set_aside]:
+                return max(whole, key=lambda each: each.order).saved
+        return None
+
+    def discard(self, saved: Saved) -> None:
+        """Delete one savepoint. The caller has evidence that it is redundant. Raises as `write_parts` does."""
+        found = self._find(saved)
+        found.step.delete([found])
+        self.prune_bases()
+
+    def prune_bases(self) -> None:
+        """Delete the frozen weights that no checkpoint needs. Raises as `write_parts` does."""
+        self._pruner.prune_bases()
 
     def open_part(
         self, name: str, ranks: range, allocate: Callable[[int], int], progress: Callable[[], None] = lambda: None
@@ -199,7 +217,7 @@ class Folder:
             OSError: The storage fails, which says nothing about the checkpoint.
         """
         try:
-            step = Step(self.path, name.partition("/")[0], ())
+            step = Step(self.path, name.partition("/")[0], ()).checked()
             found = next((each for each in step.found.values() if each.name == name), None)
             if found is None or found.manifest is None:
                 raise ValueError((found.damage if found else None) or step.damage or f"{MANIFEST} is missing")
@@ -213,7 +231,7 @@ class Folder:
                     opened.callback(os.close, descriptors[-1])
                 opened.pop_all()
         except ValueError:
-            (self.path / OWNER).read_bytes()  # a disk that is no longer mounted is an outage
+            read_owner(self.path)  # a disk that is no longer mounted is an outage
             raise
         return descriptors
 
@@ -233,6 +251,9 @@ class Folder:
     ) -> str | None:
         """Write those of these parts that are not there yet. If no other is missing, commit, and return the location.
 
+        The storage has then confirmed the size of each file of these parts. With a location it has also returned the
+        manifest, and has all slots in it.
+
         Args:
             saved: The savepoint.
             parts: The slots of each part, by its ranks.
@@ -245,6 +266,7 @@ class Folder:
             OSError: The storage is full, or fails. The newest whole checkpoint is still there.
             CheckpointError: The folder is gone or belongs to another job, or a slot has changed.
         """
+        retention = Retention(self.keep, self.keep_every, self.drifted_at)
         try:
             with ExitStack() as holding:
                 holding.callback(released)
@@ -257,7 +279,7 @@ class Folder:
                         found = self._complete(saved, slots, progress, copied, first_ranks)
                         break
                     except OSError as error:
-                        if error.errno not in files.FULL or not self._make_room(saved):
+                        if error.errno not in files.FULL or not self._pruner.make_room(saved, retention):
                             raise
                         if not slots and not self._written(self._find(saved)) >= parts.keys():
                             raise  # the next write has the room
@@ -269,7 +291,7 @@ class Folder:
         if not found.manifest:
             return None
         try:
-            self._prune(found)
+            self._pruner.prune(found, retention)
         except (OSError, CheckpointError) as error:
             logger.warning("the checkpoint %s is whole, but its folder cannot be tidied: %s", found.location, error)
         return str(found.location)
@@ -282,10 +304,10 @@ class Folder:
     def fingerprints(self, name: str, ranks: range) -> list[bytes]:
         """What `add_fingerprints` has written for a part of these ranks, as far as it can be read."""
         found = []
-        with suppress(OSError):
+        with suppress(OSError, ValueError):
             for file in files.names_in(self.path / name):
                 if (named := catalogue.FINGERPRINTS.fullmatch(file)) and int(named[1]) in ranks:
-                    found.append((self.path / name / file).read_bytes())
+                    found.append(files.read_metadata(self.path / name / file))
         return found
 
     def committed(self, saved: Saved) -> str | None:
@@ -310,36 +332,24 @@ class Folder:
         whole = [*map(ranks_of, found.step.records(each for each in found.parts if ranks_of(each) in slots))]
         if missing := {catalogue.new_part(saved, ranks): part for ranks, part in slots.items() if ranks not in whole}:
             self._writer.write(saved, missing, progress, copied, self.entropy, first_ranks)
-            found = self._find(saved)
-        if not found.manifest:
-            held = {rank: slot for part in slots.values() for rank, slot in part.items()}
-            self._writer.commit(found, {} if isinstance(self.path, Path) else held, progress)
+            found = self._find(saved, [*found.parts, *missing])
+            if not found.manifest and (lost := missing.keys() - found.step.records(missing.keys() & found.parts)):
+                raise OSError(
+                    f"{found.step.path} has not kept what was written: {found.flaw or min(lost) + ' is gone'}"
+                )
+        if found.manifest:
+            return found
+        held = {rank: slot for part in slots.values() for rank, slot in part.items()}
+        if self._writer.commit(found, {} if isinstance(self.path, Path) else held, progress):
+            self._confirm(saved)
         return found
 
-    def _make_room(self, saved: Saved) -> bool:
-        """Delete abandoned parts, or else the oldest checkpoint. Returns whether there is more room than before."""
-
-        def earlier() -> list[Found]:
-            found = (each for step in self._list(self._check_owner()) for each in step.prunable)
-            return sorted(
-                (each for each in found if each.order[:2] < (saved.step, saved.tick)), key=lambda each: each.order
-            )
-
-        if self.prune_bases():
-            return True
-        before = earlier()
-        whole = [(each.manifest.non_finite, each) for each in reversed(before) if each.manifest]
-        newest, finite = (whole[0][1], min(whole, key=lambda each: each[0])[1]) if whole else (None, None)
-        doomed = [each for each in before if not (each.manifest or cover(each.parts, each.saved.ranks))]
-        if not doomed and newest is not None:
-            doomed = [each for each in before if each.order < newest.order and each is not finite][:1]
-            if doomed:
-                self._warn(
-                    f"{self.path} is full, so its oldest checkpoints make room for new ones. The newest whole one stays"
-                )
-        for each in doomed:
-            self._delete(each.step, partial(operator.is_, each))
-        return len(earlier()) < len(before)
+    def _confirm(self, saved: Saved) -> None:
+        """Raise OSError unless the storage shows a checkpoint as a resume would need it."""
+        if not disks.poll(lambda: self._find(saved).manifest):
+            found = self._find(saved)
+            reason = found.damage or found.step.damage or f"{MANIFEST} is missing"
+            raise OSError(f"{found.step.path} has not kept what was written: {reason}")
 
     def _check_owner(self) -> set[str]:
         """Return the damaged parts. Raises CheckpointError unless the folder is this job's."""
@@ -357,32 +367,43 @@ class Folder:
         self._check_owner()
         self.fence()
 
-    def _find(self, saved: Saved) -> Found:
-        return Step(self.path, folder_of(saved), self._check_owner()).of(saved)
+    def _find(self, saved: Saved, written: Iterable[str] = ()) -> Found:
+        return Step(self.path, folder_of(saved), self._check_owner(), written).checked().of(saved)
 
-    def _list(self, damaged: set[str], *, claimed: bool = True) -> list[Step]:
-        """Return the steps, the newest first."""
-        names = files.names_in(self.path)
-        if claimed and OWNER not in names:  # an outage must not look like an empty folder
-            raise OSError(f"its listing lacks {OWNER}, which this job has written")
-        steps = [Step(self.path, name, damaged) for name in names if STEP.fullmatch(name)]
-        rollback = rollbacks.latest(rollbacks.read(self.path) if rollbacks.ROLLBACKS in names else ())
-        for found in (each for step in steps for each in step.found.values()):
-            found.kept, found.set_aside = found.name in rollback.kept, found.name in rollback.set_aside
-        return sorted(steps, key=lambda each: each.step, reverse=True)
+    def _list(self, progress: Callable[[], None] = lambda: None) -> list[Step]:
+        """All steps, the newest first. Neither an outage nor a stale listing can hide one."""
+        steps = []
+        for step in self._steps(files.fresh_names_in(self.path)):
+            progress()
+            steps.append(step)
+        return steps
+
+    def _steps(self, names: Sequence[str], skipped: Container[int] = ()) -> Iterator[Step]:
+        """Read the steps in a listing of the folder, the newest first."""
+        damaged, rollback = self._check_owner(), rollbacks.latest(rollbacks.read(self.path))
+        for name in sorted(filter(STEP.fullmatch, names), key=step_of, reverse=True):
+            if step_of(name) not in skipped:
+                step = Step(self.path, name, damaged)
+                if step.error is not None:
+                    self._check_owner()  # in an outage, do not wait for each further step
+                for found in step.found.values():
+                    found.kept, found.set_aside = found.name in rollback.kept, found.name in rollback.set_aside
+                yield step
 
     def _newest(
         self, steps: list[Step], passed_over: Mapping[str, str], progress: Callable[[], None]
     ) -> Checkpoint | None:
         damage = []
         for step in steps:
-            for found in sorted(step.found.values(), key=lambda each: each.order, reverse=True):
+            for found in sorted(step.checked().found.values(), key=lambda each: each.order, reverse=True):
                 if found.set_aside:
                     continue
                 try:
                     if found.name in passed_over:
                         raise ValueError(passed_over[found.name])
                     if manifest := found.manifest or self._writer.commit(found, {}, progress):
+                        if step.damage and MANIFEST in step.sizes:
+                            self._warn(f"the checkpoint {step.path} is committed anew from its parts: {step.damage}")
                         self._warn_of_weights(found, manifest)
                         return Checkpoint(
                             found.name, found.saved, tuple(map(ranks_of, manifest.parts)), manifest.entropy
@@ -395,6 +416,8 @@ class Folder:
                 if found.parts:
                     held = slots_of(step.records(found.parts))
                     lack = f"it has only {len(held)} of {found.saved.ranks} ranks"
+                    if found.flaw:
+                        lack += f", since {found.flaw}"
                     damage.append(f"{step.path.name}: {lack}")
                     self._warn(
                         f"the checkpoint {step.path} is passed over: {lack}. If other machines have saved the rest, "
@@ -429,50 +452,20 @@ class Folder:
         self._warn(f"the checkpoint {step.path} is damaged and passed over: {reason}")
         return f"{step.path.name}: {reason}"
 
+    def _warn_of_damage(self, older: Iterable[Step]) -> None:
+        for step in older:
+            reasons = [step.damage, *(each.damage for each in step.found.values())]
+            if MANIFEST in step.sizes and (reason := next(filter(None, reasons), None)):  # else a prune was cut short
+                self._warn(f"the older checkpoint {step.path} is damaged: {reason}")
+
     def _warn_of_weights(self, found: Found, manifest: Manifest) -> None:
         if manifest.non_finite.nans:
             self._warn(f"the checkpoint {found.location} has NaN weights. --resume-from chooses an earlier one")
         for name in manifest.weights:  # a user may have moved them away, and no rank reads them
-            if found.step.sizes.get(name) != manifest.files[name].size:
+            if found.step.size_of(name, manifest.files[name].size) != manifest.files[name].size:
                 self._warn(f"the weights {found.step.path / name} are missing or damaged. Resuming works")
 
     def _warn(self, text: str) -> None:
         if text not in self._warned:
             self._warned.add(text)
             logger.warning("%s", text)
-
-    def _prune(self, written: Found) -> None:
-        """Delete earlier checkpoints. Later ones are being written, or are damaged and stay until the job is there."""
-        steps = [each for each in self._list(self._check_owner()) if each.step <= written.saved.step]
-        found = [each for step in steps for each in step.prunable if each.order <= written.order]
-        found.sort(key=lambda each: each.order, reverse=True)
-        whole = [(each.manifest.non_finite, each) for each in found if each.manifest]
-        if not whole or whole[0][1].saved != written.saved:  # a later one has replaced it
-            return
-        by_step: dict[int, Saved] = {}
-        for _, each in whole:
-            by_step.setdefault(each.saved.step, each.saved)
-        _, finite = min(whole, key=lambda each: each[0])  # of equals, the newest
-        if finite.saved != written.saved:
-            self._warn(f"the weights of step {written.saved.step} have NaN or infinity, so {finite.location} is kept")
-        sound = [saved for step, saved in by_step.items() if step < (self.drifted_at or 0)][:1]
-        doomed = {each.saved for each in found} - {*list(by_step.values())[: self.keep], finite.saved, *sound}
-        for step in steps:
-            self._delete(step, lambda each: each.saved in doomed or each.damage is not None)
-        self._abort_uploads(lambda name: bool((found := STEP.match(name)) and int(found[1]) < written.saved.step))
-        self.prune_bases()
-
-    def prune_bases(self) -> bool:
-        """Delete the frozen weights that no checkpoint needs. Returns whether there were any."""
-        return self._bases.prune(lambda: {key for step in self._list(self._check_owner()) for key in step.claims})
-
-    def _abort_uploads(self, abandoned: Callable[[str], bool]) -> None:
-        if not isinstance(self.path, Path):
-            with suppress(OSError):  # not every server can list them
-                self.path.abort_uploads(abandoned)
-
-    def _delete(self, step: Step, doomed: Callable[[Found], bool]) -> None:
-        try:
-            step.delete(list(filter(doomed, step.prunable)))
-        except OSError as error:
-            self._warn(f"{step.path} cannot be deleted: {error}")

@@ -35,11 +35,18 @@ def entries(folder: Place, *, verify: bool) -> list[Entry]:
     state, listed, has_newest = rollbacks.latest(rollbacks.read(folder)), [], False
     damage_of_base = cache(partial(_damage_of_base, StoredBases(folder)))
     for step in _steps(folder):
+        if step.error is not None:
+            listed.append(Entry(step.step, step.path.name, None, sum(step.sizes.values()), f"unreadable: {step.error}"))
+            has_newest = True  # a job resumes no earlier one
         if step.damage and not step.found:
             listed.append(Entry(step.step, step.path.name, None, sum(step.sizes.values()), f"damaged: {step.damage}"))
         for found in sorted(step.found.values(), key=lambda each: each.order, reverse=True):
             integrity, resumable = _integrity(found, damage_of_base, verify=verify)
-            notes = ["set aside"] if found.name in state.set_aside else ["kept"] * (found.name in state.kept)
+            notes = (
+                ["set aside"]
+                if found.name in state.set_aside
+                else ["kept"] * (found.name in state.kept or step.is_permanent)
+            )
             if resumable and not has_newest and found.name not in state.set_aside:
                 has_newest, notes = True, ["resumes next", *notes]
             if found.manifest and found.manifest.non_finite.nans:
@@ -55,7 +62,7 @@ def entries(folder: Place, *, verify: bool) -> list[Entry]:
 def stored_entropy(folder: Place) -> Entropy:
     """The entropy of the newest checkpoint that has one, as far as the folder can be read."""
     with suppress(OSError, CheckpointError):
-        manifests = (found.manifest for step in _steps(folder) for found in step.found.values())
+        manifests = (found.manifest for step in _steps(folder) for found in step.checked().found.values())
         return next((each.entropy for each in manifests if each and each.entropy), ())
     return ()
 
@@ -80,12 +87,17 @@ def _integrity(found: Found, damage_of_base: Callable[[str], str | None], *, ver
     step, manifest = found.step, found.manifest
     if manifest is None:
         if cover(step.records(found.parts), found.saved.ranks):
+            if step.damage and MANIFEST in step.sizes:
+                return f"resumable, but {step.damage}", True
             return "uncommitted: all parts are there", True
-        return f"damaged: {damage}" if (damage := found.damage or step.damage) else "incomplete", False
+        damage = found.damage or step.damage or found.flaw
+        return f"damaged: {damage}" if damage else "incomplete", False
     if verify and (damage := next(filter(None, map(damage_of_base, manifest.bases)), None)):
         return f"damaged: {damage}", False
     for name, expected in sorted(manifest.files.items(), key=lambda each: not each[0].endswith(".slot")):
-        if step.sizes.get(name) != expected.size or (verify and _hash_of(step.path / name) != expected.xxh3_64):
+        if step.size_of(name, expected.size) != expected.size or (
+            verify and _hash_of(step.path / name) != expected.xxh3_64
+        ):
             if name in manifest.weights:
                 return f"resumable, but {name} is missing or damaged", True
             return f"damaged: {name} does not match its checksum", False

@@ -13,7 +13,10 @@ from coxless.savepoints.entropy import Entropy
 from coxless.savepoints.machine import Saved as Saved
 
 FORMAT = 2
-"""Increase it when earlier versions of this library could misread a checkpoint. One without bases has 1."""
+"""Increase it when earlier versions of this library could misread a checkpoint. One without bases has 1.
+
+A format that hashes differently needs another key than `xxh3_64`, or these versions take it for damaged.
+"""
 MANIFEST = "manifest.json"
 
 
@@ -77,24 +80,27 @@ class Manifest(NamedTuple):
         """Parse a manifest. Raises ValueError if it is damaged, and CheckpointError if its format is newer."""
         try:
             content = json.loads(data)
-            if content["format"] > FORMAT:
-                raise CheckpointError(f"it has format {content['format']}, and this coxless reads up to {FORMAT}")
-            if content.pop("xxh3_64") != _hash_of(content):
+            is_newer = content["format"] > FORMAT
+            if ("xxh3_64" in content or not is_newer) and content.pop("xxh3_64") != _hash_of(content):
                 raise ValueError("it does not match its checksum")
+            if is_newer:
+                raise CheckpointError(f"it has format {content['format']}, and this coxless reads up to {FORMAT}")
             if any({"", ".", ".."} & {*name.split("/")} for name in content["files"]):  # pruning deletes them
                 raise ValueError("it names a file outside its folder")
             return cls(
-                Saved(*(content[name] for name in Saved._fields)),
-                NonFinite(*(content[name] for name in NonFinite._fields)),
-                content["parts"],
+                typed(Saved, [content[name] for name in Saved._fields]),
+                typed(NonFinite, [content[name] for name in NonFinite._fields]),
+                list(typed(tuple[str, ...], content["parts"])),
                 {name: Checksum(each["size"], each["xxh3_64"]) for name, each in content["files"].items()},
                 [Surveyed(*each) for each in content["tensors"]],
                 content["indexes"],
                 typed(Entropy, content.get("entropy", [])),
                 dict(content.get("bases", {})),
             )
-        except (ValueError, TypeError, LookupError) as error:
-            raise ValueError(f"{MANIFEST} is not valid ({error})") from None
+        except RecursionError:
+            raise ValueError("it is nested too deeply") from None
+        except (TypeError, LookupError, AttributeError) as error:
+            raise ValueError(f"a field is missing or wrong: {error}") from None
 
 
 def _hash_of(content: dict[str, Any]) -> str:

@@ -66,16 +66,16 @@ class Owner(NamedTuple):
 def read_owner(folder: Place) -> Owner:
     """The folder's owner, with an empty `job` if the file is damaged. Raises OSError."""
     try:
-        fields = {"crew": "", "ended": False} | json.loads((folder / OWNER).read_bytes())
+        fields = {"crew": "", "ended": False} | files.read_json(folder, OWNER)
         owner: Owner = typed(Owner, [fields[name] for name in Owner._fields])
-    except (ValueError, TypeError, LookupError, RecursionError):
+    except (ValueError, TypeError, LookupError):
         return Owner()
     return owner
 
 
 def write_owner(folder: Place, owner: Owner) -> None:
     """Replace `.owner`. Raises OSError."""
-    files.put(folder, OWNER, json.dumps(owner._asdict()).encode())
+    files.overwrite(folder, OWNER, json.dumps(owner._asdict()).encode())
 
 
 class Stage(StrEnum):
@@ -146,17 +146,22 @@ def new_lease_name() -> str:
     return _LEASE + os.urandom(8).hex()
 
 
-def read_leases(folder: Place) -> dict[str, Lease]:
-    """The leases by file name. Raises OSError."""
+def write_lease(folder: Place, name: str, lease: Lease) -> None:
+    """Create or renew a lease. Raises OSError."""
+    files.overwrite(folder, name, json.dumps(lease).encode())
+
+
+def read_leases(folder: Place, own_name: str = "") -> dict[str, Lease]:
+    """The leases by file name. own_name: a lease without which a listing is stale. Raises OSError."""
     leases = {}
-    for name in files.names_in(folder):
-        if name.startswith(_LEASE):
-            with suppress(FileNotFoundError, ValueError, RecursionError):
-                leases[name] = typed(Lease, json.loads((folder / name).read_bytes()))
+    names = files.await_listed(folder, own_name) if own_name else files.names_in(folder)
+    for name in sorted({files.original_of(each) for each in names if each.startswith(_LEASE)}):
+        with suppress(FileNotFoundError, ValueError):
+            leases[name] = typed(Lease, files.read_json(folder, name))
     return leases
 
 
-def await_other_leases(folder: Place, own: Lease, progress: Callable[[], None]) -> None:
+def await_other_leases(folder: Place, own: Lease, progress: Callable[[], None], own_name: str = "") -> None:
     """Return when no other job holds a lease. The caller has written its own, so that two newcomers see each other.
 
     Raises:
@@ -168,7 +173,7 @@ def await_other_leases(folder: Place, own: Lease, progress: Callable[[], None]) 
     while True:
         progress()
         before, awaited = time.monotonic(), None
-        for name, lease in read_leases(folder).items():
+        for name, lease in read_leases(folder, own_name).items():
             if name not in changes or changes[name][0] != lease:
                 changes[name] = lease, name in changes, time.monotonic()
             _, renewed, changed_at = changes[name]
@@ -179,7 +184,7 @@ def await_other_leases(folder: Place, own: Lease, progress: Callable[[], None]) 
                         "other job first"
                     )
                 case Verdict.EXPIRED:
-                    files.remove(folder / name)
+                    files.remove_json(folder, name)
                 case Verdict.WAIT:
                     awaited = lease
         if awaited is None:

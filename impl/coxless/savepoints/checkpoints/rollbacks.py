@@ -1,6 +1,7 @@
 """The rollbacks of a checkpoint folder. They are recorded in one file, so nothing is moved, and each is atomic."""
 
 import json
+import re
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -29,12 +30,14 @@ class Rollback(NamedTuple):
 
 def read(folder: Place) -> tuple[Rollback, ...]:
     """The rollbacks in their order. Raises OSError, or CheckpointError if the file is damaged."""
-    if ROLLBACKS not in files.names_in(folder):
-        return ()
     try:
-        entries = json.loads((folder / ROLLBACKS).read_bytes())
+        entries = files.read_json(folder, ROLLBACKS)
         return tuple(typed(Rollback, [each[name] for name in Rollback._fields]) for each in entries)
-    except (ValueError, TypeError, LookupError, RecursionError):
+    except FileNotFoundError:
+        if ROLLBACKS in files.names_in(folder):  # an outage
+            raise
+        return ()
+    except (ValueError, TypeError, LookupError):
         raise CheckpointError(
             f"{folder / ROLLBACKS} is damaged, so it is not known which checkpoints were set aside. Delete that file, "
             "and choose a checkpoint with --resume-from"
@@ -43,12 +46,17 @@ def read(folder: Place) -> tuple[Rollback, ...]:
 
 def write(folder: Place, history: Sequence[Rollback]) -> None:
     """Replace the record. Raises OSError."""
-    files.put(folder, ROLLBACKS, json.dumps([each._asdict() for each in history], indent=1).encode())
+    files.overwrite(folder, ROLLBACKS, json.dumps([each._asdict() for each in history], indent=1).encode())
 
 
 def latest(history: Sequence[Rollback]) -> Rollback:
     """The entry that describes the folder now."""
     return history[-1] if history else Rollback()
+
+
+def step_in(request: str) -> int:
+    """The step in a value of `--resume-from`."""
+    return int(found[0]) if (found := re.search(r"\d+", request)) else 0
 
 
 def chosen(request: str, found: Sequence[Found], before: Rollback) -> Found:

@@ -2,7 +2,6 @@
 
 import logging
 import os
-import re
 import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -13,6 +12,7 @@ from coxless.protocol.text import printable
 from coxless.savepoints.images import Bases, File
 from coxless.savepoints.messages import memory_file
 from coxless.savepoints.slots import Base
+from coxless.stores.disks import mount_of
 
 logger = logging.getLogger(__name__)
 
@@ -100,7 +100,7 @@ class Memory:
         reason = "no folder on a disk was found"
         for folder in self._folders:
             try:
-                if _mount_of(folder.resolve())[1] in _IN_MEMORY:
+                if mount_of(folder.resolve()).kind in _IN_MEMORY:
                     continue
                 with tempfile.TemporaryFile(dir=folder, prefix="coxless-slot-") as file:
                     os.posix_fallocate(file.fileno(), 0, size)  # else a full disk would be a SIGBUS in the rank
@@ -167,16 +167,5 @@ def _numbers(path: Path) -> dict[str, int]:
 
 def is_other_disk(folder: Path, other: Path | None) -> bool:
     """Whether a folder is on a disk, and on another mount than the other. It touches neither: a mount may hang."""
-    mount = _mount_of(folder.absolute())
-    return mount[1] not in _IN_MEMORY and (other is None or mount != _mount_of(other.absolute()))
-
-
-def _mount_of(folder: Path) -> tuple[str, str]:
-    """The mount point of an absolute path, and its type, such as ext4."""
-    found = "", ""
-    with suppress(OSError):
-        for line in Path("/proc/self/mounts").read_text(errors="replace").splitlines():
-            _, point, kind, *_ = line.split()
-            if folder.is_relative_to(re.sub(r"\\([0-7]{3})", lambda octal: chr(int(octal[1], 8)), point)):
-                found = point, kind
-    return found
+    mount = mount_of(folder.absolute())
+    return mount.kind not in _IN_MEMORY and (other is None or mount != mount_of(other.absolute()))

@@ -22,6 +22,7 @@ from coxless._internal.pytorch import serialization
 from coxless._internal.pytorch.private import tree_leaves
 from coxless.errors import CheckpointError, StateMismatchError
 from coxless.protocol.text import printable
+from coxless.stores import disks
 from coxless.stores.objects import Url, locate
 from coxless.training.restart.mount import COMPUTING, SLOW, Errand, InPieces, doing
 from coxless.training.restart.places import OutageError, names_in, no_damage
@@ -141,11 +142,12 @@ class Checkpoints:
         partial = self._partial(path.name)
         try:
             doing("making a file")
-            path.parent.mkdir(parents=True, exist_ok=True)
+            disks.make_folder(path.parent)
             with partial.open("x", encoding="ascii") as file:
                 file.write(text)
                 file.flush()
                 os.fsync(file.fileno())
+            disks.confirm_size(partial, len(text))
             doing("renaming a file")
             try:
                 partial.replace(path)
@@ -198,6 +200,7 @@ class Checkpoints:
                 file.flush()
                 os.fsync(file.fileno())
                 self._counted[position] = os.fstat(file.fileno()).st_mtime_ns, own
+            disks.confirm_size(partial, size)
             self._refuse_other_run()
             doing(f"renaming {_name(position)}", SLOW, size=size)  # over an object store it is a copy
             partial.replace(self.folder / _name(position))
@@ -440,9 +443,4 @@ def _read(path: Path | Url) -> dict[str, Any]:
 def _flush_folder(path: Path) -> None:
     """Makes sure that the names in a folder are on the disk, where the file system can do that."""
     doing("flushing it", SLOW)
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        with suppress(OSError):
-            os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
+    disks.sync_folder(path)

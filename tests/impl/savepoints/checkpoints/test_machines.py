@@ -195,7 +195,7 @@ def test_taking_the_folder_again_does_not_disturb_a_write(folder, save):
 
 
 def test_a_machine_with_a_disk_of_its_own_is_told_the_way_out(folder, tmp_path, monkeypatch):
-    monkeypatch.setattr("coxless.savepoints.checkpoints.folder._CACHED", 0)
+    monkeypatch.setattr("coxless.stores.disks.CACHED", 0)
     for path in (tmp_path / "absent", opened(tmp_path / "of an earlier job").path):
         with pytest.raises(CheckpointError, match=r"not the same folder on all machines.*s3://"):
             peer(folder, path).check_shared()

@@ -1,0 +1,113 @@
+"""What coxless needs of a checkpoint folder. A job tries it before its first step, and so does `coxless doctor`."""
+
+import os
+import re
+import shlex
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from pathlib import Path
+
+from coxless.errors import CheckpointError
+from coxless.savepoints.checkpoints import files
+from coxless.savepoints.checkpoints.catalogue import STEP, folder_of
+from coxless.savepoints.checkpoints.files import Place
+from coxless.savepoints.checkpoints.manifest import MANIFEST, Manifest
+from coxless.stores import disks
+
+_IN_A_CHECKPOINT = re.compile(r"(.*)/savepoint-(\d{1,15})(?:/\d+-[0-9a-f]{13}(?:/.*)?|/model[^/]*|/manifest\.json)?")
+_BUCKET_MOUNTS = {"mountpoint-s3": "s3", "s3fs": "s3", "gcsfuse": "gs"}
+"""By the source or the FUSE subtype of a mount: the scheme of its bucket."""
+
+
+def prepare(folder: Place) -> None:
+    """Create the folder if need be, and check all requirements. Raises OSError or CheckpointError."""
+    refuse_single_checkpoint(folder)
+    if isinstance(folder, Path):
+        disks.make_folder(folder)
+    probe(folder)
+
+
+def probe(folder: Place) -> None:
+    """Create, list, replace, read and delete a small file. Raises OSError, which names the operation that fails."""
+    name = files.new_probe_name()
+    try:
+        with _operation("created"):
+            files.put(folder, name, b"first")
+        with _operation("listed"):
+            files.await_listed(folder, name)
+        with _operation("read"):
+            _expect(folder / name, b"first")
+        with _operation("replaced"):
+            files.put(folder, name, b"later")
+            _expect(folder / name, b"later")
+    except OSError:
+        with suppress(OSError):
+            files.remove(folder / name)
+        raise
+    with _operation("deleted"):
+        files.remove(folder / name)
+        if not disks.poll(lambda: files.size_of(folder / name) is None):
+            raise OSError(f"{name} is still there")
+
+
+def _expect(path: Place, content: bytes) -> None:
+    if not disks.poll(lambda: path.read_bytes() == content):
+        raise OSError(f"after {disks.CACHED:g} s, a read still returns other bytes than were written")
+
+
+@contextmanager
+def _operation(participle: str) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        named = OSError(f"a file cannot be {participle} ({error.strerror or error})")
+        named.errno = error.errno
+        raise named from None
+
+
+def refusal(folder: Place, error: OSError) -> CheckpointError:
+    """The error for a folder that has failed before the first step, with the way out."""
+    way_out = "Give a folder that answers, and in which this user can list, read, create and delete files"
+    if isinstance(folder, Path):
+        way_out += ". For a mounted bucket give its URL, such as s3://bucket/folder"
+    return CheckpointError(f"no checkpoint can be written to {folder}: {error}. {way_out}")
+
+
+def mount_warning(folder: Place) -> str | None:
+    """A warning if the folder is a mounted bucket, whose caches no probe from one machine can see."""
+    mount = disks.mount_of(folder.resolve()) if isinstance(folder, Path) else disks.Mount()
+    for client in sorted({mount.source, mount.kind.removeprefix("fuse.")} & _BUCKET_MOUNTS.keys()):
+        return (
+            f"{folder} is a bucket mounted with {client}, whose metadata cache can hide what other machines write. "
+            f"Give --checkpoint {_BUCKET_MOUNTS[client]}://BUCKET/FOLDER, or mount it without that cache"
+        )
+    return None
+
+
+def refuse_single_checkpoint(folder: Place) -> None:
+    """Raise CheckpointError if the folder is one checkpoint, in which a job would begin at step 0. Raises OSError."""
+    if any(map(STEP.fullmatch, names := _names_in(folder))):  # up to 0.5.0 a job could train there
+        return
+    for path in (os.path.abspath(folder), os.path.realpath(folder)) if isinstance(folder, Path) else (folder.path,):
+        if found := _IN_A_CHECKPOINT.fullmatch(path):
+            parent = Path(found[1] or "/") if isinstance(folder, Path) else replace(folder, path=found[1])
+            if STEP.fullmatch(f"savepoint-{found[2]}") or any(map(STEP.fullmatch, _names_in(parent))):
+                raise CheckpointError(
+                    f"{folder} names one checkpoint, and --checkpoint takes the folder of all. To go on from that "
+                    f"step, give --checkpoint {shlex.quote(str(parent))} --resume-from {int(found[2])}"
+                )
+    if MANIFEST in names:
+        with suppress(ValueError):  # a file of the user
+            saved = Manifest.decoded(files.read_metadata(folder / MANIFEST)).saved
+            raise CheckpointError(
+                f"{folder} is one checkpoint, and --checkpoint takes the folder of all. To go on from it, move it to "
+                f"FOLDER/{folder_of(saved)}, and give --checkpoint FOLDER --resume-from {saved.step}"
+            )
+
+
+def _names_in(folder: Place) -> list[str]:
+    try:
+        return files.names_in(folder)
+    except FileNotFoundError:
+        return []
