@@ -25,13 +25,14 @@ class S3:
         from werkzeug.serving import make_server
 
         logging.getLogger("werkzeug").setLevel(logging.ERROR)
-        self._moto, self._lock = create_backend_app("s3"), threading.Lock()
+        self._moto, self.lock = create_backend_app("s3"), threading.Lock()
         self.server = make_server("127.0.0.1", 0, self._serve, threaded=True)
         threading.Thread(target=self.server.serve_forever, daemon=True).start()
         self.endpoint = f"http://127.0.0.1:{self.server.port}"
         self.client = boto3.client(
             "s3", "us-east-1", endpoint_url=self.endpoint, aws_access_key_id="observer", aws_secret_access_key="x"
         )
+        self._interceptor = None
         self.bucket = self.url = ""
         self.requests: list[str] = []
         """Such as "PUT /bucket-0/job/file?uploadId=…&partNumber=1"."""
@@ -68,7 +69,21 @@ class S3:
         """Requests that match get no answer within the block. Then they are dropped, without an effect."""
         return self.outage(pattern, how="hold")
 
+    @contextmanager
+    def intercepted(self, serve):
+        """Within the block, `serve(request, environ, respond, storage)` answers. `storage` is the usual server."""
+        self._interceptor = serve
+        try:
+            yield
+        finally:
+            self._interceptor = None
+
     def _serve(self, environ, respond):
+        if (serve := self._interceptor) is None:
+            return self._answer(environ, respond)
+        return serve(f"{environ['REQUEST_METHOD']} {environ['RAW_URI']}", environ, respond, self._answer)
+
+    def _answer(self, environ, respond):
         request = f"{environ['REQUEST_METHOD']} {environ['RAW_URI']}"
         size = int(environ.get("CONTENT_LENGTH") or 0)
         body = environ["wsgi.input"].read(size)
@@ -89,7 +104,7 @@ class S3:
                     environ["werkzeug.socket"].shutdown(socket.SHUT_RDWR)
                 finally:
                     raise ConnectionError
-        with self._lock:  # moto is not for several threads
+        with self.lock:  # moto is not for several threads
             return list(self._moto(environ | {"wsgi.input": io.BytesIO(body)}, respond))
 
 

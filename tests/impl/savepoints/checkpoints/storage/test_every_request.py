@@ -1,0 +1,110 @@
+"""Whichever request fails, a new job resumes the last announced checkpoint or a newer one."""
+
+import hashlib
+import logging
+import re
+import shutil
+from collections import Counter
+
+import pytest
+
+from coxless.errors import CheckpointError
+from tests.impl.savepoints.checkpoints.storage.bucket import Bucket
+from tests.impl.savepoints.checkpoints.storage.mounts import Crash, Gcsfuse, Mountpoint, Nfs
+from tests.impl.savepoints.checkpoints.storage.operations import DataParallel, Renew, Resume, RollBack, Write
+from tests.impl.savepoints.checkpoints.storage.strikes import FOR_GOOD, ONCE, TWICE, Strike, files_in, write_files
+
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:torch.distributed is .*unavailable")]
+_RANDOM = re.compile(r"\b[0-9a-f]{8}\b")
+
+
+@pytest.fixture
+def sweep(request, tmp_path, monkeypatch, caplog):
+    """Strikes each request that matches, in a run of its own. Returns how many runs succeed and fail."""
+    caplog.set_level(logging.ERROR)
+
+    def run(kind, operation_kind, fault, repeats=(ONCE, FOR_GOOD), matching=""):
+        storage = Bucket(request.getfixturevalue("s3"), monkeypatch) if kind is Bucket else kind(tmp_path)
+        operation, checked = operation_kind(tmp_path / "before"), set()
+        before = files_in(tmp_path / "before")
+
+        def attempt(strike):
+            storage.load(before, operation.stale)
+            try:
+                try:
+                    with storage.struck(strike):
+                        result = operation.run(storage.place)
+                except (OSError, CheckpointError, Crash):
+                    result = None
+                for image in storage.images():
+                    digests = sorted((_RANDOM.sub("", k), hashlib.sha1(v).digest()) for k, v in image.items())
+                    if (key := (result, *digests)) not in checked:
+                        checked.add(key)
+                        shutil.rmtree(tmp_path / "image", ignore_errors=True)
+                        operation.check(write_files(tmp_path / "image", image), result)
+            except BaseException as error:
+                error.add_note(str(strike))
+                raise
+            return "succeeds" if result else "fails"
+
+        control = Strike(fault)
+        assert attempt(control) == "succeeds"
+        chosen = [nth for nth, each in enumerate(control.seen) if re.search(matching, each)]
+        strikes = [Strike(fault, nth, times) for nth in chosen for times in repeats]
+        outcomes = Counter(map(attempt, strikes))
+        assert strikes and all(each.hit for each in strikes)
+        print(f"{kind.__name__}, {operation_kind.__name__}, {fault}: {dict(outcomes)}")
+        return outcomes
+
+    return run
+
+
+def applies(storage, operation, fault):
+    if (storage, operation) == (Mountpoint, DataParallel):  # it refuses a folder without rename
+        return False
+    return fault != "a short object" or operation in (Write, DataParallel)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize(
+    ("storage", "operation", "fault"),
+    [
+        (storage, operation, fault)
+        for storage in (Nfs, Gcsfuse, Mountpoint, Bucket)
+        for operation in (Write, Resume, RollBack, Renew, DataParallel)
+        for fault in storage.faults
+        if applies(storage, operation, fault)
+    ],
+)
+def test_no_fault_of_any_request_loses_an_announced_checkpoint_or_a_lease(sweep, storage, operation, fault):
+    is_retried = storage is Bucket and fault in ("throttling", "a reset within a body", "a lost reply")
+    sweep(storage, operation, fault, [ONCE] if fault == "a crash" else [ONCE, FOR_GOOD, *[TWICE] * is_retried])
+
+
+@pytest.mark.parametrize("fault", ["throttling", "a reset within a body"])
+def test_the_retries_of_s3fs_send_all_bytes_again(sweep, fault):
+    assert sweep(Bucket, DataParallel, fault, [TWICE, 4], "^PUT") == {"succeeds": 6}
+
+
+def test_an_object_that_is_stored_short_is_not_announced(sweep):
+    assert sweep(Bucket, Write, "a short object", [ONCE], "/model/") == {"fails": 2}
+
+
+def test_a_file_that_a_mount_has_cut_is_not_announced(sweep):
+    assert sweep(Gcsfuse, Write, "a short file", [ONCE], "savepoint|frozen").keys() == {"fails"}
+
+
+@pytest.mark.parametrize("operation", [Write, Resume, Renew])
+def test_a_stale_listing_hides_no_checkpoint_and_no_lease(sweep, operation):
+    assert sweep(Nfs, operation, "a stale listing", [ONCE])["succeeds"]
+
+
+@pytest.mark.parametrize("operation", [Write, DataParallel])
+def test_a_flush_that_fails_is_not_taken_for_one_that_is_unsupported(sweep, operation):
+    assert sweep(Nfs, operation, "an I/O error", [ONCE], "^fsync")["fails"] > 1
+
+
+@pytest.mark.parametrize(("operation", "file"), [(Renew, "lease-a"), (RollBack, "rollbacks")])
+def test_without_rename_a_file_that_is_replaced_never_vanishes(sweep, operation, file):
+    assert sweep(Mountpoint, operation, "a crash", [ONCE], file)["fails"] > 5
