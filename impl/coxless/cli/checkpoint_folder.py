@@ -4,13 +4,33 @@ import shlex
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
+import click
+
+from coxless.errors import CheckpointError
 from coxless.protocol.text import printable
 from coxless.stores.blocking_calls import Attempt
+
+if TYPE_CHECKING:
+    from coxless.stores.objects import Url
 
 _LIMIT = 1.0
 """Seconds for the look: a mount that hangs must not delay the start."""
 _NAMES = ("savepoint-[0-9]*", "position-[0-9]*")
+
+
+def refuse_single_checkpoint(folder: "Path | Url") -> None:
+    """Raise UsageError if the folder is one checkpoint. If it is slow to answer, the job finds that out."""
+    from coxless.savepoints.checkpoints import requirements
+
+    look = Attempt(partial(requirements.refuse_single_checkpoint, folder))
+    try:
+        with suppress(OSError):
+            if look.ended(_LIMIT):
+                look.result()
+    except CheckpointError as error:
+        raise click.UsageError(printable(str(error))) from None
 
 
 def hint_about(folder: Path) -> str | None:

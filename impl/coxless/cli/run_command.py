@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from coxless.cli.checkpoint_folder import hint_about
+from coxless.cli.checkpoint_folder import hint_about, refuse_single_checkpoint
 from coxless.cli.launch_commands import no_such_script
 from coxless.cli.log import Log
 from coxless.cli.parameters import VariableOption, as_time
@@ -38,7 +38,8 @@ _BOOTSTRAP = "-mcoxless.integrations.bootstrap"
 _EXIT_CODES = """\b
 Exit code:
   0    every rank ended with 0
-  1    a rank failed and was not restarted, or the store was lost
+  1    a rank failed and was not restarted, the store was lost, or
+       the checkpoint folder has not confirmed the last savepoint
   2    wrong usage, or the run could not be started
   129  stopped by SIGHUP (the terminal was closed; ignored under nohup)
   130  stopped by Ctrl-C
@@ -125,6 +126,18 @@ Exit code:
     "--checkpoint",
     metavar="FOLDER",
     help="Save checkpoints in this folder or URL (s3://, gs://), and go on from the newest one.",
+)
+@click.option(
+    "--checkpoint-interval",
+    metavar="SECONDS",
+    help="With savepoints: write a checkpoint every so many seconds, and at the end.  "
+    "[default: after a pause of 9 times the last write, and at most 600]",
+)
+@click.option("--checkpoint-keep", metavar="N", help="With savepoints: keep the newest N checkpoints.  [default: 3]")
+@click.option(
+    "--checkpoint-keep-every",
+    metavar="STEPS",
+    help="With savepoints: also write a checkpoint at each multiple of STEPS, and never delete it.",
 )
 @click.option(
     "--resume-from",
@@ -330,6 +343,7 @@ def _variables(settings: dict[str, str | None], world_size: int, log: Log) -> di
         raise click.UsageError(str(error)) from None
     if folder is None:
         return flags
+    refuse_single_checkpoint(folder)
     if isinstance(folder, Path) and (hint := hint_about(folder)):
         log.say(hint)
     return flags | {config.CHECKPOINT: str(folder) if isinstance(folder, Path) else folder.with_credentials()}

@@ -23,6 +23,9 @@ LONGEST_PATIENCE = timedelta(seconds=0.5)
 
 MIN_RANKS = "COXLESS_MIN_RANKS"
 CHECKPOINT = "COXLESS_CHECKPOINT"
+CHECKPOINT_INTERVAL = "COXLESS_CHECKPOINT_INTERVAL"
+CHECKPOINT_KEEP = "COXLESS_CHECKPOINT_KEEP"
+CHECKPOINT_KEEP_EVERY = "COXLESS_CHECKPOINT_KEEP_EVERY"
 COLLECTIVE_TIMEOUT = "COXLESS_COLLECTIVE_TIMEOUT"
 DRILL = "COXLESS_DRILL"
 EXACT = "COXLESS_EXACT"
@@ -206,6 +209,7 @@ class Settings:
         self.duration(SETUP_TIMEOUT)
         self.duration(REJOIN_TIMEOUT, zero=True)
         self.checkpoint()
+        self.checkpoint_policy()
         self.savepoint_every()
         self.resume_from()
         self.exact()
@@ -246,11 +250,23 @@ class Settings:
 
     def savepoint_every(self) -> int | None:
         """The fixed number of steps between two savepoints, or None."""
-        text = self._text(SAVEPOINT_EVERY)
+        return self._count(SAVEPOINT_EVERY, "steps")
+
+    def checkpoint_policy(self) -> tuple[float | None, int | None, int | None]:
+        """The seconds between two checkpoints, how many stay, and the period in steps of the permanent ones."""
+        interval = self.duration(CHECKPOINT_INTERVAL, zero=True)
+        counts = self._count(CHECKPOINT_KEEP, "checkpoints"), self._count(CHECKPOINT_KEEP_EVERY, "steps")
+        for variable in (CHECKPOINT_INTERVAL, CHECKPOINT_KEEP, CHECKPOINT_KEEP_EVERY):
+            if variable in self._flags and self.checkpoint() is None:
+                raise ValueError(f"{self._said(variable)} needs a folder for the checkpoints: give --checkpoint")
+        return None if interval is None else interval.total_seconds(), *counts
+
+    def _count(self, variable: str, unit: str) -> int | None:
+        text = self._text(variable)
         if text is not None and (re.fullmatch("[0-9]{1,15}", text) is None or int(text) < 1):
             raise ValueError(
-                f"{self._said(SAVEPOINT_EVERY)} is not allowed: give a whole number of steps, at least 1 and of at "
-                "most 15 digits"
+                f"{self._said(variable)} is not allowed: give a whole number of {unit}, at least 1 and of at most 15 "
+                "digits"
             )
         return None if text is None else int(text)
 

@@ -38,6 +38,7 @@ class Welcome:
     size: int = 0
     full_size: int = 0
     every: int | None = None
+    keep_every: int | None = None
     may_shrink: bool = False
     launch: str = ""
     restarted: bool = False

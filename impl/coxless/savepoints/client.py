@@ -116,6 +116,7 @@ class Client:
         self.released: str | None = welcome.released
         """The checkpoint folder, if it has only what an earlier release has written."""
         self._every: int = welcome.every or messages.NEVER
+        self._keep_every: int = welcome.keep_every or messages.NEVER
         self._saves_first_step: bool = welcome.may_shrink
         """Only a savepoint tells fewer ranks the global batch size and the schedule."""
         self._owners: dict[str, int] = {}
@@ -224,7 +225,7 @@ class Client:
         self.tick = row[TICK] = row[BOUNDARY] = self.tick + 1
         row[IN_LOOP] = 1
         wanted = wanted or (stepped and (self.step % self._every == 0 or (self.step == 1 and self._saves_first_step)))
-        wanted = wanted or (stepped and self.step == self._drills_at)
+        wanted = wanted or (stepped and (self.step == self._drills_at or self.step % self._keep_every == 0))
         if (wanted or self.tick >= row[DUE]) and not unfit:
             return self._ask(wanted=wanted, final=final) or self._has_to_prepare()
         if self._is_new:

@@ -144,7 +144,7 @@ class Node:
             result = on.CrewLost(reason, superseded=True, obsolete=True)
         except MissedTheEndError:
             result = on.CrewLost(
-                "this machine was taken for lost, and the others have finished without it", obsolete=True
+                "this machine was taken for lost, and the others have finished without it", obsolete=True, finished=True
             )
         except (CoxlessError, OSError, ValueError) as error:
             result = on.CrewLost(str(error), obsolete=isinstance(error, JobEndedError))
@@ -194,8 +194,8 @@ class Node:
                 return on.FolderOpened(
                     self._aside(partial(archiver.open, past, Fallback(progress=self.member.progress())))
                 )
-            case do.CheckFolder() if folder := archiver.folder:
-                self._aside(lambda _: folder.check_shared())
+            case do.CheckFolder(job):
+                self._aside(partial(archiver.check_shared, job))
             case do.Load(_, saved, parts):
                 try:
                     held = self._driver.loaded = self._aside(partial(archiver.load, task))
@@ -282,9 +282,10 @@ class Node:
             state = driver.state
             pause = state.ring.start and Pause(*driver.history.standstill(state.starts.step, state.starts.idle_since))
         unreachable = tuple((each.member, how) for each, how in cut.items())
-        self.member.put(
-            task.report._replace(unreachable=unreachable, rendezvous_port=self._bound.getsockname()[1], pause=pause)
+        report = task.report._replace(
+            unreachable=unreachable, rendezvous_port=self._bound.getsockname()[1], pause=pause
         )
+        self.member.put(report._replace(holds_lease=self._lease is not None and self._lease.is_current))
 
     def await_records(self) -> on.Reported | on.Planned:
         """Wait for all reports on the first member, and for its plan on the others."""

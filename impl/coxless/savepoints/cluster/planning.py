@@ -250,6 +250,11 @@ def _departures(reports: Sequence[Report], verdict: Verdict) -> dict[str, str]:
     }
     broken |= {each.machine.member: each.broken for each in reports if each.broken}
     foreign = {e.machine.member: why for e in reports if (why := identity.refusal(verdict.past.identity, e.line))}
+    if any(each.holds_lease for each in reports):  # in an outage the job trains on, and needs its replacements
+        unable = (each for each in reports if each.folder_trouble)
+        foreign = {
+            e.machine.member: f"it cannot write to the checkpoint folder: {e.folder_trouble}" for e in unable
+        } | foreign
     return {each.machine.member: "" for each in reports if each.leaving} | foreign | _unlike(reports) | broken
 
 

@@ -192,6 +192,10 @@ class Report(NamedTuple):
     """It has a checkpoint folder."""
     entropy: Entropy = ()
     """What it gives to ranks that start before the first plan. Empty: it does not start its ranks itself."""
+    folder_trouble: str = ""
+    """Why this new machine cannot write to the checkpoint folder."""
+    holds_lease: bool = False
+    """It has just renewed its lease there, so the folder has no outage."""
 
 
 class Action(StrEnum):

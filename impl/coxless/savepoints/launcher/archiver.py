@@ -9,7 +9,7 @@ from functools import partial
 
 from coxless.errors import CheckpointError, CoxlessError
 from coxless.protocol.text import printable
-from coxless.savepoints.checkpoints import Folder, catalogue, files
+from coxless.savepoints.checkpoints import Folder
 from coxless.savepoints.checkpoints.ownership import FolderTakenError
 from coxless.savepoints.cluster.planning import Fallback
 from coxless.savepoints.cluster.records import Part, Past
@@ -21,6 +21,7 @@ from coxless.savepoints.lifecycle import effects as do
 from coxless.savepoints.lifecycle import events as on
 from coxless.savepoints.lifecycle.checkpoints import write_of
 from coxless.savepoints.lifecycle.effects import Order, Target
+from coxless.savepoints.lifecycle.evidence import needs_state
 from coxless.savepoints.machine import Saved
 from coxless.savepoints.slots import Base, Reader
 from coxless.stores import activity
@@ -66,6 +67,8 @@ class Archiver:
                 ranks = range(*driver.state.ring.part)
                 encoded = driver.fingerprints.encoded(order.saved.number, ranks)
                 self.spawn(effect, partial(self._add_fingerprints, number, order, ranks, encoded))
+            case do.BeginWrite(number, order) if order.read_only:
+                self.spawn(effect, partial(self._find_newest, number, order))
             case do.BeginWrite(number, order):
                 driver.journal("write", write=number, target=order.target, saved=order.saved, parts=order.parts)
                 self.spawn(effect, partial(self._write, number, order, [driver.held(order.saved)]))
@@ -96,6 +99,9 @@ class Archiver:
         elif effect.backup:
             text = "--grace may run out: the state of step %d is being written to %s. If this launcher is killed, %s"
             logger.warning(text, saved.step, folder, how)
+        elif self._driver.state.ring.vacates:
+            text = "no checkpoint of step %d is known, so its copy stays in %s. Delete it if the job has gone on; or %s"
+            logger.warning(text, saved.step, folder, how)
         elif ranks < saved.ranks:
             text = "%s has %d of the %d ranks of the savepoint of step %d. To go on from that step, %s"
             logger.error(text, folder, ranks, saved.ranks, saved.step, how)
@@ -112,6 +118,12 @@ class Archiver:
             if encoded:
                 self._of(order.target).add_fingerprints(order.saved, ranks, encoded.encode())
         self._driver.dispatch(on.WriteEnded(number))
+
+    def _find_newest(self, number: int, order: Order) -> None:
+        newest = None
+        with suppress(OSError, CoxlessError):  # there is no evidence then
+            newest = self._of(order.target).newest_committed()
+        self._driver.dispatch(on.WriteEnded(number, newest=newest))
 
     def _write(self, number: int, order: Order, held: list[Held]) -> None:
         """held: is emptied, so that the slots are free when the end is reported."""
@@ -193,6 +205,13 @@ class Archiver:
             fallback = fallback._replace(progress=None)
         return fallback._replace(saved=found.saved, name=found.name, parts=parts, entropy=found.entropy)
 
+    def check_shared(self, job: str, progress: Progress) -> None:
+        """Verify that this machine can write to the folder of this job."""
+        folder = self._of(Target.CHECKPOINT)
+        folder.job = job
+        with activity.reported_to(lambda _: progress()):
+            folder.check_shared()
+
     def load(self, task: do.Load, progress: Progress) -> Held:
         """Read parts of a checkpoint. Raises ValueError if it is damaged."""
         driver, folder, held = self._driver, self._of(Target.CHECKPOINT), Held(task.saved, {})
@@ -212,9 +231,9 @@ class Archiver:
         return held
 
     def close(self) -> None:
-        """Delete the backups that are not needed."""
-        for saved in self._discarded:
+        """Delete the backups that the state machine has discarded."""
+        for saved in dict.fromkeys(self._discarded):
             with suppress(OSError, CheckpointError):
-                files.remove(self._rescue.path / catalogue.folder_of(saved))
-                self._rescue.prune_bases()
-                logger.warning("the state is safe, so its copy in %s is deleted", self._name(Target.RESCUE))
+                self._rescue.discard(saved)
+                why = "a checkpoint is at least as new" if needs_state(self._driver.state) else "the job has finished"
+                logger.warning("the copy of step %d in %s is deleted: %s", saved.step, self._name(Target.RESCUE), why)

@@ -95,6 +95,7 @@ class Job(NamedTuple):
             self.line,
             self.entropy,
             settings.resume_from(),
+            *settings.checkpoint_policy(),
         )
 
 

@@ -85,6 +85,8 @@ class Keeper:
             except ValueError as error:  # it still joins, so that the other machines learn of it
                 driver.dispatch(on.Fatal(str(error)))
                 config = job._replace(settings=Settings({})).config(self._elastic, folder.path if folder else None)
+            if folder is not None:
+                folder.keep, folder.keep_every = config.keep or folder.keep, config.keep_every
             is_new = driver.state.ring.phase is Phase.UNPROTECTED
             driver.dispatch(on.Protected(config, started))
             if is_new:
@@ -150,6 +152,7 @@ class Keeper:
             size=start.world_size,
             full_size=job.world_size,
             every=state.config.every,
+            keep_every=state.config.keep_every,
             may_shrink=state.config.limits.least < job.world_size,
             launch=state.ring.past.job,
             restarted=start.restarted,

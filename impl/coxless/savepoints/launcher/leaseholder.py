@@ -1,6 +1,5 @@
 """Keeps a launcher's lease on the checkpoint folder, in a thread that may hang with the file system."""
 
-import json
 import math
 import socket
 import threading
@@ -37,6 +36,7 @@ class Leaseholder:
         """Set on the launcher that takes the folder over for its job."""
         self._written: Lease | None = None
         self._written_at, self._slowest, self._renewals = 0.0, 0.0, 0
+        self._current_until = -math.inf
         self._last_seen: tuple[str, Owner] = ("", Owner())
         """The owner, with the name of the start in which it was read."""
         self._lock, self._closing = threading.Lock(), threading.Event()
@@ -51,6 +51,11 @@ class Leaseholder:
         is_lost = start and start == self._driver.state.ring.name and self.is_foreign(owner)
         return str(owner.taken(self._folder.path)) if is_lost else ""
 
+    @property
+    def is_current(self) -> bool:
+        """Whether the last renewal has succeeded, and the next is not overdue."""
+        return time.monotonic() < self._current_until and self._last_seen[1].job in ("", self._folder.job)
+
     def is_foreign(self, owner: Owner) -> bool:
         """Whether the owner is known to be another job, in another crew."""
         return owner.job not in ("", self._folder.job) and not (owner.crew and owner.crew == self._folder.crew)
@@ -63,8 +68,8 @@ class Leaseholder:
                 raise owner.taken(path)
         self._stage = Stage.ACQUIRING
         try:
-            self._renew()
-            ownership.await_other_leases(path, self._lease(Stage.ACQUIRING), progress)
+            self._renew(at_once=True)
+            ownership.await_other_leases(path, self._lease(Stage.ACQUIRING), progress, self._name)
         except BaseException:
             self._stage = None
             raise
@@ -87,25 +92,28 @@ class Leaseholder:
         stops = state.stop.since < math.inf or state.ring.result is not None
         return self._lease(Stage.STOPPING if stops else self._stage or Stage.RUNNING)
 
-    def _renew(self) -> None:
+    def _renew(self, *, at_once: bool = False) -> None:
         """Write or delete the lease, if that is due. Raises OSError."""
         with self._lock:
             path, wanted, began = self._folder.path, self._wanted(), time.monotonic()
             if wanted is None:
                 if self._written is not None:
-                    files.remove(path / self._name)
+                    files.remove_json(path, self._name)
                 self._written = None
-            elif wanted != self._written or began - self._written_at >= wanted.timeout / _RENEWALS:
+            elif at_once or wanted != self._written or began - self._written_at >= wanted.timeout / _RENEWALS:
                 self._written, self._written_at, self._renewals = wanted, began, self._renewals + 1
                 if wanted.stage is not Stage.ACQUIRING and (start := self._driver.state.ring.name):
                     self._last_seen = start, ownership.read_owner(path)  # it raises if the folder was deleted
-                files.overwrite(path, self._name, json.dumps(wanted._replace(renewals=self._renewals)).encode())
+                ownership.write_lease(path, self._name, wanted._replace(renewals=self._renewals))
+                self._current_until = time.monotonic() + 2 * wanted.timeout / _RENEWALS
                 self._slowest = max(0.99 * self._slowest, time.monotonic() - began)
 
     def _run(self) -> None:
         while not self._closing.wait(_POLL):
-            with suppress(OSError):  # the checkpoints tell of it
+            try:
                 self._renew()
+            except OSError:  # the checkpoints tell of it
+                self._current_until = self._written_at = -math.inf
         for step in (self._mark_the_end, self._renew):
             with suppress(OSError):
                 step()
@@ -117,8 +125,9 @@ class Leaseholder:
         if is_first and (owner := ownership.read_owner(path)).job == self._folder.job:
             ownership.write_owner(path, owner._replace(ended=True))
             leases = [name for name, each in ownership.read_leases(path).items() if each.job == owner.job]
-            for name in (witness.FOLDER, *leases):  # lost machines have left theirs
-                files.remove(path / name)
+            files.remove(path / witness.FOLDER)
+            for name in leases:  # lost machines have left theirs
+                files.remove_json(path, name)
 
     def close(self) -> None:
         """Release the lease."""

@@ -11,6 +11,7 @@ group.py        the ranks' processes: their start, their end, and the blame
 hangs.py        the evidence against each rank, and the deadline of the set-up
 recovery.py     between two starts: report, prepare the plan, vote
 stop.py         SIGTERM, and what fits `--grace`
+evidence.py     the rule for deleting a copy, and for exiting with 0
 ending.py       the last write, and leaving the crew
 tasks.py        the deadlines and interruptions of blocking work
 """

@@ -3,11 +3,13 @@
 import math
 
 from coxless.savepoints import machine
+from coxless.savepoints.cluster.planning import is_whole
 from coxless.savepoints.lifecycle import effects as do
+from coxless.savepoints.lifecycle import rounds
 from coxless.savepoints.lifecycle.effects import Effects, Order, Target
 from coxless.savepoints.lifecycle.events import RoomMeasured, WriteEnded, WriteMoved
 from coxless.savepoints.lifecycle.state import QUICK, Launcher, Phase, Write
-from coxless.savepoints.machine import NEVER, Saved
+from coxless.savepoints.machine import Saved
 
 STALLED = 60.0
 """Seconds without progress, after which a write is given up."""
@@ -20,6 +22,8 @@ _REST = 9
 _LONGEST_REST = 600.0
 _RETRY = 10.0
 """Seconds after a write that has failed."""
+_RETRIES = 2
+"""So often a write is repeated at once after an error, unless it is a periodic one."""
 
 
 def is_due(state: Launcher) -> bool:
@@ -101,14 +105,18 @@ def ended(state: Launcher, event: WriteEnded, out: Effects) -> Launcher:
     state, order, seconds = _changed(state, write.number), write.order, state.now - write.began
     if order.fingerprints or (write.cancelled and event.failure):
         return state
-    if event.failure:
-        return _failed(state, write, event.failure, out)
+    if order.read_only:
+        return _without(state, order).with_checkpoints(complete=event.newest or state.checkpoints.complete)
+    if failure := event.failure or _missing_commit(write, event):
+        if _may_retry(state, order):
+            return state.with_checkpoints(retries=state.checkpoints.retries + 1)
+        return _failed(state, write, failure, out)
+    state = _without(state, order)
     own = state.checkpoints
     held = {each.saved.number for each in state.copies}
     kept = frozenset(each for each in own.written if each[0] is Target.RESCUE or each[1].number in held)
     state = state.with_checkpoints(
         written=kept | {(order.target, order.saved, each) for each in order.parts},
-        order=None if own.order == order else own.order,
         bare=order if order.parts else own.bare,
     )
     if event.location is not None and (order.target is Target.RESCUE or order.saved != own.complete):
@@ -118,19 +126,37 @@ def ended(state: Launcher, event: WriteEnded, out: Effects) -> Launcher:
     for other in running(state):
         if other.order.target is order.target and other.order.saved.tick < order.saved.tick:
             state = cancel(state, other)
+    interval = state.config.checkpoint_interval
     return state.with_costs(write=seconds if order.parts else state.costs.write).with_checkpoints(
         complete=own.complete if event.location is None else order.saved,  # else another machine has the last part
         reached=order.saved.tick,
         failed=False,
-        next_at=state.now + min(_REST * seconds, _LONGEST_REST),
+        next_at=state.now + min(_REST * seconds, _LONGEST_REST) if interval is None else write.began + interval,
     )
+
+
+def _missing_commit(write: Write, event: WriteEnded) -> str:
+    """The failure of a write that has returned without a commit, although it could leave that to no other machine."""
+    order = write.order
+    if event.location is not None or write.cancelled or (order.parts and not is_whole(order.saved, order.parts)):
+        return ""
+    return "the folder does not show all its parts"
+
+
+def _may_retry(state: Launcher, order: Order) -> bool:
+    """Whether to repeat a write that no later one makes up for. At a stop the rescue needs most of the grace."""
+    own, is_early = state.checkpoints, state.now < state.stop.since + state.stop.grace / 4
+    return order == own.order and order.target is Target.CHECKPOINT and own.retries < _RETRIES and is_early
+
+
+def _without(state: Launcher, order: Order) -> Launcher:
+    return state.with_checkpoints(order=None, retries=0) if state.checkpoints.order == order else state
 
 
 def _failed(state: Launcher, write: Write, reason: str, out: Effects) -> Launcher:
     seconds = state.now - write.began
     out.append(do.TellWrite(write.order, seconds, None, reason))
-    if state.checkpoints.order == write.order:
-        state = state.with_checkpoints(order=None)
+    state = _without(state, write.order)
     if write.order.target is Target.RESCUE:
         return state
     return state.with_checkpoints(failed=True, next_at=state.now + max(_RETRY, min(_REST * seconds, _LONGEST_REST)))
@@ -158,6 +184,8 @@ def _patience(state: Launcher, write: Write) -> float:
 def _stalled(state: Launcher, write: Write, limit: float, out: Effects) -> Launcher:
     if write.order.fingerprints:  # a resume then says that it is not checked
         return state
+    if write.order.read_only:
+        return _without(state, write.order)
     if (order := state.checkpoints.order) is not None and order.target is write.order.target and state.leaving:
         state = state.with_checkpoints(order=None)  # there is no time for a second attempt
     return _failed(state, write, f"the folder has not answered for {limit:.0f} s", out)
@@ -168,7 +196,8 @@ def _make_room(state: Launcher, write: Write, out: Effects) -> Launcher:
     own = state.rounds
     if machine.free_slot(own.ledger) != own.ledger.pinned or state.ring.phase is not Phase.TRAINING:
         return state
-    urgent = any(each.asked.final or own.last_from != NEVER for each in own.waiting)
+    urgent = any(rounds.is_irreplaceable(state, each) for each in own.waiting)
+    urgent = urgent and (own.urgent_at < math.inf or not write.order.permanent)
     if urgent and (write.has_room is False or not _is_worth_finishing(state, write)):
         return cancel(state, write)
     if write.has_room is None and (own.waiting or state.now >= own.next_at):
@@ -196,12 +225,14 @@ def _serve(state: Launcher, order: Order, out: Effects) -> Launcher:
     if any(each.order == order and not each.cancelled for each in others):
         return state
     if has(state, order) or set(order.parts) - {*state.parts_of(order.saved), *dict(order.remote)}:
-        return state.with_checkpoints(order=None)
+        return _without(state, order)
     for other in others:
         # A cancelled write gets a moment to delete its files.
         if state.now - (other.moved_at if other.cancelled else other.began) < QUICK:
             return state
         if not other.cancelled and other.order.saved.tick >= order.saved.tick:
+            return state
+        if not other.cancelled and other.order.permanent and not state.leaving and state.rounds.urgent_at == math.inf:
             return state
         if not other.cancelled and not (state.leaving and _is_worth_finishing(state, other)):
             return cancel(state, other)
@@ -224,4 +255,4 @@ def _add_fingerprints(state: Launcher, bare: Order, out: Effects) -> Launcher:
     state = state.with_checkpoints(bare=None)
     if bare.target is Target.CHECKPOINT and state.checkpoints.failed:
         return state
-    return begin(state, bare._replace(fingerprints=True), out)
+    return begin(state, bare._replace(fingerprints=True, permanent=False), out)

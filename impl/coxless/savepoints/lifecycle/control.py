@@ -34,7 +34,7 @@ def halted(state: Launcher, why: Halt) -> Launcher:
     if why.finished:
         state = state.with_ring(ending=Ending(Outcome.FINISHED))
     if (saved := state.rounds.facts.saved) is not None and saved.tick == why.whole:
-        state = state.with_facts(confirmed=True)
+        state = state.with_facts(confirmed=True).with_final(saved if why.finished else None)
     return state if state.ring.halt is not None else state.with_ring(halt=why, halted_at=state.now)
 
 

@@ -27,6 +27,10 @@ class Order(NamedTuple):
     periodic: bool = False
     fingerprints: bool = False
     """Write only the fingerprints of the step after it."""
+    permanent: bool = False
+    """The checkpoint stays for good, so only a stop cancels its write."""
+    read_only: bool = False
+    """Write nothing, and look for the job's newest checkpoint."""
 
 
 # --- At once, under the lock
@@ -151,7 +155,7 @@ class TellRescue:
 
 @message
 class DiscardBackup:
-    """Delete a savepoint from the rescue folder, since it is safe elsewhere."""
+    """Delete a savepoint from the rescue folder, as `evidence` allows."""
 
     saved: Saved
 
@@ -250,7 +254,7 @@ class Vote:
 
     ok: bool
     runs: bool = False
-    """Despite a no, the ranks here go on."""
+    """Despite a no, the ranks here go on. At the job's end: the state is in this machine's rescue folder."""
     number: int | None = None
     """Of the savepoint that a yes commits."""
 
@@ -298,7 +302,11 @@ class SendPlan:
 
 @message
 class CheckFolder:
-    """See that this machine has the same checkpoint folder as the first."""
+    """Verify that this machine can write to the checkpoint folder that the job has taken."""
+
+    job: str
+    joins: bool = False
+    """The job has trained without this machine, so a failure does not end it."""
 
 
 @message

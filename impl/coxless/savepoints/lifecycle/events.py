@@ -10,6 +10,7 @@ from coxless.savepoints.cluster.records import Machine, Plan, Report
 from coxless.savepoints.codec import message
 from coxless.savepoints.entropy import Entropy
 from coxless.savepoints.launcher.faults import Raised
+from coxless.savepoints.machine import Saved
 
 
 class Config(NamedTuple):
@@ -33,6 +34,11 @@ class Config(NamedTuple):
     entropy: Entropy = ()
     """See `Report.entropy`."""
     resume_from: str = ""
+    checkpoint_interval: float | None = None
+    """Seconds from the beginning of one periodic checkpoint to that of the next."""
+    keep: int | None = None
+    keep_every: int | None = None
+    """The period of the permanent checkpoints, in steps."""
 
 
 class RankStatus(NamedTuple):
@@ -322,7 +328,9 @@ class CrewLost:
     reason: str
     superseded: bool = False
     obsolete: bool = False
-    """The others have gone on, so its state is of no use."""
+    """Others seem to have gone on, so it must not write to the checkpoint folder."""
+    finished: bool = False
+    """The store says that they have finished this very job."""
 
 
 # --- The other launchers
@@ -377,7 +385,9 @@ class WriteEnded:
     number: int
     failure: str = ""
     location: str | None = None
-    """Of the checkpoint, if no part of it is missing."""
+    """Of the checkpoint, if the storage has confirmed its commit."""
+    newest: Saved | None = None
+    """What `Order.read_only` has found."""
 
 
 @message

@@ -6,7 +6,18 @@ from coxless.savepoints import machine
 from coxless.savepoints.cluster import planning
 from coxless.savepoints.cluster.notices import Halt
 from coxless.savepoints.cluster.planning import Fallback
-from coxless.savepoints.cluster.records import Absence, Action, Candidate, Copy, Ending, Machine, Outcome, Plan, Report
+from coxless.savepoints.cluster.records import (
+    Absence,
+    Action,
+    Candidate,
+    Copy,
+    Ending,
+    Machine,
+    Outcome,
+    Pause,
+    Plan,
+    Report,
+)
 from coxless.savepoints.entropy import needs_restart
 from coxless.savepoints.lifecycle import checkpoints, commits, control, ending, rounds, tasks
 from coxless.savepoints.lifecycle import effects as do
@@ -70,6 +81,9 @@ def task_ended(state: Launcher, task: CrewTask | None, result: on.TaskResult, ou
             return state.with_costs(size=max(size, state.costs.size))
         case do.Load(name), on.TaskFailed(reason, on.Trouble.DAMAGED):
             state = state.with_ring(damaged=(*state.ring.damaged, (name, reason)))
+        case do.CheckFolder(joins=True), on.TaskFailed(reason):
+            out.append(do.Warn(f"this machine cannot write to the checkpoint folder: {reason}"))
+            state = state.with_ring(folder_trouble=reason)
         case _, on.TaskFailed() as failed:
             state = _failed(state, failed, out)
     return state.with_ring(doomed=True)
@@ -124,6 +138,8 @@ def _report(state: Launcher) -> Report:
     every = f"--savepoint-every {config.every}" if config.every else "no --savepoint-every"
     size = f"a world size of {config.limits.full} (--nnodes times --nproc-per-node)"
     every += f", --resume-from {config.resume_from}" * bool(config.resume_from)
+    policy = {"interval": config.checkpoint_interval, "keep": config.keep, "keep-every": config.keep_every}
+    every += "".join(f", --checkpoint-{name} {value}" for name, value in policy.items() if value is not None)
     fatal = state.fatal or starts.broken * config.alone
     return Report(
         _me(state),
@@ -148,6 +164,7 @@ def _report(state: Launcher) -> Report:
         absence=ring.absence,
         checkpoints=config.checkpoints,
         entropy=config.entropy,
+        folder_trouble=ring.folder_trouble,
     )
 
 
@@ -155,11 +172,19 @@ def _plan(state: Launcher, fallback: Fallback | None) -> Launcher:
     reports, limits = state.ring.reports, state.config.limits
     if state.config.alone:  # no other machine can come
         limits = limits._replace(full=len(state.ranks), join_timeout=0.0, rejoin_timeout=0.0)
-    if (plan := planning.plan(reports, limits, fallback)) is None:
-        return state.with_ring(agenda=(do.OpenFolder(planning.past_of(reports)),))
     pause = max((each.pause for each in reports if each.pause), default=None)
+    if (plan := planning.plan(reports, limits, fallback)) is None:
+        past = planning.past_of(reports)
+        check = [do.CheckFolder(past.job, joins=True)] if _has_to_prove_access(state, pause) else []
+        return state.with_ring(agenda=(*check, do.OpenFolder(past)))  # that would take an empty local folder
     publisher = next((each.machine.member for each in reports if each.pause and each.absence is Absence.NONE), "")
     return state.with_ring(agenda=(do.SendPlan(plan._replace(pause=pause, publisher=publisher)),), reports=())
+
+
+def _has_to_prove_access(state: Launcher, pause: Pause | None) -> bool:
+    """Whether this machine joins a job that has trained. After a failure, the next plan decides."""
+    is_new = state.ring.start is None and pause is not None
+    return state.config.checkpoints and is_new and not state.ring.folder_trouble
 
 
 # --- Following a plan
@@ -175,8 +200,10 @@ def _prepare(state: Launcher, plan: Plan, out: Effects) -> Launcher:
         out.append(do.TellPlan(plan, state.ring.start is None))
         return ending.begin(_blamed(state, plan), plan, me)
     state, agenda = _upload(state, plan, me), list[CrewTask]()
-    if state.config.checkpoints and (plan.checkpoint or (plan.action is Action.START and saved is None)):
-        agenda += [do.CheckFolder()] * (len(plan.machines) > 1)
+    if plan.action in (Action.START, Action.LOAD) and _has_to_prove_access(state, plan.pause):
+        agenda.append(do.CheckFolder(plan.past.job, joins=True))
+    elif state.config.checkpoints and (plan.checkpoint or (plan.action is Action.START and saved is None)):
+        agenda += [do.CheckFolder(plan.past.job)] * (len(plan.machines) > 1)
     if plan.action is Action.START:
         agenda.append(do.Probe(plan.machines))
     if plan.action is Action.COMMIT:
@@ -223,7 +250,7 @@ def _accept(state: Launcher, plan: Plan, out: Effects) -> Launcher:
         state = state.with_starts(failure=None, refusal="")
     out.append(do.TellPlan(plan, ring.start is None))
     if (reason := dict(plan.departures).get(report.machine.member)) is not None:
-        return ending.depart(state, reason, out)
+        return ending.depart(state, reason)
     if plan.action is Action.WAIT:
         return _wait(state, plan, report.machine, out)
     state = _adopt(state, plan, report.machine, out)
@@ -279,6 +306,7 @@ def _begin_start(state: Launcher, plan: Plan, me: Machine, out: Effects) -> Laun
         part=part,
         abort_untold=False,
         cut_for=0.0,
+        folder_trouble="",
     )
     if not plan.rendezvous_port:
         return state.with_group(planned=state.group.phase is not GroupPhase.DOWN)

@@ -15,7 +15,7 @@ from coxless.savepoints.cluster.notices import Request
 from coxless.savepoints.cluster.records import Copy
 from coxless.savepoints.interval import interval
 from coxless.savepoints.lifecycle import effects as do
-from coxless.savepoints.lifecycle.effects import Effects
+from coxless.savepoints.lifecycle.effects import Effects, Order, Target
 from coxless.savepoints.lifecycle.events import Asked, Copied
 from coxless.savepoints.lifecycle.state import QUICK, Costs, Launcher, Phase, RoundFacts, Rounds, Stage, Waiter
 from coxless.savepoints.machine import NEVER, Answer, Saved
@@ -48,6 +48,7 @@ def chosen_interval(state: Launcher, *, restarts: bool = False) -> float:
     costs = state.costs
     cost = usual_pause(costs) + median_low(costs.mirror_costs or [0.0])
     seconds = interval(cost, state.now - costs.began, max(costs.failures, restarts))
+    seconds = min(seconds, state.config.checkpoint_interval or math.inf)  # a checkpoint needs a new savepoint
     return seconds if len(costs.pauses) > 1 else min(seconds, _SECOND_SAMPLE)
 
 
@@ -175,6 +176,11 @@ def _serve(state: Launcher, waiter: Waiter, out: Effects) -> Launcher:
     rank, tick, own = waiter.asked.rank, waiter.asked.tick, state.rounds
     if state.ring.phase is not Phase.TRAINING:
         return _skip(state, waiter, out)
+    if _awaits_permanent(state, waiter):
+        if state.now - waiter.since >= PATIENCE and not waiter.asked.final:
+            text = "the training waits until the last permanent checkpoint is written: raise --checkpoint-keep-every"
+            state = state.once("slow permanent", out, do.Warn(text))
+        return state.with_rounds(waiting=(*own.waiting, waiter))
     if waiter.admitted is None:
         if own.fenced_at is not None or _awaits_checkpoint(state, waiter):
             return state.with_rounds(waiting=(*own.waiting, waiter))
@@ -220,6 +226,19 @@ def _skip(state: Launcher, waiter: Waiter, out: Effects) -> Launcher:
     return state
 
 
+def is_irreplaceable(state: Launcher, waiter: Waiter) -> bool:
+    """Whether no later savepoint makes up for the one that a rank asks for."""
+    return waiter.asked.final or state.rounds.last_from != NEVER or state.is_permanent(waiter.asked.step)
+
+
+def _awaits_permanent(state: Launcher, waiter: Waiter) -> bool:
+    """Whether a permanent checkpoint comes first: any savepoint waits for its write to begin, the next for its end."""
+    order = state.checkpoints.order
+    if order is None or not order.permanent or state.checkpoints.failed or state.rounds.urgent_at < math.inf:
+        return False
+    return state.is_permanent(waiter.asked.step) or all(each.order != order for each in state.checkpoints.writes)
+
+
 def _awaits_checkpoint(state: Launcher, waiter: Waiter) -> bool:
     if waiter.asked.bound is None or state.rounds.urgent_at < math.inf:
         return False
@@ -235,7 +254,7 @@ def _hold(state: Launcher, waiter: Waiter, out: Effects) -> Launcher:
     # The vote on an abort would admit a joiner, and so end the start with neither savepoint.
     if own.urgent_at < math.inf and state.now - facts.whole_at >= QUICK and not state.ring.has_joiner:
         state = fail(state, "the last savepoint needs its slot")
-    if waiter.asked.final or own.last_from != NEVER:  # no later one makes up for it, and a transfer has its deadline
+    if is_irreplaceable(state, waiter):  # a transfer has its deadline
         patience = math.inf if own.ledger.round is None or facts.stage is not Stage.WHOLE else _OVERDUE
     else:
         patience = 0.0 if own.impatient else PATIENCE
@@ -304,6 +323,9 @@ def commit(state: Launcher, step: int, out: Effects) -> Launcher:
         state = state.with_rounds(shifts=tuple((rank, step - facts.step) for rank in range(own.ledger.ranks)))
     saved, pause = facts.saved._replace(step=step), facts.pause + own.fence_wait
     out.append(do.Committed(saved, facts.at, facts.size, pause))
+    if state.is_permanent(step):  # all machines commit it, so they need no notice
+        order = Order(Target.CHECKPOINT, saved, (state.ring.part,), periodic=True, permanent=True)
+        state = state.with_checkpoints(order=order)
     state = state._replace(copies=(Copy(saved, state.parts_of(saved)),), latest=saved)
     state = state.with_costs(pauses=(*costs.pauses[-2:], pause), mirror_costs=(*costs.mirror_costs[-2:], facts.cost))
     return _closed(state, committed=True).with_rounds(

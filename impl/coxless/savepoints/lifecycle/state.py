@@ -252,8 +252,8 @@ class Ring(NamedTuple):
     result: Ending | None = None
     vacates: bool = False
     """The job goes on without this launcher."""
-    obsolete: bool = False
-    """See `CrewLost.obsolete`."""
+    folder_trouble: str = ""
+    """Why this machine, which joins a running job, cannot write to its checkpoint folder."""
     together: bool = False
     """All members end the job."""
 
@@ -311,8 +311,12 @@ class Checkpoints(NamedTuple):
     """The last write, until its fingerprints follow."""
     fingerprinted: tuple[int, ...] = ()
     """The latest savepoints whose next step all ranks here have ended."""
-    interim: Saved | None = None
-    """What has gone to the rescue folder while the job had no quorum."""
+    retries: int = 0
+    """How often `order` has failed."""
+    final: Saved | None = None
+    """The savepoint with which the job ends."""
+    gathered: Saved | None = None
+    """Without a checkpoint folder: what another machine has committed in its rescue folder at the end."""
 
 
 class Stop(NamedTuple):
@@ -370,6 +374,16 @@ class Launcher(NamedTuple):
     def saved_step(self) -> int:
         """The step from which a fault would resume."""
         return self.latest.step if self.latest else 0
+
+    def is_permanent(self, step: int) -> bool:
+        """Whether a savepoint of this step would be the first of a period of `Config.keep_every`."""
+        period = self.config.keep_every
+        return period is not None and self.config.checkpoints and step // period > self.saved_step // period
+
+    def with_final(self, saved: Saved | None) -> Self:
+        """Note a savepoint with which the job ends. The newest counts, even if a later plan has lost it."""
+        known = filter(None, (saved, self.checkpoints.final))
+        return self.with_checkpoints(final=max(known, key=lambda each: each.tick, default=None))
 
     def parts_of(self, saved: Saved) -> tuple[Part, ...]:
         """The parts of a savepoint that are here."""

@@ -4,7 +4,7 @@ import math
 
 from coxless.savepoints.cluster.notices import Halt
 from coxless.savepoints.cluster.records import Ending, Outcome
-from coxless.savepoints.lifecycle import checkpoints, control, ending, rounds
+from coxless.savepoints.lifecycle import checkpoints, control, ending, evidence, rounds
 from coxless.savepoints.lifecycle import effects as do
 from coxless.savepoints.lifecycle.effects import Effects, Target
 from coxless.savepoints.lifecycle.events import Polled
@@ -43,10 +43,11 @@ def give_up(state: Launcher, out: Effects) -> Launcher:
     """End without waiting for the disk or the crew."""
     for write in checkpoints.running(state):
         state = checkpoints.cancel(state, write)
-        if not write.order.fingerprints:
+        if not (write.order.fingerprints or write.order.read_only):
             out.append(do.TellWrite(write.order, state.now - write.began, None, "the launcher was told to end at once"))
     result = state.ring.result or Ending(Outcome.STOPPED)
-    return state.with_checkpoints(order=None, bare=None).with_ring(phase=Phase.LEFT, result=result)
+    state = state.with_checkpoints(order=None, bare=None).with_ring(phase=Phase.LEFT, result=result)
+    return evidence.checked_result(state)
 
 
 def settle(state: Launcher, out: Effects) -> Launcher:

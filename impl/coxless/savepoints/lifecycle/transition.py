@@ -7,6 +7,7 @@ from coxless.savepoints.lifecycle import (
     commits,
     control,
     ending,
+    evidence,
     group,
     hangs,
     recovery,
@@ -18,7 +19,7 @@ from coxless.savepoints.lifecycle import events as on
 from coxless.savepoints.lifecycle.effects import Effects, Join
 from coxless.savepoints.lifecycle.state import GroupPhase, Launcher, Phase
 
-_RULES = (checkpoints.settle, rounds.settle, hangs.settle, stop.settle, tasks.settle, ending.discard_interim)
+_RULES = (evidence.discard_redundant_copies, checkpoints.settle, rounds.settle, hangs.settle, stop.settle, tasks.settle)
 """After each event, these do what the new state and the time call for."""
 _ENDING = (Phase.WRITING, Phase.SECURING, Phase.RESCUING, Phase.LEAVING, Phase.LEFT)
 

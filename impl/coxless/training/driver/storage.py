@@ -19,7 +19,7 @@ from coxless._internal.trees.packing import pack, unpack
 from coxless.errors import CheckpointError
 from coxless.protocol.text import printable
 from coxless.protocol.variables import path_variable
-from coxless.runtime.config import RESCUE
+from coxless.runtime.config import RESCUE, Settings
 from coxless.stores.objects import Url
 from coxless.stores.torch_stores import address, base_of
 from coxless.training.group.crew_interface import CrewLike
@@ -51,6 +51,8 @@ class Storage:
         self._waiting: Callable[[], object] = lambda: getattr(weak(), "send_heartbeat", lambda: None)()
         if saver is not None:
             saver.report, saver.waiting = lambda trouble: _publish(weak(), trouble), self._waiting
+            if Settings().checkpoint_policy() != (None, None, None):
+                logger.warning("DataParallel ignores the --checkpoint-* flags: use its arguments `every` and `keep`")
 
     def save(self, state: Callable[[], Mapping[str, Any]], *, wait: bool = True) -> None:
         """Write a checkpoint now, if there is a folder for them. If that is known to fail, rescue the state."""

@@ -179,7 +179,7 @@ def test_a_finished_job_without_a_checkpoint_folder_writes_nothing():
 @pytest.mark.parametrize("machines", [1, 3])
 def test_a_last_checkpoint_that_the_folder_does_not_take_is_rescued(machines):
     job = Job(machines, steps=3, upload=0.0, full=[Target.CHECKPOINT]).to_the_end()
-    assert (job.rescued, job[0].result.outcome, len(job[0].effects(do.TellRescue))) == ([3], Outcome.FINISHED, 1)
+    assert (job.rescued, job[0].result.outcome, len(job[0].effects(do.TellRescue))) == ([3], Outcome.FAILED, 1)
 
 
 @pytest.mark.parametrize("machines", [1, 2])

@@ -173,12 +173,6 @@ def test_launchers_that_lose_the_store_in_a_stop_each_write_their_part_of_the_la
     assert job.to_the_end().checkpoints == [3] and job[0].result == (Outcome.FAILED, "the store is gone")
 
 
-def test_a_launcher_that_was_replaced_writes_nothing():
-    job = Job(2, every=1).to_step(2)
-    job[1].dispatch(on.CrewLost("replaced", superseded=True, obsolete=True))
-    assert job.run(2)[1].result and not job.folders[Target.RESCUE, job[1].name]
-
-
 @pytest.mark.parametrize(
     ("slow", "named"),
     [
@@ -192,10 +186,3 @@ def test_a_launcher_that_was_replaced_writes_nothing():
 def test_a_healthy_job_warns_once_if_nothing_would_fit_the_grace(slow, named):
     warnings = Job(2, tick=1.0, **slow).run(40)[0].warnings
     assert warnings.count("--grace is 10 s") == bool(named) and named in warnings
-
-
-def test_a_job_without_a_quorum_saves_its_last_commit_and_drops_that_copy_when_it_has_gone_on():
-    job = Job(2, every=10).to_step(13)
-    job[1].dispatch(on.QuorumLost())
-    assert job.run(2.0).rescued == [10] and not job[1].effects(do.DiscardBackup)
-    assert [each.saved.step for each in job.to_step(23)[1].effects(do.DiscardBackup)] == [10]

@@ -8,7 +8,7 @@ from functools import reduce
 
 from coxless.savepoints.cluster.notices import Status
 from coxless.savepoints.cluster.planning import Fallback, Limits
-from coxless.savepoints.cluster.records import Machine
+from coxless.savepoints.cluster.records import Machine, Pause
 from coxless.savepoints.launcher.faults import Raised
 from coxless.savepoints.lifecycle import checkpoints, control, hangs, rounds, tasks
 from coxless.savepoints.lifecycle import effects as do
@@ -61,6 +61,10 @@ class Host:
         self.ranks, self.log, self.alive, self.deaf = [Rank() for _ in range(size)], [], True, False
         self.set_up, self.reading, self.resume, self.place, self.skew = job.set_up, None, 0.0, "", 0
         self.restarts, self.polled, self.task_at, self.copy_failure = [0] * size, {}, 0.0, ""
+        self.fails = self.drops = lambda order: False
+        """Whether a write raises an error, and whether it returns and stores nothing."""
+        self.folder_check = on.TaskDone()
+        """None: it hangs."""
         self.dispatch(on.Protected(job.config, started=False))
 
     def effects(self, kind):
@@ -130,8 +134,8 @@ class Host:
                 return on.Charged(job.backoff if self.restarts[rank] < job.restarts else None)
             case do.MeasureRoom(number, size):
                 return on.RoomMeasured(number, size <= job.room)
-            case do.DiscardBackup():
-                job.folders[Target.RESCUE, self.name].clear()
+            case do.DiscardBackup(saved):
+                job.folders[Target.RESCUE, self.name].pop(saved, None)
             case _ if isinstance(effect, do.CrewTask):
                 self.task_at = job.now if effect is self.state.ring.task else self.task_at
 
@@ -148,12 +152,15 @@ class Host:
             folder = job.folders[order.target, self.name * (order.target is Target.RESCUE)]
             if seconds == STALLS:
                 continue
-            if checkpoints.write_of(self.state, number).cancelled or order.target in job.full:
+            if order.read_only:
+                newest = max(_whole(folder), key=lambda each: each.tick, default=None)
+                done = [self.dispatch(on.WriteEnded(number, newest=newest))]
+            elif checkpoints.write_of(self.state, number).cancelled or order.target in job.full or self.fails(order):
                 done = [self.dispatch(on.WriteEnded(number, "it has failed"))]
             elif job.now < began + seconds + job.mirror * len(order.remote):
                 self.dispatch(on.WriteMoved(number))
             else:
-                folder[order.saved] |= set(() if order.fingerprints else order.parts)
+                folder[order.saved] |= set(() if order.fingerprints or self.drops(order) else order.parts)
                 done = [
                     self.dispatch(on.WriteEnded(number, location="there" if order.saved in _whole(folder) else None))
                 ]
@@ -210,8 +217,13 @@ class Host:
                 return (
                     None if seconds == STALLS else on.TaskMoved() if job.now < self.task_at + seconds else on.TaskDone()
                 )
+            case do.CheckFolder():
+                return self.folder_check
             case do.SendReport(report):
-                job.reports[self] = report._replace(rendezvous_port=1)
+                pause = (start := self.state.ring.start) and Pause(self.state.starts.step, 0.0, 0.0)
+                job.reports[self] = report._replace(
+                    rendezvous_port=1, holds_lease=bool(start) and not job.full, pause=pause
+                )
                 if self is job.members[0] and len(job.reports) == len(job.members):
                     return on.Reported(tuple(job.reports.values()))
                 return job.plan and on.Planned(job.plan)
