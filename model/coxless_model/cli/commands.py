@@ -99,7 +99,7 @@ def check(context: click.Context, /, what: str, **options: Any) -> None:
     counts loop boundaries (3), `--failed-votes` failed copies and rounds that the launcher gives up, and
     `--store-losses` votes that are lost. If no fault is given, two crashes and one of each other fault may happen.
 
-    `mirrors` and `mirrors:GUARD` are savepoints on several machines, one for each rank, with M1 to M11. `--crashes` (2)
+    `mirrors` and `mirrors:GUARD` are savepoints on several machines, one for each rank, with M1 to M12. `--crashes` (2)
     counts lost machines, `--restarts` (1) replacements, `--suspicions` machines that are left behind, `--leaves`
     stops, `--hangs` failed ranks, `--failed-votes` failed copies, `--lost-replies` lost aborts, and `--stalls` waits
     that see no progress.

@@ -27,6 +27,8 @@ _FAULTS_OF_A_MACHINE = {
     "fail_write": "the copy of savepoint {} fails",
     "fail_pull": "its mirror fails",
     "refused": "the machine before it lacks that savepoint",
+    "drop_upload": "the storage drops its write of savepoint {}",
+    "dismiss": "is told that it was replaced, and {} its rescued copy",
     "stall": "its {} stands still",
     "deadline": "gives its {} up at the deadline",
 }

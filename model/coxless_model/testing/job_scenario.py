@@ -64,7 +64,7 @@ class JobScenario:
     """One run of a job with savepoints, which you write call by call. It begins with all machines training.
 
     Each machine has one rank. The job has a checkpoint folder, and goes on with however many machines are left. Each
-    call changes the scenario and returns it, and M1 to M11 are checked after every step. A call that the job cannot
+    call changes the scenario and returns it, and M1 to M12 are checked after every step. A call that the job cannot
     carry out raises ValueError, and leaves the scenario as it was.
 
     Args:

@@ -65,7 +65,8 @@ BOUNDS = {
     "doubt_memory": WAKES_ALONE,
     "look_in_folder": CUT_SHORT,
     "rescue_held": LOSS_IN_A_RESCUE,
-    **dict.fromkeys(("rescue", *GUARD_OF.values()), STALL),
+    "keep_rescued": WAKES_ALONE,
+    **dict.fromkeys(("rescue", "confirm_upload", "confirm_exit", *GUARD_OF.values()), STALL),
 }
 """For the mutants that need more than one loss."""
 OF_THE_PLANNER = (

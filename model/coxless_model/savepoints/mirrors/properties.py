@@ -38,6 +38,12 @@ def after_loss(ghost: Ghost, who: int) -> Ghost:
     return ghost._replace(holders=holders, tolerated=ghost.tolerated - 1)
 
 
+def after_deletion(job: Job, saved: Saved) -> Ghost:
+    if job.checkpoint and job.checkpoint.saved.tick >= saved.tick:
+        return job.ghost
+    return job.ghost._replace(wrong=(("M12", f"the rescued copy of {saved} is deleted, and no checkpoint has it"),))
+
+
 def _restored(job: Job, saved: Saved, machines: Collection[int]) -> Ghost:
     ghost = job.ghost._replace(last=saved, holders=frozenset(machines), tolerated=int(len(machines) > 1))
     for who in set(machines) - set(job.present):  # lost after its vote
@@ -89,7 +95,7 @@ def _flaws(job: Job, plan: Plan) -> Iterator[tuple[str, str]]:
 def with_newest(job: Job, action: Action) -> Job:
     """Keep `ghost.newest` after a step."""
     newest, ring = job.ghost.newest, [job.machines[each] for each in job.ring]
-    if action.name in ("crash", "suspect"):
+    if action.name in ("crash", "suspect", "dismiss"):
         newest = 0
     elif action.name == "write" and all(own.round == action.result and own.phase != FAILED for own in ring):
         newest = ring[0].round
@@ -166,6 +172,16 @@ def _keeps_newest(state: State) -> str | None:
     return dict(job.ghost.wrong).get("M9")
 
 
+def _on_evidence(state: State) -> str | None:
+    """A checkpoint is announced, a rescued copy is deleted, or a job exits with 0, only for a confirmed checkpoint."""
+    job, checkpoint = state.shared, state.shared.checkpoint
+    if checkpoint and checkpoint.torn:
+        return f"the checkpoint of {checkpoint.saved} is announced, and the storage lacks its bytes"
+    if job.success and not (checkpoint and checkpoint.saved.tick >= job.success.tick):
+        return f"the job exits with 0, and no checkpoint has {job.success}"
+    return dict(job.ghost.wrong).get("M12")
+
+
 def no_endless_wait(ticks: int, missing: str) -> Invariant:
     def check(state: State) -> str | None:
         """Each wait either sees progress, or ends at a deadline that names it."""
@@ -185,6 +201,7 @@ def _ended(state: State) -> bool:
 
 
 NO_OLD_MEMORY = _noted("M11", "The memory of machines that were left behind never wins over a newer checkpoint.")
+ON_EVIDENCE = Invariant("M12", _on_evidence)
 INVARIANTS = (
     _noted("M1", "The savepoint that is resumed was committed and is whole, and no member knows of a later such one."),
     _noted("M2", "When a plan to start or to wait counts, each part is on two machines that stay, or on the only one."),
@@ -258,6 +275,8 @@ def situations(machines: int, ticks: int, budgets: Budgets) -> tuple[Situation, 
         ("a hand-over during a mirror", leaves, plans(COMMIT, lambda _, plan: plan.uploads)),
         ("a hand-over through the folder", leaves and crashes, plans(LOAD, is_uploaded)),
         ("a last write during an upload", (leaves or budgets.stalls) and ticks > 1, cancels),
+        ("a dropped upload", budgets.stalls, at("drop_upload", lambda *_: True)),
+        ("a dismissal", crashes and budgets.suspicions, at("dismiss", lambda *_: True)),
         ("a rescue", budgets.stalls, lambda _, __, after: after.shared.rescued is not None),
         *((f"the deadline of a {each}", budgets.stalls, times_out(each)) for each in (PULL, WRITE, KILL, SET_UP)),
     )

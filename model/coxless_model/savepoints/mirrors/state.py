@@ -31,6 +31,9 @@ GUARDS = {
     "kill_deadline": "M10",
     "setup_deadline": "M10",
     "doubt_memory": "M11",
+    "confirm_upload": "M12",
+    "keep_rescued": "M12",
+    "confirm_exit": "M12",
     "follow_no": "L1",
     "repeat_abort": "L1",
 }
@@ -176,7 +179,7 @@ class Budgets(NamedTuple):
     leaves: int = 0
     """A machine gets SIGTERM."""
     stalls: int = 0
-    """A mirror or a write stands still, a set-up hangs, or a rank survives SIGKILL."""
+    """A mirror or a write stands still, the storage drops a write, a set-up hangs, or a rank survives SIGKILL."""
 
 
 class Ghost(NamedTuple):
@@ -227,6 +230,8 @@ class Job(NamedTuple):
     """A write has failed."""
     rescued: Saved | None = None
     outcome: str = ""
+    success: Saved | None = None
+    """The savepoint of a job that exits with 0."""
 
     @property
     def present(self) -> tuple[int, ...]:

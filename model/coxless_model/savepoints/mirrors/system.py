@@ -9,7 +9,7 @@ from itertools import count
 from typing import Any, NamedTuple
 
 from coxless_model.checker.system import ENVIRONMENT, Action, Goal, Invariant, Situation, State, Step
-from coxless_model.savepoints.mirrors import commits, planning, properties, recovery, rescue, waits, writes
+from coxless_model.savepoints.mirrors import commits, evidence, planning, properties, recovery, rescue, waits, writes
 from coxless_model.savepoints.mirrors.state import (
     ABSENT,
     ADMIT,
@@ -42,7 +42,7 @@ from coxless_model.savepoints.mirrors.state import (
 PROTOCOL = "mirrors"
 USUAL_FAULTS = Budgets(crashes=2, restarts=1)
 _FAULTS = ("crash", "suspect", "leave", "fail_rank", "fail_write", "fail_pull", "fail_fetch", "pass_by", "lose_abort")
-_UNPROMISED = frozenset({*_FAULTS, "stall", "admit", "archive", "write_manifest"})
+_UNPROMISED = frozenset({*_FAULTS, "stall", "drop_upload", "dismiss", "admit", "archive", "write_manifest"})
 _AGAINST = frozenset({NO, HALT, ADMIT})
 
 
@@ -68,7 +68,8 @@ class Mirrors(NamedTuple):
 
     @property
     def invariants(self) -> tuple[Invariant, ...]:
-        return (*properties.INVARIANTS, properties.no_endless_wait(self.ticks, self.missing), properties.NO_OLD_MEMORY)
+        no_endless_wait = properties.no_endless_wait(self.ticks, self.missing)
+        return (*properties.INVARIANTS, no_endless_wait, properties.NO_OLD_MEMORY, properties.ON_EVIDENCE)
 
     @property
     def situations(self) -> tuple[Situation, ...]:
@@ -196,6 +197,8 @@ class Mirrors(NamedTuple):
             yield from writes.of_the_first_edition(job, self.missing) if is_needed else ()
             return
         yield from writes.uploads(job, self.missing)
+        yield from evidence.dropped_uploads(job, self.missing)
+        yield from evidence.dismissals(job, self.missing)
         yield from writes.periodic(job) if is_needed or self.budgets.leaves or self.budgets.stalls else ()
 
     def permute_shared(self, shared: Job, perm: tuple[int, ...]) -> Job:
@@ -229,7 +232,9 @@ def _followed(job: Job, plan: Plan, missing: str) -> Job:
     job = job._replace(ghost=properties.after_plan(job, plan))
     if plan.action in ENDINGS:
         rescued = rescue.rescued(job, plan, missing) if rescue.is_needed(job) else None
-        return job._replace(ended=True, outcome=plan.action, rescued=rescued)
+        return job._replace(
+            ended=True, outcome=plan.action, rescued=rescued, success=evidence.success(job, plan, missing)
+        )
     if plan.action != START:
         return job
     # A start's number is used again when nothing refers to it, which merges states.

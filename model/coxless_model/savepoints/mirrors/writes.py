@@ -48,16 +48,20 @@ def uploads(job: Job, missing: str) -> Iterator[Move]:
     for who, own in enumerate(job.machines):
         if not own.writes or own.stalled == WRITE:
             continue
-        after, (write, *queued) = job, own.writes
-        if not is_stored(job, write):
-            others = [each for each in job.stored if each.saved != write.saved]
-            parts = write.parts.union(*(each.parts for each in job.stored if each.saved == write.saved))
-            if len(parts) == write.saved.ranks or missing == "manifest_last":
-                later = tuple(each for each in others if each.saved > write.saved)
-                after = job._replace(stored=later, checkpoint=Copy(write.saved, parts))
-            else:
-                after = job._replace(stored=tuple(sorted((*others, Copy(write.saved, parts)))))
-        yield move(who, "upload", _begin(after, who, tuple(queued)), write.saved.tick)
+        write, *queued = own.writes
+        yield move(who, "upload", _begin(stored(job, write, missing), who, tuple(queued)), write.saved.tick)
+
+
+def stored(job: Job, write: Copy, missing: str) -> Job:
+    """The job after the folder has taken these parts."""
+    if is_stored(job, write):
+        return job
+    others = [each for each in job.stored if each.saved != write.saved]
+    same = next((each for each in job.stored if each.saved == write.saved), write)
+    merged = Copy(write.saved, write.parts | same.parts, torn=write.torn or same.torn)
+    if len(merged.parts) == write.saved.ranks or missing == "manifest_last":
+        return job._replace(stored=tuple(each for each in others if each.saved > write.saved), checkpoint=merged)
+    return job._replace(stored=tuple(sorted((*others, merged))))
 
 
 def of_the_first_edition(job: Job, missing: str) -> Iterator[Move]:

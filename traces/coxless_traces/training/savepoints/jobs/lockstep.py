@@ -5,25 +5,28 @@ names. All else comes from the library: slots, votes, decisions, plans, copies, 
 """
 
 import logging
+import os
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
-from coxless.savepoints.checkpoints import Saved
+from coxless.savepoints.checkpoints import Saved, files
 from coxless.savepoints.checkpoints.catalogue import Step, slots_of
 from coxless.savepoints.checkpoints.files import StoredSlot
 from coxless.savepoints.cluster import notices
 from coxless.savepoints.cluster.planning import Fallback
-from coxless.savepoints.cluster.records import Failure, Report
+from coxless.savepoints.cluster.records import Failure, Outcome, Report
 from coxless.savepoints.lifecycle import checkpoints, tasks
 from coxless.savepoints.lifecycle import effects as do
 from coxless.savepoints.lifecycle import events as on
 from coxless.savepoints.lifecycle.state import GroupPhase, Phase, Stage
+from coxless.stores import disks
 from coxless_model.checker.system import Action, State
-from coxless_model.savepoints.mirrors import rescue
+from coxless_model.savepoints.mirrors import evidence, rescue
 from coxless_model.savepoints.mirrors import state as model
 from coxless_model.savepoints.mirrors.planning import PATIENT, TRIAL
 from coxless_model.savepoints.mirrors.writes import is_stored
@@ -84,7 +87,7 @@ class JobLockstep:
                 self._crash(who)
             elif own != self._before.machines[who] or who == action.rank:
                 self._compare(who, own, job)
-        if action.name == "upload":
+        if action.name in ("upload", "drop_upload"):
             compare("the checkpoint", _newest(self._folder / "checkpoints"), job.checkpoint and job.checkpoint.saved)
 
     def _compare(self, who: int, own: model.Machine, job: model.Job) -> None:
@@ -233,6 +236,26 @@ class JobLockstep:
     def _upload(self, who: int, *_: Any) -> None:
         self._launchers[who].end_write()
 
+    def _drop_upload(self, who: int, *_: Any) -> None:
+        launcher = self._launchers[who]
+        with patch.object(files, "flush", lambda file, _: os.ftruncate(file, 0)), patch.object(disks, "CACHED", 0):
+            while launcher.running_write():
+                launcher.end_write()
+
+    def _dismiss(self, who: int, fate: str, job: model.Job) -> None:
+        launcher = self._launchers[who]
+        launcher.dispatch(on.QuorumLost())
+        while launcher.running_write():
+            launcher.end_write()
+        launcher.dispatch(on.CrewLost("it was replaced", superseded=True, obsolete=True))
+        _end_writes(launcher)
+        self._crash(who)
+        copy = [each for each in self._before.machines[who].copies if each.committed and each.parts][-1]
+        step = copy.saved.tick * _STARTS + copy.saved.start
+        is_kept = len(list(launcher.rescue.glob(f"savepoint-{step:09d}/*/*/part.json"))) == len(copy.parts)
+        if fate == evidence.DELETES or not is_stored(job, copy):  # parts that the folder has need no second copy
+            compare(f"whether machine {who} keeps its rescued copy", is_kept, fate == evidence.KEEPS)
+
     # --- The end of a start
 
     def _await_halt(self, who: int) -> None:
@@ -300,7 +323,7 @@ class JobLockstep:
         reported = leader.node.await_records()
         assert isinstance(reported, on.Reported)
         leader.dispatch(on.Reported(_in_mode(reported.reports, mode, self._size)))
-        if isinstance(leader.state.ring.agenda[0], do.OpenFolder):
+        if isinstance(leader.state.ring.agenda[-1], do.OpenFolder):
             fallback = leader.node.archiver.open(leader.task(do.OpenFolder).past, Fallback(), lambda: None)
             # The model has no error for a folder with parts alone.
             leader.dispatch(on.FolderOpened(fallback._replace(progress=1 if job.progress else None, error="")))
@@ -339,9 +362,16 @@ class JobLockstep:
             self._end_after_a_loss(job)
             return
         _end_writes(leader := self._launchers[job.members[0]])
-        self._round(job.members, ok=True)
         for who in job.members:
-            self._launchers[who].end_idle_writes()
+            launcher = self._launchers[who]
+            vote = self._votes[who] = launcher.task(do.Vote)
+            launcher.driver.journal.vote(launcher.member.iteration, launcher.member.view, vote)
+            compare(f"whether machine {who} finds the state in a folder", vote.ok or vote.runs, True)
+        self._iterate(job.members, ())
+        for who in job.members:
+            self._end_pull(who)
+            _end_writes(self._launchers[who])
+            self._compare_exit(who, job)
             ending = self._launchers[who].task(do.Leave).ending
             compare("the outcome", ending and str(ending.outcome), job.outcome)
             self._launchers[who].driver.journal("left", outcome=job.outcome, cancelled=False)
@@ -349,6 +379,16 @@ class JobLockstep:
         is_written = job.checkpoint and self._before.plan and job.checkpoint.saved == self._before.plan.saved
         if not (job.unwritten and is_written):  # after a failed write the library does not ask that folder again
             compare("the rescued state", _newest(leader.rescue), job.rescued)
+
+    def _compare_exit(self, who: int, job: model.Job) -> None:
+        state, plan = self._launchers[who].state, self._before.plan
+        if plan is None or plan.saved is None:
+            return
+        exits_with_0 = state.ring.result is not None and state.ring.result.outcome is Outcome.FINISHED
+        # After a loss the library is stricter: it remembers a later final savepoint, or has no word of the commit.
+        final = state.checkpoints.final
+        if exits_with_0 or (len(plan.parts) == plan.saved.ranks and not (final and final.tick > plan.saved.tick)):
+            compare(f"whether machine {who} exits with 0", exits_with_0, job.success is not None)
 
     def _end_after_a_loss(self, job: model.Job) -> None:
         """A member is lost after its last vote, while the first one gathers the parts."""
