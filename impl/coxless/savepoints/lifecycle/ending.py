@@ -107,7 +107,7 @@ def task_ended(state: Launcher, task: CrewTask | None, result: on.TaskResult, ou
 def _secured(state: Launcher, plan: Plan, decision: on.Decision, out: Effects) -> Launcher:
     """The first member has voted: yes if the state is where the user wants it, no with `runs` if it is only rescued."""
     view, facts, saved = state.ring.view, state.rounds.facts, plan.saved
-    if not decision.all_run:  # a ring of one has tried both folders
+    if not (decision.committed or decision.all_run):  # a ring of one has tried both folders
         return _rescue(state) if view.members[1:] else state.with_ring(phase=Phase.RESCUING)
     if saved is None:
         return _leave(state)

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 
 import pytest
 from click.testing import CliRunner
@@ -47,6 +48,28 @@ def test_two_of_three_move_the_store_and_train_on_while_their_folder_hangs(machi
     gone.kill()
     survivor.until("2 machines start 2 of 3")
     assert survivor.commits() > survivor.told("job_starting", "position")[-1] > 0
+
+
+@pytest.mark.long
+def test_a_replacement_without_access_is_refused_and_a_job_that_the_bucket_fails_exits_with_1(machines, s3):
+    def serve(request, environ, respond, storage):
+        is_denied = "=reader/" in environ["HTTP_AUTHORIZATION"] or re.search(r"0150/.*rank1\.slot", request)
+        if not (request.startswith("PUT") and is_denied):
+            return storage(environ, respond)
+        respond("403 Forbidden", [])
+        return [b"<Error><Code>AccessDenied</Code><Message>Access Denied</Message></Error>"]
+
+    start = machines.job("paced.py", f"--nnodes 2 --savepoint-every 2 --checkpoint {s3.url}")
+    with s3.intercepted(serve):
+        first, gone = start(0), start(1)
+        first.commits()
+        gone.kill()
+        reader = start(1, AWS_ACCESS_KEY_ID="reader")
+        assert reader.wait() == 1 and "left out: it cannot write to the checkpoint folder" in reader.output
+        (machines.folder / "hurry").touch()
+        for each in (start(1), first):
+            assert each.wait() == 1 and "has not confirmed step 150" in each.output
+    assert (first.rescued / "savepoint-000000150/manifest.json").exists()
 
 
 @pytest.fixture
