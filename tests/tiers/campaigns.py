@@ -35,6 +35,7 @@ class Campaign(NamedTuple):
 
 CAMPAIGNS = {
     "savepoints": Campaign("impl/savepoints/"),
+    "storage": Campaign("impl/savepoints/checkpoints/storage/"),
     "trainers": Campaign("impl/savepoints/front_ends/"),
     "stacks": Campaign("impl/stacks/ impl/adapters/"),
     "tracking": Campaign("impl/tracking/"),
