@@ -124,6 +124,14 @@ def test_the_replay_catches_survivors_that_do_not_write_their_last_commit(librar
     assert "the newest state in a folder" in difference
 
 
+def test_a_commit_that_is_lost_with_all_machines_is_not_archived_by_their_replacement():
+    run = Run(Mirrors(1, 1, Budgets(crashes=2, restarts=1)))
+    start = "plan read_plan vote_ready decide learn write"
+    for name in f"{start} vote_yes decide crash decide {start}".split():
+        run.take(next(each for each in run.options() if each.action.name == name))
+    assert "archive" not in {each.action.name for each in run.options()}
+
+
 @pytest.fixture(scope="module")
 def recorded(library):
     job = JobScenario(3).savepoint().savepoint().lose(1).replace(1).recover().savepoint().finish()

@@ -34,6 +34,8 @@ def periodic(job: Job) -> Iterator[Move]:
     saved, ring = job.ghost.last, [job.machines[each] for each in job.ring]
     if not ring or saved is None or saved.start != job.start or is_stored(job, Copy(saved, frozenset({0}))):
         return
+    if saved not in job.ghost.commits:  # it is lost, and this start has the same number
+        return
     if job.votes[job.ring[0]] or any(
         own.at != TRAINING or own.writes or own.stalled or not own.informed for own in ring
     ):
