@@ -105,6 +105,7 @@ def check(
         suppress_health_check=tuple(HealthCheck),
         verbosity=Verbosity.quiet,  # the error lists the shrunk steps, which say more than the rules
     )
+    machine.seed = seed
     try:
         run_state_machine_as_test(machine if seed is None else hypothesis.seed(seed)(machine), settings=quiet)
     except Exception:
@@ -140,6 +141,7 @@ def state_machine(
 class Machine(RuleBasedStateMachine):
     """One example: run after run, until the rules end or a run fails. `state_machine` binds it to a system."""
 
+    seed: ClassVar[int | None] = None
     first_error: ClassVar[Exception | None] = None
     """What the first failing example has raised."""
     _reported: ClassVar[tuple[Trace, CounterexampleError] | None] = None
@@ -149,7 +151,7 @@ class Machine(RuleBasedStateMachine):
         self._new_run, self._folder, self._reach = new_run, folder, reach
         self._faults = fault_kinds(system)
         self._walk: Walk | None = None
-        self._chance = Random(0)
+        self._chance, self._seeded = Random(0), Random(self.seed or 0)
 
     @property
     def states(self) -> list[State]:
@@ -169,6 +171,8 @@ class Machine(RuleBasedStateMachine):
         self._run(Pace.MIXED, bursts)
 
     def _run(self, pace: Pace, bursts: bytes) -> None:
+        if self.seed is not None and not any(bursts):  # the first example is all zeros: no fault, whatever the seed
+            bursts = self._seeded.randbytes(len(bursts))
         # Most of Hypothesis's examples are an earlier one with one change. Chained seeds make all after it new.
         self._chance.seed(self._chance.randbytes(8) + bursts + pace.name.encode())
         # Two bursts in three name a fault.
