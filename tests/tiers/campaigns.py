@@ -46,7 +46,8 @@ CAMPAIGNS = {
     "training": Campaign("impl/training/ impl/hosts/ releases/distributed/ traces/training/"),
     "releases": Campaign("releases/"),
     "model": Campaign(
-        "model/ traces/training/test_savepoints.py traces/training/test_mirrors.py traces/training/test_jobs.py"
+        "model/ traces/training/test_savepoints.py traces/training/test_mirrors.py traces/training/test_jobs.py "
+        "traces/training/test_repeatable.py"
     ),
     "failover": Campaign("traces/training/test_failover.py impl/launcher/cluster/test_failover.py"),
     "proof": Campaign(
@@ -72,7 +73,11 @@ CAMPAIGNS = {
         commands=(
             "{python} -m coxless hypothesis --seed {seed}",
             "{python} -m coxless hypothesis --seed {seed} --target tcp",
-            "{python} -m coxless hypothesis mirrors --seed {seed}",
+            *(
+                f"{{python}} -m coxless hypothesis {model} --seed {{seed}} {options}"
+                for model in ("savepoints", "mirrors", "failover")
+                for options in ("--max-examples 100", "--max-examples 25 --target tcp")
+            ),
             "{python} -m coxless fuzz --seed {seed} --seconds 30",
             "{python} -m coxless_traces.simulation.campaign --seed {seed} --minutes 5 --out out/bench",
         )
