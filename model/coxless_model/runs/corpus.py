@@ -94,7 +94,8 @@ def shortest(flaw: Flaw) -> itf.TraceFile:
     system = flaw.bounds
 
     def shown(state: State) -> str | None:
-        if not flaw.shows(state) or (flaw.stuck and not stuck(system, state)):
+        # With a fault left over, a shorter run of another flaw could pass for this one.
+        if any(state.shared.budgets) or not flaw.shows(state) or (flaw.stuck and not stuck(system, state)):
             return None
         wrong = (invariant.check(state) for invariant in system.invariants if invariant.id == flaw.property)
         return next(filter(None, wrong), "nothing can happen any more, and the ranks that are left wait for ever")
