@@ -7,9 +7,19 @@ A rank may be lost at any time: it crashes and is started again, or is left behi
 decision, because a connection breaks or the host's store loses its data. There is no bound on faults or iterations.
 """
 
-from collections.abc import Iterator
-from typing import NamedTuple
+from collections.abc import Hashable, Iterator, Mapping
+from typing import Any, NamedTuple
 
+from coxless_model.checker.system import ENVIRONMENT, Action, Goal, Invariant, Situation, State
+
+PROTOCOL = "hosts"
+PROPERTIES = {
+    "H1": ("Each rank trains the iteration that was decided for its host.", "a rank trains without the decision"),
+    "H2": ("An update commits only if the step worked on every rank.", "an update commits after a failed step"),
+    "H3": ("A host holds the state only if each of its ranks does.", "a rank of a holder lacks the state"),
+    "H4": ("After the restart of a rank, its whole host rejoins.", "a new rank trains, and its host has not rejoined"),
+}
+"""What each property asks for, and how it fails."""
 GUARDS = {
     "all_ok": "H2",
     "all_hold": "H3",
@@ -115,7 +125,7 @@ def _round(host: Host, missing: str) -> Step:
 
 
 def broken(host: Host) -> Iterator[str]:
-    """The properties that do not hold. docs/how-to/deploy.md says them in words."""
+    """The properties that do not hold."""
     decided = host.decided
     for rank in host.ranks:
         if rank.at == "train":
@@ -137,3 +147,71 @@ def reachable(ranks: int, missing: str = "") -> set[Host]:
         known |= new
         waiting += new
     return known
+
+
+class Shared(NamedTuple):
+    host: Host
+
+
+class Hosts(NamedTuple):
+    """One host as a system for the checker. See `coxless_model.checker.system.System`."""
+
+    ranks: int = 2
+    missing: str = ""
+    situations: tuple[Situation, ...] = ()
+    goals: tuple[Goal, ...] = ()
+
+    @property
+    def name(self) -> str:
+        return f"{PROTOCOL} without {self.missing}" if self.missing else PROTOCOL
+
+    @property
+    def configuration(self) -> Mapping[str, Any]:
+        return {"protocol": PROTOCOL, "mutant": self.missing, "ranks": self.ranks}
+
+    @property
+    def invariants(self) -> tuple[Invariant, ...]:
+        return tuple(_invariant(name, *words) for name, words in PROPERTIES.items())
+
+    def initial(self) -> State:
+        return State(Shared(Host((Rank(),) * self.ranks)), (None,))
+
+    def fair(self, action: Action) -> Hashable | None:
+        return None if action.name == "lose" else action.rank
+
+    def local_steps(self, rank: int, shared: Shared, local: None) -> tuple[()]:
+        return ()
+
+    def shared_steps(self, shared: Shared) -> Iterator[tuple[Action, Shared]]:
+        for name, rank, reply, after in steps(shared.host, self.missing):
+            yield Action(ENVIRONMENT if rank is None else rank, name, None, _in_words(reply)), Shared(after)
+
+    def permute_shared(self, shared: Shared, perm: tuple[int, ...]) -> Shared:
+        return shared
+
+    def permute_local(self, local: None, perm: tuple[int, ...]) -> None:
+        return local
+
+    def permute_action(self, action: Action, perm: tuple[int, ...]) -> Action:
+        return action
+
+
+def _invariant(name: str, meaning: str, wrong: str) -> Invariant:
+    def check(state: State) -> str | None:
+        return wrong if name in broken(state.shared.host) else None
+
+    check.__doc__ = meaning
+    return Invariant(name, check)
+
+
+def _in_words(reply: object) -> str | None:
+    match reply:
+        case Decision(rejoined=True):
+            return "the host joins"
+        case Decision(_, committed, holds):
+            return f"the update {'commits' if committed else 'aborts'}, {'with' if holds else 'without'} the state"
+        case (ok, holds):
+            return f"the step {'works' if ok else 'fails'}, {'with' if holds else 'without'} the state"
+        case bool():
+            return "yes" if reply else "no"
+    return None

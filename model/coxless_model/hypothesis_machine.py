@@ -8,6 +8,8 @@ A failure is shrunk step by step, by delta debugging. Hypothesis's own shrinker 
 one of them, all later ones take other steps.
 """
 
+import math
+import time
 from collections.abc import Callable
 from functools import partial
 from random import Random
@@ -21,9 +23,8 @@ from hypothesis.stateful import RuleBasedStateMachine, rule, run_state_machine_a
 
 from coxless_model.checker.results import Trace
 from coxless_model.checker.system import State, System
-from coxless_model.savepoints.failover.system import Failover
-from coxless_model.savepoints.mirrors.system import Mirrors
-from coxless_model.spec.environment import Budgets, Hardened
+from coxless_model.registry.lookup import entry_of
+from coxless_model.registry.protocols import EVERY_FAULT as EVERY_FAULT
 from coxless_model.testing.counterexamples import CounterexampleError, Folder, counterexample, folder_named
 from coxless_model.testing.isolation import rare_collections, without_local_constants
 from coxless_model.testing.reach import Reach, count, nothing_yet
@@ -54,12 +55,36 @@ FIND = settings(CI, max_examples=300, phases=(Phase.generate,))
 """For what is known to break: go on until it does."""
 PROFILES = {"ci": CI, "long": LONG}
 
-EVERY_FAULT = {name: 1 for name in Budgets._fields if name not in ("clock_skews", "stale_reads")}
-"""One of each fault that the protocol notices and tolerates."""
 Broken = CounterexampleError
 BURSTS = st.binary(min_size=4, max_size=4)
 """A byte for each burst of a rule, which names its fault. Together they seed the choice of the steps."""
 ORIGIN = "Found by Hypothesis, and shrunk. It need not be the shortest."
+
+
+class _OutOfTime(BaseException):
+    """Ends the search. Hypothesis would take an Exception for a failure of the example."""
+
+
+class Watch:
+    """The time limit of a search, and whom it tells of its progress.
+
+    Args:
+        seconds: How long it may look for a failure. Shrinking one may take as long again.
+        on_progress: Is called between rules, and while a failure is shrunk, with that failure.
+    """
+
+    def __init__(
+        self, seconds: float = math.inf, on_progress: Callable[[Failure | None], None] = lambda _: None
+    ) -> None:
+        self._seconds, self._on_progress = seconds, on_progress
+        self.restart()
+
+    def restart(self) -> None:
+        self._until = time.monotonic() + self._seconds
+
+    def is_over(self, shrinking: Failure | None = None) -> bool:
+        self._on_progress(shrinking)
+        return time.monotonic() >= self._until
 
 
 def own_profile(max_examples: int) -> settings:
@@ -79,6 +104,7 @@ def check(
     seed: int | None = None,
     new_run: Callable[[], Run] | None = None,
     reach: Reach | None = None,
+    watch: Watch | None = None,
 ) -> Reach:
     """Let Hypothesis look for a run that fails, and return what the runs have reached.
 
@@ -89,16 +115,17 @@ def check(
         seed: Makes the same examples again.
         new_run: Begins a run. By default only the model runs.
         reach: Is counted up in place of a new one, for a caller that needs it after a failure too.
+        watch: Limits the time, and reports the progress.
 
     Raises:
         CounterexampleError: A run has failed. It is shrunk and saved.
     """
     reach = reach or nothing_yet(system)
-    machine = state_machine(system, folder_named(folder), new_run, reach)
+    machine = state_machine(system, folder_named(folder), new_run, reach, watch)
     quiet = settings(
         profile,
         phases=[each for each in profile.phases if each in (Phase.reuse, Phase.generate)],
-        stateful_step_count=_rules(system),
+        stateful_step_count=min(max(entry_of(system).rules(system), 12), 500),
         deadline=None,
         print_blob=False,
         report_multiple_bugs=False,
@@ -108,9 +135,11 @@ def check(
     machine.seed = seed
     try:
         run_state_machine_as_test(machine if seed is None else hypothesis.seed(seed)(machine), settings=quiet)
-    except Exception:
+    except (Exception, _OutOfTime):
         # If a failure does not come again, as when the store has died, Hypothesis reports only that it is flaky.
         if (error := machine.first_error) is None:
+            if watch is not None and watch.is_over():  # an example that was cut short may look flaky too
+                return reach
             raise
         if isinstance(error, CounterexampleError):
             error.__traceback__ = None  # the frames of the machine say nothing about the run
@@ -118,22 +147,20 @@ def check(
     return reach
 
 
-def _rules(system: System) -> int:
-    """How many rules an example has: enough for a few runs to their end."""
-    if isinstance(system, Mirrors | Failover):  # a machine takes few steps before it waits for another
-        return min(20 * system.ranks * system.ticks, 500)
-    iterations = system.setting.iterations if isinstance(system, Hardened) else 3
-    return min(max(3 * len(system.initial().ranks) * iterations, 12), 500)
-
-
 def state_machine(
-    system: System, folder: Folder, new_run: Callable[[], Run] | None = None, reach: Reach | None = None
+    system: System,
+    folder: Folder,
+    new_run: Callable[[], Run] | None = None,
+    reach: Reach | None = None,
+    watch: Watch | None = None,
 ) -> type["Machine"]:
     """The state machine of a system. The arguments are those of `check`."""
 
     class Protocol(Machine):
         def __init__(self) -> None:
-            super().__init__(system, folder, new_run or partial(Run, system), reach or nothing_yet(system))
+            super().__init__(
+                system, folder, new_run or partial(Run, system), reach or nothing_yet(system), watch or Watch()
+            )
 
     return Protocol
 
@@ -146,9 +173,9 @@ class Machine(RuleBasedStateMachine):
     """What the first failing example has raised."""
     _reported: ClassVar[tuple[Trace, CounterexampleError] | None] = None
 
-    def __init__(self, system: System, folder: Folder, new_run: Callable[[], Run], reach: Reach) -> None:
+    def __init__(self, system: System, folder: Folder, new_run: Callable[[], Run], reach: Reach, watch: Watch) -> None:
         super().__init__()
-        self._new_run, self._folder, self._reach = new_run, folder, reach
+        self._new_run, self._folder, self._reach, self._watch = new_run, folder, reach, watch
         self._faults = fault_kinds(system)
         self._walk: Walk | None = None
         self._chance, self._seeded = Random(0), Random(self.seed or 0)
@@ -173,6 +200,8 @@ class Machine(RuleBasedStateMachine):
     def _run(self, pace: Pace, bursts: bytes) -> None:
         if self.seed is not None and not any(bursts):  # the first example is all zeros: no fault, whatever the seed
             bursts = self._seeded.randbytes(len(bursts))
+        if self._watch.is_over():
+            raise _OutOfTime
         # Most of Hypothesis's examples are an earlier one with one change. Chained seeds make all after it new.
         self._chance.seed(self._chance.randbytes(8) + bursts + pace.name.encode())
         # Two bursts in three name a fault.
@@ -203,6 +232,9 @@ class Machine(RuleBasedStateMachine):
         # Hypothesis runs a failing example again, and one shrinking serves for both.
         if self._reported is not None and self._reported[0] == failure.trace:
             return self._reported[1]
-        error = counterexample(*in_a_smaller_job(run.system, shrunk(failure, self._new_run)), self._folder, ORIGIN)
+        self._watch.restart()
+        over = partial(self._watch.is_over, failure)
+        system, shorter = in_a_smaller_job(run.system, shrunk(failure, self._new_run, over), over)
+        error = counterexample(system, shorter, self._folder, ORIGIN)
         type(self)._reported = failure.trace, error
         return error

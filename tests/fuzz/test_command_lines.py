@@ -71,7 +71,7 @@ def nothing_lasts(monkeypatch: pytest.MonkeyPatch, tmp_path: Any) -> None:
     monkeypatch.setattr(rendezvous._Node, "arrive", lambda _: 0)
     for name in ("explore", "simulate", "check_liveness"):
         monkeypatch.setattr(model_commands, name, _interrupted)
-    monkeypatch.setattr(model_commands, "fault_scenarios", lambda *_, **__: iter(()))
+    monkeypatch.setattr("coxless_model.runs.random_faults.fault_scenarios", lambda *_, **__: iter(()))
     monkeypatch.setattr(ThreadingHTTPServer, "serve_forever", _interrupted)
     monkeypatch.setattr(corpus, "entries", lambda: ())
     monkeypatch.setattr(itf, "read", cache(itf.read))  # `trace --list` reads all named traces

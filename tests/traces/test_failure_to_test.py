@@ -188,7 +188,7 @@ def test_a_trace_with_many_ranks_leads_only_to_what_takes_it():
         ("fuzz --seconds nan", "'nan' is not a number"),
         ("check drawn --ranks 1", "ranks is 1: give 2 or more"),
         ("check -o file/below", "is no folder that can be written to"),
-        ("trace --kind crash --ranks 2 -o file/below", "cannot be written"),
+        ("trace --kind crash --ranks 2 -o file/below", "is no folder that can be written to"),
         ("trace --kind store-losses", "did you mean store_loss?"),
         ("check --property deadlok", "did you mean deadlock?"),
         ("cover --action arive", "did you mean arrive"),

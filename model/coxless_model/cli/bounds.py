@@ -1,38 +1,38 @@
 """Which system a command is about: the options for its bounds and faults, and the names of the mutants."""
 
+import inspect
 from collections.abc import Callable
 from typing import Any
 
 import click
 
 from coxless_model.checker.system import System
-from coxless_model.cli.values import COUNT, POSITIVE
+from coxless_model.cli.next_commands import command_line
+from coxless_model.cli.values import COUNT, POSITIVE, Real
+from coxless_model.registry.entry import Bounds, Entry
+from coxless_model.registry.lookup import MODELS, Subject, subject_named, taken_by
 from coxless_model.runs import names
-from coxless_model.runs.configuration import BUDGETS, configured, protocols
-from coxless_model.runs.configuration import configuration as configuration_of
-from coxless_model.savepoints.failover.system import PROTOCOL as FAILOVER
-from coxless_model.savepoints.mirrors.state import EDITION
-from coxless_model.savepoints.mirrors.system import PROTOCOL as MIRRORS
-from coxless_model.savepoints.mirrors.waits import GUARD_OF
-from coxless_model.savepoints.system import PROTOCOL as SAVEPOINTS
+from coxless_model.runs.configuration import BUDGETS, protocols
 from coxless_model.spec.mutants import EQUIVALENT, MUTANTS, Mutant, by_name
 
 GUARDS = {name: each.guard for each in (*MUTANTS, *EQUIVALENT) for name in (each.guard, each.name)}
 FAULTS = (*dict.fromkeys(budget for budgets in BUDGETS.values() for budget in budgets), "stalls")
-USUAL = {"drawn": {"crashes": 1}, "hardened": {"crashes": 1, "restarts": 1}, "two-phase-commit": {}}
-"""The faults that happen when none are asked for."""
-_FAULTS_OF = {
-    **{guard: {"stalls": 1} for guard in (*GUARD_OF.values(), "rescue", "await_final")},
-    **{guard: {"leaves": 1, "crashes": 1} for guard in ("look_in_folder", "keepers_stay", "leave_last")},
-    **{guard: {"suspicions": 1} for guard in ("only_committed", "detach_slots")},
-    **{guard: {"failed_votes": 1, "lost_replies": 1} for guard in ("same_tick", "repeat_abort")},
-    "rescue_held": {"stalls": 1, "crashes": 1},
-    "doubt_memory": {"suspicions": 1, "crashes": 1},
-    "others_too_few": {"link_faults": 1, "restarts": 1},
-    "stay_to_vote": {"leaves": 1},
-    "follow_no": {"hangs": 1},
+SIZES = ("ranks", "iterations", "min_ranks", "lag")
+JOB_HELP = {
+    "machines": "The machines of a job, each with one rank.",
+    "ballots": "How many ballots may begin.",
+    "losses": "A machine is lost with its memory.",
+    "replacements": "A new machine comes.",
+    "stops": "A machine gets SIGTERM.",
+    "cuts": "Links are cut, and may heal.",
+    "rank_failures": "The rank of a machine fails.",
+    "freezes": "A machine freezes, and may thaw.",
+    "failed_copies": "A copy of a savepoint fails, or its round is given up.",
+    "lost_aborts": "Some machines miss an abort.",
+    "lost_votes": "A yes for a savepoint ends as not committed.",
 }
-"""The same for the mutants of savepoints, mirrors and failover that the usual faults do not show."""
+"""The models' own words for their bounds. Each is an option too."""
+_RANKS = click.IntRange(1, 8)
 FAULT_HELP = {
     "crashes": "A process ends between two steps.",
     "restarts": "A crashed rank starts again.",
@@ -77,10 +77,41 @@ def bounds(command: Callable[..., Any]) -> Callable[..., Any]:
     command = click.option(
         "--min-ranks", type=POSITIVE, default=None, help="The job stops with fewer ranks.  [default: 1]"
     )(command)
-    command = click.option("--iterations", type=POSITIVE, default=None, help="[default: 2, or the mutant's]")(command)
-    return click.option("--ranks", type=click.IntRange(1, 8), default=None, help="[default: 2, or the mutant's]")(
+    command = click.option("--iterations", type=POSITIVE, default=None, help="[default: the model's or mutant's own]")(
         command
     )
+    return click.option("--ranks", type=_RANKS, default=None, help="[default: the model's or mutant's own]")(command)
+
+
+def job_bounds(command: Callable[..., Any]) -> Callable[..., Any]:
+    """The same options in the words of the models of jobs."""
+    for term, meaning in reversed(JOB_HELP.items()):
+        users = {each.name: bound for each in MODELS.values() for bound, word in each.terms.items() if word == term}
+        kind = _RANKS if "ranks" in users.values() else POSITIVE if "iterations" in users.values() else COUNT
+        same = " and ".join(f"{flag(bound)} of {name}" for name, bound in users.items())
+        command = click.option(flag(term), type=kind, default=None, help=f"{meaning} The same as {same}.")(command)
+    return command
+
+
+def model_argument(command: str) -> Callable[..., Any]:
+    """The argument that names one of the models that the command takes, and its paragraph of the help."""
+    known = ", ".join(f"`{each.name}`" for each in taken_by(command))
+    paragraph = f"MODEL is one of {known}. The first is the default. `coxless mutants --list` has the mutants."
+
+    def decorated(function: Callable[..., Any]) -> Callable[..., Any]:
+        summary, _, rest = inspect.cleandoc(function.__doc__ or "").partition("\n\n")
+        function.__doc__ = f"{summary}\n\n{paragraph}\n\n{rest}"
+        return click.argument("what", metavar="[MODEL|MUTANT]", default="hardened")(function)
+
+    return decorated
+
+
+def seconds_option(meaning: str = "Stop the search after so many seconds.") -> Callable[..., Any]:
+    return click.option("--max-seconds", "--seconds", "seconds", type=Real(0), help=meaning)
+
+
+def flag(bound: str) -> str:
+    return f"--{bound.replace('_', '-')}"
 
 
 def spelled(what: str) -> str:
@@ -89,57 +120,47 @@ def spelled(what: str) -> str:
     return (names.find(first, (*protocols(), *GUARDS)) or first) + colon + mutant
 
 
-def system_asked_for(what: str, options: dict[str, Any]) -> System:
-    """The system that the arguments ask for; a usage error says what is wrong with them."""
-    what = spelled(what)
-    given = {fault: options[fault] for fault in FAULTS if options[fault] is not None}
-    bounds: dict[str, Any] = {
-        name: options[name] for name in ("ranks", "iterations", "min_ranks", "lag") if options[name] is not None
-    }
-    if _is_foreign(what):
-        protocol, _, mutant = what.partition(":")
-        configuration = {"protocol": protocol, "mutant": mutant, **bounds, "budgets": given}
-        if protocol == MIRRORS:
-            configuration["edition"] = EDITION
-        if protocol == FAILOVER and mutant:
-            configuration = {"ranks": 2, "iterations": 3} | configuration
-        if not given and protocol in (MIRRORS, SAVEPOINTS, FAILOVER) and (guard := names.find(mutant, _FAULTS_OF)):
-            configuration["budgets"] = _FAULTS_OF[guard]
-    elif what in BUDGETS:
-        given = given or dict(USUAL[what])
-        bounds = {"ranks": 2, "iterations": 2} | bounds
-        if what == "hardened":
-            # One for each process that may have to found the job, so that founding never hangs for want of time.
-            given.setdefault(
-                "join_timeouts", bounds["ranks"] + given.get("restarts", 0) + given.get("second_processes", 0)
-            )
-        if what == "two-phase-commit":
-            del bounds["iterations"]
-        configuration = {"protocol": what, **bounds, "budgets": given}
-    else:
-        usual = configuration_of(mutant_named(what).system)
-        configuration = {**usual, **bounds, "budgets": given or usual["budgets"]}
-    if options["beyond"]:
-        configuration["beyond"] = True
+def subject_for(command: str, what: str) -> Subject:
+    """The model or mutant that is named. If the command does not take it, the usage error names those that do."""
     try:
-        return configured(configuration)
+        subject = subject_named(what)
     except ValueError as error:
         raise click.UsageError(str(error)) from None
+    if command not in subject.model.commands:
+        takes = ", ".join(each.name for each in taken_by(command))
+        searches = [each for each in ("check", "hypothesis", "fuzz") if each in subject.model.commands]
+        lines = "".join(f"\n  {command_line([each, subject.name])}" for each in searches)
+        raise click.UsageError(f"`{command}` takes {takes}, and not {subject.name!r}. Run instead:{lines}")
+    return subject
 
 
-def _is_foreign(what: str) -> bool:
-    """Whether it is a system of another package, such as `training`, or a mutant of one."""
-    return what.partition(":")[0] in set(protocols()) - BUDGETS.keys()
+def bounds_given(model: Entry, options: dict[str, Any]) -> Bounds:
+    """The bounds among the options, in either spelling. Raises a usage error."""
+    given = {name: options[name] for name in (*SIZES, *FAULTS) if options.get(name) is not None}
+    bound_of = {term: bound for bound, term in model.terms.items()}
+    for term in (each for each in JOB_HELP if options.get(each) is not None):
+        if term not in bound_of:
+            users = " or ".join(each.name for each in MODELS.values() if term in each.terms.values())
+            raise click.UsageError(f"{model.name} has no {flag(term)}: leave it out, or name the model {users}")
+        if given.setdefault(bound_of[term], options[term]) != options[term]:
+            raise click.UsageError(f"{flag(term)} and {flag(bound_of[term])} mean the same for {model.name}: give one")
+    sizes = {name: given.pop(name) for name in SIZES if name in given}
+    return Bounds(sizes | ({"beyond": True} if options.get("beyond") else {}), given)
 
 
-def needs_liveness(what: str) -> bool:
-    """Whether a plain `coxless check` of this has to look at fair runs, too."""
-    return what not in BUDGETS and not _is_foreign(what) and mutant_named(what).liveness
+def system_for(command: str, subject: Subject, options: dict[str, Any]) -> System:
+    """The system that the options ask for, with the command's defaults. Raises a usage error."""
+    model = subject.model
+    try:
+        return model.system_for(command, subject.guard, bounds_given(model, options))
+    except ValueError as error:
+        wrong, knows, known = str(error).partition("; it knows ")
+        options_known = (model.term(each) for each in known.split(", ") if each in (*SIZES, *FAULTS))
+        raise click.UsageError(wrong + knows + (", ".join(options_known) if model.terms else known)) from None
 
 
 def mutant_named(name: str) -> Mutant:
-    found = names.find(name, GUARDS)
-    if found is None:
-        advice = names.advice(name, (*protocols(), *GUARDS.values()), "`coxless mutants --list` lists the mutants")
-        raise click.UsageError(f"unknown protocol or mutant {name!r:.200}; {advice}")
-    return by_name(found)
+    """A mutant of the protocol, for `prove`."""
+    if guard := subject_for("prove", name).guard:
+        return by_name(guard)
+    raise click.UsageError(f"{name!r:.200} names no guard: `coxless mutants --list hardened` lists them")

@@ -6,43 +6,56 @@ found nothing, which proves nothing).
 
 import json
 import re
-import sys
 import warnings
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
 import click
-from rich.console import Console
-from rich.progress import Progress as Bar
-from rich.progress import SpinnerColumn, TextColumn
 
 from coxless_model.checker.liveness import LivenessResult, check_liveness
-from coxless_model.checker.results import Limits, Progress, Result, Trace, Verdict
+from coxless_model.checker.results import Limits, Result, Trace, Verdict
 from coxless_model.checker.search import DEADLOCK, explore, goal_of
 from coxless_model.checker.simulation import simulate
 from coxless_model.checker.symmetry import NotSymmetric
 from coxless_model.checker.system import System
 from coxless_model.cli import report
-from coxless_model.cli.bounds import bounds, mutant_named, needs_liveness, spelled, system_asked_for
+from coxless_model.cli.bounds import (
+    bounds,
+    bounds_given,
+    job_bounds,
+    model_argument,
+    seconds_option,
+    spelled,
+    subject_for,
+    system_for,
+)
 from coxless_model.cli.next_commands import as_given, command_line, next_commands
+from coxless_model.cli.progress import of_states, progress
 from coxless_model.cli.scope import Judged, bounds_of, judged, scope
-from coxless_model.cli.trace_files import WrongInput, about_saved, output_option, save_counterexamples
-from coxless_model.cli.values import POSITIVE, Name, Real
+from coxless_model.cli.trace_files import (
+    WrongInput,
+    about_saved,
+    mutant_trace,
+    names_a_file,
+    output_option,
+    save_counterexamples,
+)
+from coxless_model.cli.values import POSITIVE, Name
+from coxless_model.registry.entry import Entry
+from coxless_model.registry.lookup import PROTOCOL, Subject, taken_by
 from coxless_model.runs import claims, corpus, itf
 from coxless_model.runs.mutant_runs import MutantResult, check_mutant, unrolled
 from coxless_model.runs.names import advice, find
 from coxless_model.runs.opening import named_traces
-from coxless_model.runs.random_faults import ATTEMPTS, KINDS, NO_RECOVERY, fault_scenarios
-from coxless_model.spec.mutants import EQUIVALENT, MUTANTS
+from coxless_model.runs.random_faults import ATTEMPTS, NO_RECOVERY
+from coxless_model.spec.mutants import EQUIVALENT
 
 EXIT = {Verdict.HOLDS: 0, Verdict.VIOLATED: 1, Verdict.UNDETERMINED: 3}
 VERDICT = {code: str(verdict) for verdict, code in EXIT.items()}
-DRAWN_PROMISES = ("S1", "S2", "S3")
 MOST_STEPS = 10_000
 """Of a random run: its trace has to stay within the size that can be read."""
-Progressing = Callable[[Progress], None] | None
+KINDS = tuple(dict.fromkeys(kind for model in taken_by("trace") for kind in model.fault_kinds()))
 
 
 def _deprecated(context: click.Context, option: click.Parameter, value: object) -> None:
@@ -53,10 +66,9 @@ def _deprecated(context: click.Context, option: click.Parameter, value: object) 
 
 
 @click.command()
-@click.argument(
-    "what", metavar="[drawn|hardened|training|savepoints|mirrors|failover|two-phase-commit|MUTANT]", default="hardened"
-)
+@model_argument("check")
 @bounds
+@job_bounds
 @click.option(
     "--symmetry/--no-symmetry", default=True, help="Treat ranks as interchangeable (safety only).  [default: on]"
 )
@@ -64,13 +76,14 @@ def _deprecated(context: click.Context, option: click.Parameter, value: object) 
 @click.option("--liveness", is_flag=True, help="Also check L1 and L2 on every fair run. Needs more time and memory.")
 @click.option("--property", "properties", multiple=True, help="Check only this property. May be repeated.")
 @click.option("--max-states", type=click.IntRange(1))
-@click.option("--max-seconds", type=Real(0))
+@seconds_option()
 @click.option("--max-memory", type=click.IntRange(1), metavar="MIB")
 @click.option(
     "--simulate", "walks", type=click.IntRange(1), metavar="N", help="Take N random walks instead of the full search."
 )
 @click.option(
     "--length",
+    "--steps",
     type=click.IntRange(1, MOST_STEPS),
     default=1000,
     show_default=True,
@@ -84,8 +97,8 @@ def _deprecated(context: click.Context, option: click.Parameter, value: object) 
 def check(context: click.Context, /, what: str, **options: Any) -> None:
     """Search all states of a protocol and check its properties.
 
-    The argument is `hardened` (the protocol of the library, the default), `drawn` (the naive protocol, which fails),
-    the name of a mutant, or `two-phase-commit` (to test the checker). If no fault is given, one rank may crash (and
+    `hardened` is the protocol of the library, `drawn` the naive protocol, which fails, and `two-phase-commit` tests the
+    checker. If no fault is given, one rank may crash (and
     restart, in the hardened protocol). A violation is printed with a shortest run that leads to it. The run is saved as
     a trace, for `coxless picture`, `coxless replay` and `coxless explore`.
 
@@ -95,34 +108,32 @@ def check(context: click.Context, /, what: str, **options: Any) -> None:
     If no fault is given, any one may happen. There `--crashes` counts SIGTERM too, and `--failed-votes` counts
     exceptions and failed collectives, transfers and saves. Its traces have no store, so only `replay` opens them.
 
-    `savepoints` is the model of savepoints, with P1 to P6; `savepoints:GUARD` is one of its mutants. `--iterations`
-    counts loop boundaries (3), `--failed-votes` failed copies and rounds that the launcher gives up, and
-    `--store-losses` votes that are lost. If no fault is given, two crashes and one of each other fault may happen.
+    `savepoints` is the model of one machine's savepoints, with P1 to P6. `--iterations` counts loop boundaries (3). If
+    no fault is given, two crashes, a failed copy and a lost vote may happen.
 
-    `mirrors` and `mirrors:GUARD` are savepoints on several machines, one for each rank, with M1 to M12. `--crashes` (2)
-    counts lost machines, `--restarts` (1) replacements, `--suspicions` machines that are left behind, `--leaves`
-    stops, `--hangs` failed ranks, `--failed-votes` failed copies, `--lost-replies` lost aborts, and `--stalls` waits
-    that see no progress.
+    `mirrors` is a job on 2 machines, with the properties M1 and up. If no fault is given, two losses and a replacement
+    may happen. A cut leaves one machine behind.
 
-    `failover` and `failover:GUARD` are the moves of the store among 3 machines, with F1 to F4, for each MIN of
-    `--nnodes`, with and without a checkpoint folder. `--iterations` counts ballots, `--link-faults` (1) cuts and
-    partitions, `--hangs` frozen machines, `--leaves` drained ones, and `--restarts` replacements and spares.
+    `failover` has the moves of the store among 3 machines, with F1 to F4, for each MIN of `--nnodes`, with and without
+    a checkpoint folder. If no fault is given, one cut may happen: of a link, or any partition.
+
+    `hosts` is one host in a crew of hosts, with H1 to H4. `MODEL:GUARD` is a mutant of any of these.
 
     Exit code: 0 all properties hold, 1 violated, 2 wrong usage, 3 undetermined: a limit or Ctrl-C came first.
     """
-    what = spelled(what)
-    system = system_asked_for(what, options)
-    limits = Limits(options["max_states"], options["max_seconds"], _mebibytes(options["max_memory"]))
+    subject = subject_for("check", what)
+    what, system = spelled(what), system_for("check", subject, options)
+    limits = Limits(options["max_states"], options["seconds"], _mebibytes(options["max_memory"]))
     asked = tuple(_property(what, system, name) for name in options["properties"])
     goals = {goal.id for goal in system.goals}
-    # Everything that is asked for by name, or for the drawn protocol one counterexample of each of its promises.
-    each = what == "drawn" and not asked
-    safety = tuple(asked) or ((*DRAWN_PROMISES, DEADLOCK) if each else None)
-    fair = options["liveness"] or bool(goals & set(asked)) or needs_liveness(what)
+    each = bool(subject.model.flaws) and not asked
+    safety = asked or subject.model.flaws or None
+    fair = options["liveness"] or bool(goals & set(asked)) or bool(subject.mutant and subject.mutant.liveness)
     result = lively = None
     stopped = ""
     try:
-        with _progress() as on_progress:
+        with progress() as show:
+            on_progress = of_states(show)
             if options["walks"]:
                 result = simulate(
                     system,
@@ -142,6 +153,8 @@ def check(context: click.Context, /, what: str, **options: Any) -> None:
                     every_property=each,
                     on_progress=on_progress,
                 )
+            if limits.seconds is not None:  # the two searches share the time
+                limits = limits._replace(seconds=round(max(limits.seconds - result.seconds, 0), 1))
             lively = check_liveness(system, asked or None, limits=limits, on_progress=on_progress) if fair else None
     except NotSymmetric as error:
         raise click.UsageError(f"{error}; use --no-symmetry") from None
@@ -221,14 +234,12 @@ def _code(result: Result, lively: LivenessResult | None) -> int:
 def _show(
     system: System, result: Result, lively: LivenessResult | None, properties: Sequence[Judged], *, actions: bool
 ) -> None:
-    meanings = {goal.id: goal.meaning for goal in system.goals} | {each.id: each.meaning for each in system.invariants}
     for found in result.counterexamples:
-        named = goal_of(system, found)
-        report.to_console(report.counterexample(named, meanings.get(named.property, "")))
+        report.to_console(report.counterexample(system, goal_of(system, found)))
         click.echo()
     if lively is not None:
         for lasso in lively.lassos:
-            report.to_console(report.lasso(lasso, meanings.get(lasso.goal, "")))
+            report.to_console(report.lasso(system, lasso))
             click.echo()
     if actions:
         report.to_console(report.actions_taken(result))
@@ -239,49 +250,32 @@ def _show(
     report.to_console(scope(system, properties))
 
 
-@contextmanager
-def _progress() -> Iterator[Progressing]:
-    """A line with states, depth, rate and memory, if somebody is there to see it."""
-    if not sys.stderr.isatty():
-        yield None
-        return
-    columns = (SpinnerColumn(), TextColumn("{task.description}"))
-    with Bar(*columns, console=Console(stderr=True), transient=True) as bar:
-        line = bar.add_task("")
-
-        def show(progress: Progress) -> None:
-            rate = progress.states / max(progress.seconds, 0.01)
-            bar.update(
-                line,
-                description=f"{progress.states} states, depth {progress.depth}, {progress.waiting} waiting, "
-                f"{rate:.0f} states/s, {progress.memory >> 20} MiB",
-            )
-
-        yield show
-
-
 @click.command()
-@click.argument("names", nargs=-1, metavar="[MUTANT]...")
-@click.option("--max-seconds", type=Real(0), help="For each mutant.")
+@click.argument("names", nargs=-1, metavar="[MODEL|MUTANT]...")
+@seconds_option("Stop the search of each mutant after so many seconds.")
 @click.option("--max-memory", type=click.IntRange(1), metavar="MIB")
 @click.option("--list", "only_list", is_flag=True, help="List the mutants without checking them.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @click.pass_context
 def mutants(context: click.Context, /, names: tuple[str, ...], only_list: bool, as_json: bool, **options: Any) -> None:
-    """Remove the guards of the hardened protocol, one at a time, and check that each mutant violates a property.
+    """Remove the guards of a model, one at a time, and check that each mutant violates a property.
+
+    The models are `hardened` (the default), `savepoints`, `mirrors`, `failover` and `hosts`. Without a name, --list has
+    the mutants of them all. `--list training` has those of the training machine, for `coxless check`.
 
     Exit code: 0 every mutant is killed, except those listed as equivalent; 1 a mutant survives, or an equivalent one is
     killed; 2 wrong usage; 3 a limit was reached.
     """
-    chosen = tuple(map(mutant_named, names)) or (*MUTANTS, *EQUIVALENT)
     if only_list:
-        report.to_console(report.mutant_list(chosen))
+        _list_mutants([subject_for("check", name) for name in names] or [*map(Subject, taken_by("mutants"))])
         return
-    limits = Limits(seconds=options["max_seconds"], memory=_mebibytes(options["max_memory"]))
+    subjects = [subject_for("mutants", name) for name in names] or [Subject(PROTOCOL)]
+    chosen = [each for model, guard in subjects for name, each in model.mutants().items() if guard in ("", name)]
+    limits = Limits(seconds=options["seconds"], memory=_mebibytes(options["max_memory"]))
     results: list[MutantResult] = []
-    with Bar(console=Console(stderr=True), transient=True, disable=not sys.stderr.isatty()) as bar:
-        for each in bar.track(chosen):
-            results.append(check_mutant(each, limits))
+    with progress() as show:
+        for number, each in enumerate(chosen, start=1):
+            results.append(check_mutant(each, limits, of_states(show, f"{each.guard} ({number} of {len(chosen)}): ")))
     survivors = [
         each.mutant.guard for each in results if each.verdict is Verdict.HOLDS and each.mutant not in EQUIVALENT
     ]
@@ -302,7 +296,15 @@ def mutants(context: click.Context, /, names: tuple[str, ...], only_list: bool, 
     context.exit(code)
 
 
+def _list_mutants(subjects: Sequence[Subject]) -> None:
+    for model in dict(subjects):
+        guards = [guard for guard in model.guards() if {(model, ""), (model, guard)} & {*subjects}]
+        report.to_console(report.mutant_list(model, guards) if guards else f"{model.name} has no mutants")
+        click.echo()
+
+
 @click.command()
+@model_argument("trace")
 @click.option(
     "--corpus",
     "folder",
@@ -317,52 +319,65 @@ def mutants(context: click.Context, /, names: tuple[str, ...], only_list: bool, 
     "kinds",
     multiple=True,
     type=Name("fault", KINDS),
-    help="Generate random runs with this fault. May be repeated.",
+    metavar="FAULT",
+    help="Generate random runs with this fault. May be repeated. "
+    + " ".join(f"{each.name}: {', '.join(dict.fromkeys(each.fault_kinds().values()))}." for each in taken_by("trace")),
 )
 @click.option(
     "--length",
+    "--steps",
     type=click.IntRange(1, MOST_STEPS),
     default=60,
     show_default=True,
-    help="Maximum number of steps.",
+    help="Maximum number of steps. Without it, the run of a job goes on to its end.",
 )
 @click.option("--seed", type=int, default=0, show_default=True)
 @click.option("--count", type=click.IntRange(1, ATTEMPTS), default=1, show_default=True, help="How many runs.")
 @click.option("--ranks", type=click.IntRange(1, 8), default=3, show_default=True)
 @click.option("--iterations", type=POSITIVE, default=3, show_default=True)
-@click.option(
-    "--output",
-    "-o",
-    type=click.Path(path_type=Path, file_okay=False),
-    default=Path(),
-    help="Folder for the runs.  [default: .]",
-)
+@click.option("--machines", type=click.IntRange(1, 8), help="The same as --ranks of mirrors and failover.")
+@click.option("--ballots", type=POSITIVE, help="The same as --iterations of failover.")
+@output_option
 @click.option("--list", "only_list", is_flag=True, help="List the named traces.")
 @click.pass_context
 def trace(
-    context: click.Context, /, folder: Path | None, compare: bool, kinds: tuple[str, ...], **options: Any
+    context: click.Context, /, what: str, folder: Path | None, compare: bool, kinds: tuple[str, ...], **options: Any
 ) -> None:
-    """Generate failure traces as ITF files: random runs with faults, or the corpus.
+    """Generate failure traces as ITF files: random runs with faults, a mutant's counterexample, or the corpus.
 
     --corpus DIR writes the shortest trace of each flaw of the naive protocol, of each mutant of the hardened
     protocol, and of each property that a stale read can violate. It also writes one run for each part of the
     store-loss clause. The files are the same each time. They come with coxless as the named traces, which --list
     shows: `coxless picture`, `coxless replay` and `coxless explore` take such a name in place of a file.
 
-    --kind FAULT writes random runs of the hardened protocol, as input for tests. The fault strikes when all ranks
+    --kind FAULT writes random runs of the model, as input for tests. The fault strikes when all ranks
     train, and the run goes on until the job has recovered. A warning says if the bounds have no room for that.
+
+    A mutant, such as `mirrors:mirror_first`, needs no option: its shortest counterexample is written.
 
     Exit code: 0 done, 1 the corpus differs or too few runs were found, 2 wrong usage.
     """
-    if (folder is not None) + bool(kinds) + options["only_list"] != 1:
+    subject = subject_for("trace", what)
+    given = {
+        name for name in context.params if context.get_parameter_source(name) is not click.core.ParameterSource.DEFAULT
+    }
+    if subject.guard and given - {"what", "output"}:
+        raise click.UsageError(
+            f"a mutant takes only --output. For other bounds: {command_line(['check', subject.name])}"
+        )
+    if "what" in given and not subject.guard and not kinds:
+        raise click.UsageError(f"give --kind FAULT: {_kinds_of(subject.model)}. --list and --corpus take no model")
+    if (folder is not None) + bool(kinds or subject.guard) + options["only_list"] != 1:
         raise click.UsageError("give either --corpus DIR or --kind FAULT, or --list to see the named traces")
     if compare and folder is None:
         raise click.UsageError("--check compares a corpus: give --corpus DIR")
     try:
         if options["only_list"]:
             report.to_console(report.trace_list({name: itf.read(path) for name, path in named_traces().items()}))
+        elif subject.guard:
+            _write_runs([(_file_name(subject.name), mutant_trace(subject).file)], options["output"])
         elif folder is None:
-            _write_random_runs(kinds, options)
+            _write_random_runs(subject.model, kinds, options, given)
         elif not compare:
             for path in corpus.regenerate(folder, corpus.entries()):
                 click.echo(str(path))
@@ -380,22 +395,41 @@ def trace(
         raise WrongInput(f"{error.filename or 'a trace'} cannot be written: {error.strerror}") from None
 
 
-def _write_random_runs(kinds: tuple[str, ...], options: dict[str, Any]) -> None:
+def _kinds_of(model: Entry) -> str:
+    return f"{model.name} has {', '.join(dict.fromkeys(model.fault_kinds().values()))}"
+
+
+def _write_random_runs(model: Entry, kinds: Sequence[str], options: dict[str, Any], given: set[str]) -> None:
+    for kind in (each for each in kinds if each not in model.fault_kinds()):
+        other = next(each.name for each in taken_by("trace") if kind in each.fault_kinds())
+        raise click.UsageError(f"{_kinds_of(model)}, and no {kind}: {command_line(['trace', other, '--kind', kind])}")
     bounds = {name: options[name] for name in ("ranks", "iterations", "length", "seed", "count")}
-    made, cut_short, hints = 0, 0, []
-    for name, scenario in fault_scenarios(kinds, **bounds):
-        path = options["output"] / f"{name}{itf.SUFFIX}"
-        itf.write(path, scenario)
+    bounds |= bounds_given(model, {name: options[name] for name in given & options.keys()}).sizes
+    if "length" not in given and (length := model.trace_length(bounds["ranks"], bounds["iterations"])):
+        bounds["length"] = min(length, MOST_STEPS)
+    ranks, iterations = model.term("ranks"), model.term("iterations")
+    made = _write_runs(model.fault_traces([model.fault_kinds()[each] for each in kinds], **bounds), options["output"])
+    if cut_short := sum(prose.endswith(NO_RECOVERY) for prose in made):
+        advice = f"raise --length, --{iterations} or --{ranks}"
+        click.echo(f"Warning: {cut_short} of {len(made)} runs end before the job has recovered: {advice}", err=True)
+    if len(made) < options["count"]:
+        within = f"{bounds['ranks']} {ranks}, {bounds['iterations']} {iterations} and {bounds['length']} steps"
+        raise click.ClickException(
+            f"found {len(made)} of {options['count']} scenarios with {', '.join(kinds)} in {within}; raise these bounds"
+        )
+
+
+def _write_runs(runs: Iterable[tuple[str, itf.TraceFile]], output: Path) -> list[str]:
+    """Write the runs as --output says, and return their descriptions."""
+    made, hints = list[str](), []
+    for name, run in runs:
+        path = output / f"{name}{itf.SUFFIX}"
+        if names_a_file(output):
+            path = output.with_name(f"{itf.stem(output)}-{len(made)}{itf.SUFFIX}") if made else output
+        itf.write(path, run)
         click.echo(str(path))
-        cut_short += scenario.prose.endswith(NO_RECOVERY)
-        made, hints = made + 1, list(next_commands(str(path), scenario.system))
-    if cut_short:
-        advice = "raise --length, --iterations or --ranks"
-        click.echo(f"Warning: {cut_short} of {made} runs end before the job has recovered: {advice}", err=True)
+        made.append(run.prose)
+        hints = list(next_commands(str(path), run.system))
     for line in hints:
         click.echo(line, err=True)  # scripts read the paths from stdout
-    if made < options["count"]:
-        within = f"{options['ranks']} ranks, {options['iterations']} iterations and {options['length']} steps"
-        raise click.ClickException(
-            f"found {made} of {options['count']} scenarios with {', '.join(kinds)} in {within}; allow more steps"
-        )
+    return made

@@ -10,10 +10,9 @@ import click
 
 from coxless_model.checker.system import System
 from coxless_model.pictures.scene import NotDrawable, refuse_undrawable
+from coxless_model.registry.lookup import entry_of
 from coxless_model.runs import itf
 from coxless_model.runs.opening import named_traces
-from coxless_model.spec.drawn import Drawn
-from coxless_model.spec.environment import Hardened
 
 
 def command_line(words: Iterable[str]) -> str:
@@ -61,7 +60,7 @@ def why_undrawable(system: System) -> str:
 
 def is_explorable(system: System) -> bool:
     """Whether `explore` shows its runs."""
-    return isinstance(system, Drawn | Hardened) and not why_undrawable(system)
+    return "explore" in entry_of(system).commands and not why_undrawable(system)
 
 
 def next_commands(source: str, system: System, *, after: str = "", replay_options: Sequence[str] = ()) -> Iterator[str]:
@@ -73,14 +72,14 @@ def next_commands(source: str, system: System, *, after: str = "", replay_option
         after: The command that has just opened it.
         replay_options: What `replay` needs to show the failure.
     """
-    if source not in named_traces() and not os.path.isfile(source):
+    if source not in named_traces() and os.path.exists(source) and not os.path.isfile(source):
         return  # a pipe can be read only once
     trace, drawable = argument(source), not why_undrawable(system)
     beside = Path(source).parent
-    page = (beside if os.access(beside, os.W_OK) else Path()) / f"{itf.stem(Path(source))}.html"
+    page = (beside if os.access(beside, os.W_OK) else Path()) / f"{itf.stem(Path(source)).replace(':', '-')}.html"
     for label, words, possible in (
         ("To draw:", ["picture", trace, "-o", str(page)], drawable),
-        ("To replay:", ["replay", *replay_options, trace], True),
+        ("To replay:", ["replay", *replay_options, trace], "replay" in entry_of(system).commands),
         ("To explore:", ["explore", f"{trace}@0"], is_explorable(system)),
     ):
         if possible and words[0] != after:

@@ -31,8 +31,9 @@ FORMATS: Mapping[str, Callable[[Scene], str]] = {
 def picture(file: str, output: Path) -> None:
     """Draw a trace: what each rank asked the store, what came back, and which step broke what.
 
-    TRACE is a file, or a name from `coxless trace --list`. Each process has a lane, and so has the store. A cross marks
-    what is lost: a process, a message, or the data of the store.
+    TRACE is a file, a name from `coxless trace --list`, or a mutant such as `mirrors:mirror_first`. Each process or
+    machine has a lane. A cross marks what is lost, and a broken line a cut link. Green boxes say who holds which copy.
+    For a mutant, purple marks the missing guard and the first step that the sound model would not take.
 
     Exit code: 0 done, 2 wrong usage, or a file that is no run of the model.
     """

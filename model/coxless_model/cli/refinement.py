@@ -10,7 +10,7 @@ import click
 from rich.console import Console
 from rich.progress import Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
 
-from coxless_model.cli.bounds import bounds, system_asked_for
+from coxless_model.cli.bounds import bounds, subject_for, system_for
 from coxless_model.cli.verify import JOBS, Job
 from coxless_model.proof.ties.graph import Comparison, Transition, all_transitions, walked_transitions
 from coxless_model.runs import names
@@ -65,9 +65,8 @@ def refinement(context: click.Context, /, what: str, sample: int | None, seed: i
 
 
 def _one(what: str, options: dict[str, Any]) -> dict[str, Hardened]:
-    system = system_asked_for(what, options)
-    if not isinstance(system, Hardened):
-        raise click.UsageError(f"the proof is about `hardened` and its mutants, not about {what!r}")
+    system = system_for("refinement", subject_for("refinement", what), options)
+    assert isinstance(system, Hardened)
     budgets = {name: number for name, number in system.budgets._asdict().items() if number}
     for fault in budgets.keys() & NOT_PROVED:
         raise click.UsageError(f"the proof has no {fault.replace('_', ' ')}: `coxless check` searches them")

@@ -5,15 +5,20 @@ from typing import Any
 
 from rich.console import Console, Group, RenderableType
 from rich.markup import escape
-from rich.table import Table
+from rich.table import Column, Table
 from rich.text import Text
 
 from coxless_model.checker.liveness import Lasso, LivenessResult
 from coxless_model.checker.results import Counterexample, Result, Trace, Verdict
-from coxless_model.checker.system import ENVIRONMENT, Action, State
+from coxless_model.checker.system import ENVIRONMENT, Action, State, System
+from coxless_model.registry.causes import explanation
+from coxless_model.registry.entry import Entry
+from coxless_model.registry.lookup import entry_of
+from coxless_model.runs import claims
 from coxless_model.runs.itf import TraceFile, encode_action, encode_state
-from coxless_model.runs.mutant_runs import MutantResult
+from coxless_model.runs.mutant_runs import MutantResult, unrolled
 from coxless_model.spec.mutants import Mutant
+from coxless_model.spec.process import Process
 from coxless_model.spec.store import TEXTS, Store, epoch_text, key_text, member_text
 from coxless_model.spec.values import Epoch, Listed, Member, Record, Signature
 
@@ -43,10 +48,12 @@ def text(value: Any) -> str:
             raised = ", attention" if value.attention else ""
             committed = ", committed" if value.committed else ""
             return f"<{value.iteration}, epoch {epoch_text(value.epoch)}{committed}{raised}{winner}>"
+        case Process():
+            return f"{'a new process' if value.me is None else member_text(value.me)} at {value.at}"
         case tuple() if value and value[0] in TEXTS and not hasattr(value, "_fields"):
             return key_text(value)
         case tuple() if hasattr(value, "_fields"):
-            return f"{type(value).__name__}({', '.join(map(text, value))})"
+            return " ".join(f"{field} {text(part)}" for field, part in zip(value._fields, value, strict=True))
         case tuple():
             return f"[{', '.join(map(text, value))}]"
         case frozenset():
@@ -64,8 +71,7 @@ def call(action: Action) -> str:
 
 def changes(before: State, after: State) -> Iterator[str]:
     """What a step changed, without the model's own bookkeeping."""
-    own = getattr(before.shared, "changes", None)
-    yield from own(after.shared) if own else _changes("", before.shared, after.shared)
+    yield from _changes("", before.shared, after.shared)
     for rank, (was, now) in enumerate(zip(before.ranks, after.ranks, strict=True)):
         yield from _changes(f"rank {rank}", was, now)
 
@@ -103,9 +109,18 @@ def _short(value: Any) -> str:
 # --- For people -------------------------------------------------------------------------------------------------------
 
 
-def table(trace: Trace, title: str = "", first: int = 1) -> Table:
+def steps(system: System, trace: Trace, first: int = 1) -> RenderableType:
+    """The steps of a run: store operations as a table, and any others in the words of their model."""
+    model = entry_of(system)
+    if model.has_store:
+        return _operations(trace, first)
+    narration = model.narrate(trace)
+    return Group(*(Text(f"{first + each:4}  {narration.line(each)}") for each in range(len(trace.actions))))
+
+
+def _operations(trace: Trace, first: int) -> Table:
     """One line for each step: who, which store operation, what came back, what changed."""
-    lines = Table(title=title or None, title_justify="left", show_edge=False, pad_edge=False)
+    lines = Table(show_edge=False, pad_edge=False)
     for heading in ("step", "rank", "action", "store operation", "result", "what changed"):
         lines.add_column(heading, overflow="fold", justify="right" if heading in ("step", "rank") else "left")
     for number, (before, action, after) in enumerate(trace.steps, start=first):
@@ -117,22 +132,31 @@ def table(trace: Trace, title: str = "", first: int = 1) -> Table:
     return lines
 
 
-def counterexample(found: Counterexample, meaning: str = "") -> RenderableType:
-    length = len(found.trace.actions)
-    head = Text.assemble((f"{found.property} is violated", "bold red"), f" after {length} steps: {found.wrong}")
-    return Group(head, *([Text(_flowed(meaning), style="dim")] if meaning else []), table(found.trace))
+def counterexample(system: System, found: Counterexample) -> RenderableType:
+    wrong = f" after {len(found.trace.actions)} steps: {_wrong(system, found.wrong)}"
+    meaning = claims.meaning(system, found.property, found.trace.states[-1])
+    why = map(Text, explanation(system, found.trace))
+    return Group(*_violated(found.property, wrong, meaning), steps(system, found.trace), *why)
 
 
-def lasso(found: Lasso, meaning: str = "") -> RenderableType:
-    head = Text.assemble((f"{found.goal} is violated", "bold red"), f": {found.wrong}")
-    parts: list[RenderableType] = [
-        head,
-        *([Text(_flowed(meaning), style="dim")] if meaning else []),
-        table(found.prefix),
-    ]
+def lasso(system: System, found: Lasso) -> RenderableType:
+    meaning = claims.meaning(system, found.goal, found.prefix.states[-1])
+    parts = [*_violated(found.goal, f": {found.wrong}", meaning), steps(system, found.prefix)]
     if found.cycle.actions:
-        parts.append(table(found.cycle, title="and from here round and round:", first=len(found.prefix.actions) + 1))
-    return Group(*parts)
+        parts += ["and from here round and round:", steps(system, found.cycle, len(found.prefix.actions) + 1)]
+    return Group(*parts, *map(Text, explanation(system, unrolled(found)[0])))
+
+
+def _wrong(system: System, wrong: str) -> str:
+    """A table of store operations names members in full, as the model's sentences do."""
+    model = entry_of(system)
+    return wrong if model.has_store else model.sentence(wrong)
+
+
+def _violated(name: str, wrong: str, meaning: str | None) -> Iterator[RenderableType]:
+    yield Text.assemble((f"{name} is violated", "bold red"), wrong)
+    if meaning:
+        yield Text(_flowed(meaning), style="dim")
 
 
 def summary(result: Result) -> RenderableType:
@@ -174,7 +198,7 @@ def liveness_summary(result: LivenessResult) -> RenderableType:
 def mutant_table(results: Sequence[MutantResult], equivalent: Sequence[Mutant]) -> RenderableType:
     """Each mutant with the property that killed it, and the score."""
     lines = Table(
-        "without the guard",
+        Column("without the guard", no_wrap=True),
         "the mutant",
         "killed by",
         "steps",
@@ -187,8 +211,15 @@ def mutant_table(results: Sequence[MutantResult], equivalent: Sequence[Mutant]) 
         fate = each.killed_by or (
             "equivalent" if each.mutant in equivalent else "undetermined" if each.wrong else "SURVIVES"
         )
-        steps = str(each.length) if each.killed_by else ""
-        lines.add_row(each.mutant.guard, escape(each.mutant.removed), fate, steps, str(each.states), escape(each.wrong))
+        length = str(each.length) if each.killed_by else ""
+        lines.add_row(
+            each.mutant.guard,
+            escape(each.mutant.removed),
+            fate,
+            length,
+            str(each.states),
+            escape(_wrong(each.mutant.system, each.wrong)),
+        )
     counted = [each for each in results if each.mutant not in equivalent]
     killed = sum(each.verdict is Verdict.VIOLATED for each in counted)
     score = f"{killed} of {len(counted)} mutants killed ({100 * killed / max(len(counted), 1):.0f} %)"
@@ -196,10 +227,13 @@ def mutant_table(results: Sequence[MutantResult], equivalent: Sequence[Mutant]) 
     return Group(lines, score + (f"; {argued} argued equivalent" if argued else ""))
 
 
-def mutant_list(mutants: Sequence[Mutant]) -> Table:
-    lines = Table("without the guard", "the mutant", "what a training job suffers", show_edge=False, pad_edge=False)
-    for each in mutants:
-        lines.add_row(each.guard, escape(each.removed), escape(each.suffers))
+def mutant_list(model: Entry, guards: Sequence[str]) -> Table:
+    names = Column("without the guard", no_wrap=True)
+    lines = Table(names, "the mutant", "what a training job suffers", show_edge=False, pad_edge=False)
+    does, mutants = model.guards(), model.mutants()
+    for guard in guards:
+        suffers = (each.suffers or f"{each.killed_by} is violated.") if (each := mutants.get(guard)) else ""
+        lines.add_row(*map(Text, (model.mutant_name(guard), does[guard], suffers)))
     return lines
 
 

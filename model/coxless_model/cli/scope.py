@@ -1,6 +1,5 @@
 """What a verdict of `coxless check` covers: the bounds of the search, and each property with its own verdict."""
 
-import re
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -13,6 +12,8 @@ from coxless_model.checker.results import Result, Verdict
 from coxless_model.checker.search import DEADLOCK, goal_of
 from coxless_model.checker.system import System
 from coxless_model.cli.report import COLORS
+from coxless_model.narration.values import singular
+from coxless_model.registry.lookup import entry_of
 from coxless_model.runs.configuration import configuration
 from coxless_model.spec.environment import Hardened
 from coxless_model.spec.process import Setting
@@ -83,23 +84,22 @@ def scope(system: System, properties: Sequence[Judged]) -> RenderableType:
 
 
 def bounds_in_words(system: System) -> Iterator[str]:
-    bounds = bounds_of(system)
-    sizes = [_counted(bounds[name], name) for name in ("ranks", "iterations") if name in bounds]
+    bounds, model = bounds_of(system), entry_of(system)
+    sizes = [_counted(bounds[name], model.term(name)) for name in ("ranks", "iterations") if name in bounds]
     if bounds.get("min_ranks", 1) > 1:
         sizes.append(f"the job stops below {bounds['min_ranks']} ranks")
     if bounds.get("lag", (usual := Setting._field_defaults["lag"])) != usual:
         sizes.append(f"at most {_counted(bounds['lag'], 'postponed_deletions')}")
     yield f"bounds: {', '.join(sizes)}"
-    faults = ", ".join(_counted(most, name) for name, most in bounds["budgets"].items())
-    yield f"faults: at most {faults}; no other kind" if faults else "faults: none"
+    faults = ", ".join(_counted(most, model.term(name)) for name, most in bounds["budgets"].items())
+    yield f"faults: at most {faults}; no other kind" if faults else f"faults: {model.unbounded_faults or 'none'}"
     if isinstance(system, Hardened) and system.budgets.store_losses and not system.beyond:
         yield "a run is not followed once the store has lost what no rank can restore (--beyond goes on)"
 
 
 def _counted(number: int, plural: str) -> str:
     """`1 crash`, `2 lost replies`."""
-    singular = re.sub(r"ies$", "y", plural) if plural.endswith("ies") else re.sub(r"(?<=s[sh])es$|s$", "", plural)
-    return f"{number} {(singular if number == 1 else plural).replace('_', ' ')}"
+    return f"{number} {(singular(plural) if number == 1 else plural).replace('_', ' ')}"
 
 
 def _unchecked(properties: Sequence[Judged]) -> Iterator[str]:

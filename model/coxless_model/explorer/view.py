@@ -9,9 +9,9 @@ from coxless_model.checker.system import ENVIRONMENT, Action, State, System, suc
 from coxless_model.checker.ways import targets as breakable
 from coxless_model.explorer.meanings import meaning
 from coxless_model.explorer.tree import Tree
-from coxless_model.pictures.knowledge import known
-from coxless_model.pictures.scene import step
-from coxless_model.pictures.words import key, shortened, value
+from coxless_model.narration.knowledge import known
+from coxless_model.narration.protocol import step
+from coxless_model.narration.words import key, shortened, value
 from coxless_model.spec.store import key_text
 from coxless_model.spec.values import Record
 
@@ -93,8 +93,7 @@ def aim(system: System, target: str) -> str:
 
 def said(before: State, action: Action, after: State) -> str:
     """A step in one line: the operation, its reply, and the fault in it."""
-    drawn = step(0, before, action, after)
-    return drawn.said + (f" → {drawn.reply}" if drawn.reply else "") + (f" ({drawn.fault})" if drawn.fault else "")
+    return step(0, before, action, after).words
 
 
 def who(action: Action) -> str:

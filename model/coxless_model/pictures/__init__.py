@@ -1,5 +1,5 @@
 """Pictures of traces: who asked the store for what, what came back, and what each process knew then.
 
-Start with `scene.py`, which says what there is to draw. `svg.py`, `page.py` and `mermaid.py` draw it. `jobs.py`
-makes the scene of a job with savepoints. May import `checker`, `spec`, `savepoints` and `runs`.
+Start with `scene.py`, which says what there is to draw. `svg.py`, `page.py` and `mermaid.py` draw it.
+The words of the steps are those of `narration`.
 """

@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping
 
+from coxless_model.registry.causes import Cause
 from coxless_model.runs.itf import TraceFile
 from coxless_model.runs.stale_read_runs import BROKEN
 from coxless_model.runs.store_loss_clause import PARTS
@@ -25,6 +26,21 @@ DRAWN: Mapping[str, str] = {
     "clock_skew_exclusion": "The library compares no clocks: each rank measures by its own for how long a heartbeat "
     "has not changed.",
 }
+
+FLAWED_STEPS: Mapping[str, tuple[str, str]] = {
+    "two_winners": ("set_consensus", "It overwrites the key that has made the other rank the winner."),
+    "double_increment": ("increment_global_iteration", "The add does not check from which iteration it starts."),
+    "stale_ready": ("await_ready", "The wait returns for the signal of the iteration before."),
+    "wake_by_the_wrong_round": ("signal_global_iteration_ready", "It replaces a signal that a rank has yet to read."),
+    "winner_dies_after_winning": ("crash", "Only the winner may advance, and nobody takes over."),
+    "winner_dies_between_increment_and_signal": ("crash", "The decision takes several writes, and only one is done."),
+    "winner_dies_during_clean_up": ("crash", "Only the winner deletes the arrivals, so they stay."),
+    "founder_advances_alone": ("read_heartbeat", "A rank that has not started yet is taken for dead."),
+    "arrival_of_a_dead_incarnation": ("read_arrived", "The list does not say which process of a rank has arrived."),
+    "arrival_lost_by_late_clean_up": ("clean_arrived", "The list already holds an arrival for the next iteration."),
+    "clock_skew_exclusion": ("read_heartbeat", "The reader compares another host's timestamp with its own clock."),
+}
+"""The naive protocol has no sound twin to compare with. So: the action whose last occurrence is at fault, and why."""
 
 GUARDS: Mapping[str, str] = {
     "compare_set": "The library proposes with compare_set: the store takes one proposal, and tells the others which.",
@@ -115,10 +131,19 @@ STALE = (
 
 
 def remedy(trace: TraceFile) -> str:
-    """The sentence for a trace of the corpus. Empty for any other."""
+    """The sentence for a trace of the corpus, or of a mutant of the protocol. Empty for any other."""
     title = trace.title.replace(" ", "_")
     if title in {part.name for part in PARTS}:
         return CLAUSE
     if title in {each.name for each in BROKEN}:
         return STALE
-    return DRAWN.get(title) or GUARDS.get(title.removeprefix("without_the_guard_"), "")
+    return DRAWN.get(title) or " ".join(
+        GUARDS[each] for each in trace.configuration.get("missing", ()) if each in GUARDS
+    )
+
+
+def flawed_step(trace: TraceFile) -> Cause | None:
+    """The step at fault in a named trace of the naive protocol."""
+    name, why = FLAWED_STEPS.get(trace.title.replace(" ", "_"), ("", ""))
+    steps = [number for number, action in enumerate(trace.actions, start=1) if action["name"] == name]
+    return Cause(steps[-1], f"Step {steps[-1]} shows the flaw.", why) if steps else None

@@ -8,9 +8,9 @@ from collections.abc import Iterable
 from html import escape
 from typing import NamedTuple
 
-from coxless_model.pictures.lanes import AGAIN
+from coxless_model.narration.lanes import AGAIN
+from coxless_model.narration.words import explained
 from coxless_model.pictures.scene import Scene, Step
-from coxless_model.pictures.words import explained
 
 GAP, EDGE = 168, 36
 """Between two lanes, and beside the outer ones."""
@@ -40,6 +40,10 @@ text { font-family: Helvetica, Arial, "Liberation Sans", sans-serif; font-size: 
 .wrong { fill: #b42318; font-weight: bold }
 .bad { fill: #b42318 }
 .head { font-weight: bold }
+.cause { fill: #f4ebff; stroke: #6941c6 }
+.why { fill: #6941c6; font-weight: bold }
+.cut { stroke: #b54708; stroke-width: 1.5; stroke-dasharray: 5 4 }
+.held { fill: #ecfdf3; stroke: #75b798 }
 @media (prefers-color-scheme: dark) {
 text { fill: #e4e7eb }
 .ground { fill: #15191e }
@@ -56,6 +60,10 @@ text { fill: #e4e7eb }
 .broken { fill: #3b1512; stroke: #f97066 }
 .wrong { fill: #fda29b }
 .bad { fill: #f97066 }
+.cause { fill: #271b45; stroke: #b692f6 }
+.why { fill: #d6bbfb }
+.cut { stroke: #fdb022 }
+.held { fill: #0f2a1d; stroke: #3c7a5a }
 }
 """.strip()
 
@@ -204,7 +212,8 @@ class _Frame:
             parts.append(text(x - sign * (half + 9), dot + 4, str(number), over.strip()))
         else:
             bad = self.scene.broken is not None and self.scene.broken.after == number
-            parts += badge(x, dot, number, "bad" if bad else "dot")
+            is_cause = self.scene.cause is not None and self.scene.cause.step == number
+            parts += badge(x, dot, number, "why" if is_cause else "bad" if bad else "dot")
         y = max(y, dot + DOT)
         if step.news:
             known = self.news(step.lane, step.news, y + 7)
@@ -221,6 +230,28 @@ class _Frame:
         left = self.centred(lane, across)
         height = LINE * len(lines) + 6
         return _Drawn([box(left, y, across, height, "news"), *texts(left + across / 2, y + 14, lines)], y + height)
+
+    def cuts(self, links: Iterable[tuple[int, int]], y: float) -> _Drawn:
+        """A broken line between the two lanes of each link."""
+        parts = []
+        for one, other in map(sorted, links):
+            left, right, middle = self.x[one], self.x[other], (self.x[one] + self.x[one + 1]) / 2
+            parts += [line(left, y + 4, middle - 14, y + 4, "cut"), line(middle + 14, y + 4, right, y + 4, "cut")]
+            parts += [text(middle, y + 8, "cut", "fault"), cross(left, y + 4, 3.5), cross(right, y + 4, 3.5)]
+            y += LINE + 2
+        return _Drawn(parts, y + 4 if parts else y)
+
+    def holdings(self, holds: tuple[tuple[str, ...], ...], y: float) -> _Drawn:
+        """A row of boxes with what each lane holds."""
+        across = (self.width - 4) // len(holds)
+        cells = [[each for words in held for each in wrapped(words, across - 10)] for held in holds]
+        height, parts = LINE * (max(map(len, cells)) + 1) + 6, []
+        for lane, lines in enumerate(cells):
+            middle = 2 + across * (lane + 0.5)
+            if lines:
+                parts.append(box(4 + across * lane, y, across - 4, height, "held"))
+                parts += [text(middle, y + 14, self.scene.lanes[lane], "head"), *texts(middle, y + 14 + LINE, lines)]
+        return _Drawn(parts, y + height + 10)
 
     def centred(self, lane: int, across: float) -> float:
         """Where a box on a lane begins, within the picture."""
@@ -248,6 +279,10 @@ def svg(scene: Scene, *, heading: bool = False) -> str:
     """The picture as a file. With `heading` it also says what goes wrong, for a reader who has nothing else."""
     frame = _Frame(scene)
     head = _heading(scene, frame) if heading else _Drawn([], 0)
+    if scene.missing:
+        lacks, _, does = scene.missing.partition(". ")
+        banner = frame.banner(f"{lacks}.", does, head.bottom + 4, "cause", "why")
+        head = _Drawn([*head.parts, *banner.parts], banner.bottom - 10)
     names = frame.names(head.bottom + 10)
     steps = _steps(scene, frame, head.bottom + 34, names.bottom)
     parts, y = [*head.parts, *steps.parts, *names.parts], steps.bottom
@@ -291,15 +326,26 @@ def _steps(scene: Scene, frame: _Frame, top: float, below: float) -> _Drawn:
         if step.begins:
             alive[step.lane] = now
         alive |= {lane: now for lane in step.starts if lane not in alive}
-        y = bottom = drawn.bottom
-        if scene.broken is not None and scene.broken.after == number:
-            broken = scene.broken
-            words = f"{broken.property} is violated: {broken.wrong}."
-            banner = frame.banner(words, broken.meaning, y, "broken", "wrong")
-            parts, y = [*parts, *banner.parts], banner.bottom
+        links = frame.cuts(scene.cuts_after(number), drawn.bottom)
+        remarks = _remarks(scene, frame, number, bottom := links.bottom)
+        parts += [*links.parts, *remarks.parts]
+        y = remarks.bottom
     gone = [line(x, top, x, bottom - 6, "gone") for x in frame.x]
     lines += [line(frame.x[lane], since, frame.x[lane], bottom - 6, "lane") for lane, since in alive.items()]
     return _Drawn([*gone, *lines, *names, *parts], y)
+
+
+def _remarks(scene: Scene, frame: _Frame, number: int, y: float) -> _Drawn:
+    """The boxes below a step: who holds what, why the step is wrong, and what it breaks."""
+    drawn, cause, broken = [_Drawn([], y)], scene.cause, scene.broken
+    if (holds := scene.steps[number - 1].holds) and scene.is_turning_point(number):
+        drawn.append(frame.holdings(holds, y))
+    if cause is not None and cause.step == number:
+        drawn.append(frame.banner(cause.what, cause.instead, drawn[-1].bottom, "cause", "why"))
+    if broken is not None and broken.after == number:
+        words = f"{broken.property} is violated: {broken.wrong}."
+        drawn.append(frame.banner(words, broken.meaning, drawn[-1].bottom, "broken", "wrong"))
+    return _Drawn([part for each in drawn for part in each.parts], drawn[-1].bottom)
 
 
 def _file(scene: Scene, frame: _Frame, height: float, parts: list[str]) -> str:

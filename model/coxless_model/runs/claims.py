@@ -3,7 +3,7 @@
 import re
 
 from coxless_model.checker.results import Trace
-from coxless_model.checker.system import Goal, System, enabled
+from coxless_model.checker.system import Goal, State, System, enabled
 from coxless_model.runs import names
 
 OWN = "This property is the author's own. The file does not hold its code, so it was not checked again."
@@ -12,6 +12,14 @@ OWN = "This property is the author's own. The file does not hold its code, so it
 def properties(system: System) -> tuple[str, ...]:
     """The names of the system's invariants and goals. One name may stand for both."""
     return tuple(dict.fromkeys((*(each.id for each in system.invariants), *(each.id for each in system.goals))))
+
+
+def meaning(system: System, name: str, state: State) -> str | None:
+    """What the violated property asks for. If an invariant and a goal share the name, the state says which it is."""
+    invariants = [each for each in system.invariants if each.id == name]
+    violated = [each.meaning for each in invariants if each.check(state) is not None]
+    goals = [each.meaning for each in system.goals if each.id == name]
+    return next(iter(violated or goals or [each.meaning for each in invariants]), None)
 
 
 def is_own(system: System, name: str) -> bool:

@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from importlib.metadata import entry_points
 from typing import Any
 
+from coxless_model import hosts
 from coxless_model.checker.system import System
 from coxless_model.runs import names
 from coxless_model.savepoints.failover.state import GUARDS as FAILOVER_GUARDS
@@ -61,7 +62,15 @@ _OF_SAVEPOINTS: Mapping[str, tuple[Any, Mapping[str, str]]] = {
 
 
 def protocols() -> tuple[str, ...]:
-    return (*BUDGETS, *_OF_SAVEPOINTS, *sorted(entry_points(group=SYSTEMS).names))
+    return (*BUDGETS, *_OF_SAVEPOINTS, hosts.PROTOCOL, *sorted(entry_points(group=SYSTEMS).names))
+
+
+def protocol_of(system: System) -> str:
+    """The name of the system's model; empty if it has no configuration."""
+    for kind, name in ((Hardened, "hardened"), (Drawn, "drawn"), (TwoPhaseCommit, "two-phase-commit")):
+        if isinstance(system, kind):
+            return name
+    return str((getattr(system, "configuration", None) or {}).get("protocol", ""))
 
 
 def configuration(system: System) -> dict[str, Any]:
@@ -112,6 +121,8 @@ def configured(configuration: Configuration) -> System:
             raise ValueError(f"edition is {edition!r:.60}, and this coxless knows 1 to {EDITION}: upgrade it")
         system = _savepoints(protocol, str(given.pop("mutant", "")), {**given, **budgets})
         return system._replace(edition=edition or 1) if isinstance(system, Mirrors) else system
+    if protocol == hosts.PROTOCOL:
+        return _hosts(str(given.pop("mutant", "")), {**given, **budgets})
     if protocol not in BUDGETS:
         make: Callable[[str, Configuration], System] = entry_points(group=SYSTEMS)[protocol].load()
         return make(str(given.pop("mutant", "")), {**given, **budgets})
@@ -155,6 +166,12 @@ def _savepoints(protocol: str, mutant: str, options: Configuration) -> System:
         missing=mutant and names.named(mutant, guards, "guard", f"known: {', '.join(guards)}"),
     )
     return system
+
+
+def _hosts(mutant: str, options: Configuration) -> System:
+    if unknown := sorted(options.keys() - {"ranks"}):
+        raise ValueError(f"hosts knows no {', '.join(unknown)}, only ranks: its faults and iterations have no bound")
+    return hosts.Hosts(options.get("ranks", 2), mutant and names.named(mutant, hosts.GUARDS, "guard"))
 
 
 def _check_number(name: str, value: Any) -> None:

@@ -6,15 +6,14 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from coxless_model.checker.results import Trace
-from coxless_model.checker.system import System, describe
+from coxless_model.checker.system import System
 from coxless_model.cli.next_commands import next_commands, quoted, why_undrawable
-from coxless_model.explorer.view import said, who
-from coxless_model.pictures import jobs
+from coxless_model.cli.trace_files import names_a_file
 from coxless_model.pictures.scene import scene_of
 from coxless_model.pictures.svg import svg
-from coxless_model.pictures.words import shortened
-from coxless_model.runs import files, itf
-from coxless_model.savepoints.mirrors.system import Mirrors
+from coxless_model.registry.causes import explanation
+from coxless_model.registry.lookup import entry_of
+from coxless_model.runs import claims, files, itf
 from coxless_model.spec.environment import Hardened
 from coxless_model.testing.run import Failure
 
@@ -71,19 +70,28 @@ def counterexample(system: System, failure: Failure, folder: Folder, origin: str
     except OSError as error:
         path, following = None, [f"Not saved: {quoted(str(folder))}: {error.strerror}. Give another `output`."]
     steps = len(failure.trace.actions)
-    why = "\n".join(map(files.printable, shortened(failure.why).splitlines())) if failure.broken else failure.why
-    lines = [f"{failure.title} after {steps} steps: {why}", *_meaning(system, failure.broken)]
+    why = reason(system, failure)
+    lines = [f"{failure.title} after {steps} steps: {why}", *_meaning(system, failure)]
     lines += _steps(system, failure.trace)
     if failure.loop is not None:
         lines.append(f"Then the steps after step {failure.loop} repeat for ever.")
-    return CounterexampleError("\n".join([*lines, *following]), failure.broken, steps, path)
+    return CounterexampleError(
+        "\n".join([*lines, *explanation(system, failure.trace), *following]), failure.broken, steps, path
+    )
+
+
+def reason(system: System, failure: Failure) -> str:
+    """What is wrong with the last state, or how the library differs, as it is printed."""
+    if not failure.broken:
+        return failure.why
+    return "\n".join(map(files.printable, entry_of(system).verdict(system, failure.broken, failure.why).splitlines()))
 
 
 def _save(system: System, failure: Failure, folder: Path, origin: str) -> tuple[Path | None, list[str]]:
     """The file, and the lines about it."""
     name = _name(failure)
     if not (isinstance(system, Hardened) and system.setting.variants):
-        path = folder / f"{name}{itf.SUFFIX}"
+        path = folder if names_a_file(folder) else folder / f"{name}{itf.SUFFIX}"
         itf.write(path, trace_file(system, failure, origin))
         if why := why_unreadable(path):
             return path, [why]
@@ -106,22 +114,15 @@ def _name(failure: Failure) -> str:
     return "-".join(re.sub(r"[^\w.-]+", "_", part, flags=re.ASCII).strip("_")[-110:] for part in parts)
 
 
-def _meaning(system: System, name: str) -> list[str]:
+def _meaning(system: System, failure: Failure) -> list[str]:
     """The line that says what the property asks for, if it has a docstring."""
-    meanings = {each.id: each.meaning for each in system.goals} | {each.id: each.meaning for each in system.invariants}
-    return [files.printable(shortened(f"{name}: {meanings[name]}"))] if meanings.get(name) else []
+    meaning = claims.meaning(system, failure.broken, failure.trace.states[-1])
+    return [files.printable(f"{failure.broken}: {meaning}")] if meaning else []
 
 
 def _steps(system: System, trace: Trace) -> Iterator[str]:
     skipped = max(len(trace.actions) - SHOWN, 0)
     if skipped:
         yield f"      ({skipped} earlier steps)"
-    if isinstance(system, Mirrors):
-        lanes, _, steps = jobs.drawn(system, trace)
-        yield from (
-            f"{number:4}  {lanes[each.lane]}: {each.said}" for number, each in enumerate(steps[skipped:], skipped + 1)
-        )
-        return
-    for number, (before, action, after) in enumerate(trace.steps[skipped:], start=skipped + 1):
-        words = f"{who(action)}: {said(before, action, after)}" if isinstance(system, Hardened) else describe(action)
-        yield f"{number:4}  {words}"
+    narration = entry_of(system).narrate(trace)
+    yield from (f"{each + 1:4}  {narration.line(each)}" for each in range(skipped, len(trace.actions)))

@@ -3,11 +3,10 @@
 from collections import Counter
 from dataclasses import dataclass, field
 
-from coxless_model.checker.system import Action, State, System
-from coxless_model.savepoints.failover.system import Failover
-from coxless_model.savepoints.mirrors.system import Mirrors
-from coxless_model.spec.environment import Hardened
-from coxless_model.testing.run import Run, budgets
+from coxless_model.checker.results import Trace
+from coxless_model.checker.system import System
+from coxless_model.registry.lookup import entry_of
+from coxless_model.testing.run import Run
 
 
 @dataclass
@@ -47,38 +46,19 @@ class Reach:
 
 def nothing_yet(system: System) -> Reach:
     """The reach before the first run: each fault and situation that the system allows, as not met."""
-    faults = Counter({name: 0 for name, most in budgets(system.initial()).items() if most})
+    faults = Counter(entry_of(system).faults(system, Trace((system.initial(),), ())))
     return Reach(faults=faults, situations={each.name: False for each in system.situations})
 
 
 def count(reach: Reach, run: Run) -> None:
     """Add a run that has ended."""
-    steps = run.trace.steps
-    last = run.system.setting.iterations if isinstance(run.system, Hardened) else None
-    left = budgets(next((state for state in run.states if _decided(state) == last), run.state))
+    model, steps = entry_of(run.system), run.trace.steps
     reach.runs += 1
     reach.steps += len(steps)
     reach.taken.update(each.name for each in run.actions)
-    reach.faults.update({name: most - left[name] for name, most in budgets(run.states[0]).items() if most})
+    reach.faults.update(model.faults(run.system, run.trace))
     for each in run.system.situations:
         if not reach.situations[each.name]:
             reach.situations[each.name] = any(each.holds(*step) for step in steps)
-    reach.iterations.update(range(1, _decided(run.state) + 1))
-    if isinstance(run.system, Mirrors):
-        reach.iterations.update({each.shared.ghost.last.tick for each in run.states if each.shared.ghost.last})
-        reach.rejoins += sum(len({*after.shared.present} - {*before.shared.present}) for before, _, after in steps)
-    if isinstance(run.system, Failover):
-        reach.iterations.update({each.number for each in run.state.shared.ghost.chosen} - {0})
-    if isinstance(run.system, Hardened):
-        reach.rejoins += sum(_rejoins(*step) for step in steps)
-
-
-def _decided(state: State) -> int:
-    return getattr(getattr(state.shared, "ghost", None), "decided", 0)
-
-
-def _rejoins(before: State, action: Action, after: State) -> bool:
-    if action.rank < 0:
-        return False
-    then, now = before.ranks[action.rank], after.ranks[action.rank]
-    return 0 < then.highest < now.highest and not any(p.member for p in then.processes)
+    reach.iterations.update(model.decided(run.trace))
+    reach.rejoins += model.rejoins(run.trace)

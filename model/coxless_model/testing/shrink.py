@@ -1,14 +1,12 @@
 """Finds a small part of a list, or of a run, that still fails, by delta debugging (Zeller, Hildebrandt 2002)."""
 
 from collections.abc import Callable, Sequence
-from itertools import product
 from typing import TypeVar
 
 from coxless_model.checker.results import Limits
 from coxless_model.checker.search import explore
 from coxless_model.checker.system import Action, System
-from coxless_model.savepoints.mirrors.state import Budgets
-from coxless_model.savepoints.mirrors.system import Mirrors
+from coxless_model.registry.lookup import entry_of
 from coxless_model.testing.run import Failure, Option, Run, budgets, violation
 
 T = TypeVar("T")
@@ -74,19 +72,22 @@ def shrunk(failure: Failure, new_run: Callable[[], Run], over: Callable[[], bool
     return best
 
 
-def in_a_smaller_job(system: System, failure: Failure) -> tuple[System, Failure]:
+def in_a_smaller_job(
+    system: System, failure: Failure, over: Callable[[], bool] = lambda: False
+) -> tuple[System, Failure]:
     """A shorter run of fewer machines or savepoints that violates the same property, if a brief search finds one.
 
     Leaving steps out gains little in a job, since each decision needs a step of each machine.
     """
-    if not (isinstance(system, Mirrors) and failure.broken):
+    if not failure.broken:
         return system, failure
     first, last = (budgets(failure.trace.states[each]) for each in (0, -1))
     spent = {name: most - last[name] for name, most in first.items() if most > last[name]}
-    faults = dict.fromkeys((Budgets(), *(Budgets(**{name: 1}) for name in spent), Budgets(**spent)))
-    sizes = range(min(system.ranks, 2), min(system.ranks, 3) + 1), range(1, min(system.ticks, 2) + 1)
-    for ranks, ticks, allowed in product(*sizes, faults):
-        small = system._replace(ranks=ranks, ticks=ticks, budgets=allowed)
+    model = entry_of(system)
+    # A user's property may count on the size of the job.
+    for small in model.smaller(system, spent, same_size=model.is_own(system, failure.broken)):
+        if over():
+            break
         for found in explore(small, limits=_SEARCHED, properties=[failure.broken]).counterexamples:
             if len(found.trace.actions) < len(failure.trace.actions):
                 return small, violation(found.trace, failure.broken, found.wrong)

@@ -10,25 +10,19 @@ from enum import Enum, auto
 from random import Random
 
 from coxless_model.checker.system import Action, System
-from coxless_model.savepoints.failover.system import Failover
-from coxless_model.savepoints.mirrors.system import Mirrors
+from coxless_model.registry.entry import UNBUDGETED
+from coxless_model.registry.lookup import entry_of
 from coxless_model.spec.environment import Hardened
 from coxless_model.spec.store import REGISTER
 from coxless_model.testing.run import Option, Run, budgets
 
-UNBUDGETED = "other"
-"""The kind of the faults that no budget pays for, such as a link that heals."""
 CALM_STARTS = 0.25
 """The share of the runs that first go on undisturbed to a random iteration, so that faults also strike late."""
 LONGEST_BURST = 40
 PREEMPTIONS = ((0.0, 0.3), (0.2, 0.5), (0.4, 0.8))
 """Each burst has one of these pairs: the chance that it ends after a step, and after an operation on the register."""
-URGENCIES = (0.8, 0.3, 0.05)
-"""In each run, a kind of fault has one of these: the chance that it strikes in a step in which it is due and can."""
-JOB_URGENCIES = (0.1, 0.03, 0.01, 0.01, 0.0)
-"""The same for a job of several machines. Its runs are longer, and most of its faults can strike in every step."""
-SLOW_UPLOADS = 0.5
-"""The share of a job's runs in which a checkpoint is complete only when nothing else can happen."""
+SLOW_RUNS = 0.5
+"""The share of the runs in which the model's slow actions wait until nothing else can happen."""
 PATIENT, EAGER_CLEAN_UP, LATE_CLEAN_UP = 0.3, 0.5, 0.3
 """The shares of the bursts in which timeouts come last, deletions come first, and deletions come last."""
 
@@ -59,8 +53,9 @@ class Walk:
         self._visited = {run.state}
         self._stuck = False
         self._pending: set[str] = set()
-        self._urgency = {kind: chance.choice(_urgencies(run.system, kind)) for kind in fault_kinds(run.system)}
-        self._slow_uploads = isinstance(run.system, Mirrors) and chance.random() < SLOW_UPLOADS
+        model = entry_of(run.system)
+        self._urgency = {kind: chance.choice(model.urgencies(kind)) for kind in fault_kinds(run.system)}
+        self._slow = model.slow_actions if model.slow_actions and chance.random() < SLOW_RUNS else ()
         if isinstance(run.system, Hardened) and chance.random() < CALM_STARTS:
             self._start_calmly(chance.randrange(run.system.setting.iterations))
 
@@ -120,7 +115,7 @@ class Walk:
         left = budgets(self.run.state) if faults else {}
         offered = self.run.options([kind for kind in faults if left.get(kind)])
         options = [each for each in offered if _kind(each) in ("", *faults) and each.after not in self._visited]
-        return [each for each in options if not (self._slow_uploads and each.action.name == "upload")] or options
+        return [each for each in options if each.action.name not in self._slow] or options
 
     def _preferences(self, chance: Random) -> list[Callable[[Action], bool]]:
         preferences: list[Callable[[Action], bool]] = [_is_patient] if chance.random() < PATIENT else []
@@ -137,13 +132,6 @@ class Walk:
         self._pending.discard(_kind(taken))
         self._visited.add(taken.after)
         return taken.action
-
-
-def _urgencies(system: System, kind: str) -> Sequence[float]:
-    if isinstance(system, Failover):  # any fault can strike in any step, and a ballot takes about ten
-        return URGENCIES if kind == "restarts" else JOB_URGENCIES
-    is_rare = kind in ("restarts", "lost_replies", UNBUDGETED)
-    return JOB_URGENCIES if isinstance(system, Mirrors) and not is_rare else URGENCIES
 
 
 def _kind(option: Option) -> str:

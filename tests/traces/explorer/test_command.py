@@ -29,7 +29,7 @@ def test_wrong_usage_is_refused_in_one_sentence(tmp_path: Path) -> None:
     assert "has 12 steps, and not 13" in refused("--from", f"{TRACE}@13")
     assert "leave out --ranks" in refused("--from", str(TRACE), "--ranks", "2")
     assert "cannot be read" in refused("--from", str(tmp_path / "missing.itf.json"))
-    assert "cannot be explored" in refused("two-phase-commit")
+    assert "coxless check two-phase-commit" in refused("two-phase-commit")
     assert "did you mean" in refused("harden")
 
 

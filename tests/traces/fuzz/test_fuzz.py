@@ -90,7 +90,7 @@ def test_ctrl_c_ends_with_what_was_seen_so_far(monkeypatch: pytest.MonkeyPatch) 
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (["drawn"], "drawn is small enough to be searched: coxless check drawn"),
+        (["two-phase-commit"], "coxless check two-phase-commit"),
         (["founding", "--target", "memory"], "the library is not the mutant founding"),
         (["fonding"], "did you mean founding"),
         (["--address", "127.0.0.1:1"], "--address is for the targets tcp and etcd"),

@@ -18,6 +18,7 @@ from rich.table import Table
 
 from coxless.protocol.operations import Add
 from coxless_model.checker.mapping import TooMany
+from coxless_model.cli.bounds import subject_for
 from coxless_model.cli.next_commands import as_given
 from coxless_model.cli.trace_files import WrongInput
 from coxless_model.cli.values import COUNT, POSITIVE, Real
@@ -52,6 +53,7 @@ def _budgets(command: Any) -> Any:
 
 
 @click.command()
+@click.argument("what", metavar="[hardened]", default="hardened")
 @click.option("--ranks", type=click.IntRange(1, 6), default=2, show_default=True)
 @click.option("--iterations", type=POSITIVE, default=2, show_default=True)
 @_budgets
@@ -86,6 +88,7 @@ def _budgets(command: Any) -> Any:
 def cover(
     context: click.Context,
     /,
+    what: str,
     ranks: int,
     iterations: int,
     kind: str,
@@ -105,6 +108,8 @@ def cover(
     transitions that the library's fast path can take are replayed twice: by the protocol's generators, and through the
     fast path and the driver.
     """
+    if (subject := subject_for("cover", what)).guard:
+        raise click.UsageError(f"the library is not the mutant {subject.name}: run `coxless replay {subject.name}`")
     actions = tuple(map(_action, actions))
     if save is not None and not save.parent.is_dir():
         raise WrongInput(f"--save {save}: there is no folder {save.parent}")

@@ -8,7 +8,7 @@ import click
 
 from coxless_model.checker.results import Trace
 from coxless_model.checker.system import System
-from coxless_model.cli.bounds import GUARDS, bounds, spelled, system_asked_for
+from coxless_model.cli.bounds import GUARDS, bounds, spelled, subject_for, system_for
 from coxless_model.cli.next_commands import is_explorable, next_commands
 from coxless_model.cli.trace_files import opened_to_show
 from coxless_model.explorer.exploration import Exploration
@@ -53,7 +53,7 @@ def explore(context: click.Context, /, what: str, begin: str | None, port: int, 
         begin = what
     hints: list[str] = []
     if begin is None:
-        own = Exploration(Tree(_explorable(system_asked_for(what, options))))
+        own = Exploration(Tree(_explorable(system_for("explore", subject_for("explore", what), options))))
     elif bounded:
         flags = ", ".join(f"--{name.replace('_', '-')}" for name in bounded)
         raise click.UsageError(f"a trace has its own bounds: leave out {flags}")
@@ -79,7 +79,9 @@ def explore(context: click.Context, /, what: str, begin: str | None, port: int, 
 
 def _explorable(system: System) -> System:
     if not is_explorable(system):
-        raise click.UsageError(f"{system.name} cannot be explored; drawn, hardened and the mutants can")
+        raise click.UsageError(
+            f"{system.name} cannot be explored; drawn, hardened and its mutants can. `coxless picture` draws its traces"
+        )
     return system
 
 

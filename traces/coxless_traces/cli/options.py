@@ -1,14 +1,17 @@
 """The options of the commands that replay on a store, and their error messages about a store that they cannot use."""
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import click
 
 from coxless.errors import CoxlessError
+from coxless_model.checker.system import System
 from coxless_model.cli.trace_files import WrongInput
 from coxless_model.cli.values import Name
+from coxless_model.registry.lookup import entry_of
+from coxless_traces.fuzz.drivers import DRIVERS, NewRun
 from coxless_traces.replay.targets import NAMES, Target, Torch, target
 
 TARGETS = Name("target", NAMES)
@@ -31,11 +34,15 @@ def target_options(command: Any) -> Any:
     return command
 
 
-def with_crew(store: Target) -> Torch:
-    """The target, for a replay that joins a crew on it. Raises WrongInput if it cannot carry one."""
-    if not isinstance(store, Torch):
-        raise WrongInput(f"savepoints are committed by a crew, which cannot run on {store.name}: use --target tcp")
-    return store
+@contextlib.contextmanager
+def in_lockstep(system: System, open_store: Callable[[], Target]) -> Iterator[NewRun]:
+    """Runs of the system with the library beside it. Raises WrongInput if the store cannot carry them."""
+    driver = DRIVERS[entry_of(system).name]
+    with contextlib.nullcontext(open_store()) if driver.uses_store else target("memory") as store:
+        if driver.needs_torch and not isinstance(store, Torch):
+            raise WrongInput(f"savepoints are committed by a crew, which cannot run on {store.name}: use --target tcp")
+        with driver.runs(system, store) as new_run:
+            yield new_run
 
 
 @contextlib.contextmanager

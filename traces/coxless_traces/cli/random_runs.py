@@ -1,23 +1,33 @@
 """What `coxless fuzz` and `coxless hypothesis` share: which model runs, and whether the library runs beside it."""
 
 import contextlib
-from collections.abc import Callable, Mapping
+import random
+from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any
 
 import click
 
-from coxless_model.cli.bounds import FAULTS, spelled, system_asked_for
+from coxless.errors import StoreUnreachableError
+from coxless_model.cli.bounds import bounds, job_bounds, subject_for, system_for
 from coxless_model.cli.next_commands import command_line
+from coxless_model.cli.scope import bounds_in_words
+from coxless_model.cli.trace_files import WrongInput, output_option
 from coxless_model.cli.values import Name
-from coxless_model.spec.environment import Hardened
-from coxless_traces.cli.options import opened
-from coxless_traces.replay.targets import NAMES, Target
+from coxless_model.testing.run import Run
+from coxless_traces.cli.options import in_lockstep, opened
+from coxless_traces.fuzz.drivers import DRIVERS, NewRun
+from coxless_traces.replay.targets import NAMES
 
 MODEL = "model"
 
 
-def subject_options(command: Callable[..., Any], subjects: str = "[hardened|MUTANT]") -> Callable[..., Any]:
+def random_options(command: Callable[..., Any]) -> Callable[..., Any]:
     for parameter in (
+        job_bounds,
+        bounds,
+        output_option,
+        click.option("--seed", type=click.IntRange(0), help="Makes the same runs again.  [default: a new one]"),
         click.option(
             "--address",
             metavar="ADDRESS",
@@ -31,31 +41,52 @@ def subject_options(command: Callable[..., Any], subjects: str = "[hardened|MUTA
             show_default=True,
             help="What runs: the model alone, or also the library, on this store.",
         ),
-        click.argument("what", metavar=subjects, default="hardened"),
     ):
         command = parameter(command)
     return command
 
 
-def subject(
-    what: str, kind: str, options: dict[str, Any], sizes: Mapping[str, int], faults: Mapping[str, int]
-) -> Hardened:
-    """The system that the arguments ask for. `sizes` and `faults` are the defaults, except for a mutant."""
-    what = spelled(what)
-    if what == "hardened":
-        options = options | {name: value for name, value in sizes.items() if options[name] is None}
-        if all(options[fault] is None for fault in FAULTS):
-            options |= faults
-    system = system_asked_for(what, options)
-    if not isinstance(system, Hardened):
-        raise click.UsageError(f"{what} is small enough to be searched: {command_line(['check', what])}")
-    if system.setting.missing and kind != MODEL:
-        raise click.UsageError(f"the library is not the mutant {what}, so they differ at once: leave out --target")
-    return system
+class RandomRuns:
+    """What the arguments of one of the two commands ask for. Raises a usage error."""
 
+    def __init__(self, command: str, what: str, options: dict[str, Any]) -> None:
+        self.subject = subject_for(command, what)
+        self.system = system_for(command, self.subject, options)
+        self.seed: int = random.randrange(1_000_000) if options["seed"] is None else options["seed"]
+        self._kind, self._address = options["kind"], options["address"]
+        self.in_lockstep: bool = self._kind != MODEL
+        name = self.subject.name
+        if self.in_lockstep and self.subject.guard:
+            raise click.UsageError(f"the library is not the mutant {name}, so they differ at once: leave out --target")
+        if self.in_lockstep and name not in DRIVERS:
+            raise click.UsageError(f"the library runs beside {', '.join(DRIVERS)}, and not {name}: leave out --target")
+        if self._address is not None and not self.in_lockstep:
+            raise click.UsageError("--address is for the targets tcp and etcd, not for model")
+        if self._address is not None and not DRIVERS[name].uses_store:
+            raise click.UsageError(f"{name} uses no store: leave out --address")
 
-def store_beside(kind: str, address: str | None) -> contextlib.AbstractContextManager[Target | None]:
-    """Opens the store of the library; None if only the model runs."""
-    if kind == MODEL and address is not None:
-        raise click.UsageError("--address is for the targets tcp and etcd, not for model")
-    return contextlib.nullcontext() if kind == MODEL else opened(kind, address)
+    @contextlib.contextmanager
+    def begun(self, *, err: bool = False) -> Iterator[NewRun]:
+        """Open the store, if there is one, and print what runs. Raises WrongInput if the store does not answer."""
+        with contextlib.ExitStack() as stack:
+            new_run: NewRun = partial(Run, self.system)
+            beside = ""
+            try:
+                if self.in_lockstep:
+                    store = opened(self._kind, self._address)
+                    new_run = stack.enter_context(in_lockstep(self.system, lambda: stack.enter_context(store)))
+                    beside = f", with {DRIVERS[self.subject.name].about.format(self._kind)}"
+                click.echo(
+                    "\n".join((f"{self.system.name}{beside}; seed {self.seed}", *bounds_in_words(self.system))), err=err
+                )
+                yield new_run
+            except StoreUnreachableError as error:
+                raise WrongInput(str(error)) from None
+
+    def nothing_found(self) -> str:
+        """The last line of a search in which no run has failed."""
+        check, mutant = command_line(["check", self.subject.name]), self.subject.mutant
+        goals = {each.id for each in self.system.goals} - {each.id for each in self.system.invariants}
+        if mutant and (mutant.liveness or mutant.killed_by in goals):
+            return f"no run failed: this mutant hangs ({mutant.killed_by}), which only `{check}` finds"
+        return f"no run failed, which proves nothing: `{check}` searches all states within smaller bounds"

@@ -3,46 +3,39 @@
 Exit codes: 0 they agree, 1 they differ, 2 the command was wrong or could not be carried out, 130 Ctrl-C ended it.
 """
 
-from collections.abc import Callable
-from contextlib import ExitStack
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack, closing
 from functools import cache
+from typing import NamedTuple
 
 import click
 
 from coxless.errors import CoxlessError, StoreUnreachableError
-from coxless_model.checker.results import Trace
-from coxless_model.checker.system import successors
 from coxless_model.cli import report
 from coxless_model.cli.next_commands import argument, command_line, next_commands
 from coxless_model.cli.trace_files import WrongInput, opened_trace
-from coxless_model.pictures.words import explained, shortened
+from coxless_model.narration.words import explained, shortened
+from coxless_model.registry.causes import explanation, first_difference, omitted
+from coxless_model.registry.lookup import entry_of
 from coxless_model.runs import claims, itf
 from coxless_model.runs.opening import Opened
-from coxless_model.savepoints.failover.state import DUTIES as FAILOVER_DUTIES
-from coxless_model.savepoints.failover.system import Failover
-from coxless_model.savepoints.ledger import DUTIES
 from coxless_model.savepoints.mirrors.system import Mirrors
-from coxless_model.savepoints.mirrors.waits import GUARD_OF
-from coxless_model.savepoints.system import Savepoints
 from coxless_model.spec.drawn import Drawn
 from coxless_model.spec.environment import Hardened
+from coxless_model.testing.run import option
 from coxless_traces import mapping as table
-from coxless_traces.cli.options import SHARED, opened, target_options, with_crew
+from coxless_traces.cli.options import SHARED, in_lockstep, opened, target_options
+from coxless_traces.fuzz.drivers import DRIVERS
 from coxless_traces.replay.damage import DECIDED_TWICE, Decisions
 from coxless_traces.replay.drawn.replay import Differs, DrawnReplay
 from coxless_traces.replay.drawn.same_schedule import Harm, hardened_on
-from coxless_traces.replay.intact import first_difference
 from coxless_traces.replay.lockstep import Lockstep, Mismatch, NewReplica, in_this_process, told
 from coxless_traces.replay.processes import RankProcessError, in_processes
 from coxless_traces.replay.stale_store import VISIBLE
 from coxless_traces.replay.stale_store import damage as damage_of
 from coxless_traces.replay.targets import Target, Torch
 from coxless_traces.replay.words import mismatch_in_words, step_in_words
-from coxless_traces.training.savepoints.failover import FailoverLockstep
-from coxless_traces.training.savepoints.jobs.lockstep import JobLockstep
-from coxless_traces.training.savepoints.lockstep import Voter
 from coxless_traces.training.savepoints.plans import plan_differences
-from coxless_traces.training.savepoints.runs import Step, first_mismatch, replayed
 
 MOST_PROCESSES = 16
 """Each of them imports torch."""
@@ -79,8 +72,8 @@ def replay(
 ) -> None:
     """Replay traces on a real store, step by step.
 
-    TRACE is a file, or a name from `coxless trace --list`. It has to be a run of the model, and to violate the property
-    that it names. A property of your own is not checked again.
+    TRACE is a file, a name from `coxless trace --list`, or a mutant such as `mirrors:mirror_first`. It has to be a run
+    of the model, and to violate the property that it names. A property of your own is not checked again.
 
     In a trace of the hardened protocol the implementation has to do what the model does. If the trace goes beyond the
     store-loss clause, or if a read returns an old value, the implementation has to show the same damage.
@@ -101,7 +94,7 @@ def replay(
         for given in files:
             try:
                 trace = opened_trace(given)
-                differs = _replay_any(trace, store, processes=processes, quiet=quiet, raw=raw)
+                differs = _replay_any(trace, _Asked(store, processes, quiet, raw))
             except (RankProcessError, StoreUnreachableError) as error:
                 raise WrongInput(str(error)) from None
             except (Mismatch, Differs, CoxlessError) as error:
@@ -121,56 +114,70 @@ def replay(
     context.exit(code)
 
 
-def _replay_any(trace: Opened, store: Callable[[], Target], *, processes: bool, quiet: bool, raw: bool) -> int:
-    source, file, system, run = trace
-    if processes and not isinstance(system, Hardened):
-        protocol = file.configuration["protocol"]
+class _Asked(NamedTuple):
+    """The options of the command."""
+
+    store: Callable[[], Target]
+    processes: bool
+    quiet: bool
+    raw: bool
+
+
+def _replay_any(trace: Opened, asked: _Asked) -> int:
+    source, _, system, run = trace
+    name = entry_of(system).name
+    if name not in _REPLAYS:
+        check = command_line(["check", name])
         raise WrongInput(
-            f"{source}: a trace of the {protocol} protocol is replayed in one process; leave out --processes"
+            f"{source} is a run of {system.name}: there is no implementation to replay it on. Run `{check}`"
         )
-    if processes and len(run.states[0].ranks) > MOST_PROCESSES:
+    if asked.processes and _REPLAYS[name] is not _replay_protocol:
+        raise WrongInput(f"{source}: a trace of the {name} protocol is replayed in one process; leave out --processes")
+    if asked.processes and len(run.states[0].ranks) > MOST_PROCESSES:
         raise WrongInput(
             f"{source} has {len(run.states[0].ranks)} ranks, and --processes takes {MOST_PROCESSES}: leave it out"
         )
-    target = store() if isinstance(system, Drawn | Hardened | Savepoints | Mirrors | Failover) else None
+    return _REPLAYS[name](trace, asked)
+
+
+def _introduce(file: itf.TraceFile) -> None:
     click.secho(file.title, bold=True)
     click.echo(file.prose)
-    if isinstance(system, Mirrors) and system.edition == 1:
-        return _replay_plans(system, trace, quiet)
-    if target is None:
-        return _replay_without_store(trace, quiet)
-    if isinstance(system, Savepoints | Mirrors | Failover):
-        return _replay_savepoints(system, trace, target, quiet)
-    if isinstance(system, Drawn):
-        return _replay_drawn(system, file, run, target, quiet, raw)
-    assert isinstance(system, Hardened)
-    return _replay(system, file, run, target, _in_processes(target) if processes else in_this_process, quiet, raw)
 
 
-def _replay_without_store(trace: Opened, quiet: bool) -> int:
-    """The steps of the training machine are the library's own code, so opening the trace has taken them."""
-    source, file, system, run = trace
+def _tell(trace: Opened, quiet: bool) -> None:
+    """Print the run of the model, what it violates, and why."""
+    _, file, system, run = trace
+    model = entry_of(system)
+    _introduce(file)
     if not quiet:
-        report.to_console(report.table(run))
-    if file.configuration["protocol"] != "training":
-        raise WrongInput(f"{source} is a run of {system.name}: there is no implementation to replay it on")
+        report.to_console(report.steps(system, run))
     if file.broken:
-        click.echo(f"{file.broken} is violated: {file.wrong}")
-    mutant = file.configuration.get("mutant")
-    step = first_difference(file, run) if mutant else None
-    if step is not None:
-        click.echo(f"At step {step} the library differs from the mutant {mutant}, as it must")
+        click.echo(f"{file.broken} is violated: {model.verdict(system, file.broken, file.wrong)}")
+        if model.is_own(system, file.broken):
+            click.echo(claims.OWN)
+    for line in explanation(system, run):
+        click.echo(line)
+
+
+def _replay_training(trace: Opened, asked: _Asked) -> int:
+    """The steps of the training machine are the library's own code, so opening the trace has taken them."""
+    _, file, system, run = trace
+    _tell(trace, asked.quiet)
+    if (step := first_difference(system, run)) is not None:
+        click.echo(f"At step {step} the library differs from the mutant {file.configuration['mutant']}, as it must")
         return 0
     click.echo(f"{len(run.actions)} steps: the library's training machine does just this")
     return int(bool(file.broken))
 
 
-def _replay_plans(system: Mirrors, trace: Opened, quiet: bool) -> int:
-    _, file, _, run = trace
-    if not quiet:
-        report.to_console(report.table(run))
-    if file.broken:
-        click.echo(f"The model says ({file.broken}): {file.wrong}")
+def _replay_mirrors(trace: Opened, asked: _Asked) -> int:
+    """Of a trace of the first edition, only the plans can be compared."""
+    _, file, system, run = trace
+    assert isinstance(system, Mirrors)
+    if system.edition > 1:
+        return _replay_job(trace, asked)
+    _tell(trace, asked.quiet)
     if wrong := next(plan_differences(run, system._replace(missing="")), ""):
         click.echo(wrong)
         return 1
@@ -181,40 +188,34 @@ def _replay_plans(system: Mirrors, trace: Opened, quiet: bool) -> int:
     return int(bool(file.broken) and not system.missing)
 
 
-def _replay_savepoints(system: Savepoints | Mirrors | Failover, trace: Opened, store: Target, quiet: bool) -> int:
-    _, file, _, run = trace
-    if isinstance(system, Mirrors):
-        mismatch = replayed(JobLockstep(system.ranks, with_crew(store)), _with_deadlines(system, run))
-    elif isinstance(system, Failover):
-        mismatch = replayed(FailoverLockstep(), run.steps)
-    else:
-        with Voter(with_crew(store)) as voter:
-            mismatch = first_mismatch(system.ranks, run.steps, voter)
-    if not quiet:
-        report.to_console(report.table(run))
-    if file.broken:
-        click.echo(f"The model says ({file.broken}): {file.wrong}")
+def _replay_job(trace: Opened, asked: _Asked) -> int:
+    _, file, system, run = trace
+    model, last = entry_of(system), run.states[-1]
+    guards, leaves_at = model.missing(system), first_difference(system, run)
+    # If the mutant only fails to act, the library has to show the step that it omits.
+    further = [(last, *each) for each in omitted(system, last)[:1] if leaves_at is None]
+    mismatch = ""
+    with in_lockstep(system, asked.store) as new_run, closing(new_run()) as lockstep:
+        for number, step in enumerate([*run.steps, *further], start=1):
+            lockstep.take(option(system, *step))
+            if lockstep.failure is not None and not lockstep.failure.broken:
+                mismatch = f"step {number}, {lockstep.failure.why}"
+                break
+    _tell(trace, asked.quiet)
     click.echo(mismatch or f"{len(run.actions)} steps, no difference")
-    if not system.missing:
-        return int(bool(mismatch or file.broken))
-    if system.missing in (*DUTIES, *FAILOVER_DUTIES):
-        click.echo(f"{system.missing} is a duty of the machine's callers, which a replay does not run")
+    if not guards:
+        return int(bool(mismatch or (file.broken and not model.is_own(system, file.broken))))
+    if guards[0] in DRIVERS[model.name].duties:
+        click.echo(f"{guards[0]} is a duty of the machine's callers, which a replay does not run")
         return 0
-    if system.missing in GUARD_OF.values() and not mismatch:
-        click.echo("The library ends that wait at its deadline, and so differs from the mutant, as it must")
+    if further and not mismatch:
+        click.echo("The library takes the missing step, and so differs from the mutant, as it must")
         return 0
-    if first_difference(file, run) is None:
-        click.echo(f"With the guard {system.missing} the model takes the same steps")
+    if leaves_at is None:
+        click.echo(f"With the guard {guards[0]} the model takes the same steps")
         return int(bool(mismatch))
     click.echo("The library differs from the mutant, as it must" if mismatch else "The library lacks the guard too")
     return int(not mismatch)
-
-
-def _with_deadlines(system: Mirrors, run: Trace) -> list[Step]:
-    """The steps of a run, and after them the deadline that its mutant lacks."""
-    last, intact = run.states[-1], system._replace(missing="")
-    deadlines = ((last, *each) for each in successors(intact, last) if each[0].name == "deadline")
-    return [*run.steps, *[each for each in deadlines if GUARD_OF[str(each[1].result)] == system.missing][:1]]
 
 
 def _in_processes(store: Target) -> NewReplica:
@@ -222,16 +223,18 @@ def _in_processes(store: Target) -> NewReplica:
     return in_processes(store.address)
 
 
-def _replay(
-    system: Hardened, trace: itf.TraceFile, run: Trace, store: Target, new_replica: NewReplica, quiet: bool, raw: bool
-) -> int:
+def _replay_protocol(opened: Opened, asked: _Asked) -> int:
+    (_, trace, system, run), store, quiet, raw = opened, asked.store(), asked.quiet, asked.raw
+    assert isinstance(system, Hardened)
+    new_replica = _in_processes(store) if asked.processes else in_this_process
+    _introduce(trace)
     guards = ", ".join(system.setting.missing)
     invisible = _why_invisible(system.setting.missing)
     if trace.broken and claims.is_own(system, trace.broken):
         click.echo(f"{trace.broken} is violated: {trace.wrong}\n{claims.OWN}")
     elif trace.wrong:
         click.echo(f"The model says ({trace.broken}): {trace.wrong if raw else shortened(trace.wrong)}")
-    unused = bool(guards) and invisible is None and first_difference(trace, run) is None
+    unused = bool(guards) and invisible is None and first_difference(system, run) is None
     if unused:
         click.echo(f"A mutant of the model (without {guards}). With the guard the model takes the same steps.")
     elif invisible is not None:
@@ -296,7 +299,10 @@ def _why_invisible(missing: tuple[str, ...]) -> str | None:
     return "; ".join(INVISIBLE[guard] for guard in missing)
 
 
-def _replay_drawn(system: Drawn, trace: itf.TraceFile, run: Trace, store: Target, quiet: bool, raw: bool) -> int:
+def _replay_drawn(opened: Opened, asked: _Asked) -> int:
+    (_, trace, system, run), store, quiet, raw = opened, asked.store(), asked.quiet, asked.raw
+    assert isinstance(system, Drawn)
+    _introduce(trace)
     replaying = DrawnReplay(system, store)
     steps = run.steps
     try:
@@ -325,6 +331,15 @@ def _replay_drawn(system: Drawn, trace: itf.TraceFile, run: Trace, store: Target
         f"The same schedule, hardened: no harm; iterations decided, each once: {decided} ({harmless.steps} steps)"
     )
     return int(bool(trace.broken) and not damage)
+
+
+_REPLAYS: Mapping[str, Callable[[Opened, _Asked], int]] = dict.fromkeys(DRIVERS, _replay_job) | {
+    "hardened": _replay_protocol,
+    "drawn": _replay_drawn,
+    "mirrors": _replay_mirrors,
+    "training": _replay_training,
+}
+"""A model with a lockstep driver needs no function of its own, unless its replay shows more."""
 
 
 @click.command()

@@ -8,8 +8,8 @@ tell whether longer runs still show something new.
 import time
 from collections import Counter, deque
 
-from coxless_model.checker.system import Action, Situation, State
-from coxless_model.spec.environment import Hardened
+from coxless_model.checker.system import Action, Situation, State, System, expected_actions
+from coxless_model.registry.lookup import entry_of
 
 LATELY = 10.0
 """Seconds."""
@@ -21,19 +21,21 @@ Pair = tuple[str, str, str]
 class Coverage:
     """Counts the steps of all runs."""
 
-    def __init__(self, system: Hardened) -> None:
-        self.actions = dict.fromkeys(system.expected, 0)
+    def __init__(self, system: System) -> None:
+        self.actions = dict.fromkeys(expected_actions(system), 0)
         """How often each action was taken. At first those that the bounds allow."""
         self.missing: dict[str, Situation] = {each.name: each for each in system.situations}
         """The situations that no run was in."""
         self.situations = len(self.missing)
         self.pairs: Counter[Pair] = Counter()
+        self._model = entry_of(system)
         self._new: deque[float] = deque()
 
     def note(self, before: State, action: Action, after: State) -> None:
         """Count a step."""
         self.actions[action.name] = self.actions.get(action.name, 0) + 1
-        for pair in pairs(before, action):
+        others = {phase for who, phase in self._model.phases(before) if who != action.rank}
+        for pair in ((action.name, action.note, other) for other in sorted(others)):
             if pair not in self.pairs:
                 self._new.append(time.monotonic())
             self.pairs[pair] += 1
@@ -46,11 +48,3 @@ class Coverage:
         while self._new and self._new[0] < since:
             self._new.popleft()
         return len(self._new)
-
-
-def pairs(before: State, action: Action) -> list[Pair]:
-    """The pairs that this step shows."""
-    others = {
-        process.at for number, rank in enumerate(before.ranks) if number != action.rank for process in rank.processes
-    }
-    return [(action.name, action.note, other) for other in sorted(others)]

@@ -47,8 +47,3 @@ class LockstepRun(Run):
 
     def _fail(self, title: str, why: str) -> None:
         self.failure = Failure(self.trace, title, why, store=self._lockstep.target.name)
-
-
-def new_run(system: Hardened, target: Target | None) -> Run:
-    """A run in the initial state. Without a target, only the model runs."""
-    return Run(system) if target is None else LockstepRun(system, target)

@@ -2,14 +2,13 @@
 
 import time
 from collections.abc import Callable
+from functools import partial
 
-from coxless_model.spec.environment import Hardened
+from coxless_model.checker.system import System
 from coxless_model.testing.run import Failure, Run
-from coxless_model.testing.shrink import shrunk
+from coxless_model.testing.shrink import in_a_smaller_job, shrunk
 from coxless_traces.fuzz.chance import Chance
 from coxless_traces.fuzz.coverage import Coverage
-from coxless_traces.fuzz.run import new_run
-from coxless_traces.replay.targets import Target
 
 
 class Search:
@@ -19,12 +18,13 @@ class Search:
         runs: How many runs have begun.
         steps: How many steps they took together, without those of `shorten`.
         failure: The shortest run that failed.
+        system: What that is a run of. `shorten` may find a smaller one.
     """
 
     def __init__(
         self,
-        system: Hardened,
-        target: Target | None,
+        system: System,
+        new_run: Callable[[], Run] | None,
         seed: int,
         *,
         length: int,
@@ -34,13 +34,13 @@ class Search:
 
         Args:
             system: The model, with its bounds.
-            target: Where the library runs beside the model. None: only the model runs.
+            new_run: Begins a run with the library in lockstep. None: only the model runs.
             seed: The same one makes the same runs.
             length: The most steps of a run.
             on_step: Is called after each step.
         """
-        self._system = system
-        self._target = target
+        self.system = system
+        self._new_run = new_run or partial(Run, system)
         self._length = length
         self._on_step = on_step
         self.coverage = Coverage(system)
@@ -57,7 +57,7 @@ class Search:
         while self.runs < runs and self.failure is None and time.monotonic() < until:
             self.runs += 1
             self._chance.begin()
-            run = new_run(self._system, self._target)
+            run = self._new_run()
             try:
                 self._walk(run, until)
             finally:
@@ -88,4 +88,4 @@ class Search:
             self._on_step(self)
             return time.monotonic() >= until
 
-        self.failure = shrunk(self.failure, lambda: new_run(self._system, self._target), over)
+        self.system, self.failure = in_a_smaller_job(self.system, shrunk(self.failure, self._new_run, over), over)

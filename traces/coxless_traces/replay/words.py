@@ -11,8 +11,8 @@ from coxless.protocol.state import NOBODY, NOTHING
 from coxless.protocol.values import Listed, Member, Record, epoch_start
 from coxless_model.checker.system import Action, State, System, successors
 from coxless_model.explorer.view import FIELDS, said, who
-from coxless_model.pictures import words
-from coxless_model.pictures.scene import step
+from coxless_model.narration import words
+from coxless_model.narration.protocol import step
 from coxless_model.spec import values as model
 from coxless_traces.replay.lockstep import Difference, Mismatch
 from coxless_traces.translation import Words

@@ -12,7 +12,7 @@ from coxless.training.machine.state import Kind, Phase, Waiting
 from coxless.training.machine.state import State as MachineState
 from coxless_model.checker.system import ENVIRONMENT, Action, Goal, Invariant, Situation, State, Step
 from coxless_traces.training.effects import Effects
-from coxless_traces.training.mutants import guard_named, mutated
+from coxless_traces.training.mutants import guard_named, guards, mutated
 from coxless_traces.training.transfers import Transfers
 from coxless_traces.training.world import SCRIPTS, Budgets, Copy, Machine, Process, Script, World
 
@@ -56,6 +56,10 @@ class Training:
         self.invariants = tuple(_invariant(name, meaning) for name, meaning in PROPERTIES.items())
         self.goals = (Goal("L1", _has_ended, lambda state: False),)
         self.situations = (Situation("the job exits 0", lambda _, __, after: _succeeded(after.shared)),)
+
+    def guards(self) -> Iterable[tuple[str, str]]:
+        """The name of each mutant, and the condition that it replaces."""
+        return guards()
 
     def initial(self) -> State:
         return State(World(self._budgets), (None,))
@@ -356,6 +360,8 @@ def configured(variant: str, options: Mapping[str, int]) -> Training:
     machine = mutated(mutant) if mutant else Machine()
     ranks, iterations = options.get("ranks", 2), options.get("iterations", 2)
     system = Training(ranks, iterations, Budgets(**given) if given else ONE_FAULT, machine=machine)
+    if mutant:
+        system.name = system.name.replace("training", f"training without {mutant}", 1)
     bounds = {"ranks": ranks, "iterations": iterations, "budgets": given}
     system.configuration = {"protocol": "training", "mutant": mutant, **bounds}
     return system

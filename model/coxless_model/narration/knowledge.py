@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from coxless_model.pictures.words import member, several
+from coxless_model.narration.words import member, several
 from coxless_model.spec.drawn import Process as DrawnProcess
 from coxless_model.spec.process import Process
 from coxless_model.spec.values import names

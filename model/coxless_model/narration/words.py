@@ -16,7 +16,7 @@ EXPLAINED = (
     (r"compare_set\(", "compare_set(key, old, new) changes the key only if it holds the old value."),
     (r"barrier\(", "barrier(key, n) counts the caller, and answers once n have been counted."),
     (
-        r"\d ok|failed|without model",
+        r"\d (ok|failed|without model)",
         "A rank signs ok or failed for its step, or without model if it has yet to get it.",
     ),
     (r"attention", "attention: the next decision has to read the signatures first."),
@@ -24,6 +24,9 @@ EXPLAINED = (
     (r"\d\*", "0* is a rank 0 that does not hold the model yet."),
     (r"\b\d+\.\d", "0.2 is the second process of rank 0."),
     (r"\b\d+\.\d+--?\d", "0.1-1 is a process 1 that was named after the store had lost its data."),
+    (r": parts? \d", "Part 0 is the state of rank 0. A copy is open until its machine knows of the commit."),
+    (r"MIN is", "MIN is the fewest machines that may train. A term names the voters, and who runs the store."),
+    (r"the tie broken", "In coxless a tie goes to the half with the first store's address, or else with the store."),
 )
 """A pattern in the texts of a picture, and what a reader has to know where it occurs."""
 

@@ -1,0 +1,8 @@
+"""The steps of each model in words. Pictures, tables and error messages all take them from here.
+
+step.py         `Step` and `Narration`, and the narration of a model without words of its own
+protocol.py     the store protocols, with words.py, knowledge.py and lanes.py
+savepoints.py, mirrors.py, failover.py
+                the models of jobs
+values.py       Python values within a sentence
+"""

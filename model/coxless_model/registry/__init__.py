@@ -1,0 +1,11 @@
+"""The models by name, each behind the interface `Entry`. The commands are written against it.
+
+entry.py        the interface
+protocols.py    the store protocols, and the small models
+jobs.py         savepoints, mirrors and failover
+guards.py       what their mutants lack
+lookup.py       the list of all entries, and how a name or a system finds its own
+causes.py       why a run fails: where it leaves the sound model
+
+The lockstep drivers import the library, so `coxless_traces.fuzz.drivers` has them, by the same names.
+"""

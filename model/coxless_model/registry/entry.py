@@ -1,0 +1,153 @@
+"""The interface between a model and the commands. Its actions and properties are those of its `System`."""
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, ClassVar, NamedTuple
+
+from coxless_model.checker.results import Trace
+from coxless_model.checker.system import State, System
+from coxless_model.narration.step import Narration, by_action_names
+from coxless_model.narration.values import plain
+from coxless_model.runs import claims, itf
+from coxless_model.runs.configuration import configuration, configured
+from coxless_model.runs.mutant_runs import AnyMutant
+
+EVERY_USE = ("check", "hypothesis", "fuzz", "trace", "picture", "replay", "mutants")
+URGENCIES = (0.8, 0.3, 0.05)
+UNBUDGETED = "other"
+"""The kind of the faults that no budget pays for, such as a link that heals."""
+
+
+class Bounds(NamedTuple):
+    """The sizes of a system and its budgets of faults, by the names that a trace file has."""
+
+    sizes: Mapping[str, int] = {}
+    faults: Mapping[str, int] = {}
+
+    def over(self, usual: "Bounds") -> "Bounds":
+        """These bounds, completed by defaults. Naming one fault rules out the others."""
+        return Bounds({**usual.sizes, **self.sizes}, self.faults or usual.faults)
+
+
+class Entry:
+    """A model as the commands see it. A subclass overrides what its model has of its own."""
+
+    name: ClassVar[str]
+    commands: ClassVar[tuple[str, ...]] = ("check",)
+    """Those that take this model."""
+    terms: ClassVar[Mapping[str, str]] = {}
+    """Its own word for a bound, in flags and output: "losses" for "crashes"."""
+    random_bounds: ClassVar[Mapping[str, Bounds]] = {}
+    """The defaults of `hypothesis` and `fuzz`, where they are not those of `check`."""
+    examples: ClassVar[int] = 25
+    """How many `hypothesis` tries by default."""
+    lockstep_examples: ClassVar[int] = 25
+    """The same with the library in lockstep."""
+    flaws: ClassVar[tuple[str, ...]] = ()
+    """Properties that are known to fail. `check` finds a counterexample of each."""
+    has_store: ClassVar[bool] = False
+    """Its steps are store operations."""
+    slow_actions: ClassVar[tuple[str, ...]] = ()
+    """Some random runs take these only when nothing else can happen."""
+    unbounded_faults: ClassVar[str] = ""
+    """The faults that may happen any number of times."""
+
+    # -- systems and mutants
+
+    def system(self, guard: str, given: Bounds) -> System:
+        """The model, or its mutant without the guard, with the defaults of `check`. Raises ValueError."""
+        return configured({"protocol": self.name, "mutant": guard, **given.sizes, "budgets": given.faults})
+
+    def system_for(self, command: str, guard: str, given: Bounds) -> System:
+        """The same with the defaults of any command."""
+        return self.system(guard, given.over(self.random_bounds.get(command, Bounds())))
+
+    def guards(self) -> Mapping[str, str]:
+        """For each guard, what the model does without it."""
+        return {}
+
+    def mutants(self) -> Mapping[str, AnyMutant]:
+        """By their guards, the mutants that a search is known to decide."""
+        return {}
+
+    def mutant_name(self, guard: str) -> str:
+        """What a command line calls the mutant."""
+        return f"{self.name}:{guard}"
+
+    def missing(self, system: System) -> tuple[str, ...]:
+        """The guards that the system lacks."""
+        guard = configuration(system).get("mutant")
+        return (guard,) if guard else ()
+
+    def sound(self, system: System) -> System:
+        """The system with all its guards."""
+        return configured(configuration(system) | {"mutant": ""}) if self.missing(system) else system
+
+    # -- words
+
+    def narrate(self, run: Trace) -> Narration:
+        """The steps of a run in words."""
+        return by_action_names(run)
+
+    def sentence(self, wrong: str) -> str:
+        """A sentence of one of its properties, in the words of the narration."""
+        return plain(wrong)
+
+    def verdict(self, system: System, name: str, wrong: str) -> str:
+        """The same for any property. The text of a user's own stays as it is."""
+        return wrong if self.is_own(system, name) else self.sentence(wrong)
+
+    def is_own(self, system: System, name: str) -> bool:
+        """Whether the property is a user's."""
+        return claims.is_own(configured(self.stored(system)), name)
+
+    def stored(self, system: System) -> Mapping[str, Any]:
+        """The configuration of the system, without a user's properties and variants."""
+        return configuration(system)
+
+    def term(self, bound: str) -> str:
+        return self.terms.get(bound, bound)
+
+    # -- random runs
+
+    def fault_kinds(self) -> Mapping[str, str]:
+        """Each spelling that `trace --kind` takes, and the usual one for it."""
+        return {}
+
+    def fault_traces(self, kinds: Sequence[str], **bounds: int) -> Iterator[tuple[str, itf.TraceFile]]:
+        """Named random runs with these faults. The bounds are ranks, iterations, length, seed and count."""
+        return iter(())
+
+    def trace_length(self, ranks: int, iterations: int) -> int | None:
+        """How many steps such a run may take; None for the default of `trace --length`."""
+        return None
+
+    def rules(self, system: Any) -> int:
+        """How many rules a Hypothesis example needs for a few runs to their end."""
+        return 9 * len(system.initial().ranks)
+
+    def urgencies(self, fault: str) -> Sequence[float]:
+        """Each run has one of these: the chance that the fault strikes in a step in which it is due and can."""
+        return URGENCIES
+
+    def phases(self, state: State) -> Iterable[tuple[int, str]]:
+        """For each process its rank, and what it is about to do. The fuzzer measures its coverage by them."""
+        ranks = enumerate(state.ranks)
+        return ((who, each.at) for who, own in ranks if own is not None for each in getattr(own, "processes", (own,)))
+
+    def faults(self, system: Any, run: Trace) -> Mapping[str, int]:
+        """For each kind of fault that may happen, how often it has in the run."""
+        first, last = (getattr(run.states[each].shared, "budgets", None) for each in (0, -1))
+        allowed = {} if first is None else first._asdict()
+        return {self.term(name): most - getattr(last, name) for name, most in allowed.items() if most}
+
+    def decided(self, run: Trace) -> Iterable[int]:
+        """The iterations that the run has decided."""
+        return range(1, getattr(getattr(run.states[-1].shared, "ghost", None), "decided", 0) + 1)
+
+    def rejoins(self, run: Trace) -> int:
+        """How often a rank or machine has taken part again."""
+        return 0
+
+    def smaller(self, system: Any, spent: Mapping[str, int], *, same_size: bool) -> Iterable[System]:
+        """Systems in which a brief search may find a shorter failure than that of a run with these faults."""
+        return ()

@@ -1,0 +1,145 @@
+"""The entries of the store protocols, and of the models that only some commands take."""
+
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, ClassVar
+
+from coxless_model import hosts
+from coxless_model.checker.results import Trace
+from coxless_model.checker.search import DEADLOCK
+from coxless_model.checker.system import Action, State, System
+from coxless_model.narration import protocol
+from coxless_model.narration.step import Narration
+from coxless_model.narration.words import shortened
+from coxless_model.registry import guards
+from coxless_model.registry.entry import EVERY_USE, Bounds, Entry
+from coxless_model.registry.guards import Guarded
+from coxless_model.runs import itf, random_faults
+from coxless_model.runs.configuration import configuration, configured
+from coxless_model.spec.environment import GRAY, STALE, Budgets
+from coxless_model.spec.mutants import EQUIVALENT, MUTANTS, Mutant
+
+EVERY_FAULT = {name: 1 for name in Budgets._fields if name not in ("clock_skews", "stale_reads")}
+"""One of each fault that the protocol notices and tolerates."""
+_SMALL = {"ranks": 2, "iterations": 2}
+
+
+class _OnAStore(Entry):
+    has_store = True
+
+    def narrate(self, run: Trace) -> Narration:
+        return protocol.narrate(run)
+
+    def sentence(self, wrong: str) -> str:
+        return shortened(wrong)
+
+
+class HardenedEntry(_OnAStore):
+    name = "hardened"
+    commands = (*EVERY_USE, "explore", "prove", "refinement", "cover")
+    random_bounds: ClassVar[Mapping[str, Bounds]] = {
+        "hypothesis": Bounds({"ranks": 3, "iterations": 3}, EVERY_FAULT),
+        "fuzz": Bounds({"ranks": 4, "iterations": 6}, {name: 2 for name in EVERY_FAULT if name not in (*STALE, *GRAY)}),
+    }
+
+    def system(self, guard: str, given: Bounds) -> System:
+        if guard:
+            usual = configuration(self.mutants()[guard].system)
+            return configured({**usual, **given.sizes, "budgets": given.faults or usual["budgets"]})
+        sizes, faults = given.over(Bounds(_SMALL, {"crashes": 1, "restarts": 1}))
+        # One for each process that may have to found the job, so that founding never hangs for want of time.
+        founders = sizes["ranks"] + faults.get("restarts", 0) + faults.get("second_processes", 0)
+        return configured({"protocol": self.name, **sizes, "budgets": {"join_timeouts": founders, **faults}})
+
+    def system_for(self, command: str, guard: str, given: Bounds) -> System:
+        return self.system(guard, given) if guard else super().system_for(command, guard, given)
+
+    def guards(self) -> Mapping[str, str]:
+        return {guard: each.removed for guard, each in self.mutants().items()}
+
+    def mutants(self) -> Mapping[str, Mutant]:
+        return {each.guard: each for each in (*MUTANTS, *EQUIVALENT)}
+
+    def mutant_name(self, guard: str) -> str:
+        return guard
+
+    def missing(self, system: Any) -> tuple[str, ...]:
+        return tuple(system.setting.missing)
+
+    def sound(self, system: Any) -> System:
+        is_changed = system.setting.missing or system.setting.variants
+        return configured({**self.stored(system), "missing": []}) if is_changed else system
+
+    def stored(self, system: Any) -> Mapping[str, Any]:
+        return configuration(system._replace(setting=system.setting._replace(variants=())))
+
+    def fault_kinds(self) -> Mapping[str, str]:
+        return {kind: kind for kind in random_faults.KINDS}
+
+    def fault_traces(self, kinds: Sequence[str], **bounds: int) -> Iterator[tuple[str, itf.TraceFile]]:
+        return random_faults.fault_scenarios(kinds, **bounds)
+
+    def rules(self, system: Any) -> int:
+        return int(3 * system.setting.ranks * system.setting.iterations)
+
+    def faults(self, system: Any, run: Trace) -> Mapping[str, int]:
+        """Those after the last decision test nothing."""
+        last = system.setting.iterations
+        steps = next((at for at, each in enumerate(run.states) if each.shared.ghost.decided == last), len(run.actions))
+        return super().faults(system, Trace(run.states[: steps + 1], run.actions[:steps]))
+
+    def rejoins(self, run: Trace) -> int:
+        return sum(_rejoins(*step) for step in run.steps)
+
+
+def _rejoins(before: State, action: Action, after: State) -> bool:
+    if action.rank < 0:
+        return False
+    then, now = before.ranks[action.rank], after.ranks[action.rank]
+    return 0 < then.highest < now.highest and not any(p.member for p in then.processes)
+
+
+class DrawnEntry(_OnAStore):
+    name = "drawn"
+    commands = ("check", "hypothesis", "fuzz", "picture", "replay", "explore")
+    flaws = ("S1", "S2", "S3", DEADLOCK)
+
+    def system(self, guard: str, given: Bounds) -> System:
+        sizes, faults = given.over(Bounds(_SMALL, {"crashes": 1}))
+        return configured({"protocol": self.name, **sizes, "budgets": faults})
+
+
+class TwoPhaseCommitEntry(Entry):
+    name = "two-phase-commit"
+
+    def system(self, guard: str, given: Bounds) -> System:
+        sizes = {name: size for name, size in given.sizes.items() if name != "iterations"}
+        return configured({"protocol": self.name, "ranks": 2, **sizes, "budgets": given.faults})
+
+
+class TrainingEntry(Entry):
+    """Its steps are the library's own code. Some mutants die only in unit tests, so `mutants` just lists them."""
+
+    name = "training"
+    commands = ("check", "hypothesis", "fuzz", "replay")
+
+    def guards(self) -> Mapping[str, str]:
+        system: Any = self.system("", Bounds())
+        return dict(system.guards())
+
+    def faults(self, system: Any, run: Trace) -> Mapping[str, int]:
+        """By their actions, since one fault may empty several budgets."""
+        return Counter(each.name for each in run.actions if system.fair(each) is None)
+
+    def rules(self, system: Any) -> int:
+        return 60
+
+
+class HostsEntry(Guarded):
+    name = hosts.PROTOCOL
+    commands = ("check", "hypothesis", "fuzz", "mutants")
+    killers, mutations = hosts.GUARDS, guards.HOSTS
+    unbounded_faults = "any number of lost ranks, failed steps and missed decisions"
+
+    def rules(self, system: Any) -> int:
+        return 60
