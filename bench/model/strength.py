@@ -23,6 +23,7 @@ from bench import command_line, provenance
 from coxless_model import CounterexampleError, Model, Snapshot, hypothesis_machine
 from coxless_model.checker.results import Limits
 from coxless_model.checker.search import explore
+from coxless_model.checker.system import System
 from coxless_model.spec.environment import Hardened
 from coxless_model.spec.mutants import MUTANTS, by_name
 from coxless_model.testing.reach import Reach, nothing_yet
@@ -46,7 +47,7 @@ class TimeIsUpError(Exception):
     pass
 
 
-def by_hypothesis(system: Hardened, seed: int, seconds: float, reach: Reach | None = None) -> Kill | None:
+def by_hypothesis(system: System, seed: int, seconds: float, reach: Reach | None = None) -> Kill | None:
     started = time.process_time()
     failed: list[float] = []
 

@@ -6,6 +6,8 @@
 - `spec`: what the protocols do, which faults can happen, and which properties must hold.
 - `checker`: searches the states of any system. It knows no protocol.
 - `runs`: reads, writes and generates traces.
+- `narration`: puts steps into words.
+- `registry`: all models behind one interface.
 - `testing`: scenarios, and a user's own properties and variants.
 - `hypothesis_machine`: runs the same systems with Hypothesis.
 - `pictures`: draws traces.
@@ -20,7 +22,10 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from coxless_model.testing.counterexamples import CounterexampleError
-    from coxless_model.testing.job_scenario import JobScenario, JobSnapshot
+    from coxless_model.testing.job_model import JobModel
+    from coxless_model.testing.job_scenario import JobScenario
+    from coxless_model.testing.job_snapshot import JobSnapshot
+    from coxless_model.testing.job_strategies import job_scenarios
     from coxless_model.testing.model import Model
     from coxless_model.testing.reach import Reach
     from coxless_model.testing.scenario import Scenario
@@ -30,6 +35,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "CounterexampleError",
+    "JobModel",
     "JobScenario",
     "JobSnapshot",
     "Model",
@@ -37,19 +43,22 @@ __all__ = [
     "Reach",
     "Scenario",
     "Snapshot",
+    "job_scenarios",
     "scenarios",
 ]
 
 # Imported at first use, so that the commands start without Hypothesis.
 _HOME = {
     "CounterexampleError": "counterexamples",
+    "JobModel": "job_model",
     "JobScenario": "job_scenario",
-    "JobSnapshot": "job_scenario",
+    "JobSnapshot": "job_snapshot",
     "Model": "model",
     "ProtocolStep": "variants",
     "Reach": "reach",
     "Scenario": "scenario",
     "Snapshot": "snapshot",
+    "job_scenarios": "job_strategies",
     "scenarios": "strategies",
 }
 

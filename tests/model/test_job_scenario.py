@@ -1,12 +1,13 @@
 """A job's scenario does what its calls say, and its failures are found, shrunk and drawn."""
 
+from functools import partial
 from xml.etree import ElementTree
 
 import pytest
 from click.testing import CliRunner
 from hypothesis import settings
 
-from coxless_model import CounterexampleError, JobScenario, hypothesis_machine
+from coxless_model import CounterexampleError, JobModel, JobScenario, hypothesis_machine
 from coxless_model.cli.picture import picture
 from coxless_model.runs.opening import open_trace
 from coxless_model.savepoints.mirrors.state import Budgets
@@ -24,6 +25,10 @@ STORIES = {
     "an end in an upload": (lambda job: job.begin_checkpoint().begin_savepoint().finish(), (2, 0, "finished")),
     "a stalled mirror": (lambda job: job.begin_savepoint().stall(0).recover(), (ALL, 1, 2, 0, 0, "")),
     "an unkillable rank": (lambda job: job.stall(1, "kill").recover(), ((0, 2), 1, 2, 0, 0, "")),
+    "a cut heals": (lambda job: job.cut(0).recover().savepoint().heal().recover(), (ALL, 2, 2, 0, 0, "")),
+    "a majority is cut off": (lambda job: job.checkpoint().cut(0, 1).recover(), ((2,), 1, 1, 1, 0, "")),
+    "two stores are lost": (lambda job: job.lose_store().recover().lose_store().recover(), ((2,), 1, 1, 0, 0, "")),
+    "a resubmission": (lambda job: job.begin_savepoint().stop().recover().resubmit(2), ((0, 1), 2, 2, 2, 0, "")),
 }
 """What follows the first savepoint of three machines, and the last fields of the state afterwards."""
 
@@ -46,6 +51,9 @@ def test_a_story_has_its_end(name):
         (lambda job: job.replace(0), "machine 0 takes part"),
         (lambda job: job.savepoint(), "recover.. first"),
         (lambda job: job.stall(0, "miror"), "mirror"),
+        (lambda job: job.cut(0, 2), "leave one on the other"),
+        (lambda job: job.heal(), "no link is cut"),
+        (lambda job: job.resubmit(), "the job runs"),
     ],
 )
 def test_a_call_that_cannot_be_is_named_and_changes_nothing(call, error):
@@ -54,6 +62,39 @@ def test_a_call_that_cannot_be_is_named_and_changes_nothing(call, error):
     with pytest.raises(ValueError, match=error):
         call(job)
     assert (repr(job), job.states) == before
+
+
+def test_a_checkpoint_that_has_lost_a_part_is_not_taken_for_written():
+    job = JobScenario(3).savepoint().begin_checkpoint().lose(2).recover()
+    with pytest.raises(ValueError, match=r"savepoint\(\) first"):
+        job.checkpoint()
+    assert job.savepoint().checkpoint().state.checkpoint == 2
+
+
+def test_the_store_moves_only_away_from_a_machine_that_goes():
+    job = JobScenario(3)
+    assert job.cut(2).recover().heal().recover().store == 0
+    assert job.lose_store().replace(0).recover().store == 1
+    assert job.stop(1).recover().store == 0
+
+
+def test_a_property_sees_the_end_of_an_earlier_submission(tmp_path):
+    job = JobScenario(1, output=tmp_path).savepoint().stop().recover()
+    before = job.states
+    assert job.resubmit().states[: len(before)] == before
+    with pytest.raises(CounterexampleError, match="when the job has stopped") as error:
+        job.check(lambda job: not job.outcome)
+    assert open_trace(str(error.value.path)).run.states[-1].shared.ended
+
+
+@pytest.mark.parametrize("how", [JobModel.search, partial(JobModel.run_hypothesis, seed=1)], ids=["search", "random"])
+def test_an_own_property_is_found_in_a_job_of_the_given_size_and_keeps_its_text(tmp_path, how):
+    def nobody_trains(job):
+        return not job.training or "tick 1 of (0, 1)"
+
+    with pytest.raises(CounterexampleError, match=r"nobody_trains is violated.*tick 1 of \(0, 1\)") as error:
+        how(JobModel(2, 3, properties=[nobody_trains]), output=tmp_path)
+    assert open_trace(str(error.value.path)).system == Mirrors(2, 3, Budgets())
 
 
 def test_an_own_property_fails_at_its_first_wrong_state_and_is_drawn(tmp_path):

@@ -4,7 +4,7 @@ model.py            `Model`: bounds, faults, properties and variants; its exhaus
 snapshot.py         what a user's property sees of a state
 variants.py         a user's variant of a protocol step
 scenario.py         `Scenario`: a run in the user's words
-job_scenario.py     `JobScenario`: the same for a job with savepoints
+job_*.py            the same for a job with savepoints, and the elections of its scenarios
 scheduler.py        turns one `advance` of a scenario into steps
 strategies.py       scenarios for `@given`
 run.py              one run, step by step, until it fails

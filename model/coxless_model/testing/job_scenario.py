@@ -3,20 +3,32 @@
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import NamedTuple, Self
+from typing import Self
 
 from coxless_model.checker.results import Trace
-from coxless_model.checker.system import Action, State
+from coxless_model.checker.system import Action
 from coxless_model.runs import names
 from coxless_model.runs.configuration import MOST, MOST_MACHINES
 from coxless_model.savepoints.mirrors import planning
-from coxless_model.savepoints.mirrors.state import ABSENT, KILL, PULL, SET_UP, TRAINING, WRITE, Budgets, Job
+from coxless_model.savepoints.mirrors.state import (
+    ABSENT,
+    AWAY,
+    FINISH,
+    KILL,
+    PULL,
+    SET_UP,
+    TRAINING,
+    WRITE,
+    Budgets,
+    Job,
+)
 from coxless_model.savepoints.mirrors.system import Mirrors
 from coxless_model.savepoints.mirrors.waits import GUARD_OF
 from coxless_model.testing.counterexamples import Folder, counterexample, folder_named
+from coxless_model.testing.job_election import elect
+from coxless_model.testing.job_snapshot import JobSnapshot, job_invariant, job_snapshot
 from coxless_model.testing.run import Run, violation
 from coxless_model.testing.scenario import checked_number, save_scenario
-from coxless_model.testing.snapshot import invariant_of
 
 _CREW = ("learn", "halt", "vote_no", "admit", "drop", "abort", "plan", "read_plan", "vote_ready", "decide")
 _COPIES = ("refused", "begin_pull", "end_pull", "vote_yes", "fetch")
@@ -28,44 +40,15 @@ _NO_SUCH_WAIT = {
 }
 
 
-class JobSnapshot(NamedTuple):
-    """A job in one state. Savepoints are counted from 1, and 0 stands for none."""
-
-    training: tuple[int, ...]
-    """The machines whose rank runs."""
-    savepoint: int
-    """The last committed one whose parts are all in the memory of the job's machines. A job that ends writes a
-    begun one without a commit, so that shows only in `checkpoint` or `rescued`."""
-    copies: int
-    """On how many of them its rarest part is."""
-    checkpoint: int
-    """The newest savepoint that is whole in the checkpoint folder."""
-    rescued: int
-    """The one that is in the rescue folder."""
-    outcome: str
-    """ "finished", "stopped" or "failed"; empty while the job goes on."""
-
-
-def _snapshot(state: State) -> JobSnapshot:
-    job: Job = state.shared
-    whole = planning.choices(planning.question(job._replace(members=job.present), planning.AT_ONCE).reports).whole
-    parts = [part for who in job.present for part in job.machines[who].parts(whole)]
-    return JobSnapshot(
-        tuple(who for who in job.present if job.machines[who].at == TRAINING),
-        whole.tick if whole else 0,
-        min(map(parts.count, parts), default=0),
-        job.checkpoint.saved.tick if job.checkpoint else 0,
-        job.rescued.tick if job.rescued else 0,
-        job.outcome,
-    )
-
-
 class JobScenario:
     """One run of a job with savepoints, which you write call by call. It begins with all machines training.
 
     Each machine has one rank. The job has a checkpoint folder, and goes on with however many machines are left. Each
-    call changes the scenario and returns it, and M1 to M12 are checked after every step. A call that the job cannot
-    carry out raises ValueError, and leaves the scenario as it was.
+    call changes the scenario and returns it, and the guarantees are checked after every step. A call that the job
+    cannot carry out raises ValueError, and leaves the scenario as it was.
+
+    The store is on machine 0 at first. When its machine goes, or links are cut, `recover` holds an election on the
+    model of the failover. `Library.replay` replays the elections too, but a saved trace has only the savepoints' steps.
 
     Args:
         machines: The size of the job, from 1 to 8.
@@ -73,11 +56,14 @@ class JobScenario:
     """
 
     def __init__(self, machines: int, *, output: Folder = ".") -> None:
-        faults = Budgets(crashes=MOST, restarts=MOST, hangs=MOST, leaves=MOST, stalls=MOST)
+        faults = Budgets(crashes=MOST, restarts=MOST, suspicions=MOST, hangs=MOST, leaves=MOST, stalls=MOST)
         self._system = Mirrors(checked_number("machines", machines, 1, MOST_MACHINES), MOST, faults)
         self._output, self._run = folder_named(output), Run(self._system)
         self._spares: frozenset[int] = frozenset()
         self._calls: tuple[str, ...] = (f"JobScenario(machines={machines})",)
+        self._crew = tuple(range(machines))  # as of the last recovery, with the store's machine first
+        self._elections: tuple[Run, ...] = ()
+        self._ended: tuple[Trace, ...] = ()  # the run up to the end of each earlier submission
         self._take_all(_CREW)
 
     def __repr__(self) -> str:
@@ -86,12 +72,17 @@ class JobScenario:
     @property
     def state(self) -> JobSnapshot:
         """The state that the job is in now."""
-        return _snapshot(self._run.state)
+        return job_snapshot(self._run.state)
 
     @property
     def states(self) -> tuple[JobSnapshot, ...]:
         """The first state, and the state after each step."""
-        return tuple(map(_snapshot, self._run.states))
+        return tuple(job_snapshot(trace.states[steps]) for trace, steps in self._moments())
+
+    @property
+    def store(self) -> int:
+        """The machine that runs the job's store, as of the last `recover`."""
+        return self._crew[0]
 
     def savepoint(self) -> Self:
         """All ranks write a savepoint, unless one is begun. It is mirrored and committed."""
@@ -99,7 +90,10 @@ class JobScenario:
             self._require_health()
             if not any(own.round for own in self._job.machines):
                 self._write()
+            wanted = max(own.round for own in self._job.machines)
             self._take_all((*_CREW, *_COPIES))
+            if self.state.savepoint != wanted:
+                raise ValueError("the begun one has failed: recover() first")
         return self
 
     def begin_savepoint(self) -> Self:
@@ -114,7 +108,9 @@ class JobScenario:
         with self._call("checkpoint()"):
             if any(own.stalled == WRITE for own in self._job.machines):
                 raise ValueError("a write stands still: recover() first")
-            if not self._take_all(("upload",)):
+            before = self._job.checkpoint
+            self._take_all(("upload",))
+            if self._job.checkpoint == before:  # none was begun, or a machine was lost with its part
                 self._archive()
                 self._take_all(("upload",))
         return self
@@ -129,12 +125,73 @@ class JobScenario:
         """The machine vanishes with its memory. The others notice in `recover`."""
         with self._call(f"lose({machine!r})"):
             self._take("crash", self._machine(machine), "the job has had too many losses")
+            self._spares -= {machine}
+        return self
+
+    def lose_store(self) -> Self:
+        """The machine that runs the store is lost. The others elect a new one in `recover`."""
+        with self._call("lose_store()"):
+            self._take("crash", self.store, "the job has had too many losses")
+            self._spares -= {self.store}
+        return self
+
+    def cut(self, *machines: int) -> Self:
+        """These machines lose their links to the others and to the checkpoint folder, and keep their memory.
+
+        The others take them for lost, and go on in `recover`.
+        """
+        with self._call(f"cut({', '.join(map(repr, machines))})"):
+            for who in machines:
+                self._take("suspect", self._machine(who), "one of its waits stands still: recover() first")
+            if not machines or not self._job.present:
+                raise ValueError("name the machines on one side of the cut, and leave one on the other")
+        return self
+
+    def heal(self) -> Self:
+        """All links work again. The machines that were cut off rejoin in `recover`."""
+        with self._call("heal()"):
+            if not (away := self._cut_off()):
+                raise ValueError("no link is cut: cut() some machines first")
+            self._spares |= away
+            for who in sorted(away):
+                while self._job.machines[who].writes:
+                    self._take("upload", who, "its write stands still")
+        return self
+
+    def resubmit(self, machines: int | None = None) -> Self:
+        """A job that has stopped or failed starts again on new machines, from its checkpoint.
+
+        Args:
+            machines: How many there are now. By default, and at most, as many as at first.
+        """
+        with self._call(f"resubmit({'' if machines is None else repr(machines)})", after_the_end=True):
+            most, state = self._system.ranks, self.state
+            size = checked_number("machines", most if machines is None else machines, 1, most)
+            if state.outcome in ("", FINISH):
+                raise ValueError(
+                    "the job has finished" if state.outcome else "the job runs: stop() and recover() first"
+                )
+            if not state.checkpoint or state.rescued > state.checkpoint:
+                raise ValueError("the checkpoint folder does not have the job's state: begin a new JobScenario")
+            # The model has no step after the last decision. So in its place all machines go, and new ones come.
+            self._ended = (*self._ended, self._run.trace)
+            del self._run.states[-1], self._run.actions[-1]
+            for who in (each for each, own in enumerate(self._job.machines) if own.at != ABSENT):
+                self._take("crash", who, "the job has had too many losses")
+            self._spares = frozenset(range(size))
+            self._recover(_COPIES)
         return self
 
     def replace(self, machine: int) -> Self:
         """A spare asks for the place of a machine. It joins in `recover`, once that place is free."""
         with self._call(f"replace({machine!r})"):
             own = self._job.machines[self._machine(machine)]
+            if machine in self._spares:
+                raise ValueError(f"a machine waits for place {machine} already: recover() lets it join")
+            if own.at == AWAY:
+                raise ValueError(
+                    f"machine {machine} is cut off: heal() brings it back, and lose({machine}) frees its place"
+                )
             if own.at != ABSENT and not own.leaving and own.stalled != KILL:
                 raise ValueError(f"machine {machine} takes part: lose({machine}) or stop({machine}) first")
             self._spares |= {machine}
@@ -143,7 +200,10 @@ class JobScenario:
     def stop(self, *machines: int) -> Self:
         """These machines get SIGTERM, or all if none is named. They hand over or end the job in `recover`."""
         with self._call(f"stop({', '.join(map(repr, machines))})"):
-            for who in machines or [each for each in self._job.present if not self._job.machines[each].leaving]:
+            running = [each for each in self._job.present if not self._job.machines[each].leaving]
+            if not machines and not running:
+                raise ValueError("all machines have got SIGTERM or are gone: recover() first")
+            for who in machines or running:
                 self._take("leave", self._machine(who), "it has got SIGTERM already")
         return self
 
@@ -201,11 +261,10 @@ class JobScenario:
         Raises:
             CounterexampleError: One is violated. The run up to that state is saved.
         """
-        invariants = [invariant_of(self._system, each, _snapshot, "it fails for {}".format) for each in properties]
-        trace = self._run.trace
-        for steps, state in enumerate(trace.states):
+        invariants = [job_invariant(self._system, each) for each in properties]
+        for trace, steps in self._moments():
             for each in invariants:
-                if (wrong := each.check(state)) is not None:
+                if (wrong := each.check(trace.states[steps])) is not None:
                     prefix = Trace(trace.states[: steps + 1], trace.actions[:steps])
                     raise counterexample(
                         self._system, violation(prefix, each.id, wrong), self._output, f"Found in {self}"
@@ -225,15 +284,25 @@ class JobScenario:
         job: Job = self._run.state.shared
         return job
 
+    def _moments(self) -> Iterator[tuple[Trace, int]]:
+        """Each state so far, as a run and its place in that."""
+        first = 0
+        for trace in (*self._ended, self._run.trace):
+            yield from ((trace, steps) for steps in range(first, len(trace.states)))
+            first = len(trace.actions)
+
+    def _cut_off(self) -> frozenset[int]:
+        return frozenset(who for who, own in enumerate(self._job.machines) if own.at == AWAY) - self._spares
+
     def _machine(self, machine: int) -> int:
         return checked_number("the machine", machine, 0, self._system.ranks - 1)
 
     @contextmanager
-    def _call(self, call: str) -> Iterator[None]:
+    def _call(self, call: str, *, after_the_end: bool = False) -> Iterator[None]:
         before = dict(vars(self))
         self._run, self._calls = self._run.branch(), (*self._calls, call)
         try:
-            if self._job.ended:
+            if self._job.ended and not after_the_end:
                 raise ValueError(f"the job has {self._job.outcome}")
             yield
         except ValueError as error:
@@ -261,14 +330,33 @@ class JobScenario:
     def _archive(self) -> None:
         self._require_health()
         writes = any(own.writes for own in self._job.machines)
-        why = "one is begun: checkpoint() completes it" if writes else "it has no new savepoint: savepoint() first"
+        why = (
+            "one is begun: checkpoint() completes it"
+            if writes
+            else "it has taken no savepoint since its last start or checkpoint: savepoint() first"
+        )
         self._take("archive", self._job.ring[0], why)
 
     def _recover(self, copies: Collection[str]) -> None:
         if not self._job.present and not self._spares:
             raise ValueError("no machine is left: replace() one")
+        self._elect()
         while self._take_all((*_CREW, "deadline", *copies)) or (not self._job.ring and self._take_all(("upload",))):
             pass
+        self._elect()  # a machine that cannot kill its rank has left meanwhile
+
+    def _elect(self) -> None:
+        """Bring the store's crew up to date, with an election if the store has to move or links are cut."""
+        job, host = self._job, self.store
+        lost, cut = ([who for who in self._crew if job.machines[who].at == at] for at in (ABSENT, AWAY))
+        staying = [who for who in job.present if not job.machines[who].leaving]
+        if set(staying) & set(self._crew) and (cut or host not in staying):
+            host, run = elect(self._crew, lost, cut, set(self._crew) - {*lost, *cut, *staying})
+            if run.failure is not None:
+                raise counterexample(run.system, run.failure, self._output, f"Found in an election of {self}")
+            self._elections = (*self._elections, run)
+        machines = staying or job.present or self._spares or self._crew
+        self._crew = tuple(sorted(machines, key=lambda who: (who != host, who)))
 
     def _take(self, name: str, who: int, otherwise: str, result: str | None = None) -> None:
         for each in self._run.options():
@@ -277,6 +365,8 @@ class JobScenario:
                 return
         if self._job.machines[who].at == ABSENT:
             otherwise = f"it is gone already: replace({who}) and recover() first"
+        if self._job.machines[who].at == AWAY:
+            otherwise = "it is cut off: heal() and recover() first"
         raise ValueError(f"machine {who} cannot, since {otherwise}")
 
     def _take_all(self, steps: tuple[str, ...]) -> bool:
@@ -292,6 +382,8 @@ class JobScenario:
 
     def _wants(self, action: Action) -> bool:
         joiners = tuple(sorted(self._spares - set(self._job.present)))
+        if action.name == "upload":
+            return action.rank not in self._cut_off()
         if action.name == "decide":
             return bool(action.result == (self._job.present, joiners))
         return bool(joiners) if action.name == "admit" else action.name != "plan" or action.result == planning.AT_ONCE

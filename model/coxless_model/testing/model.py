@@ -3,11 +3,13 @@
 import warnings
 from collections.abc import Iterable, Mapping
 from datetime import timedelta
+from typing import TypeVar
 
 from coxless_model import hypothesis_machine
 from coxless_model.checker.liveness import check_liveness
 from coxless_model.checker.results import Limits, Verdict
 from coxless_model.checker.search import explore, goal_of
+from coxless_model.checker.system import System
 from coxless_model.runs import names
 from coxless_model.runs.configuration import configured
 from coxless_model.runs.mutant_runs import unrolled
@@ -18,6 +20,7 @@ from coxless_model.testing.run import violation
 from coxless_model.testing.snapshot import Property, invariant
 from coxless_model.testing.variants import Variant, with_variants
 
+T = TypeVar("T")
 _SEARCHED = "Found by the search of all states. No run within these bounds fails sooner."
 _FAULTS = f"the faults are {', '.join(Budgets._fields)}"
 _LASSO = "Found by the search of all fair runs."
@@ -29,6 +32,13 @@ def bounded(ranks: int, iterations: int, min_ranks: int, faults: Mapping[str, in
     system = configured({"protocol": "hardened", **bounds, "budgets": faults})
     assert isinstance(system, Hardened)
     return system
+
+
+def listed(properties: Iterable[T]) -> Iterable[T]:
+    """The argument `properties`. Raises TypeError for a single function."""
+    if not isinstance(properties, Iterable) or isinstance(properties, str):
+        raise TypeError(f"properties is {properties!r:.60}: give a list of functions")
+    return properties
 
 
 class Model:
@@ -58,14 +68,15 @@ class Model:
         variants: Mapping[str, Variant] | None = None,
         **faults: int,
     ) -> None:
-        if not isinstance(properties, Iterable) or isinstance(properties, str):
-            raise TypeError(f"properties is {properties!r:.60}: give a list of functions")
         budgets = {names.named(name, Budgets._fields, "fault", _FAULTS): most for name, most in faults.items()}
         system = bounded(ranks, iterations, min_ranks, budgets)
         # Without its join timeout, a process would wait for ever for a rank that crashed at the start.
         budgets.setdefault("join_timeouts", ranks + system.budgets.restarts + system.budgets.second_processes)
         system = with_variants(bounded(ranks, iterations, min_ranks, budgets), {} if variants is None else variants)
-        self._system = system._replace(own_invariants=tuple(invariant(system, each) for each in properties))
+        self._system: System = system._replace(
+            own_invariants=tuple(invariant(system, each) for each in listed(properties))
+        )
+        self._variants = tuple(name for name, _ in system.setting.variants)
 
     def run_hypothesis(self, *, max_examples: int = 100, seed: int | None = None, output: Folder = ".") -> Reach:
         """Let the Hypothesis state machine look for a run that violates a property. Finding none proves nothing.
@@ -134,7 +145,7 @@ class Model:
         return result.states
 
     def _warn_of_untested_variants(self, taken: Mapping[str, int]) -> None:
-        if missed := [name for name, _ in self._system.setting.variants if not taken.get(name)]:
+        if missed := [name for name in self._variants if not taken.get(name)]:
             warnings.warn(
                 f"no run has taken the step {', '.join(missed)}, so its variant was not tested: "
                 "allow the faults and iterations that lead to it",

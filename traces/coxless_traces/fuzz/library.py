@@ -1,26 +1,24 @@
 """The library on a store, as a user's test drives it: along a scenario, a trace file or the Hypothesis machine."""
 
 import os
-from contextlib import ExitStack, closing
-from functools import partial
+from contextlib import AbstractContextManager, ExitStack, closing
 from typing import Self
 
 from coxless_model import hypothesis_machine
 from coxless_model.checker.results import Trace
+from coxless_model.checker.system import System
+from coxless_model.registry.lookup import entry_of
 from coxless_model.runs import names
 from coxless_model.runs.opening import open_trace
 from coxless_model.savepoints.mirrors.state import EDITION
-from coxless_model.savepoints.mirrors.system import Mirrors
-from coxless_model.spec.environment import Hardened
 from coxless_model.testing.counterexamples import Folder, counterexample, folder_named
 from coxless_model.testing.job_scenario import JobScenario
 from coxless_model.testing.model import Model
 from coxless_model.testing.reach import Reach
-from coxless_model.testing.run import Run, option
+from coxless_model.testing.run import option
 from coxless_model.testing.scenario import Scenario
-from coxless_traces.fuzz.run import LockstepRun
+from coxless_traces.fuzz.drivers import DRIVERS, NewRun
 from coxless_traces.replay.targets import NAMES, Target, Torch, target
-from coxless_traces.training.savepoints import runs as jobs
 
 
 class Library:
@@ -74,18 +72,17 @@ class Library:
         system, trace = _run_of(scenario)
         usual = scenario._output if isinstance(scenario, Scenario | JobScenario) else "."
         folder = folder_named(usual if output is None else output)
-        with closing(self._lockstep(system)) as run:
-            for before, action, after in trace.steps:
-                run.take(option(system, before, action, after))
-                # The trace of a violated guarantee goes on to its end: what counts is that the library follows it.
-                if run.failure is not None and not run.failure.broken:
-                    raise counterexample(system, run.failure, folder, f"Found in the replay of {scenario}")
+        self._follow(system, trace, folder, f"Found in the replay of {scenario}")
+        for each in scenario._elections if isinstance(scenario, JobScenario) else ():
+            self._follow(each.system, each.trace, folder, f"Found in an election of {scenario}")
         return len(trace.actions)
 
     def run_hypothesis(
         self, model: Model, *, max_examples: int = 25, seed: int | None = None, output: Folder = "."
     ) -> Reach:
         """`Model.run_hypothesis`, with the library in lockstep: a difference is a counterexample too.
+
+        The model may be a `JobModel`.
 
         Raises:
             CounterexampleError: The library differs, or a property is violated. The run is shrunk and saved.
@@ -94,17 +91,28 @@ class Library:
         """
         if not isinstance(model, Model):
             raise TypeError(f"run_hypothesis takes a Model, not {model!r:.60}")
-        system = _unchanged(model._system)
-        new_run = partial(LockstepRun, system, self._opened())
         profile = hypothesis_machine.own_profile(max_examples)
-        return hypothesis_machine.check(system, profile, output, seed=seed, new_run=new_run)
+        with self._lockstep(model._system) as new_run:
+            return hypothesis_machine.check(model._system, profile, output, seed=seed, new_run=new_run)
 
-    def _lockstep(self, system: Hardened | Mirrors) -> Run:
-        if isinstance(system, Hardened):
-            return LockstepRun(_unchanged(system), self._opened())
-        if not isinstance(store := self._opened(), Torch) or store.address is None:
+    def _follow(self, system: System, trace: Trace, folder: Folder, origin: str) -> None:
+        with self._lockstep(system) as new_run, closing(new_run()) as run:
+            for before, action, after in trace.steps:
+                run.take(option(system, before, action, after))
+                # The trace of a violated guarantee goes on to its end: what counts is that the library follows it.
+                if run.failure is not None and not run.failure.broken:
+                    raise counterexample(system, run.failure, folder, origin)
+
+    def _lockstep(self, system: System) -> AbstractContextManager[NewRun]:
+        model = entry_of(system)
+        if model.sound(system) is not system:
+            raise ValueError(
+                f"the library cannot follow a changed protocol ({system.name}): test it on the model alone"
+            )
+        driver, store = DRIVERS[model.name], self._opened()
+        if driver.needs_torch and (not isinstance(store, Torch) or store.address is None):
             raise ValueError(f"the launchers of a job cannot share the store {self._store!r}: take 'tcp' or 'etcd'")
-        return jobs.LockstepRun(system, store)
+        return driver.runs(system, store)
 
     def _opened(self) -> Target:
         if self._target is None:
@@ -112,7 +120,7 @@ class Library:
         return self._target
 
 
-def _run_of(scenario: Scenario | JobScenario | str | os.PathLike[str]) -> tuple[Hardened | Mirrors, Trace]:
+def _run_of(scenario: Scenario | JobScenario | str | os.PathLike[str]) -> tuple[System, Trace]:
     if isinstance(scenario, JobScenario):
         return scenario._system, scenario._run.trace
     if isinstance(scenario, Scenario):
@@ -120,16 +128,8 @@ def _run_of(scenario: Scenario | JobScenario | str | os.PathLike[str]) -> tuple[
     if not isinstance(scenario, str | os.PathLike):
         raise TypeError(f"replay takes a Scenario or the path of a trace, not {scenario!r:.60}")
     source, _, system, trace = open_trace(os.fspath(scenario))
-    if isinstance(system, Mirrors) and system.edition == EDITION and not system.missing:
-        return system, trace
-    if not isinstance(system, Hardened):
+    if entry_of(system).name not in DRIVERS or getattr(system, "edition", EDITION) != EDITION:
         raise ValueError(
             f"{source} is a run of the model {system.name!r}, not of the library's protocol: take `coxless replay`"
         )
     return system, trace
-
-
-def _unchanged(system: Hardened) -> Hardened:
-    if system.setting.variants or system.setting.missing:
-        raise ValueError(f"the library cannot follow a changed protocol ({system.name}): test it on the model alone")
-    return system

@@ -1,0 +1,44 @@
+"""Where the store of a `JobScenario` goes: one election, on the model of the failover."""
+
+from collections.abc import Collection, Sequence
+from itertools import product
+
+from coxless_model.checker.system import ENVIRONMENT, Action
+from coxless_model.savepoints.failover.state import FOLDER, Budgets
+from coxless_model.savepoints.failover.system import Failover
+from coxless_model.testing.run import Run
+
+_STEPS = ("learn", "record", "prepare", "accept", "write_folder", "read_folder", "propose", "commit")
+_BALLOTS = 2
+"""One for the store, and one for the crew in it."""
+
+
+def elect(
+    crew: Sequence[int], lost: Collection[int], cut: Collection[int], leaving: Collection[int]
+) -> tuple[int, Run]:
+    """Let the other machines of a crew vote until they commit again. The job has a folder, and a MIN of 1.
+
+    Args:
+        crew: The machines before the faults, with that of the store first. The run numbers them in this order.
+        lost: Those that are gone.
+        cut: Those that reach neither the others nor the folder.
+        leaving: Those that have got SIGTERM.
+
+    Returns:
+        The machine that has the store from now on, and the run.
+    """
+    gone, away, drained = ({crew.index(who) for who in each} for each in (lost, cut, leaving))
+    reachable = set(range(len(crew))) - gone - away
+    faults = Budgets(crashes=len(gone), link_faults=int(bool(away)), leaves=len(drained))
+    run = Run(Failover(len(crew), _BALLOTS, faults))
+    links = tuple(sorted((min(link), max(link)) for link in product(away, {FOLDER, *reachable})))
+    for action in (
+        Action(ENVIRONMENT, "start", None, (1, True)),
+        *(Action(who, "crash", None, None) for who in sorted(gone)),
+        *([Action(ENVIRONMENT, "cut", None, links)] if links else []),
+        *(Action(who, "leave", None, None) for who in sorted(drained)),
+    ):
+        run.take(next(each for each in run.options() if each.action == action))
+    while options := [each for each in run.options() if each.action.name in _STEPS and each.action.rank in reachable]:
+        run.take(min(options, key=lambda each: _STEPS.index(each.action.name)))
+    return crew[run.state.shared.ghost.committed.host], run

@@ -1,0 +1,55 @@
+"""A job with savepoints within bounds, with a user's properties."""
+
+from collections.abc import Iterable
+
+from coxless_model.checker.system import Invariant
+from coxless_model.registry.lookup import MODELS
+from coxless_model.runs import names
+from coxless_model.runs.configuration import MOST, MOST_MACHINES
+from coxless_model.savepoints.mirrors.state import Budgets
+from coxless_model.savepoints.mirrors.system import PROTOCOL, Mirrors
+from coxless_model.testing.job_snapshot import JobProperty, job_invariant
+from coxless_model.testing.model import Model, listed
+from coxless_model.testing.scenario import checked_number
+
+_FAULTS = {MODELS[PROTOCOL].term(budget): budget for budget in Budgets._fields}
+
+
+class JobModel(Model):
+    """A job with savepoints within bounds. It has `run_hypothesis` and `search`, as a `Model` has.
+
+    Each machine has one rank. The guarantees of `coxless check mirrors` are always checked, and so are your own
+    `properties`.
+
+    Args:
+        machines: The size of the job, from 1 to 8.
+        iterations: The training ends after so many, and each may have a savepoint.
+        properties: Functions of a `JobSnapshot` that have to hold in every state, from before the first start.
+        **faults: How often each may happen in a run: `losses`, `replacements`, `stops`, `cuts`, `stalls`,
+            `rank_failures`, `failed_copies` and `lost_aborts`. By default none does.
+
+    Raises:
+        ValueError: A number is out of range, or a fault is unknown.
+        TypeError: A property is no function.
+    """
+
+    def __init__(
+        self, machines: int = 2, iterations: int = 2, *, properties: Iterable[JobProperty] = (), **faults: int
+    ) -> None:
+        budgets = {
+            _FAULTS[names.named(name, _FAULTS, "fault")]: checked_number(name, most, 0, MOST)
+            for name, most in faults.items()
+        }
+        sizes = (
+            checked_number("machines", machines, 1, MOST_MACHINES),
+            checked_number("iterations", iterations, 1, MOST),
+        )
+        system = Mirrors(*sizes, Budgets(**budgets))
+        own = tuple(job_invariant(system, each) for each in listed(properties))
+
+        class WithProperties(Mirrors):
+            @property
+            def invariants(self) -> tuple[Invariant, ...]:
+                return (*super().invariants, *own)
+
+        self._system, self._variants = WithProperties(*system), ()
