@@ -106,7 +106,8 @@ def test_replay_shows_where_the_library_leaves_the_trace_of_a_mutant(tmp_path):
     result = CliRunner().invoke(replay, [trace], catch_exceptions=False)
     assert result.exit_code == 0
     assert (
-        "the result is None in the library, and True in the model\nThe library differs from the mutant" in result.output
+        "the result is nothing in the library, and True in the model\nThe library differs from the mutant"
+        in result.output
     )
     refused = CliRunner().invoke(replay, [trace, "--target", "memory"])
     assert refused.exit_code == 2 and "use --target tcp" in refused.output

@@ -18,6 +18,7 @@ from coxless.savepoints.failover.terms import WITNESS, Peer, Replacement, Roster
 from coxless.savepoints.failover.voter import Standing, Voter
 from coxless.savepoints.failover.witness import FOLDER, Witness
 from coxless_model.checker.system import Action, State
+from coxless_model.narration.values import contrast
 from coxless_model.savepoints.failover import elections
 from coxless_model.savepoints.failover import state as model
 from coxless_traces.training.savepoints.lockstep import Mismatch
@@ -195,4 +196,4 @@ def _bare(term: model.Term | None) -> model.Term | None:
 
 def _same(what: str, real: object, expected: object) -> None:
     if real != expected:
-        raise Mismatch(f"{what} is {real} in the library, and {expected} in the model")
+        raise Mismatch(contrast(what, real, expected))

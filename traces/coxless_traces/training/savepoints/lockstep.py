@@ -12,6 +12,7 @@ from coxless.errors import CorruptStateError
 from coxless.savepoints import machine, slots
 from coxless.savepoints.messages import memory_file
 from coxless_model.checker.system import ENVIRONMENT, Action, State
+from coxless_model.narration.values import contrast
 from coxless_model.savepoints import ledger as model
 from coxless_model.savepoints.state import Copy
 from coxless_traces.replay.targets import Torch
@@ -197,7 +198,7 @@ class Lockstep:
 
 def compare(what: str, library: object, expected: object) -> None:
     if library != expected:
-        raise Mismatch(f"{what} is {library} in the library, and {expected} in the model")
+        raise Mismatch(contrast(what, library, expected))
 
 
 def _in_model_terms(ledger: Any) -> model.Ledger:

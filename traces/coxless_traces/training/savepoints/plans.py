@@ -19,6 +19,7 @@ from coxless.savepoints.cluster.records import (
     Report,
 )
 from coxless_model.checker.results import Trace
+from coxless_model.narration.values import contrast
 from coxless_model.savepoints.mirrors import state as model
 from coxless_model.savepoints.mirrors.planning import PATIENT, TRIAL, Question, plan, question
 from coxless_model.savepoints.mirrors.system import Mirrors
@@ -41,7 +42,7 @@ def difference(asked: Question, system: Mirrors) -> str:
     """How the two plans differ; empty if they do not."""
     real, expected = in_model_terms(_library_plan(asked, system.ranks)), plan(asked, system.missing)
     real = real if asked.uploads else real._replace(uploads=())
-    return "" if real == expected else f"the plan is {real} in the library, and {expected} in the model"
+    return "" if real == expected else contrast("the plan", real, expected)
 
 
 def _library_plan(asked: Question, machines: int) -> Plan:

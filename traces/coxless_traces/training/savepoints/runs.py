@@ -7,6 +7,7 @@ from types import ModuleType
 from coxless.errors import StoreUnreachableError
 from coxless.savepoints import machine
 from coxless_model.checker.system import Action, State, describe
+from coxless_model.registry.lookup import entry_of
 from coxless_model.savepoints.failover.system import Failover
 from coxless_model.savepoints.mirrors.system import Mirrors
 from coxless_model.savepoints.system import Savepoints
@@ -38,7 +39,7 @@ def replayed(lockstep: AnyLockstep, run: Iterable[Step]) -> str:
     with closing(lockstep):
         for number, step in enumerate(run, start=1):
             if wrong := _difference(lockstep, step):
-                return f"step {number}, {wrong}"
+                return f"step {number}, {describe(step[1])}: {wrong}"
     return ""
 
 
@@ -61,6 +62,7 @@ class LockstepRun(Run):
         before = self.state
         super().take(option)
         if wrong := _difference(self._lockstep, (before, option.action, option.after)):
+            wrong = f"{entry_of(self.system).narrate(self.trace).line(-1)}: {wrong}"
             self.failure = Failure(self.trace, "the library differs from the model", wrong, store=self._store)
 
     def close(self) -> None:
@@ -74,5 +76,5 @@ def _difference(lockstep: AnyLockstep, step: Step) -> str:
     except StoreUnreachableError:
         raise
     except Exception as error:  # noqa: BLE001  (whatever the library raises, the model has not)
-        return f"{describe(step[1])}: {error if isinstance(error, Mismatch) else repr(error)}"
+        return (str(error) if isinstance(error, Mismatch) else "") or repr(error)
     return ""
