@@ -1,6 +1,6 @@
 """The state of a job. Each machine has one rank, so a *part* of a savepoint is the number of a rank."""
 
-from collections.abc import Hashable, Iterator
+from collections.abc import Hashable
 from typing import Any, NamedTuple
 
 from coxless_model.checker.system import Action
@@ -251,19 +251,6 @@ class Job(NamedTuple):
 
     def saved_at(self, tick: int) -> Saved:
         return Saved(tick, self.start, len(self.ring))
-
-    def changes(self, after: "Job") -> Iterator[str]:
-        """For the table of a trace."""
-        for who, (was, now) in enumerate(zip(self.machines, after.machines, strict=True)):
-            if (was.at, was.copies) != (now.at, now.copies):
-                yield f"machine {who}: {'; '.join((now.at, *map(str, now.copies)))}"
-        if (plan := after.plan) and not self.plan:
-            yield f"{plan.action}: {plan.saved or 'step 0'}"
-            yield from (f"part {each.part} to the machines {list(each.keepers)}" for each in plan.parts)
-        if after.checkpoint and after.checkpoint != self.checkpoint:
-            yield f"checkpoint: {after.checkpoint.saved}"
-        if after.decision and any(self.votes) and not any(after.votes):
-            yield "it counts" if after.decision.counts else "it does not count"
 
 
 Move = tuple[Action, Job]
