@@ -1,7 +1,7 @@
 """Draws the pictures of the documentation: `python docs/pictures/draw.py`.
 
 Each picture in the text files of `sources` becomes one SVG file in this folder. The training machine is drawn from the
-library's code.
+library's code, and the folder `naive` from the named traces.
 """
 
 import textwrap
@@ -9,6 +9,11 @@ from html import escape
 from pathlib import Path
 
 import training_machine
+
+from coxless_model.pictures.scene import scene
+from coxless_model.pictures.svg import svg
+from coxless_model.runs.opening import open_trace
+from coxless_model.spec.drawn import FLAWS
 
 HERE = Path(__file__).parent
 INK, GREY, FILLS = "#1f2933", "#7b8794", {"rank": "#dbeafe", "store": "#fde68a", "other": "#e5e7eb"}
@@ -152,7 +157,7 @@ def pictures() -> dict[str, str]:
     for source, draw in (("runs.txt", run), ("sequences.txt", sequence), ("layers.txt", layers)):
         for name, (title, lines) in sections((HERE / "sources" / source).read_text(encoding="utf-8")).items():
             drawn[f"{name}.svg"] = draw(title, lines)
-    return drawn
+    return drawn | {f"naive/{each.name}.svg": svg(scene(open_trace(each.name).file)) for each in FLAWS}
 
 
 if __name__ == "__main__":

@@ -1,0 +1,136 @@
+"""Each command takes the models that the registry names, alike, and refuses the others with a way out."""
+
+import re
+from itertools import count
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from click.testing import CliRunner
+
+from coxless.cli import main
+from coxless_model.cli.bounds import JOB_HELP
+from coxless_model.narration.values import contrast, plain
+from coxless_model.registry.lookup import MODELS, taken_by
+from coxless_model.runs.configuration import protocols
+from coxless_model.runs.opening import open_trace
+from coxless_model.savepoints.failover.state import Term
+from coxless_traces.fuzz.drivers import DRIVERS
+from tests.model.pictures.test_pictures import near
+
+JOBS = ("savepoints", "mirrors", "failover")
+RAW = re.compile(r"[(\[]-?\d+,|[A-Z]\w+\(|frozenset|<class|\bNone\b")
+long = pytest.mark.long
+
+
+@pytest.fixture(autouse=True)
+def elsewhere(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def coxless(line, code=0):
+    result = CliRunner().invoke(main, line.split(), catch_exceptions=False)
+    assert result.exit_code == code, result.output
+    return result.output
+
+
+def test_the_registry_has_every_model_and_the_manual_has_the_registry():
+    assert set(MODELS) == set(protocols()) and set(DRIVERS) == {"hardened", *JOBS}
+    assert {term for each in MODELS.values() for term in each.terms.values()} == set(JOB_HELP)
+    page = (Path(__file__).parents[2] / "docs/reference/cli.md").read_text(encoding="utf-8")
+    for name, model in MODELS.items():
+        assert re.search(rf"^\| `{name}`.*\| `{'`, `'.join(model.commands)}` \|$", page, re.MULTILINE), name
+
+
+@pytest.mark.parametrize("command", [each for each in MODELS["hardened"].commands if each != "check"])
+def test_a_command_refuses_other_models_with_one_that_serves(command):
+    for name in MODELS.keys() - {each.name for each in taken_by(command)}:
+        output = coxless(f"{command} {name} {'-o a.svg' if command == 'picture' else ''}", 2)
+        # `prove` has words of its own for the other store protocols.
+        assert f"coxless check {name}" in output or (command == "prove" and "is about `hardened`" in output)
+
+
+@pytest.mark.parametrize(
+    ("line", "error"),
+    [
+        ("check --stops 1", "name the model mirrors or failover"),
+        ("check savepoints --machines 2", "savepoints has no --machines"),
+        ("fuzz mirrors --losses 1 --crashes 2", "--losses and --crashes mean the same"),
+        ("mutants mirrors:keep_candidat", "did you mean keep_candidate"),
+        ("check drawn:x", "drawn has no mutants"),
+        ("hypothesis hosts --target tcp", "leave out --target"),
+        ("trace --kind loss", "coxless trace mirrors --kind loss"),
+        ("replay failover", "coxless trace failover --kind loss"),
+    ],
+)
+def test_a_mistake_names_the_way_out(line, error):
+    assert error in coxless(line, 2)
+
+
+@pytest.mark.parametrize("flags", ["--machines 1 --losses 1 --stops 2", "--ranks 1 --crashes 1 --leaves 2"])
+@pytest.mark.parametrize(("command", "code"), [("check --max-seconds 0", 3), ("fuzz --max-examples 1", 0)])
+def test_both_spellings_give_the_same_job(flags, command, code):
+    output = coxless(f"{command} mirrors --iterations 1 {flags}", code)
+    assert "bounds: 1 machine, 1 iteration\nfaults: at most 1 loss, 2 stops;" in output
+
+
+@pytest.mark.parametrize("model", [each.name for each in taken_by("hypothesis") if not each.flaws])
+def test_hypothesis_shows_its_progress_and_stops_at_its_limit(model, monkeypatch):
+    for module in ("coxless_model.hypothesis_machine", "coxless_model.cli.progress"):
+        monkeypatch.setattr(f"{module}.time", SimpleNamespace(monotonic=count().__next__))
+    output = coxless(f"hypothesis {model} --seconds 6 --max-examples 999 --seed 1")
+    assert "5 s: 0 of 999 examples" in output and "came to the limit of 6 s" in output
+
+
+@pytest.mark.parametrize("command", ["check", "hypothesis --seed 1", "fuzz --seed 1"])
+def test_each_search_explains_a_mutant_and_saves_it_under_the_given_name(command):
+    output = coxless(f"{command} failover:stay_to_vote --machines 2 --stops 1 -o found.json", 1)
+    assert "machine 1 waits for ever" in output and "lacks the guard stay_to_vote" in output
+    assert not RAW.search(output) and open_trace("found.json").file.broken == "F4"
+
+
+def test_the_list_has_the_mutants_of_each_model():
+    listed = coxless("mutants --list").split()
+    assert all(model.mutant_name(guard) in listed for model in taken_by("mutants") for guard in model.guards())
+    assert "2 of 2 mutants killed" in coxless("mutants hosts:confirm stay-to-vote")
+
+
+def test_the_verdict_on_a_mutant_of_the_training_machine_names_it():
+    assert "training without status.1," in coxless("check training:status.1 --max-states 1", 3)
+
+
+def test_values_in_a_sentence_become_words():
+    assert plain("after the machines (0, 1) have") == "after the machines 0 and 1 have"
+    assert plain("tick 2 of start 0, not None") == "savepoint 2, not nothing"
+    told = contrast("the term", Term(0, (0, 2)), Term(0, ()))
+    assert told == "`voters` of the term is 0 and 2 in the library, and empty in the model"
+
+
+@pytest.mark.parametrize(
+    ("model", "kind"),
+    [
+        pytest.param(name, kind, marks=() if (name, kind) == ("failover", "loss") else long)
+        for name in JOBS
+        for kind in dict.fromkeys(MODELS[name].fault_kinds().values())
+    ],
+)
+def test_a_random_trace_of_a_job_has_its_fault_and_recovers_on_the_library(model, kind):
+    for name in ("a", "b"):
+        assert "Warning" not in coxless(f"trace {model} --kind {kind} -o {name}.json")
+    first, *_, last = open_trace("a.json").run.states
+    assert any(first.shared.budgets) and not any(last.shared.budgets)
+    assert Path("a.json").read_bytes() == Path("b.json").read_bytes()
+    output = coxless("replay a.json")
+    assert "no difference" in output and not RAW.search(output)
+
+
+@long
+@pytest.mark.parametrize(("model", "guard"), [(name, guard) for name in JOBS for guard in MODELS[name].guards()])
+def test_each_mutant_of_a_job_fails_within_its_bounds_and_is_drawn_and_replayed_in_words(model, guard):
+    coxless(f"trace {model}:{guard} -o run.json")
+    assert open_trace("run.json").file.broken == MODELS[model].killers[guard]
+    coxless("picture run.json -o run.svg")
+    assert not [pair for pair in near(Path("run.svg").read_text(encoding="utf-8")) if pair[0].hides(pair[1])]
+    output = coxless("replay run.json")
+    assert f"lacks the guard {guard}" in output and "sound model" in output
+    assert not RAW.search(output), output
