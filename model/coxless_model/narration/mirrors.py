@@ -26,6 +26,8 @@ _FAULTS_OF_A_MACHINE = {
     "fail_write": "the copy of savepoint {} fails",
     "fail_pull": "its mirror fails",
     "refused": "the machine before it lacks that savepoint",
+    "drop_upload": "the storage drops its write of savepoint {}",
+    "dismiss": "is told that it was replaced, and {} its rescued copy",
     "stall": "its {} stands still",
     "deadline": "gives its {} up at the deadline",
 }
@@ -86,6 +88,8 @@ def _news(then: mirrors.Job, now: mirrors.Job, who: int) -> Iterator[str]:
         yield from (f"part {each.part} on {numbered('machine', each.keepers)}" for each in now.plan.parts)
     if now.outcome:
         yield f"the job has {now.outcome}" + (f", savepoint {now.rescued.tick} is rescued" if now.rescued else "")
+    if now.success:
+        yield "it exits with 0"
 
 
 def _holds(job: mirrors.Job, who: int) -> tuple[str, ...]:

@@ -97,6 +97,9 @@ MIRRORS = {
     "kill_deadline": Mutation("wait for a killed rank without a deadline", _STALL),
     "setup_deadline": Mutation("wait for a rank's set-up without a deadline", _STALL),
     "doubt_memory": Mutation("prefer the memory of a machine that was cut off to the folder", _CUT | {"crashes": 1}),
+    "confirm_upload": Mutation("take an upload for stored without checking its size", _STALL),
+    "keep_rescued": Mutation("delete a rescued copy that no checkpoint has", _CUT | {"crashes": 1}),
+    "confirm_exit": Mutation("exit with 0 although the last state is in no checkpoint", _STALL),
     "follow_no": Mutation("go on waiting when another machine has voted no", {"hangs": 1}),
     "repeat_abort": Mutation("send an abort only once, although it may be lost", _LOST_ABORT),
 }
