@@ -78,6 +78,16 @@ def test_the_store_moves_only_away_from_a_machine_that_goes():
     assert job.stop(1).recover().store == 0
 
 
+def test_a_job_below_its_minimum_writes_a_checkpoint_and_waits():
+    job = JobScenario(3, min_machines=3).savepoint().lose_store().recover()
+    assert (job.state, job.store) == (((), 1, 2, 1, 0, ""), 1)
+    with pytest.raises(ValueError, match="waits for 3 machines"):
+        job.savepoint()
+    assert job.replace(0).recover().state.training == ALL
+    with pytest.raises(ValueError, match="no quorum"):
+        job.cut(0, 2).recover()
+
+
 def test_a_property_sees_the_end_of_an_earlier_submission(tmp_path):
     job = JobScenario(1, output=tmp_path).savepoint().stop().recover()
     before = job.states

@@ -14,18 +14,22 @@ _BALLOTS = 2
 
 
 def elect(
-    crew: Sequence[int], lost: Collection[int], cut: Collection[int], leaving: Collection[int]
+    crew: Sequence[int], lost: Collection[int], cut: Collection[int], leaving: Collection[int], least: int
 ) -> tuple[int, Run]:
-    """Let the other machines of a crew vote until they commit again. The job has a folder, and a MIN of 1.
+    """Let the other machines of a crew vote until they have a store again. The job has a folder.
 
     Args:
         crew: The machines before the faults, with that of the store first. The run numbers them in this order.
         lost: Those that are gone.
         cut: Those that reach neither the others nor the folder.
         leaving: Those that have got SIGTERM.
+        least: MIN of --nnodes.
 
     Returns:
         The machine that has the store from now on, and the run.
+
+    Raises:
+        ValueError: They have no quorum.
     """
     gone, away, drained = ({crew.index(who) for who in each} for each in (lost, cut, leaving))
     reachable = set(range(len(crew))) - gone - away
@@ -33,7 +37,7 @@ def elect(
     run = Run(Failover(len(crew), _BALLOTS, faults))
     links = tuple(sorted((min(link), max(link)) for link in product(away, {FOLDER, *reachable})))
     for action in (
-        Action(ENVIRONMENT, "start", None, (1, True)),
+        Action(ENVIRONMENT, "start", None, (min(least, len(crew)), True)),
         *(Action(who, "crash", None, None) for who in sorted(gone)),
         *([Action(ENVIRONMENT, "cut", None, links)] if links else []),
         *(Action(who, "leave", None, None) for who in sorted(drained)),
@@ -41,4 +45,10 @@ def elect(
         run.take(next(each for each in run.options() if each.action == action))
     while options := [each for each in run.options() if each.action.name in _STEPS and each.action.rank in reachable]:
         run.take(min(options, key=lambda each: _STEPS.index(each.action.name)))
-    return crew[run.state.shared.ghost.committed.host], run
+    term = run.state.shared.ghost.chosen[-1]
+    if not term.number and run.failure is None:
+        raise ValueError(
+            f"one machine of {len(crew)} has no quorum with min_machines={least}, and a scenario cannot follow its "
+            "wait: recover() after each fault, or run `coxless check failover --losses 2 --replacements 1`"
+        )
+    return crew[term.host], run

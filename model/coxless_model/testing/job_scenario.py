@@ -6,7 +6,6 @@ from pathlib import Path
 from typing import Self
 
 from coxless_model.checker.results import Trace
-from coxless_model.checker.system import Action
 from coxless_model.runs import names
 from coxless_model.runs.configuration import MOST, MOST_MACHINES
 from coxless_model.savepoints.mirrors import planning
@@ -15,8 +14,10 @@ from coxless_model.savepoints.mirrors.state import (
     AWAY,
     FINISH,
     KILL,
+    LOAD,
     PULL,
     SET_UP,
+    START,
     TRAINING,
     WRITE,
     Budgets,
@@ -27,7 +28,7 @@ from coxless_model.savepoints.mirrors.waits import GUARD_OF
 from coxless_model.testing.counterexamples import Folder, counterexample, folder_named
 from coxless_model.testing.job_election import elect
 from coxless_model.testing.job_snapshot import JobSnapshot, job_invariant, job_snapshot
-from coxless_model.testing.run import Run, violation
+from coxless_model.testing.run import Option, Run, violation
 from coxless_model.testing.scenario import checked_number, save_scenario
 
 _CREW = ("learn", "halt", "vote_no", "admit", "drop", "abort", "plan", "read_plan", "vote_ready", "decide")
@@ -43,24 +44,27 @@ _NO_SUCH_WAIT = {
 class JobScenario:
     """One run of a job with savepoints, which you write call by call. It begins with all machines training.
 
-    Each machine has one rank. The job has a checkpoint folder, and goes on with however many machines are left. Each
-    call changes the scenario and returns it, and the guarantees are checked after every step. A call that the job
-    cannot carry out raises ValueError, and leaves the scenario as it was.
+    Each machine has one rank. The job has a checkpoint folder. Each call changes the scenario and returns it, and the
+    guarantees are checked after every step. A call that the job cannot carry out raises ValueError, and leaves
+    the scenario as it was.
 
-    The store is on machine 0 at first. When its machine goes, or links are cut, `recover` holds an election on the
+    The store is on machine 0 at first. When machines go, or links are cut, `recover` holds an election on the
     model of the failover. `Library.replay` replays the elections too, but a saved trace has only the savepoints' steps.
 
     Args:
         machines: The size of the job, from 1 to 8.
+        min_machines: With fewer the job waits for replacements, as below MIN of `--nnodes MIN:MAX`.
         output: The folder for the trace of a counterexample.
     """
 
-    def __init__(self, machines: int, *, output: Folder = ".") -> None:
+    def __init__(self, machines: int, *, min_machines: int = 1, output: Folder = ".") -> None:
         faults = Budgets(crashes=MOST, restarts=MOST, suspicions=MOST, hangs=MOST, leaves=MOST, stalls=MOST)
         self._system = Mirrors(checked_number("machines", machines, 1, MOST_MACHINES), MOST, faults)
         self._output, self._run = folder_named(output), Run(self._system)
         self._spares: frozenset[int] = frozenset()
-        self._calls: tuple[str, ...] = (f"JobScenario(machines={machines})",)
+        self._least = checked_number("min_machines", min_machines, 1, machines)
+        least = f", min_machines={min_machines}" if min_machines > 1 else ""
+        self._calls: tuple[str, ...] = (f"JobScenario(machines={machines}{least})",)
         self._crew = tuple(range(machines))  # as of the last recovery, with the store's machine first
         self._elections: tuple[Run, ...] = ()
         self._ended: tuple[Trace, ...] = ()  # the run up to the end of each earlier submission
@@ -166,7 +170,7 @@ class JobScenario:
         """
         with self._call(f"resubmit({'' if machines is None else repr(machines)})", after_the_end=True):
             most, state = self._system.ranks, self.state
-            size = checked_number("machines", most if machines is None else machines, 1, most)
+            size = checked_number("machines", most if machines is None else machines, self._least, most)
             if state.outcome in ("", FINISH):
                 raise ValueError(
                     "the job has finished" if state.outcome else "the job runs: stop() and recover() first"
@@ -227,7 +231,7 @@ class JobScenario:
         return self
 
     def recover(self, *, copies: bool = True) -> Self:
-        """The job reacts to all faults so far, until it trains again or has ended. Deadlines pass if they have to.
+        """The job reacts to all faults so far, until it trains, waits for machines, or has ended. Deadlines may pass.
 
         Args:
             copies: False: it goes only as far as it can while no copy between machines ends, as over a slow link.
@@ -314,6 +318,8 @@ class JobScenario:
 
     def _require_health(self) -> None:
         job, ring = self._job, [self._job.machines[each] for each in self._job.ring]
+        if 0 < len(job.present) < self._least and not self._spares:
+            raise ValueError(f"the job waits for {self._least} machines: replace() or heal(), and recover()")
         if (
             not ring
             or any(job.votes)
@@ -346,12 +352,12 @@ class JobScenario:
         self._elect()  # a machine that cannot kill its rank has left meanwhile
 
     def _elect(self) -> None:
-        """Bring the store's crew up to date, with an election if the store has to move or links are cut."""
+        """Bring the store's crew up to date, with an election if machines have gone."""
         job, host = self._job, self.store
         lost, cut = ([who for who in self._crew if job.machines[who].at == at] for at in (ABSENT, AWAY))
         staying = [who for who in job.present if not job.machines[who].leaving]
-        if set(staying) & set(self._crew) and (cut or host not in staying):
-            host, run = elect(self._crew, lost, cut, set(self._crew) - {*lost, *cut, *staying})
+        if set(staying) & set(self._crew) and not set(staying) >= set(self._crew):
+            host, run = elect(self._crew, lost, cut, set(self._crew) - {*lost, *cut, *staying}, self._least)
             if run.failure is not None:
                 raise counterexample(run.system, run.failure, self._output, f"Found in an election of {self}")
             self._elections = (*self._elections, run)
@@ -372,18 +378,18 @@ class JobScenario:
     def _take_all(self, steps: tuple[str, ...]) -> bool:
         """Take steps with these names while there are any, the earlier names first. Returns whether there were."""
         count = len(self._run.actions)
-        while options := [
-            each for each in self._run.options() if each.action.name in steps and self._wants(each.action)
-        ]:
+        while options := [each for each in self._run.options() if each.action.name in steps and self._wants(each)]:
             before = self._job.present
             self._run.take(min(options, key=lambda each: steps.index(each.action.name)))
             self._spares -= set(self._job.present) - set(before)
         return len(self._run.actions) > count
 
-    def _wants(self, action: Action) -> bool:
-        joiners = tuple(sorted(self._spares - set(self._job.present)))
+    def _wants(self, option: Option) -> bool:
+        action, joiners = option.action, tuple(sorted(self._spares - set(self._job.present)))
         if action.name == "upload":
             return action.rank not in self._cut_off()
         if action.name == "decide":
             return bool(action.result == (self._job.present, joiners))
+        if action.name == "plan" and len(self._job.members) < self._least and not joiners:
+            return action.result != planning.TRIAL and option.after.shared.plan.action not in (START, LOAD)
         return bool(joiners) if action.name == "admit" else action.name != "plan" or action.result == planning.AT_ONCE
