@@ -89,9 +89,14 @@ def test_each_search_explains_a_mutant_and_saves_it_under_the_given_name(command
     assert not RAW.search(output) and open_trace("found.json").file.broken == "F4"
 
 
+@long
 def test_the_list_has_the_mutants_of_each_model():
     listed = coxless("mutants --list").split()
     assert all(model.mutant_name(guard) in listed for model in taken_by("mutants") for guard in model.guards())
+
+
+def test_mutants_of_several_models_are_listed_and_killed_together():
+    assert "failover:stay_to_vote" in coxless("mutants --list hosts failover")
     assert "2 of 2 mutants killed" in coxless("mutants hosts:confirm stay-to-vote")
 
 

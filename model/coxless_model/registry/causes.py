@@ -8,6 +8,8 @@ from coxless_model.checker.system import Action, State, System, enabled, success
 from coxless_model.narration.step import Narration
 from coxless_model.registry.lookup import entry_of
 
+_UNSEEN = "With the guard the step looks the same, but has another effect on later ones."
+
 
 class Cause(NamedTuple):
     """Where a run goes wrong. The property often breaks only later."""
@@ -46,46 +48,81 @@ def omitted(system: System, state: State) -> list[tuple[Action, State]]:
 
 
 def cause(system: System, run: Trace) -> Cause | None:
-    """Where the run leaves the sound model. None if it never does."""
+    """Where the run leaves the sound model. None if it never does.
+
+    A mutation often changes first what a process intends, which no reader sees. So the sound model follows the run's
+    actions in states of its own, and the first step that looks different is marked.
+    """
     model = entry_of(system)
     if (sound := model.sound(system)) is system:
         return None
+    shadow = _followed(sound, run)
+    taken, followed, count = model.narrate(run), model.narrate(shadow), len(shadow.actions)
 
-    def told(steps: int, action: Action, after: State) -> Narration:
-        return model.narrate(Trace((*run.states[: steps + 1], after), (*run.actions[:steps], action)))
+    def after(steps: int, action: Action, state: State) -> Narration:
+        return model.narrate(Trace((*shadow.states[: steps + 1], state), (*shadow.actions[:steps], action)))
 
-    if (at := first_difference(system, run)) is None:
-        for at in range(len(run.actions), 0, -1):
-            for step in omitted(system, run.states[at]):
+    def at_fault(number: int, instead: str) -> Cause:
+        return Cause(number, f"Step {number} is the first that the sound model would not take.", instead)
+
+    for at in range(count):
+        if shadow.states[at + 1] != run.states[at + 1] and (instead := _contrast(taken, followed, at)):
+            return at_fault(at + 1, instead)
+    if count < len(run.actions):
+        step = _alternative(sound, shadow.states[-1], run.actions[count], enabled(system, run.states[count]))
+        instead = (_contrast(taken, after(count, *step), count) or _UNSEEN) if step else "The guard forbids it here."
+        return at_fault(count + 1, instead)
+    for at in range(count, 0, -1):
+        offered = enabled(system, run.states[at])
+        for step in successors(sound, shadow.states[at]):
+            if step[0] not in offered and sound.fair(step[0]) is not None:
                 return Cause(
-                    at,
-                    f"After step {at} a step is missing.",
-                    f"In the sound model: {told(at, *step).line(-1)}.",
+                    at, f"After step {at} a step is missing.", f"In the sound model: {after(at, *step).line(at)}."
                 )
-        return None
-    before, action, after = run.steps[at - 1]
-    own = [each for each in successors(sound, before) if each[0].rank == action.rank]
-    same = [each for each in own if each[0] == action]
-    others = [each for each in (*omitted(system, before), *own) if each in own and sound.fair(each[0]) is not None]
-    others.sort(key=lambda each: each[0].name != action.name)
-    instead = "The guard forbids it here."
-    for step in (same or others)[:1]:
-        instead = _contrast(told(at - 1, action, after), told(at - 1, *step))
-    return Cause(at, f"Step {at} is the first that the sound model would not take.", instead)
+    unseen = first_difference(system, run)
+    return None if unseen is None else at_fault(unseen, _UNSEEN)
 
 
-def _contrast(taken: Narration, sound: Narration) -> str:
-    """How the last step of the sound model differs from the one that was taken."""
-    ours, theirs = taken.steps[-1], sound.steps[-1]
+def _followed(sound: System, run: Trace) -> Trace:
+    """The actions of the run on the sound model, as far as it can take them."""
+    states = [sound.initial()]
+    for action in run.actions:
+        if (after := dict(successors(sound, states[-1])).get(action)) is None:
+            break
+        states.append(after)
+    return Trace(tuple(states), run.actions[: len(states) - 1])
+
+
+def _alternative(
+    sound: System, state: State, taken: Action, offered: tuple[Action, ...]
+) -> tuple[Action, State] | None:
+    """The sound step of the same process that is most like the one taken, among those that the mutant lacks."""
+    own = [each for each in successors(sound, state) if each[0].rank == taken.rank and each[0] not in offered]
+    own = [
+        each
+        for each in own
+        if sound.fair(each[0]) is not None or each[0].name == taken.name or each[0].note == taken.note
+    ]
+    return min(
+        own,
+        key=lambda each: (each[0].name != taken.name, each[0].note != taken.note, sound.fair(each[0]) is None),
+        default=None,
+    )
+
+
+def _contrast(taken: Narration, sound: Narration, at: int) -> str:
+    """How this step of the sound model differs from the one that was taken; empty if it looks the same."""
+    ours, theirs = taken.steps[at], sound.steps[at]
     if ours.words == theirs.words:
-        for lane, held, right in zip(sound.lanes, ours.holds, theirs.holds, strict=False):
-            if held != right:
+        held = dict(zip(taken.lanes, ours.holds, strict=False))
+        for lane, right in zip(sound.lanes, theirs.holds, strict=False):
+            if held.get(lane, right) != right:
                 return f"With the guard, {lane} would now have: {'; '.join(right)}."
         if ours.news == theirs.news:
-            return "With the guard the step looks the same, but has another effect on later ones."
+            return ""
         if not theirs.news:
             return f"With the guard it would not have this result: {'; '.join(ours.news)}."
-    return f"With the guard: {sound.line(-1)}."
+    return f"With the guard: {sound.line(at)}."
 
 
 def explanation(system: System, run: Trace) -> Iterator[str]:

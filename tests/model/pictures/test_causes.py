@@ -34,6 +34,11 @@ def test_a_mutant_of_the_protocol_shows_the_sound_operation():
     assert run.steps[run.cause.step - 1].said.startswith("set(register") and "compare_set(" in run.cause.instead
 
 
+def test_a_changed_intention_is_marked_where_it_shows():
+    run = scene_named("founding")
+    assert run.steps[run.cause.step - 1].said == "set(list 1, 0*)" and "wait(full 0)" in run.cause.instead
+
+
 def test_a_partition_is_drawn_and_a_quorum_has_its_reason():
     run = scene_named("failover:break_ties")
     assert run.cuts_after(2) == ((0, 2),) and 'class="cut"' in svg(run) and "p0--xp2: the link is cut" in mermaid(run)

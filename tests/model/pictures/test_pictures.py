@@ -82,6 +82,7 @@ def test_every_trace_has_a_picture_that_can_be_read() -> None:
         assert what.story, file
         assert what.remedy, f"{file}: coxless_model/pictures/remedies.py does not say why the library has it not"
         assert what.broken is not None, file
+        assert what.cause is not None or not what.missing, file
         hidden = [f"{one.words!r} and {other.words!r}" for one, other in near(svg(what)) if one.hides(other)]
         assert not hidden, f"{file}: these overlap: {hidden}"
 
