@@ -10,7 +10,7 @@ from hypothesis import settings
 from coxless.savepoints import machine
 from coxless.savepoints.lifecycle import commits, ending
 from coxless_model import CounterexampleError, JobScenario, hypothesis_machine
-from coxless_model.savepoints.mirrors.state import FINISH, Budgets
+from coxless_model.savepoints.mirrors.state import FINISH, SET_UP, Budgets
 from coxless_model.savepoints.mirrors.system import Mirrors
 from coxless_model.testing.run import Run
 from coxless_traces import Library
@@ -130,6 +130,20 @@ def test_a_commit_that_is_lost_with_all_machines_is_not_archived_by_their_replac
     for name in f"{start} vote_yes decide crash decide {start}".split():
         run.take(next(each for each in run.options() if each.action.name == name))
     assert "archive" not in {each.action.name for each in run.options()}
+
+
+def test_a_start_from_the_last_boundary_can_hang_in_its_set_up_only_until_its_ranks_have_exited():
+    run = Run(Mirrors(2, 1, Budgets(hangs=1, stalls=1)))
+
+    def can_hang_after(names):
+        for name in names.split():
+            run.take(next(each for each in run.options() if each.action.name == name))
+        return any(each.action.result == SET_UP for each in run.options())
+
+    start, decision = "plan " + "read_plan vote_ready " * 2, "decide learn learn"
+    savepoint = "write write " + "begin_pull end_pull vote_yes " * 2
+    assert can_hang_after(f"{start} {decision} {savepoint} {decision} fail_rank vote_no {decision} {start} {decision}")
+    assert not can_hang_after("finish")
 
 
 @pytest.fixture(scope="module")

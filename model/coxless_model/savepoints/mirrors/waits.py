@@ -4,8 +4,11 @@ from collections.abc import Iterator
 
 from coxless_model.savepoints.mirrors.commits import halt
 from coxless_model.savepoints.mirrors.state import (
+    ABSENT,
     FAIL,
     FAILED,
+    FINISH,
+    HALT,
     KILL,
     PULL,
     PULLING,
@@ -32,9 +35,16 @@ def stalls(job: Job, ticks: int) -> Iterator[Move]:
             continue
         if own.phase == PULLING:
             yield move(who, "stall", spent.change(who, stalled=PULL), PULL)
-        if own.passed == max((each.saved.tick for each in own.copies if each.saved.start != job.start), default=0):
+        resumed = max((each.saved.tick for each in own.copies if each.saved.start != job.start), default=0)
+        if own.passed == resumed and not (resumed == ticks and _may_have_finished(job)):
             yield move(who, "stall", spent.change(who, stalled=SET_UP), SET_UP)
         yield move(who, "stall", halt(spent, who, ticks).change(who, stalled=KILL), KILL)
+
+
+def _may_have_finished(job: Job) -> bool:
+    """Whether the first machine has seen all ranks exit. Once it is lost, only its vote is left to tell."""
+    first = job.machines[job.ring[0]]
+    return job.votes[job.ring[0]] == HALT and (first.ending == FINISH or first.at == ABSENT)
 
 
 def deadline(job: Job, who: int, ticks: int, missing: str) -> Iterator[Move]:
