@@ -47,7 +47,7 @@ CAMPAIGNS = {
     "releases": Campaign("releases/"),
     "model": Campaign(
         "model/ traces/training/test_savepoints.py traces/training/test_mirrors.py traces/training/test_jobs.py "
-        "traces/training/test_repeatable.py"
+        "traces/training/test_repeatable.py traces/training/test_defaults.py"
     ),
     "failover": Campaign("traces/training/test_failover.py impl/launcher/cluster/test_failover.py"),
     "proof": Campaign(

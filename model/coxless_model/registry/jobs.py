@@ -33,6 +33,13 @@ def _random(ranks: int, iterations: int, **faults: int) -> Mapping[str, Bounds]:
 class _Job(Guarded):
     commands = EVERY_USE
     course: ClassVar[Course]
+    rare: ClassVar[Mapping[str, Bounds]] = {}
+    """By guard, the defaults of `hypothesis` for a mutant that seldom fails within the model's."""
+
+    def system_for(self, command: str, guard: str, given: Bounds) -> System:
+        if command == "hypothesis" and guard in self.rare:
+            given = given.over(self.rare[guard])
+        return super().system_for(command, guard, given)
 
     def fault_kinds(self) -> Mapping[str, str]:
         return {
@@ -60,6 +67,11 @@ class SavepointsEntry(_Job):
     terms: ClassVar[Mapping[str, str]] = {"failed_votes": "failed_copies", "store_losses": "lost_votes"}
     random_bounds = _random(3, 8, crashes=10, failed_votes=3, store_losses=3, stalls=3)
     killers, mutations = ledger.GUARDS, guards.SAVEPOINTS
+    rare: ClassVar[Mapping[str, Bounds]] = {
+        "await_unpin": Bounds({"ranks": 1}, {"crashes": 0}),
+        "skip_if_closed": Bounds({"ranks": 2}, {"failed_votes": 3}),
+        "read_first": Bounds({"ranks": 1}, {"crashes": 10}),
+    }
     course = Course(
         committed=lambda state: state.shared.last_commit.tick if state.shared.last_commit else 0,
         has_recovered=lambda state: state.shared.ledger.round is None,
@@ -98,6 +110,10 @@ class MirrorsEntry(_OfMachines):
         3, 4, crashes=2, restarts=3, suspicions=1, hangs=1, failed_votes=2, lost_replies=1, leaves=3, stalls=2
     )
     killers, mutations = mirrors_state.GUARDS, guards.MIRRORS
+    examples, lockstep_examples = 20, 4
+    rare: ClassVar[Mapping[str, Bounds]] = {
+        "look_in_folder": Bounds({"ranks": 2, "iterations": 6}, {"leaves": 6, "crashes": 6, "restarts": 6})
+    }
     frequent = ("restarts", "lost_replies", UNBUDGETED)
     slow_actions = ("upload",)
     course = Course(
@@ -133,6 +149,8 @@ class FailoverEntry(_OfMachines):
     terms = _MACHINES | {"iterations": "ballots", "link_faults": "cuts", "hangs": "freezes"}
     random_bounds = _random(3, 12, crashes=1, hangs=2, link_faults=3, leaves=1, restarts=2)
     killers, mutations = failover_state.GUARDS, guards.FAILOVER
+    examples, lockstep_examples = 8, 4
+    rare: ClassVar[Mapping[str, Bounds]] = {"stay_to_vote": Bounds({"ranks": 2, "iterations": 3}, {"leaves": 1})}
     frequent = ("restarts",)
     course = Course(lambda state: state.shared.ghost.committed.generation, _has_a_store, warm_up=0)
 

@@ -23,7 +23,7 @@ _OF_A_MUTANT = 1000
 @click.option(
     "--max-examples",
     type=click.IntRange(1),
-    help="How many examples Hypothesis tries. Each has several runs.  [default: up to 25; 1000 for a mutant]",
+    help="How many examples Hypothesis tries. Each has several runs.  [default: up to 25; 1000 for a safety mutant]",
 )
 @random_options
 @click.pass_context
@@ -41,7 +41,9 @@ def hypothesis(context: click.Context, /, what: str, seconds: float | None, **op
     """
     runs = RandomRuns("hypothesis", what, options)
     model, reach = runs.subject.model, nothing_yet(runs.system)
-    usual = _OF_A_MUTANT if runs.subject.guard else model.lockstep_examples if runs.in_lockstep else model.examples
+    usual = model.lockstep_examples if runs.in_lockstep else model.examples
+    if runs.subject.guard and not runs.only_hangs:
+        usual = _OF_A_MUTANT
     profile = settings(hypothesis_machine.CI, max_examples=options["max_examples"] or usual)
 
     def so_far(shrinking: Failure | None) -> str:

@@ -83,10 +83,15 @@ class RandomRuns:
             except StoreUnreachableError as error:
                 raise WrongInput(str(error)) from None
 
+    @property
+    def only_hangs(self) -> bool:
+        """Whether it is a mutant that breaks a liveness property, which no random run shows."""
+        goals = {each.id for each in self.system.goals} - {each.id for each in self.system.invariants}
+        return (mutant := self.subject.mutant) is not None and (mutant.liveness or mutant.killed_by in goals)
+
     def nothing_found(self) -> str:
         """The last line of a search in which no run has failed."""
         check, mutant = command_line(["check", self.subject.name]), self.subject.mutant
-        goals = {each.id for each in self.system.goals} - {each.id for each in self.system.invariants}
-        if mutant and (mutant.liveness or mutant.killed_by in goals):
+        if mutant and self.only_hangs:
             return f"no run failed: this mutant hangs ({mutant.killed_by}), which only `{check}` finds"
         return f"no run failed, which proves nothing: `{check}` searches all states within smaller bounds"
