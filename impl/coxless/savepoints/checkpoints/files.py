@@ -216,10 +216,11 @@ def put(folder: Place, name: str, content: bytes) -> None:
         files.sync()
 
 
-def overwrite(folder: Place, name: str, text: bytes) -> None:
+def overwrite(folder: Place, name: str, text: bytes, *, in_place_if_full: bool = False) -> None:
     """Replace a JSON file, so that `read_json` finds the old or the new one at every moment, also after a crash.
 
-    Without rename, a staged copy stands in while the file is written. On a full disk, the old file's block is reused.
+    Without rename, a staged copy stands in while the file is written.
+    in_place_if_full: on a full disk reuse the old file's block, which is neither atomic nor durable.
     """
     if isinstance(folder, Url):
         put(folder, name, text)
@@ -230,7 +231,7 @@ def overwrite(folder: Place, name: str, text: bytes) -> None:
         with _writing(staged, False) as file:
             file.write(text)
     except OSError as error:
-        if error.errno not in FULL or not (folder / name).exists():
+        if not (in_place_if_full and error.errno in FULL and (folder / name).exists()):
             raise
         with (folder / name).open("r+b") as old:
             old.write(text.ljust(os.fstat(old.fileno()).st_size))
@@ -276,9 +277,9 @@ def _parsed(path: Place) -> Any:
         raise ValueError("it is nested too deeply") from None
 
 
-def read_metadata(path: Place, size: int | None = None) -> bytes:
-    """All of a small file. size: if it is known. Raises OSError, or ValueError if damage has made it huge."""
-    if (size := (size_of(path) or 0) if size is None else size) > _LARGEST_METADATA:
+def read_metadata(path: Place, listed: int = 0) -> bytes:
+    """All of a small file. listed: the size of an object. Raises OSError, or ValueError if it is huge."""
+    if (size := listed if isinstance(path, Url) else path.stat().st_size) > _LARGEST_METADATA:
         raise ValueError(f"it has {size} bytes")
     return path.read_bytes()
 

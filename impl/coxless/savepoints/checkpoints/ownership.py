@@ -148,7 +148,7 @@ def new_lease_name() -> str:
 
 def write_lease(folder: Place, name: str, lease: Lease) -> None:
     """Create or renew a lease. Raises OSError."""
-    files.overwrite(folder, name, json.dumps(lease).encode())
+    files.overwrite(folder, name, json.dumps(lease).encode(), in_place_if_full=True)
 
 
 def read_leases(folder: Place, own_name: str = "") -> dict[str, Lease]:

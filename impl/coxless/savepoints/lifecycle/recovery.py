@@ -27,6 +27,8 @@ from coxless.savepoints.lifecycle.state import Control, GroupPhase, Launcher, Ph
 
 _ATTEMPTS = 10
 """So many plans in a row may fail on this machine, before it ends the job."""
+_FOLDER_ATTEMPTS = 3
+"""So often a machine that joins tries the checkpoint folder."""
 _MIRROR_ATTEMPTS = 3
 """So many may fail to mirror a candidate, before the job goes on without it."""
 
@@ -81,7 +83,7 @@ def task_ended(state: Launcher, task: CrewTask | None, result: on.TaskResult, ou
             return state.with_costs(size=max(size, state.costs.size))
         case do.Load(name), on.TaskFailed(reason, on.Trouble.DAMAGED):
             state = state.with_ring(damaged=(*state.ring.damaged, (name, reason)))
-        case do.CheckFolder(joins=True), on.TaskFailed(reason):
+        case do.CheckFolder(joins=True), on.TaskFailed(reason) as failed if _is_lasting(state, failed):
             out.append(do.Warn(f"this machine cannot write to the checkpoint folder: {reason}"))
             state = state.with_ring(folder_trouble=reason)
         case _, on.TaskFailed() as failed:
@@ -94,6 +96,12 @@ def note_absence(state: Launcher, decision: on.Decision) -> Launcher:
     if decision.store_lost:
         return state.with_ring(absence=Absence.STORE_LOST)
     return state.with_ring(absence=Absence.LEFT_BEHIND) if decision.missed and not decision.moved else state
+
+
+def _is_lasting(state: Launcher, failed: on.TaskFailed) -> bool:
+    """Whether a joiner gives the checkpoint folder up. One throttled request must not cost a replacement."""
+    has_hung = state.now - state.ring.moved_at > tasks.FOR_A_JOINER
+    return failed.trouble is on.Trouble.FATAL or has_hung or state.ring.failures + 1 >= _FOLDER_ATTEMPTS
 
 
 def _failed(state: Launcher, failed: on.TaskFailed, out: Effects) -> Launcher:

@@ -12,7 +12,7 @@ from coxless.savepoints.lifecycle.state import Launcher, Phase
 
 NAMED_AFTER = 60.0
 """Seconds without progress after which the log names a wait."""
-_FOR_A_JOINER = 30.0
+FOR_A_JOINER = 30.0
 """Seconds without an answer of the checkpoint folder, for which a new machine may hold up a running job."""
 _TRANSFERS = (do.Pull, do.Load, do.OpenFolder, do.CheckFolder)
 
@@ -43,8 +43,8 @@ def timeout_of(state: Launcher) -> str:
     """Why the running task has exceeded its deadline; "" if it has not."""
     task, limit = state.ring.task, max(state.config.limits.timeout, NAMED_AFTER)
     is_joining = isinstance(task, do.CheckFolder) and task.joins
-    if is_joining and state.now - state.ring.moved_at > _FOR_A_JOINER:
-        return f"it has not answered for {_FOR_A_JOINER:g} s"
+    if is_joining and state.now - state.ring.moved_at > FOR_A_JOINER:
+        return f"it has not answered for {FOR_A_JOINER:g} s"
     if isinstance(task, (*_TRANSFERS, do.Send)) and state.now - state.ring.moved_at > limit:
         return f"the wait for {name_of(task)} has seen no progress in {limit:g} s (--advance-timeout, at least 60 s)"
     return ""

@@ -119,3 +119,12 @@ def test_during_an_outage_of_the_folder_a_replacement_is_admitted():
     job.full, job[1].alive, new = [Target.CHECKPOINT], False, job.add(1)
     new.folder_check = on.TaskFailed("503")
     assert job.to_step(6) and new.starts == [(2, 2)] and "503" in new.warnings
+
+
+def test_so_is_one_whose_first_request_fails():
+    job = Job(2, every=2, upload=1.0).to_step(3)
+    job[1].alive, new = False, job.add(1)
+    new.folder_check = on.TaskFailed("503")
+    job.until(lambda: new.warnings)
+    new.folder_check = on.TaskDone()
+    assert job.to_step(6) and new.starts == [(2, 2)]

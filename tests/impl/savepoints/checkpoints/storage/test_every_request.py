@@ -108,3 +108,7 @@ def test_a_flush_that_fails_is_not_taken_for_one_that_is_unsupported(sweep, oper
 @pytest.mark.parametrize(("operation", "file"), [(Renew, "lease-a"), (RollBack, "rollbacks")])
 def test_without_rename_a_file_that_is_replaced_never_vanishes(sweep, operation, file):
     assert sweep(Mountpoint, operation, "a crash", [ONCE], file)["fails"] > 5
+
+
+def test_a_rollback_that_exceeds_the_quota_is_not_written_in_place(sweep):
+    assert sweep(Nfs, RollBack, "an error at close", [ONCE], "rollbacks") == {"fails": 1}
