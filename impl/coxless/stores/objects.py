@@ -309,6 +309,7 @@ class Url:
         if self.scheme in _S3:
             if self.userinfo:
                 options["key"], _, options["secret"] = map(unquote, self.userinfo.partition(":"))
+            options.setdefault("max_concurrency", 1)  # else s3fs asks for the size before it reads a small file
             # A renewal of the folder's lease must not queue behind the parts of two writes.
             options["config_kwargs"] = {"max_pool_connections": 4 * STREAMS, **options.get("config_kwargs", {})}
             if variable("AWS_MAX_ATTEMPTS", os.environ) is None:  # s3fs repeats each request, too

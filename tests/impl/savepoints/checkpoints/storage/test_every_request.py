@@ -78,8 +78,11 @@ def applies(storage, operation, fault):
     ],
 )
 def test_no_fault_of_any_request_loses_an_announced_checkpoint_or_a_lease(sweep, storage, operation, fault):
-    is_retried = storage is Bucket and fault in ("throttling", "a reset within a body", "a lost reply")
-    sweep(storage, operation, fault, [ONCE] if fault == "a crash" else [ONCE, FOR_GOOD, *[TWICE] * is_retried])
+    repeats = [ONCE] if fault == "a crash" else [ONCE, FOR_GOOD]
+    if storage is Bucket and fault in ("throttling", "a reset within a body", "a lost reply"):
+        repeats.append(TWICE)
+    is_as_a_resume = (storage, operation) == (Bucket, RollBack) and fault != "a stale listing"  # but for its record
+    sweep(storage, operation, fault, repeats, "rollbacks" if is_as_a_resume else "")
 
 
 @pytest.mark.parametrize("fault", ["throttling", "a reset within a body"])
