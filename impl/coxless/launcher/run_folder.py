@@ -9,12 +9,17 @@ RESCUE_FOLDER = "rescue"
 STANDBY_FOLDER = "standby"
 
 
+def lacks_last_checkpoint(folder: Path) -> bool:
+    """Whether a rank of `DataParallel` has noted that its checkpoint folder has not confirmed the last state."""
+    return any((folder / RESCUE_FOLDER).rglob(".unsaved"))
+
+
 def clean_up(folder: Path, *, finished: bool) -> Path | None:
     """Delete the folder, except for the state that the ranks of a failed run have saved there.
 
     Args:
         folder: that of the run.
-        finished: all ranks have ended well, and the launcher has rescued no savepoint.
+        finished: the run exits with 0, and the launcher has rescued no savepoint.
 
     Returns:
         The folder of the newest whole state that is kept.
@@ -23,9 +28,8 @@ def clean_up(folder: Path, *, finished: bool) -> Path | None:
     savepoints = [each.parent for each in rescue.glob("savepoint-*/manifest.json")]
     saved = [*rescue.rglob("position-*.pt"), *savepoints]
     newest = max(saved, key=os.path.getmtime, default=None)  # each crew has a folder
-    unsaved = any(rescue.rglob(".unsaved"))  # the checkpoint folder lacks the last state: see training's Storage
     parts = any(rescue.rglob("part.json"))  # other machines have the rest
-    if (finished and not unsaved) or (newest is None and not parts):
+    if finished or (newest is None and not parts):
         shutil.rmtree(folder, ignore_errors=True)
         return None
     for entry in set(folder.iterdir()) - {rescue}:

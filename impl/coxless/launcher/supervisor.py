@@ -28,7 +28,7 @@ from coxless.launcher.events import Event, Exited, Kind, RestartPolicy, backoff
 from coxless.launcher.output import OnLine, OutputForwarder, print_line
 from coxless.launcher.rank import Rank
 from coxless.launcher.rank_process import RankProcess, rank_environment, whole_environment
-from coxless.launcher.run_folder import RESCUE_FOLDER, STANDBY_FOLDER, clean_up
+from coxless.launcher.run_folder import RESCUE_FOLDER, STANDBY_FOLDER, clean_up, lacks_last_checkpoint
 from coxless.launcher.seeds import first_entropy, hash_variable, is_own_python
 from coxless.launcher.signals import STOPPING, handling
 from coxless.launcher.standby.keeper import Keeper, check_command
@@ -176,7 +176,7 @@ class Supervisor:
         self._forwarder: OutputForwarder | None = None
         self._recorder: Recorder | None = None
         self._stop_code: int | None = None
-        self._had_to_kill = False
+        self._had_to_kill = self._lacks_checkpoint = False
         self._signals_to_forward: deque[int] = deque()
         self._closed = False
         self._reporting = threading.RLock()  # reentrant: `on_event` may call a method that reports an event
@@ -294,9 +294,9 @@ class Supervisor:
                 kills the ranks at once; SIGUSR1 and SIGUSR2 are forwarded to the ranks. Only in the main thread.
 
         Returns:
-            The exit code: 0 if every rank ended with 0; 1 if a rank failed and was not restarted, or the store was
-            lost; 129, 130 or 143 if SIGHUP, SIGINT or SIGTERM stopped the run; 137 if it was stopped, and a rank had
-            to be killed because it did not end in time.
+            The exit code: 0 if every rank ended with 0; 1 if a rank failed and was not restarted, the store was lost,
+            or the last checkpoint is not confirmed; 129, 130 or 143 if SIGHUP, SIGINT or SIGTERM stopped the run; 137
+            if it was stopped, and a rank had to be killed because it did not end in time.
         """
         with (
             handling(self.request_stop, self._signals_to_forward.append) if handle_signals else contextlib.nullcontext()
@@ -364,7 +364,7 @@ class Supervisor:
         if self._stop_code is not None:
             return KILLED if self._had_to_kill else self._stop_code
         well = not self._lost_the_store and all(state.ended is Kind.FINISHED for state in self._ranks.values())
-        return ALL_ENDED_WELL if well else SOME_RANK_FAILED
+        return ALL_ENDED_WELL if well and not self._lacks_checkpoint else SOME_RANK_FAILED
 
     def _wait_for_the_end(self, running: list[tuple[int, RankProcess]], since: float) -> None:
         killed_at = math.inf
@@ -419,6 +419,9 @@ class Supervisor:
         if self._group is not None and self._group.reason:  # after the traceback
             logger.error("the %s ends: %s", "launcher" if self._vacates else "job", printable(self._group.reason))
         if self._folder is not None:
+            if self._outcome() == ALL_ENDED_WELL and lacks_last_checkpoint(self._folder):
+                self._lacks_checkpoint = True
+                logger.error("the ranks have finished, but the checkpoint folder has not confirmed their last state")
             self.rescued = clean_up(self._folder, finished=self._outcome() == ALL_ENDED_WELL and not unsaved)
 
     def __enter__(self) -> Self:

@@ -218,3 +218,13 @@ def test_all_ranks_and_restarts_get_the_same_new_rescue_folder(address):
     )
     assert (supervisor.run(), supervisor.rescued) == (1, None)
     assert (len(lines), len(set(lines)), lines[0].split()[-1]) == (4, 1, "False")
+
+
+@pytest.mark.processes
+def test_ranks_that_end_well_without_their_last_checkpoint_give_exit_code_1(run, address, tmp_path):
+    ended = run(
+        f"--store {address}",
+        "rescue = pathlib.Path(os.environ['COXLESS_RESCUE']); rescue.mkdir(exist_ok=True)\n"
+        "(rescue / 'position-7.pt').touch(); (rescue / '.unsaved').touch()",
+    )
+    assert ended.exit_code == 1 and any((tmp_path / "t mp").rglob("position-7.pt"))

@@ -45,6 +45,11 @@ class Disk:
         """What the library has to find in place of its own."""
         return [(Checkpoints, type("Checkpoints", (_Checkpoints,), {"disk": self}))]
 
+    @property
+    def has_failed_last(self) -> bool:
+        """Whether the furthest write has failed or hung. A launcher is then right to fail a job that has finished."""
+        return self._failed >= self.newest
+
     def takes_time(self) -> None:
         """Wait as long as a write takes."""
         self._scheduler.sleep(self._scheduler.random.uniform(0.0, SLOWEST if self.slow else 2 * self._step))

@@ -205,7 +205,8 @@ class World:
         while not stopped:
             supervisor = Supervisor(["train"], ranks=len(places), restart=restart, **where)
             try:
-                raise SystemExit(supervisor.run())
+                code = supervisor.run()
+                raise SystemExit(0 if supervisor._lacks_checkpoint and self.disk.has_failed_last else code)
             except StoreUnreachableError:
                 continue  # whoever starts it tries again
         raise SystemExit(128 + signal.SIGTERM)

@@ -147,8 +147,10 @@ def work(rank: Context) -> Event:
     elif now.kind is Kind.CLOSE:
         # For a rank that dies after it has left the crew. Each launcher has a folder of its own.
         final = rank.journal.final
-        if final is not None and final.copied and (now.first or variable("LOCAL_RANK", os.environ) == "0"):
-            rank.storage.rescue(lambda: rank.journal.at_last_call() or {}, final=True)
+        if now.first or variable("LOCAL_RANK", os.environ) == "0":
+            if final is not None and final.copied:
+                rank.storage.rescue(lambda: rank.journal.at_last_call() or {}, final=True)
+            rank.storage.recheck_unsaved()
         loops = [entry for entry in rank.journal.entries if entry.kind == Kind.LOOP]
         total = loops[-1].total if loops else 0
         rank.progress.ended(Ending(now.position, total, now.owner, now.roster | now.ranks))

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from coxless._internal.trees.packing import pack, unpack
-from coxless.errors import CheckpointError
+from coxless.errors import CheckpointError, CoxlessError
 from coxless.protocol.text import printable
 from coxless.protocol.variables import path_variable
 from coxless.runtime.config import RESCUE, Settings
@@ -33,7 +33,7 @@ from coxless.training.state.training_state import TrainingState
 logger = logging.getLogger(__name__)
 
 UNSAVED = ".unsaved"
-"""A file of this name in a rescue folder tells the launcher to keep it: the user's folder lacks that state."""
+"""A file in a rescue folder with a position that the user's folder lacks. The launcher then keeps it, and fails."""
 _named: Counter[str] = Counter()
 
 
@@ -68,11 +68,11 @@ class Storage:
         """Rescue the state meanwhile: the grace period may end first."""
         rescue, position = self._rescue, self._state.position
         if rescue is None or not self._write(rescue, state):
-            saver.finish()
+            self._keep_unless(saver.finish(), state)
             return
         assert isinstance(rescue.folder, Path)
         with suppress(OSError):
-            (rescue.folder / UNSAVED).touch()
+            (rescue.folder / UNSAVED).write_text(str(position))
         if not saver.finish():
             logger.error("the state of position %d is saved in %s instead", position, printable(str(rescue.folder)))
             return
@@ -89,10 +89,22 @@ class Storage:
         with suppress(OSError):
             if saved:
                 (rescue.folder / UNSAVED).unlink()
-            elif self._write(rescue, state):
+                return
+            rescue.folder.mkdir(parents=True, exist_ok=True)
+            (rescue.folder / UNSAVED).write_text(str(self._state.position))
+            if self._write(rescue, state):
                 folder = printable(str(rescue.folder))
                 logger.error("the state of position %d is saved in %s instead", self._state.position, folder)
-                (rescue.folder / UNSAVED).touch()
+
+    def recheck_unsaved(self) -> None:
+        """Withdraw `UNSAVED` if the folder now has a sound checkpoint as new. Another machine may have written it."""
+        if (rescue := self._rescue) is None or (saver := self.saver) is None or saver.mount.trouble():
+            return
+        assert isinstance(rescue.folder, Path)
+        with suppress(OSError, ValueError, CoxlessError):
+            position = int((rescue.folder / UNSAVED).read_text())
+            if self._read(saver.checkpoints, saver.mount, 0.0, position - 1) is not None:
+                (rescue.folder / UNSAVED).unlink()
 
     def rescue(self, state: Callable[[], Mapping[str, Any]], *, final: bool) -> None:
         """Save a state whose holders may all end now. Several ranks may do that at once.

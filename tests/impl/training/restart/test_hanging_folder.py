@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import io
 import os
+import shutil
 import threading
 import time
 import weakref
@@ -81,6 +82,13 @@ def test_the_training_survives_a_death_while_the_folder_hangs_and_its_state_is_k
     assert f"the LAST checkpoint, of position {TOTAL}, is NOT saved in {folder}" in caplog.text
     (kept,) = (tmp_path / "rescue").rglob(".unsaved")
     assert positions(kept.parent) == [TOTAL]
+    storage = trained.trainer._driver.storage
+    storage.saver.mount = mount.Mount(folder)
+    storage.recheck_unsaved()
+    assert kept.exists()
+    shutil.copy(next(kept.parent.glob("*.pt")), folder)  # as if another machine had saved it
+    storage.recheck_unsaved()
+    assert not kept.exists()
 
 
 @pytest.mark.slow
