@@ -29,7 +29,7 @@ from coxless.stores.transfers import (
     Upload,
     Window,
     download,
-    open_bodies_for_each_attempt,
+    mend_retries,
 )
 
 T = TypeVar("T")
@@ -323,7 +323,7 @@ class Url:
             options["loop"] = loop
         fs = kind(**options | {"use_listings_cache": False, "skip_instance_cache": True})
         if self.scheme in _S3:
-            open_bodies_for_each_attempt(fs)
+            mend_retries(fs)
         return fs
 
     def _redacted(self, text: str) -> str:

@@ -99,16 +99,22 @@ class _BodyStream(io.BytesIO):
         return super().read(size)
 
 
-def open_bodies_for_each_attempt(fs: Any) -> None:
-    """Let the botocore clients of an `S3FileSystem` take a `Body`. Its retries call the client anew."""
+def mend_retries(fs: Any) -> None:
+    """Make the retries of an `S3FileSystem` send a whole `Body`, and cover a throttled HEAD."""
     get_s3 = fs.get_s3
 
     def with_stream(params: dict[str, Any], **_: object) -> dict[str, Any] | None:
         return params | {"Body": body.open()} if isinstance(body := params.get("Body"), Body) else None
 
+    def name_throttling(parsed: dict[str, Any], **_: object) -> None:
+        if parsed.get("Error", {}).get("Code") == "503":  # the answer has no body that could say it
+            parsed["Error"]["Code"] = "SlowDown"
+
     async def get_client(*arguments: Any, **named: Any) -> Any:
         client = await get_s3(*arguments, **named)
         client.meta.events.register("provide-client-params.s3", with_stream, unique_id="coxless-body")
+        for method in ("HeadObject", "HeadBucket"):
+            client.meta.events.register(f"after-call.s3.{method}", name_throttling, unique_id=f"coxless-{method}")
         return client
 
     fs.get_s3 = get_client

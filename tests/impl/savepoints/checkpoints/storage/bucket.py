@@ -5,6 +5,7 @@ import io
 import re
 import socket
 from contextlib import contextmanager, suppress
+from http import HTTPStatus
 from typing import ClassVar
 
 from coxless.stores import transfers
@@ -75,7 +76,7 @@ class Bucket:
         if fault in _REFUSALS:
             status, code = _REFUSALS[fault]
             environ["wsgi.input"].read(int(environ.get("CONTENT_LENGTH") or 0))
-            respond(f"{status} {code}", [("Content-Type", "application/xml")])
+            respond(f"{status} {HTTPStatus(status).phrase}", [("Content-Type", "application/xml")])
             return [f"<Error><Code>{code}</Code><Message>{fault}</Message></Error>".encode()]
         if fault == "a stale listing":
             paths = ("PATH_INFO", "RAW_URI", "REQUEST_URI")

@@ -6,6 +6,8 @@ from dataclasses import dataclass, field
 
 ONCE, TWICE, FOR_GOOD = 1, 2, math.inf
 """botocore makes two attempts, so the second fault in a row reaches the retries of s3fs."""
+EACH = None
+"""In place of a number: the first attempts of all requests fail, in one run."""
 
 
 @dataclass
@@ -13,7 +15,7 @@ class Strike:
     """Hits so many `times` in a row, from the `nth` request on that the fault can hit."""
 
     fault: str = ""
-    nth: float = math.inf
+    nth: float | None = math.inf
     times: float = ONCE
     seen: list[str] = field(default_factory=list)
     hit: list[str] = field(default_factory=list)
@@ -22,7 +24,10 @@ class Strike:
     def hits(self, request):
         with self._lock:
             self.seen.append(request)
-            is_hit = self.nth < len(self.seen) <= self.nth + self.times
+            if self.nth is EACH:
+                is_hit = self.seen.count(request) % (self.times + 1) > 0
+            else:
+                is_hit = self.nth < len(self.seen) <= self.nth + self.times
             if is_hit:
                 self.hit.append(request)
             return is_hit

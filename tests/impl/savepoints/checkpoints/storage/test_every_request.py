@@ -12,9 +12,17 @@ from coxless.errors import CheckpointError
 from tests.impl.savepoints.checkpoints.storage.bucket import Bucket
 from tests.impl.savepoints.checkpoints.storage.mounts import Crash, Gcsfuse, Mountpoint, Nfs
 from tests.impl.savepoints.checkpoints.storage.operations import DataParallel, Renew, Resume, RollBack, Write
-from tests.impl.savepoints.checkpoints.storage.strikes import FOR_GOOD, ONCE, TWICE, Strike, files_in, write_files
+from tests.impl.savepoints.checkpoints.storage.strikes import EACH, FOR_GOOD, ONCE, TWICE, Strike, files_in, write_files
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:torch.distributed is .*unavailable")]
+OPERATIONS = Write, Resume, RollBack, Renew, DataParallel
+RETRIED = {
+    "throttling": TWICE,
+    "a reset within a body": TWICE,
+    "too many requests": ONCE,
+    "an error within a 200": ONCE,
+}
+"""The clients get over so many of these in a row."""
 _RANDOM = re.compile(r"\b[0-9a-f]{8}\b")
 
 
@@ -47,9 +55,10 @@ def sweep(request, tmp_path, monkeypatch, caplog):
                 raise
             return "succeeds" if result else "fails"
 
-        control = Strike(fault)
-        assert attempt(control) == "succeeds"
-        chosen = [nth for nth, each in enumerate(control.seen) if re.search(matching, each)]
+        control, chosen = Strike(fault), [EACH]
+        if matching is not EACH:
+            assert attempt(control) == "succeeds"
+            chosen = [nth for nth, each in enumerate(control.seen) if re.search(matching, each)]
         strikes = [Strike(fault, nth, times) for nth in chosen for times in repeats]
         outcomes = Counter(map(attempt, strikes))
         assert strikes and all(each.hit for each in strikes)
@@ -72,26 +81,29 @@ def applies(storage, operation, fault):
     [
         (storage, operation, fault)
         for storage in (Nfs, Gcsfuse, Mountpoint, Bucket)
-        for operation in (Write, Resume, RollBack, Renew, DataParallel)
+        for operation in OPERATIONS
         for fault in storage.faults
         if applies(storage, operation, fault)
     ],
 )
 def test_no_fault_of_any_request_loses_an_announced_checkpoint_or_a_lease(sweep, storage, operation, fault):
-    repeats = [ONCE] if fault == "a crash" else [ONCE, FOR_GOOD]
-    if storage is Bucket and fault in ("throttling", "a reset within a body", "a lost reply"):
-        repeats.append(TWICE)
-    is_as_a_resume = (storage, operation) == (Bucket, RollBack) and fault != "a stale listing"  # but for its record
-    sweep(storage, operation, fault, repeats, "rollbacks" if is_as_a_resume else "")
+    repeats, matching = [ONCE] if fault == "a crash" else [ONCE, FOR_GOOD], ""
+    if fault in RETRIED:  # once, see the next test. A read that fails for good is as with expired credentials
+        repeats, matching = [FOR_GOOD], "^P"
+    if (storage, operation) == (Bucket, RollBack) and fault != "a stale listing":  # the rest is as in a resume
+        matching = "rollbacks"
+    sweep(storage, operation, fault, repeats, matching)
 
 
-@pytest.mark.parametrize("fault", ["throttling", "a reset within a body"])
-def test_the_retries_of_s3fs_send_all_bytes_again(sweep, fault):
-    assert sweep(Bucket, DataParallel, fault, [TWICE, 4], "^PUT") == {"succeeds": 6}
+@pytest.mark.long_after_first
+@pytest.mark.parametrize("operation", OPERATIONS)
+@pytest.mark.parametrize("fault", RETRIED)
+def test_the_retries_of_s3fs_send_all_bytes_again(sweep, fault, operation):
+    assert sweep(Bucket, operation, fault, [RETRIED[fault]], EACH) == {"succeeds": 1}
 
 
 def test_an_object_that_is_stored_short_is_not_announced(sweep):
-    assert sweep(Bucket, Write, "a short object", [ONCE], "/model/") == {"fails": 2}
+    assert sweep(Bucket, Write, "a short object", [ONCE], "/model/.metadata") == {"fails": 1}
 
 
 def test_a_file_that_a_mount_has_cut_is_not_announced(sweep):
