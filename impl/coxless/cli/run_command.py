@@ -39,7 +39,7 @@ _EXIT_CODES = """\b
 Exit code:
   0    every rank ended with 0
   1    a rank failed and was not restarted, the store was lost, or
-       the checkpoint folder has not confirmed the last savepoint
+       the checkpoint folder has not confirmed the last state
   2    wrong usage, or the run could not be started
   129  stopped by SIGHUP (the terminal was closed; ignored under nohup)
   130  stopped by Ctrl-C
@@ -405,12 +405,15 @@ class _Log:
         self._stopping = False
         self._checkpoint: supervisor.Event | None = None
         """The newest one, if it was not printed."""
+        self._later_savepoints = 0
 
     def __call__(self, event: "supervisor.Event") -> None:
         name = event.name
         self._stopping |= name in ("run_stopping", "rank_finished", "rank_gave_up")
-        if name == "checkpoint_saved":
-            self._checkpoint = None
+        self._later_savepoints += name == "savepoint_committed"
+        # After a few savepoints another machine may have committed a later checkpoint, and pruned this one.
+        if name == "checkpoint_saved" or self._later_savepoints > 1:
+            self._checkpoint, self._later_savepoints = None, 0
         elif self._stopping and self._checkpoint is not None:
             self(self._checkpoint)
         if event.code == 0 or name in ("savepoint_failed", "checkpoint_failed", "resume_differs"):

@@ -13,6 +13,7 @@ import re
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from functools import cached_property
+from pathlib import Path
 from typing import Self
 
 from coxless.errors import CheckpointError
@@ -105,6 +106,11 @@ class Found:
     def location(self) -> Place:
         """The folder of its manifest and weights."""
         return self.step.path / key_of(self.saved) if self.home else self.step.path
+
+    @property
+    def is_uncommitted(self) -> bool:
+        """Whether it lacks a manifest, and each rank has a part with a record."""
+        return self.manifest is None and cover(self.parts, self.saved.ranks) is not None
 
     @property
     def flaw(self) -> str | None:
@@ -216,7 +222,8 @@ class Step:
         """Delete these savepoints, and the folder if it has no others. spare_foreign: nor other programs' files."""
         is_spared = spare_foreign and not all(_PART.match(each) or ".ranks" in each for each in self.sizes)
         if len(doomed) == len(self.found) and not is_spared:
-            if self.size_of(PERMANENT) is not None:
+            is_folder = self.path.is_dir() if isinstance(self.path, Path) else bool(self.sizes) or not self.path.size()
+            if not is_folder or self.size_of(PERMANENT) is not None:
                 return
             if not os.path.islink(str(self.path)):  # its target is not ours
                 remove(self.path / MANIFEST)  # first, so that half a checkpoint never counts

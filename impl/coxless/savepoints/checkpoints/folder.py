@@ -41,6 +41,14 @@ class Checkpoint(NamedTuple):
     entropy: Entropy = ()
 
 
+def unreadable(path: Place, error: OSError) -> str:
+    """The message for a checkpoint whose storage fails, which says nothing about its integrity."""
+    return (
+        f"the checkpoint {path} cannot be opened: {error}. Run the command again when the storage answers, or move "
+        "that checkpoint out of the folder to resume the one before"
+    )
+
+
 class Folder:
     """The checkpoints of one job, as one machine sees them. Its methods block for as long as the storage does."""
 
@@ -104,7 +112,7 @@ class Folder:
                 write_owner(self.path, Owner(self.job, self._run_id, tuple(sorted(damaged)), self.crew))
             steps = self._list(progress)  # only now: until the claim, another job could commit and prune
             if resume_from:
-                self._roll_back(resume_from, steps)
+                self._roll_back(resume_from, steps, progress)
                 steps = self._list(progress)
             newest = self._newest(steps, passed_over, progress)
             if known is None:  # later, it may be a write of another machine
@@ -120,7 +128,7 @@ class Folder:
             self._warn(warning)
         self.acquire(progress)
 
-    def _roll_back(self, request: str, steps: list[Step]) -> None:
+    def _roll_back(self, request: str, steps: list[Step], progress: Callable[[], None]) -> None:
         history, found = rollbacks.read(self.path), [each for step in steps for each in step.found.values()]
         before = rollbacks.latest(history)
         for step in steps:
@@ -137,6 +145,9 @@ class Folder:
                     f"checkpoint. To roll back again, add a new label: {request.partition(':')[0]}:{len(history) + 1}"
                 )
             else:
+                for each in found:
+                    if each.saved.step == rollbacks.step_in(request) and each.is_uncommitted:
+                        self._commit_if_whole(each, progress)
                 target = rollbacks.chosen(request, found, before)
                 self._record([*history, rollbacks.to_checkpoint(request, self.job, target, found, before)])
                 self._warn(f"rolling back to step {target.saved.step}. The later checkpoints stay, and are set aside")
@@ -144,6 +155,10 @@ class Folder:
             raise CheckpointError(
                 f"--resume-from {request} cannot be resumed from {self.path}: {error}. 'coxless checkpoints' lists them"
             ) from None
+
+    def _commit_if_whole(self, found: Found, progress: Callable[[], None]) -> None:
+        with suppress(ValueError, CorruptStateError):
+            self._writer.commit(found, {}, progress)
 
     def keep_all(self, request: str) -> None:
         """Exempt the present checkpoints from pruning, since a Trainer rolls back. Raises as `write_parts` does."""
@@ -174,8 +189,8 @@ class Folder:
 
         if not disks.poll(is_ours):
             raise CheckpointError(
-                f"{self.path} is not the same folder on all machines, or another job has taken it over. Give "
-                "--checkpoint a folder on a shared file system, or a URL such as s3://bucket/run"
+                f"{self.path} is not the same folder on all machines, or another job has taken it over. Mount a "
+                "shared file system there on each machine, or give all a URL such as s3://bucket/run"
             )
         try:
             requirements.probe(self.path)
@@ -291,7 +306,7 @@ class Folder:
         if not found.manifest:
             return None
         try:
-            self._pruner.prune(found, retention)
+            self._pruner.prune(found, retention, lambda each: self._commit_if_whole(each, progress))
         except (OSError, CheckpointError) as error:
             logger.warning("the checkpoint %s is whole, but its folder cannot be tidied: %s", found.location, error)
         return str(found.location)
@@ -395,6 +410,8 @@ class Folder:
     ) -> Checkpoint | None:
         damage = []
         for step in steps:
+            if isinstance(step.error, OSError):
+                raise CheckpointError(unreadable(step.path, step.error)) from step.error
             for found in sorted(step.checked().found.values(), key=lambda each: each.order, reverse=True):
                 if found.set_aside:
                     continue
@@ -413,6 +430,8 @@ class Folder:
                 except (ValueError, CorruptStateError) as error:
                     damage.append(self._pass_over(step, str(error)))
                     continue
+                except OSError as error:
+                    raise CheckpointError(unreadable(step.path, error)) from error
                 if found.parts:
                     held = slots_of(step.records(found.parts))
                     lack = f"it has only {len(held)} of {found.saved.ranks} ranks"

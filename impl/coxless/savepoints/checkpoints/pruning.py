@@ -9,7 +9,7 @@ from pathlib import Path
 from coxless.errors import CheckpointError
 from coxless.savepoints.checkpoints import files
 from coxless.savepoints.checkpoints.bases import FROZEN, StoredBases
-from coxless.savepoints.checkpoints.catalogue import PERMANENT, STEP, Found, Step, cover
+from coxless.savepoints.checkpoints.catalogue import PERMANENT, STEP, Found, Step
 from coxless.savepoints.checkpoints.manifest import Saved
 from coxless.savepoints.checkpoints.retention import Retention, least_diverged
 
@@ -36,13 +36,16 @@ class Pruner:
         self._abort_uploads(lambda name: bool(STEP.match(name)) or name.startswith(f"{FROZEN}/"))
         self._bases.remove_debris()
 
-    def prune(self, written: Found, retention: Retention) -> None:
+    def prune(self, written: Found, retention: Retention, commit: Callable[[Found], None]) -> None:
         """Delete earlier checkpoints. Later ones are being written, or are damaged and stay until the job is there."""
         self._permanent = {step for step in self._permanent if step < written.saved.step}
         listed = self._read_steps(files.names_in(self._path), set(sorted(self._permanent)[: -retention.keep]))
         steps = [each for each in listed if each.step <= written.saved.step]
         found = [each for step in steps for each in step.prunable if each.order <= written.order]
         found.sort(key=lambda each: each.order, reverse=True)
+        for each in found:  # an outage may have struck between the parts of a permanent one and its commit
+            if each.is_uncommitted and not each.step.is_resumable and retention.is_multiple(each.saved.step):
+                commit(each)
         whole = [each.manifest for each in found if each.manifest]
         if not whole or whole[0].saved != written.saved:  # a later one has replaced it
             return
@@ -89,7 +92,7 @@ class Pruner:
         permanent = self._permanent_among([each.step for each in before], retention)
         whole = [each for each in reversed(before) if each.manifest]
         candidates = [each for each in before if each.saved.step not in permanent]
-        doomed = [each for each in candidates if not (each.manifest or cover(each.parts, each.saved.ranks))]
+        doomed = [each for each in candidates if not (each.manifest or each.is_uncommitted)]
         if not doomed and whole:
             finite = least_diverged([each.manifest for each in whole if each.manifest])
             if doomed := [each for each in candidates if each.order < whole[0].order and each.saved != finite][:1]:

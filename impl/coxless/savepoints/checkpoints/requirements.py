@@ -15,7 +15,7 @@ from coxless.savepoints.checkpoints.files import Place
 from coxless.savepoints.checkpoints.manifest import MANIFEST, Manifest
 from coxless.stores import disks
 
-_IN_A_CHECKPOINT = re.compile(r"(.*)/savepoint-(\d{1,15})(?:/\d+-[0-9a-f]{13}(?:/.*)?|/model[^/]*|/manifest\.json)?")
+_IN_A_CHECKPOINT = re.compile(r"(.*)/savepoint-(\d{1,15})(?:/.*)?")
 _BUCKET_MOUNTS = {"mountpoint-s3": "s3", "s3fs": "s3", "gcsfuse": "gs"}
 """By the source or the FUSE subtype of a mount: the scheme of its bucket."""
 
@@ -97,6 +97,8 @@ def refuse_single_checkpoint(folder: Place) -> None:
                     f"{folder} names one checkpoint, and --checkpoint takes the folder of all. To go on from that "
                     f"step, give --checkpoint {shlex.quote(str(parent))} --resume-from {int(found[2])}"
                 )
+    if not (names or isinstance(folder, Path)) and folder.size():
+        raise CheckpointError(f"{folder} is a file: give --checkpoint the folder that holds the checkpoints")
     if MANIFEST in names:
         with suppress(ValueError):  # a file of the user
             saved = Manifest.decoded(files.read_metadata(folder / MANIFEST)).saved

@@ -18,6 +18,10 @@ class Retention(NamedTuple):
     drifted_at: int | None = None
     """The step from which the replicas differ. The last checkpoint before it stays."""
 
+    def is_multiple(self, step: int) -> bool:
+        """Whether the period asks for a checkpoint of this very step."""
+        return self.period is not None and step > 0 and step % self.period == 0
+
     def permanent(self, steps: Iterable[int]) -> set[int]:
         """Those of the steps with a whole checkpoint that the period keeps for good."""
         if self.period is None:

@@ -16,6 +16,7 @@ from coxless.errors import CheckpointError, CorruptStateError, CoxlessError, Sup
 from coxless.protocol.text import printable
 from coxless.runtime.peers.links import Listener
 from coxless.savepoints.checkpoints import Folder
+from coxless.savepoints.checkpoints.folder import unreadable
 from coxless.savepoints.checkpoints.ownership import JobEndedError, read_owner
 from coxless.savepoints.cluster import peers
 from coxless.savepoints.cluster.alone import Alone
@@ -201,6 +202,10 @@ class Node:
                     held = self._driver.loaded = self._aside(partial(archiver.load, task))
                 except ValueError as error:
                     return on.TaskFailed(printable(str(error)), on.Trouble.DAMAGED)
+                except OSError as error:
+                    if archiver.folder is None or isinstance(error, CoxlessError):
+                        raise
+                    return on.TaskFailed(unreadable(archiver.folder.path / task.name.partition("/")[0], error))
                 self._driver.journal("load", saved=saved, parts=parts)
                 return on.TaskDone(
                     size=max((sum(slot.total for slot in each) for each in held.parts.values()), default=0)

@@ -146,7 +146,8 @@ def _missing_commit(write: Write, event: WriteEnded) -> str:
 def _may_retry(state: Launcher, order: Order) -> bool:
     """Whether to repeat a write that no later one makes up for. At a stop the rescue needs most of the grace."""
     own, is_early = state.checkpoints, state.now < state.stop.since + state.stop.grace / 4
-    return order == own.order and order.target is Target.CHECKPOINT and own.retries < _RETRIES and is_early
+    is_wanted = order == own.order and order.target is Target.CHECKPOINT and own.retries < _RETRIES
+    return is_wanted and is_early and {*order.parts} <= {*state.parts_of(order.saved)}
 
 
 def _without(state: Launcher, order: Order) -> Launcher:

@@ -234,9 +234,14 @@ def is_irreplaceable(state: Launcher, waiter: Waiter) -> bool:
 def _awaits_permanent(state: Launcher, waiter: Waiter) -> bool:
     """Whether a permanent checkpoint comes first: any savepoint waits for its write to begin, the next for its end."""
     order = state.checkpoints.order
-    if order is None or not order.permanent or state.checkpoints.failed or state.rounds.urgent_at < math.inf:
+    hangs = state.checkpoints.failed and any(each.cancelled for each in state.checkpoints.writes)
+    if order is None or not order.permanent or hangs or state.rounds.urgent_at < math.inf:
         return False
-    return state.is_permanent(waiter.asked.step) or all(each.order != order for each in state.checkpoints.writes)
+    return state.is_permanent(waiter.asked.step) or _is_queued(state, order)
+
+
+def _is_queued(state: Launcher, order: Order) -> bool:
+    return all(each.order != order for each in state.checkpoints.writes)
 
 
 def _awaits_checkpoint(state: Launcher, waiter: Waiter) -> bool:
@@ -323,6 +328,8 @@ def commit(state: Launcher, step: int, out: Effects) -> Launcher:
         state = state.with_rounds(shifts=tuple((rank, step - facts.step) for rank in range(own.ledger.ranks)))
     saved, pause = facts.saved._replace(step=step), facts.pause + own.fence_wait
     out.append(do.Committed(saved, facts.at, facts.size, pause))
+    if (order := state.checkpoints.order) is not None and order.permanent and _is_queued(state, order):
+        out.append(do.TellWrite(order, 0.0, None, "an earlier write has not ended"))
     if state.is_permanent(step):  # all machines commit it, so they need no notice
         order = Order(Target.CHECKPOINT, saved, (state.ring.part,), periodic=True, permanent=True)
         state = state.with_checkpoints(order=order)

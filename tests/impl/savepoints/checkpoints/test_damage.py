@@ -85,3 +85,10 @@ def test_a_slot_that_vanishes_at_any_time_of_the_write_fails_it(folder, save, mo
     for step, (after, ranks) in enumerate([("part.json", FIRST), ("manifest.json", BOTH)]):  # noqa: B007
         with pytest.raises(OSError, match=r"has not kept what was written: .*rank0\.slot is missing"):
             save(folder, step, [ranks])
+
+
+def test_a_file_and_a_dangling_link_with_the_names_of_checkpoints_stay(folder, save):
+    (folder.path / named(1)[0]).write_text("theirs")
+    (folder.path / named(2)[0]).symlink_to("a disk that is not mounted")
+    save(opened(folder.path, keep=1), 3)
+    assert names(folder.path) == named(1, 2, 3)

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from coxless.savepoints.checkpoints import Folder, catalogue
-from tests.impl.savepoints.checkpoints.common import assert_same, named, names, opened, slot_file
+from tests.impl.savepoints.checkpoints.common import assert_same, named, names, opened, peer, slot_file
 from tests.impl.savepoints.jobs import Job, unmodified
 
 
@@ -29,6 +29,15 @@ def test_a_later_savepoint_of_the_same_step_becomes_the_permanent_one(tmp_path, 
     for step, tick in ((5, 5), (5, 6), (6, 7)):
         save(folder, step, tick=tick)
     assert Folder(tmp_path, "next").take(resume_from="5").saved.tick == 6
+
+
+def test_whole_parts_without_a_manifest_are_committed_for_a_multiple_and_for_a_rollback(tmp_path, save):
+    folder = opened(tmp_path, keep=2, keep_every=5)
+    (save(peer(folder), 5) / "manifest.json").unlink()
+    older, _ = save(folder, 6), save(folder, 7)
+    assert {"manifest.json", "keep"} <= {*names(tmp_path / named(5)[0])}
+    (older / "manifest.json").unlink()
+    assert Folder(tmp_path, "next").take(resume_from="6").saved.step == 6
 
 
 def test_a_full_disk_deletes_no_permanent_checkpoint(tmp_path, save):

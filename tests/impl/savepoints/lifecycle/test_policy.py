@@ -39,3 +39,16 @@ def test_a_stop_does_not_wait_for_a_permanent_checkpoint():
     job = Job(every=5, upload=600.0, keep_every=5, backs_up=True).to_step(10)
     job[0].stop()
     assert job.run(10).rescued == [job.furthest]
+
+
+@pytest.mark.parametrize("every", [1, 5])
+def test_each_multiple_in_an_outage_is_reported_and_each_later_one_is_written(every):
+    def write():
+        if all(job.now >= each.began + 4 for each in job[0].state.checkpoints.writes):  # errors take time too
+            job.full = [do.Target.CHECKPOINT] * (8 < job.furthest < 19)
+            return type(job[0]).write(job[0])
+
+    job = Job(every=every, upload=4.0, keep_every=5, steps=32, step_time=0.5, tick=0.5)
+    job[0].write = write
+    failed = {each.order.saved.step for each in job.to_the_end()[0].effects(do.TellWrite) if each.failure}
+    assert 10 in failed and {5, 15} <= failed.union(job.checkpoints) and {20, 25, 30} <= {*job.checkpoints}

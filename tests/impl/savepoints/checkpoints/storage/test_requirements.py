@@ -91,14 +91,14 @@ def test_after_a_token_has_expired_the_renewed_file_of_credentials_is_read(s3, t
     monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", str(file := tmp_path / "credentials"))
     file.write_text("[default]\naws_access_key_id = old\naws_secret_access_key = x\n")
     with s3.intercepted(serve):
-        with pytest.raises(OSError, match=r"expired|Bad Request"):
+        with pytest.raises(OSError, match=r"(has expired|Bad Request)$"):
             call(url := locate(s3.url) / "file")
         file.write_text(file.read_text().replace("old", "new"))
         url.write_bytes(b"whole")
     assert s3.get("file") == b"whole"
 
 
-@pytest.mark.parametrize("name", ["{step}", "{step}/", "{step}/7-0000000000008", "{step}/model", "savepoint-7", "best"])
+@pytest.mark.parametrize("name", ["{step}", "{step}/", "{step}/7-0000000000008", "{step}/sub", "savepoint-7", "best"])
 def test_one_checkpoint_as_the_folder_is_refused_with_the_flags_that_resume_it(tmp_path, save, name):
     path = save(opened(root := tmp_path / "a b"), 7)
     (root / "best").symlink_to(path)
@@ -111,6 +111,14 @@ def test_one_checkpoint_as_the_folder_is_refused_with_the_flags_that_resume_it(t
         "7",
     ]
     assert files_in(root) == before
+
+
+@pytest.mark.slow
+def test_so_is_the_url_of_a_checkpoint_or_of_any_object(s3):
+    s3.put("position-000000003.pt", b"x")
+    for name, said in (("savepoint-000000007", f"{s3.url} --resume-from 7"), ("position-000000003.pt", "is a file")):
+        with pytest.raises(CheckpointError, match=said):
+            requirements.refuse_single_checkpoint(locate(s3.url) / name)
 
 
 def test_so_is_a_copy_under_another_name_but_no_folder_that_only_looks_alike(tmp_path, folder, save):
