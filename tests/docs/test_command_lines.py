@@ -42,6 +42,7 @@ WORK = {
     "doctor": ["coxless.cli.doctor.examination.Examination", MEET],
     "serve": ["coxless.stores.server.serve"],
     "status": ["coxless.launcher.status.command.status"],
+    "checkpoints": ["coxless.stores.objects.locate"],
     "check": ["coxless_model.cli.commands.explore", "coxless_model.cli.commands.simulate"],
     "mutants": ["coxless_model.cli.commands.check_mutant"],
     "trace": ["coxless_model.runs.corpus.entries", "coxless_model.cli.commands.named_traces"],
@@ -116,6 +117,8 @@ def is_cheap(words, seconds):
     name, *rest = words
     if name in ("check", "fuzz", "hypothesis"):
         return bool(rest) and rest[0] in GUARDS
+    if name == "checkpoints":
+        return not any("://" in word for word in rest)  # a URL would be contacted
     if name == "mutants":
         return "--list" in rest
     if name == "simulate":
