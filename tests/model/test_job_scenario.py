@@ -76,6 +76,7 @@ def test_the_store_moves_only_away_from_a_machine_that_goes():
     assert job.cut(2).recover().heal().recover().store == 0
     assert job.lose_store().replace(0).recover().store == 1
     assert job.stop(1).recover().store == 0
+    assert job.lose_store().recover().savepoint().stop().recover().resubmit().store == 0
 
 
 def test_a_job_below_its_minimum_writes_a_checkpoint_and_waits():

@@ -183,6 +183,7 @@ class JobScenario:
             for who in (each for each, own in enumerate(self._job.machines) if own.at != ABSENT):
                 self._take("crash", who, "the job has had too many losses")
             self._spares = frozenset(range(size))
+            self._crew = tuple(range(size))
             self._recover(_COPIES)
         return self
 
