@@ -16,7 +16,7 @@ from coxless_model.registry.entry import Entry
 from coxless_model.registry.lookup import entry_of
 from coxless_model.runs import claims
 from coxless_model.runs.itf import TraceFile, encode_action, encode_state
-from coxless_model.runs.mutant_runs import MutantResult, unrolled
+from coxless_model.runs.mutant_runs import AnyMutant, MutantResult, unrolled
 from coxless_model.spec.mutants import Mutant
 from coxless_model.spec.process import Process
 from coxless_model.spec.store import TEXTS, Store, epoch_text, key_text, member_text
@@ -232,9 +232,14 @@ def mutant_list(model: Entry, guards: Sequence[str]) -> Table:
     lines = Table(names, "the mutant", "what a training job suffers", show_edge=False, pad_edge=False)
     does, mutants = model.guards(), model.mutants()
     for guard in guards:
-        suffers = (each.suffers or f"{each.killed_by} is violated.") if (each := mutants.get(guard)) else ""
+        suffers = (each.suffers or _lost_guarantee(each)) if (each := mutants.get(guard)) else ""
         lines.add_row(*map(Text, (model.mutant_name(guard), does[guard], suffers)))
     return lines
+
+
+def _lost_guarantee(mutant: AnyMutant) -> str:
+    meaning = claims.meaning(mutant.system, mutant.killed_by, mutant.system.initial()) or ""
+    return f'It loses {mutant.killed_by}: "{meaning.partition(". ")[0].rstrip(".")}."'
 
 
 def trace_list(traces: Mapping[str, TraceFile]) -> Table:
