@@ -57,6 +57,7 @@ def test_a_command_refuses_other_models_with_one_that_serves(command):
         ("check savepoints --machines 2", "savepoints has no --machines"),
         ("fuzz mirrors --losses 1 --crashes 2", "--losses and --crashes mean the same"),
         ("mutants mirrors:keep_candidat", "did you mean keep_candidate"),
+        ("hypothesis mirrors --seconds 0", "x>0"),
         ("check drawn:x", "drawn has no mutants"),
         ("hypothesis hosts --target tcp", "leave out --target"),
         ("trace --kind loss", "coxless trace mirrors --kind loss"),

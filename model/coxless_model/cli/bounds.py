@@ -106,8 +106,11 @@ def model_argument(command: str) -> Callable[..., Any]:
     return decorated
 
 
-def seconds_option(meaning: str = "Stop the search after so many seconds.") -> Callable[..., Any]:
-    return click.option("--max-seconds", "--seconds", "seconds", type=Real(0), help=meaning)
+def seconds_option(
+    meaning: str = "Stop the search after so many seconds.", *, positive: bool = False
+) -> Callable[..., Any]:
+    """The time limit. It has to be `positive` where a search that has found nothing exits with 0."""
+    return click.option("--max-seconds", "--seconds", "seconds", type=Real(0, min_open=positive), help=meaning)
 
 
 def flag(bound: str) -> str:

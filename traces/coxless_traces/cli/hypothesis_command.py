@@ -19,7 +19,7 @@ _OF_A_MUTANT = 1000
 
 @click.command()
 @model_argument("hypothesis")
-@seconds_option("Stop the search after so many seconds. Shrinking a failure may take as long again.")
+@seconds_option("Stop the search after so many seconds. Shrinking a failure may take as long again.", positive=True)
 @click.option(
     "--max-examples",
     type=click.IntRange(1),
