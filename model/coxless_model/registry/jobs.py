@@ -69,7 +69,6 @@ class SavepointsEntry(_Job):
     killers, mutations = ledger.GUARDS, guards.SAVEPOINTS
     rare: ClassVar[Mapping[str, Bounds]] = {
         "await_unpin": Bounds({"ranks": 1}, {"crashes": 0}),
-        "skip_if_closed": Bounds({"ranks": 2}, {"failed_votes": 3}),
         "read_first": Bounds({"ranks": 1}, {"crashes": 10}),
     }
     course = Course(
