@@ -28,6 +28,7 @@ STORIES = {
     "a cut heals": (lambda job: job.cut(0).recover().savepoint().heal().recover(), (ALL, 2, 2, 0, 0, "")),
     "a majority is cut off": (lambda job: job.checkpoint().cut(0, 1).recover(), ((2,), 1, 1, 1, 0, "")),
     "two stores are lost": (lambda job: job.lose_store().recover().lose_store().recover(), ((2,), 1, 1, 0, 0, "")),
+    "all machines are new": (lambda job: job.checkpoint().lose(0).lose(1).lose(2).resubmit(), (ALL, 1, 2, 1, 0, "")),
     "a resubmission": (lambda job: job.begin_savepoint().stop().recover().resubmit(2), ((0, 1), 2, 2, 2, 0, "")),
 }
 """What follows the first savepoint of three machines, and the last fields of the state afterwards."""

@@ -163,7 +163,7 @@ class JobScenario:
         return self
 
     def resubmit(self, machines: int | None = None) -> Self:
-        """A job that has stopped or failed starts again on new machines, from its checkpoint.
+        """A job that has stopped, failed or lost all its machines starts again on new machines, from its checkpoint.
 
         Args:
             machines: How many there are now. By default, and at most, as many as at first.
@@ -171,15 +171,16 @@ class JobScenario:
         with self._call(f"resubmit({'' if machines is None else repr(machines)})", after_the_end=True):
             most, state = self._system.ranks, self.state
             size = checked_number("machines", most if machines is None else machines, self._least, most)
-            if state.outcome in ("", FINISH):
+            if state.outcome == FINISH or (self._job.present and not state.outcome):
                 raise ValueError(
                     "the job has finished" if state.outcome else "the job runs: stop() and recover() first"
                 )
             if not state.checkpoint or state.rescued > state.checkpoint:
                 raise ValueError("the checkpoint folder does not have the job's state: begin a new JobScenario")
-            # The model has no step after the last decision. So in its place all machines go, and new ones come.
-            self._ended = (*self._ended, self._run.trace)
-            del self._run.states[-1], self._run.actions[-1]
+            if state.outcome:
+                # The model has no step after the last decision. So in its place all machines go, and new ones come.
+                self._ended = (*self._ended, self._run.trace)
+                del self._run.states[-1], self._run.actions[-1]
             for who in (each for each, own in enumerate(self._job.machines) if own.at != ABSENT):
                 self._take("crash", who, "the job has had too many losses")
             self._spares = frozenset(range(size))
@@ -346,7 +347,9 @@ class JobScenario:
 
     def _recover(self, copies: Collection[str]) -> None:
         if not self._job.present and not self._spares:
-            raise ValueError("no machine is left: replace() one")
+            if self._cut_off():
+                raise ValueError("the machines that are left are cut off: heal(), or replace() a lost one")
+            raise ValueError("no machine is left: replace() one, or resubmit()")
         self._elect()
         while self._take_all((*_CREW, "deadline", *copies)) or (not self._job.ring and self._take_all(("upload",))):
             pass
