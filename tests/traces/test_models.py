@@ -58,6 +58,7 @@ def test_a_command_refuses_other_models_with_one_that_serves(command):
         ("fuzz mirrors --losses 1 --crashes 2", "--losses and --crashes mean the same"),
         ("mutants mirrors:keep_candidat", "did you mean keep_candidate"),
         ("hypothesis mirrors --seconds 0", "x>0"),
+        ("check hosts -o run.svg", "names a picture"),
         ("check drawn:x", "drawn has no mutants"),
         ("hypothesis hosts --target tcp", "leave out --target"),
         ("trace --kind loss", "coxless trace mirrors --kind loss"),
@@ -81,6 +82,7 @@ def test_hypothesis_shows_its_progress_and_stops_at_its_limit(model, monkeypatch
         monkeypatch.setattr(f"{module}.time", SimpleNamespace(monotonic=count().__next__))
     output = coxless(f"hypothesis {model} --seconds 6 --max-examples 999 --seed 1")
     assert "5 s: 0 of 999 examples" in output and "came to the limit of 6 s" in output
+    assert ("rejoins:" in output) == (model in ("hardened", "mirrors"))
 
 
 @pytest.mark.parametrize("command", ["check", "hypothesis --seed 1", "fuzz --seed 1"])
@@ -103,6 +105,10 @@ def test_mutants_of_several_models_are_listed_and_killed_together():
 
 def test_the_verdict_on_a_mutant_of_the_training_machine_names_it():
     assert "training without status.1," in coxless("check training:status.1 --max-states 1", 3)
+
+
+def test_the_steps_of_a_host_have_words():
+    assert "does every rank know the decision? → no" in coxless("check hosts:confirm", 1)
 
 
 def test_values_in_a_sentence_become_words():

@@ -85,6 +85,8 @@ def names_a_file(output: Path) -> bool:
 def _writable(context: click.Context, option: click.Parameter, output: Path) -> Path:
     """Refuse before the search what would fail after it. A search in a read-only folder needs no option."""
     if context.get_parameter_source("output") is click.core.ParameterSource.COMMANDLINE:
+        if output.suffix.lower() in (".svg", ".html", ".mmd", ".png") and not os.path.isdir(output):
+            raise click.BadParameter(f"{str(output)!r} names a picture: save a .json, and run `coxless picture` on it.")
         folder = (output.parent if names_a_file(output) else output).absolute()
         existing = next(each for each in (folder, *folder.parents) if os.path.lexists(each))
         if not os.path.isdir(existing) or not os.access(existing, os.W_OK | os.X_OK):

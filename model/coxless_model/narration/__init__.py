@@ -4,5 +4,6 @@ step.py         `Step` and `Narration`, and the narration of a model without wor
 protocol.py     the store protocols, with words.py, knowledge.py and lanes.py
 savepoints.py, mirrors.py, failover.py
                 the models of jobs
+hosts.py        a crew of hosts
 values.py       Python values within a sentence
 """

@@ -10,7 +10,6 @@ _USUAL = {
     "seal": "ends its copy",
     "pass_by": "passes a boundary",
     "passed": "is seen at its boundary",
-    "may_start": "chooses what the ranks resume: {}",
     "ranks_ended": "restarts the ranks",
     "vote": "votes: {}",
     "decide": "the crew commits: {}",
@@ -49,6 +48,8 @@ def _step(order: list[int], before: State, action: Action, after: State) -> Step
         writes = after.ranks[action.rank].writes
         reply = f"write slot {writes.slot}" if writes else str(action.result)
         return Step(lane, f"at boundary {before.ranks[action.rank].tick}", reply, sent=True, answered=True)
+    if name == "may_start":
+        return Step(lane, "chooses what the ranks resume" if action.result else "lets no rank start yet", usual=True)
     if name == "written":
         return Step(lane, "its copy is whole", sent=True)
     if name == "resume":

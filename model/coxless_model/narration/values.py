@@ -52,12 +52,13 @@ def contrast(what: str, library: object, model: object) -> str:
     return "; ".join(_contrasts(what, library, model))
 
 
-def _contrasts(what: str, library: Any, model: Any) -> Iterator[str]:
+def _contrasts(what: str, library: Any, model: Any, path: tuple[str, ...] = ()) -> Iterator[str]:
     if type(library) is type(model) and hasattr(model, "_fields"):
         for field, real, expected in zip(model._fields, library, model, strict=True):
             if real != expected:
-                yield from _contrasts(f"`{field}` of {what}", real, expected)
+                yield from _contrasts(what, real, expected, (*path, field))
     else:
+        what = f"`{'.'.join(path)}` of {what}" if path else what
         yield f"{what} is {in_words(library)} in the library, and {in_words(model)} in the model"
 
 

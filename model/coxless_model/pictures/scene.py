@@ -62,7 +62,8 @@ def refuse_undrawable(system: System) -> None:
     model = entry_of(system)
     if model not in taken_by("picture"):
         raise NotDrawable(
-            f"only runs of the store protocols and of savepoints have pictures, not those of {system.name}"
+            f"only runs of {', '.join(each.name for each in taken_by('picture'))} have pictures, "
+            f"not those of {system.name}: `coxless check` prints its steps"
         )
     ranks = model.stored(system)["ranks"]
     if ranks > MOST_RANKS:

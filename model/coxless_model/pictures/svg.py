@@ -269,7 +269,7 @@ class _Frame:
     def banner(self, words: str, more: str, y: float, style: str, head_style: str) -> _Drawn:
         """A box across the whole picture."""
         room = self.width - 24
-        head, rest = wrapped(words, room * 0.94), wrapped(more, room)
+        head, rest = wrapped(words, room * 0.84), wrapped(more, room)  # the head is bold
         height = LINE * (len(head) + len(rest)) + 10
         parts = [box(4, y, self.width - 8, height, style), *texts(12, y + 16, head, head_style, "start")]
         return _Drawn([*parts, *texts(12, y + 16 + LINE * len(head), rest, anchor="start")], y + height + 12)

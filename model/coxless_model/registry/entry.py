@@ -48,6 +48,10 @@ class Entry:
     """Its steps are store operations."""
     slow_actions: ClassVar[tuple[str, ...]] = ()
     """Some random runs take these only when nothing else can happen."""
+    counted: ClassVar[tuple[str, ...]] = ("iterations", "faults")
+    """Which of these and "rejoins" its random runs count."""
+    decides: ClassVar[str] = "iterations"
+    """What `decided` counts."""
     unbounded_faults: ClassVar[str] = ""
     """The faults that may happen any number of times."""
 

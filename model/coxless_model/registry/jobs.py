@@ -114,6 +114,7 @@ class MirrorsEntry(_OfMachines):
         "look_in_folder": Bounds({"ranks": 2, "iterations": 6}, {"leaves": 6, "crashes": 6, "restarts": 6})
     }
     frequent = ("restarts", "lost_replies", UNBUDGETED)
+    counted = (*Guarded.counted, "rejoins")
     slow_actions = ("upload",)
     course = Course(
         committed=lambda state: state.shared.ghost.last.tick if state.shared.ghost.last else 0,
@@ -151,6 +152,7 @@ class FailoverEntry(_OfMachines):
     examples, lockstep_examples = 8, 4
     rare: ClassVar[Mapping[str, Bounds]] = {"stay_to_vote": Bounds({"ranks": 2, "iterations": 3}, {"leaves": 1})}
     frequent = ("restarts",)
+    decides = "terms"
     course = Course(lambda state: state.shared.ghost.committed.generation, _has_a_store, warm_up=0)
 
     def narrate(self, run: Trace) -> Narration:

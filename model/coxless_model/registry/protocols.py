@@ -9,6 +9,7 @@ from coxless_model.checker.results import Trace
 from coxless_model.checker.search import DEADLOCK
 from coxless_model.checker.system import Action, State, System
 from coxless_model.narration import protocol
+from coxless_model.narration.hosts import narrate as narrate_hosts
 from coxless_model.narration.step import Narration
 from coxless_model.narration.words import shortened
 from coxless_model.registry import guards
@@ -37,6 +38,7 @@ class _OnAStore(Entry):
 class HardenedEntry(_OnAStore):
     name = "hardened"
     commands = (*EVERY_USE, "explore", "prove", "refinement", "cover")
+    counted = (*Entry.counted, "rejoins")
     random_bounds: ClassVar[Mapping[str, Bounds]] = {
         "hypothesis": Bounds({"ranks": 3, "iterations": 3}, EVERY_FAULT),
         "fuzz": Bounds({"ranks": 4, "iterations": 6}, {name: 2 for name in EVERY_FAULT if name not in (*STALE, *GRAY)}),
@@ -122,6 +124,7 @@ class TrainingEntry(Entry):
 
     name = "training"
     commands = ("check", "hypothesis", "fuzz", "replay")
+    counted = ("faults",)
 
     def guards(self) -> Mapping[str, str]:
         system: Any = self.system("", Bounds())
@@ -129,7 +132,7 @@ class TrainingEntry(Entry):
 
     def faults(self, system: Any, run: Trace) -> Mapping[str, int]:
         """By their actions, since one fault may empty several budgets."""
-        return Counter(each.name for each in run.actions if system.fair(each) is None)
+        return Counter(each.name.partition(",")[0] for each in run.actions if system.fair(each) is None)
 
     def rules(self, system: Any) -> int:
         return 60
@@ -140,6 +143,10 @@ class HostsEntry(Guarded):
     commands = ("check", "hypothesis", "fuzz", "mutants")
     killers, mutations = hosts.GUARDS, guards.HOSTS
     unbounded_faults = "any number of lost ranks, failed steps and missed decisions"
+    counted = ()
+
+    def narrate(self, run: Trace) -> Narration:
+        return narrate_hosts(run)
 
     def rules(self, system: Any) -> int:
         return 60

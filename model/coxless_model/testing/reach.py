@@ -5,7 +5,8 @@ from dataclasses import dataclass, field
 
 from coxless_model.checker.results import Trace
 from coxless_model.checker.system import System
-from coxless_model.registry.lookup import entry_of
+from coxless_model.registry.entry import Entry
+from coxless_model.registry.lookup import PROTOCOL, entry_of
 from coxless_model.testing.run import Run
 
 
@@ -29,6 +30,7 @@ class Reach:
     """How often each step was taken, by its name."""
     situations: dict[str, bool] = field(default_factory=dict)
     """For each situation that the bounds allow, such as a lost race, whether a run has met it."""
+    _model: Entry = field(default=PROTOCOL, init=False, repr=False, compare=False)
 
     def __str__(self) -> str:
         met = [name for name, whether in self.situations.items() if whether]
@@ -41,13 +43,19 @@ class Reach:
             "situations": ", ".join(met),
             "not reached": ", ".join(missed) or "nothing",
         }
-        return "\n".join(f"{label + ':':12} {text or 'none'}" for label, text in lines.items())
+        uncounted = {"iterations", "faults", "rejoins"} - {*self._model.counted}
+        labels = {
+            name: self._model.decides if name == "iterations" else name for name in lines if name not in uncounted
+        }
+        return "\n".join(f"{label + ':':12} {lines[name] or 'none'}" for name, label in labels.items())
 
 
 def nothing_yet(system: System) -> Reach:
     """The reach before the first run: each fault and situation that the system allows, as not met."""
     faults = Counter(entry_of(system).faults(system, Trace((system.initial(),), ())))
-    return Reach(faults=faults, situations={each.name: False for each in system.situations})
+    reach = Reach(faults=faults, situations={each.name: False for each in system.situations})
+    reach._model = entry_of(system)
+    return reach
 
 
 def count(reach: Reach, run: Run) -> None:

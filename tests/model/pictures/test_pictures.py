@@ -186,7 +186,7 @@ def test_a_notebook_shows_where_a_run_without_end_goes_round() -> None:
 
 def test_a_result_about_another_protocol_has_no_picture() -> None:
     system = TwoPhaseCommit(2, "hasty")
-    with pytest.raises(NotDrawable, match="only runs of the store protocols and of savepoints"):
+    with pytest.raises(NotDrawable, match="have pictures, not those of two-phase-commit"):
         show_result(system, explore(system))
 
 
