@@ -36,7 +36,13 @@ def run_in(text):
 
 
 @pytest.mark.slow
-@each_release
+@pytest.mark.parametrize(
+    "release",  # the gate takes one release for each format
+    [
+        pytest.param(each, id=each.name, marks=[pytest.mark.long] * (each.name in ("88005a4", "f65f603")))
+        for each in RELEASES
+    ],
+)
 def test_every_trace_of_a_release_opens_with_all_its_steps_and_its_violation(release):
     assert len(traces_of(release)) >= 70
     for name, text in traces_of(release).items():

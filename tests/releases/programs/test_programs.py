@@ -42,7 +42,7 @@ def test_a_program_gives_the_losses_and_the_weights_that_it_gave(script: Path, t
 
 @pytest.mark.processes
 @pytest.mark.usefixtures("loopback", "quick_processes")
-@each(SAVING)
+@each(SAVING, gate=lambda script: script.stem != "savepoints_frozen")  # the gate opens its killed job
 def test_from_a_checkpoint_a_program_makes_only_the_remaining_updates_and_ends_as_if_never_stopped(
     script: Path, tmp_path: Path
 ) -> None:

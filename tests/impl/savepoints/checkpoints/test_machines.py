@@ -273,8 +273,7 @@ def test_replicated_weights_are_not_downloaded_for_model_pt(s3, slot):
     assert_same(torch.load(io.BytesIO(s3.get("savepoint-000000001/model.pt"))), state)
 
 
-@pytest.mark.long_after_first
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 @pytest.mark.parametrize(
     ("during", "step"), [("slot.*partNumber=2", 1), ("part.json", 1), ("model.pt", 2), ("manifest", 2)]
@@ -332,7 +331,7 @@ def test_an_outage_is_neither_damage_nor_an_empty_folder_and_shows_no_credential
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_listing_that_fails_with_not_found_does_not_begin_the_training_again(s3, save):
     save(opened(locate(s3.url)), 1)
     with s3.outage("prefix=job", how=404), pytest.raises(CheckpointError):

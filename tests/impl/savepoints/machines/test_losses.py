@@ -189,6 +189,7 @@ def test_a_job_that_waits_in_vain_ends_with_its_whole_state_saved(machines):
     assert again[0].told("checkpoint_loaded", "position") == first.told("savepoint_committed", "position")[-1:]
 
 
+@pytest.mark.long
 def test_after_all_machines_die_in_an_upload_others_resume_from_the_bucket(machines, s3):
     start = machines.job("paced.py", f"--nnodes 3 --savepoint-every 2 --checkpoint {s3.url}", LAYOUT="ddp")
     lost = list(map(start, range(3)))
