@@ -38,10 +38,7 @@ def run_in(text):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "release",  # the gate takes one release for each format
-    [
-        pytest.param(each, id=each.name, marks=[pytest.mark.long] * (each.name in ("88005a4", "f65f603")))
-        for each in RELEASES
-    ],
+    [pytest.param(each.name, marks=[pytest.mark.long] * (each.name in ("88005a4", "f65f603"))) for each in RELEASES],
 )
 def test_every_trace_of_a_release_opens_with_all_its_steps_and_its_violation(release):
     assert len(traces_of(release)) >= 70
