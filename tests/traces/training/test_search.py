@@ -147,7 +147,7 @@ def test_a_counterexample_as_json_fits_the_schema():
 @pytest.mark.parametrize(
     ("words", "error"),
     [
-        (["training:due.99"], "the training machine has no guard 'due.99'"),
+        (["training:due.99"], "unknown guard 'due.99'; did you mean due.9"),
         (["training", "--store-losses", "1"], "training has no --store-losses; it has --ranks"),
     ],
 )
