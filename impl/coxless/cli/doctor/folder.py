@@ -81,7 +81,9 @@ class Folder:
             return [Finding(Level.FAILED, str(requirements.refusal(self.path, error)))]
         except CheckpointError as error:
             return [Finding(Level.FAILED, str(error))]
-        (self.path / _name_of(self._me)).write_bytes(b"")
+        (file := self.path / _name_of(self._me)).write_bytes(b"")
+        if (trouble := check_folder(self.path, HANG)) is not None and (isinstance(file, Url) or _can_rename(file)):
+            return [Finding(Level.FAILED, trouble)]
         if isinstance(self.path, Url):
             return []
         largest = 0
@@ -91,7 +93,6 @@ class Folder:
         if (free := shutil.disk_usage(self.path).free) < largest:
             text = f"{self.path} has {free >> 20} MiB free, and a checkpoint there has {largest >> 20} MiB: make room"
             return [Finding(Level.FAILED, text)]
-        trouble = check_folder(self.path, HANG)
         warnings = requirements.mount_warning(self.path), trouble and f"with DataParallel, {trouble}"
         return [Finding(Level.WARNING, each) for each in warnings if each]
 
@@ -101,6 +102,15 @@ class Folder:
             self._hangs = True
             raise TimeoutError
         return attempt.result()
+
+
+def _can_rename(file: Path) -> bool:
+    """Whether the file system renames, which only `DataParallel` needs."""
+    try:
+        file.replace(f"{file}.renamed").replace(file)
+    except OSError:
+        return False
+    return True
 
 
 def _name_of(host: Host) -> str:
