@@ -22,6 +22,8 @@ _BUCKET_MOUNTS = {"mountpoint-s3": "s3", "s3fs": "s3", "gcsfuse": "gs"}
 
 def prepare(folder: Place) -> None:
     """Create the folder if need be, and check all requirements. Raises OSError or CheckpointError."""
+    if isinstance(folder, Path) and folder.is_file():
+        raise NotADirectoryError("this is a file")
     refuse_single_checkpoint(folder)
     if isinstance(folder, Path):
         disks.make_folder(folder)
