@@ -1,6 +1,7 @@
 """Real launchers follow the model of jobs. Replay and validation each notice a library that does not."""
 
 import copy
+import random
 import re
 from functools import partial
 
@@ -66,10 +67,24 @@ def test_they_follow_the_runs_of_hypothesis_which_reach_each_kind_of_fault(libra
 
 
 @pytest.mark.long
-def test_hypothesis_reaches_each_situation_but_one_that_needs_the_search(tmp_path):
+def test_hypothesis_reaches_each_situation_but_two_that_need_the_search(tmp_path):
     reach = hypothesis_machine.check(MANY_FAULTS, hypothesis_machine.own_profile(60), tmp_path, seed=1)
     missed = {each.name for each in MANY_FAULTS.situations if not reach.situations[each.name]}
-    assert missed <= {"a yes for a torn mirror"}
+    assert missed <= {"a yes for a torn mirror", "a dismissal"}  # the next test steers to the latter
+
+
+@pytest.mark.long
+def test_they_keep_or_delete_the_copy_of_a_dismissed_machine_as_the_model_does(library):
+    fates = set()
+    for chance in map(random.Random, range(150)):
+        run = Run(Mirrors(chance.randint(2, 3), 3, Budgets(crashes=1, suspicions=1)))
+        while not run.state.shared.ended and run.state.shared.budgets.crashes:
+            weights = {"crash": 0, "suspect": 0.1 * bool(run.state.shared.ghost.commits), "dismiss": 0.2}
+            options = run.options()
+            run.take(*chance.choices(options, [weights.get(each.action.name, 1) for each in options]))
+        fates |= {each.result for each in run.trace.actions if each.name == "dismiss"}
+        assert replayed(JobLockstep(run.system.ranks, library._opened()), run.trace.steps) == ""
+    assert fates == {"keeps", "deletes"}
 
 
 @pytest.mark.long
