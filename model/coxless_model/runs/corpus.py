@@ -20,12 +20,6 @@ from coxless_model.runs.mutant_runs import as_file, check_mutant
 from coxless_model.spec.drawn import FLAWS, Flaw
 from coxless_model.spec.mutants import MUTANTS
 
-_STORIES = {
-    "winner_dies_during_clean_up": "The arrivals of the iteration before stay. When the winner comes back, it counts "
-    "the other rank's old arrival again, and advances without that rank, though it is there and beating.",
-}
-"""For a flaw whose shortest run has other roles than its general story."""
-
 
 class NotFound(Exception):
     """A flaw that the model does not show within its bounds."""
@@ -106,7 +100,7 @@ def shortest(flaw: Flaw) -> itf.TraceFile:
         wrong = (invariant.check(state) for invariant in system.invariants if invariant.id == flaw.property)
         return next(filter(None, wrong), "nothing can happen any more, and the ranks that are left wait for ever")
 
-    return _found(system, Invariant(flaw.property, shown), flaw.name, _STORIES.get(flaw.name, flaw.story))
+    return _found(system, Invariant(flaw.property, shown), flaw.name, flaw.story)
 
 
 def stuck(system: System, state: State) -> bool:

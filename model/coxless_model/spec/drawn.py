@@ -452,9 +452,8 @@ FLAWS = (
     ),
     Flaw(
         "winner_dies_during_clean_up",
-        "The arrivals of the iteration before stay. When the winner comes back, it counts as arrived by "
-        "its old arrival, and the "
-        "others advance without it, though it is there and beating.",
+        "The arrivals of the iteration before stay. When the winner comes back, it counts the other rank's old "
+        "arrival again, and advances without that rank, though it is there and beating.",
         drawn(2, 2, crashes=1, restarts=1),
         "S3",
         _alone("S3", "iteration 2 is decided before a live rank", "clean_arrived", "clean_consensus"),
