@@ -20,8 +20,8 @@ from typing import NamedTuple
 
 from coxless_model.checker.interning import Packed
 from coxless_model.checker.results import NO_LIMITS, Limits, Progress, Trace, Verdict
-from coxless_model.checker.search import Search, concrete_run
-from coxless_model.checker.system import Goal, System
+from coxless_model.checker.search import LimitReached, Search, concrete_run
+from coxless_model.checker.system import Goal, State, System
 
 
 class Lasso(NamedTuple):
@@ -61,25 +61,30 @@ def check_liveness(
     if explored.reason:
         seconds = time.monotonic() - started
         return LivenessResult(system.name, Verdict.UNDETERMINED, explored.reason, explored.states, 0, seconds, ())
-    graph = _Graph(search.packed)
+    graph = _Graph(search.packed, lambda: search.check_time(limits))
     lassos: list[Lasso] = []
     looked_at = 0
-    for goal in system.goals:
-        if wanted is None or goal.id in wanted:
-            number, lasso = _without(graph, goal, search.parents)
-            looked_at += number
-            lassos += [] if lasso is None else [lasso]
-    verdict = Verdict.VIOLATED if lassos else Verdict.HOLDS
+    reason = ""
+    try:
+        for goal in system.goals:
+            if wanted is None or goal.id in wanted:
+                number, lasso = _without(graph, goal, search.parents)
+                looked_at += number
+                lassos += [] if lasso is None else [lasso]
+    except LimitReached as limit:
+        reason = str(limit)
+    verdict = Verdict.VIOLATED if lassos else Verdict.UNDETERMINED if reason else Verdict.HOLDS
     return LivenessResult(
-        system.name, verdict, "", explored.states, looked_at, time.monotonic() - started, tuple(lassos)
+        system.name, verdict, reason, explored.states, looked_at, time.monotonic() - started, tuple(lassos)
     )._replace(transitions=explored.transitions, depth=explored.depth, memory=search.memory())
 
 
 class _Graph:
     """Steps with their fairness classes, as bits."""
 
-    def __init__(self, packed: Packed) -> None:
+    def __init__(self, packed: Packed, check_time: Callable[[], None]) -> None:
         self.packed = packed
+        self.check_time = check_time
         self._bits: dict[Hashable, int] = {}
         self._caches: tuple[dict[int, tuple[int, tuple[tuple[int, int], ...]]], ...] = tuple({} for _ in packed.masks)
 
@@ -107,6 +112,7 @@ class _Graph:
 
     def edges(self, key: int) -> Iterator[tuple[int, int]]:
         """Where the steps lead, and the class of each."""
+        self.check_time()
         for actor in range(len(self._caches)):
             for difference, bit in self._pair(actor, key)[1]:
                 yield key + difference, bit
@@ -114,7 +120,11 @@ class _Graph:
 
 def _without(graph: _Graph, goal: Goal, parents: dict[int, int]) -> tuple[int, Lasso | None]:
     """Count the components that never reach the goal, and find a lasso into the nearest one with a fair run."""
-    unpack = graph.packed.unpack
+
+    def unpack(key: int) -> State:
+        graph.check_time()
+        return graph.packed.unpack(key)
+
     # In the order of the breadth-first search, so that the first state of a component is nearest to the initial one.
     place = {key: number for number, key in enumerate(parents) if not goal.reached(unpack(key))}
     nearest: list[int] | None = None

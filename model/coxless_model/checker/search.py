@@ -11,7 +11,7 @@ A search that comes to a limit has not shown anything, unless it found a violati
 import gc
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 
 from coxless_model.checker.interning import Packed, Steps
 from coxless_model.checker.mapping import TooMany
@@ -24,6 +24,8 @@ from coxless_model.checker.system import Action, Invariant, Situation, System, e
 
 CHUNK = 4096
 """States between two checks of the limits."""
+SLICE = 32
+"""States between two checks of the time. A chunk takes seconds where a state has many steps, or costly properties."""
 DEADLOCK = "deadlock"
 
 
@@ -153,12 +155,20 @@ class Search:
         for start in range(0, len(layer), CHUNK):
             self.check_limits(limits, on_progress, len(layer) - start)
             fresh: list[int] = []
-            self._expand_chunk(layer[start : start + CHUNK], fresh)
-            self.check(fresh)
+            for keys in self._in_time(layer[start : start + CHUNK], limits):
+                self._expand_chunk(keys, fresh)
+            for keys in self._in_time(fresh, limits):
+                self.check(keys)
             following += fresh
             if self._finished():
                 break
         return following
+
+    def _in_time(self, keys: list[int], limits: Limits) -> Iterator[list[int]]:
+        """Yield the states in slices, and check the time before each."""
+        for start in range(0, len(keys), SLICE):
+            self.check_time(limits)
+            yield keys[start : start + SLICE]
 
     def _expand_chunk(self, chunk: list[int], fresh: list[int]) -> None:
         """The innermost loop. It asks the specification only for combinations that are not in the cache."""
@@ -320,19 +330,21 @@ class Search:
                     )
                     return
 
+    def check_time(self, limits: Limits) -> None:
+        if limits.seconds is not None and time.monotonic() - self.started >= limits.seconds:
+            raise LimitReached(f"came to the limit of {limits.seconds:g} s")
+
     def check_limits(self, limits: Limits, on_progress: Callable[[Progress], None] | None, waiting: int) -> None:
-        seconds = time.monotonic() - self.started
         if limits.states is not None and len(self.parents) >= limits.states:
             raise LimitReached(f"came to the limit of {limits.states} states")
-        if limits.seconds is not None and seconds >= limits.seconds:
-            raise LimitReached(f"came to the limit of {limits.seconds:g} s")
+        self.check_time(limits)
         if limits.memory is None and on_progress is None:
             return
         memory = resident()
         if limits.memory is not None and memory >= limits.memory:
             raise LimitReached(f"came to the limit of {limits.memory >> 20} MiB")
         if on_progress is not None:
-            on_progress(Progress(len(self.parents), self.depth, waiting, seconds, memory))
+            on_progress(Progress(len(self.parents), self.depth, waiting, time.monotonic() - self.started, memory))
 
     def memory(self) -> int:
         """Resident bytes that were added since the search began."""

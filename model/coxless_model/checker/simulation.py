@@ -47,6 +47,7 @@ def simulate(
             path = [key]
             while True:
                 if key not in checked:
+                    search.check_time(limits)
                     if len(checked) >= REMEMBERED:
                         checked.clear()
                     checked.add(key)
@@ -69,8 +70,8 @@ def simulate(
                     break
                 key = search.after(key, options[int(chance() * len(options))])
                 path.append(key)
-            steps += len(path) - 1
-            deepest = max(deepest, len(path) - 1)
+                steps += 1
+                deepest = max(deepest, len(path) - 1)
             if search.found:
                 break
     except (LimitReached, TooMany) as limit:
