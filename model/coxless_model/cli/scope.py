@@ -54,7 +54,7 @@ def judged(
             return Verdict.VIOLATED
         if lively is None or (goals is not None and name not in goals):
             return None
-        return Verdict.UNDETERMINED if lively.verdict is Verdict.UNDETERMINED else Verdict.HOLDS
+        return Verdict.UNDETERMINED if lively.reason else Verdict.HOLDS
 
     return (
         *(Judged(each.id, "safety", of_safety(each.id), each.meaning) for each in system.invariants),
