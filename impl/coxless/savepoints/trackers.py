@@ -2,7 +2,7 @@
 
 A run's key follows from the rank's seed, the run's project and name, and the number of such runs before it. W&B takes
 the key as the run's id. MLflow chooses ids itself, so the key is a tag there. Nothing has to be saved, and so a fault
-before the first savepoint keeps the run too.
+before the first savepoint keeps the run too. If any of this fails, the script's call is made as it was written.
 """
 
 import functools
@@ -22,6 +22,8 @@ logger = logging.getLogger(__name__)
 TAG = "coxless.run"
 _MLFLOW = "mlflow.tracking.client"
 _WANDB_CHOICES = ("run_id", "resume_from", "fork_from", "sweep_id")
+_WANDB_IDS = 16
+"""The most ids that are tried for one run. W&B refuses the id of a deleted run for good."""
 opened: list[str] = []
 """The project and name of each run of this process. The decorator cuts it back before it calls a function again."""
 Call = Callable[..., Any]
@@ -34,6 +36,8 @@ class Trackers:
         self._seed, self._pid = seed, os.getpid()
         self._params: dict[str, dict[str, str]] = {}
         """By the id of a continued run of MLflow: the parameters that earlier starts have logged."""
+        self._configs: list[tuple[Any, dict[str, bool]]] = []
+        """Each run's config of W&B, with the keys that it has had since `init`: whether an earlier start set them."""
 
     def install(self) -> None:
         """Wrap each library when it is imported."""
@@ -41,6 +45,9 @@ class Trackers:
 
     def _wrap_wandb(self) -> None:
         self._wrap(sys.modules["wandb"], "init", self._init)
+        config = getattr(sys.modules.get("wandb.sdk.wandb_config"), "Config", None)
+        self._wrap(config, "_sanitize", self._set_config)  # all assignments pass it
+        self._wrap(config, "setdefaults", self._set_defaults)
 
     def _wrap_mlflow(self) -> None:
         wrappers: dict[str, Call] = {"create_run": self._create, "log_batch": self._batch, "log_param": self._param}
@@ -48,9 +55,11 @@ class Trackers:
             self._wrap(getattr(sys.modules[_MLFLOW], "MlflowClient", None), name, wrapper)
 
     def _wrap(self, owner: object, name: str, wrapper: Call) -> None:
-        if (original := getattr(owner, name, None)) is None:  # a folder "wandb" of logs can be imported, too
+        try:
+            original = getattr(owner, name)
+            names = list(inspect.signature(original).parameters)
+        except (AttributeError, TypeError, ValueError):  # a folder "wandb" of logs can be imported, too
             return
-        names = list(inspect.signature(original).parameters)
 
         @functools.wraps(original)
         def wrapped(*arguments: Any, **named: Any) -> Any:
@@ -62,7 +71,7 @@ class Trackers:
                 rest = {key: value for key, value in given.items() if key not in positional}
                 return original(*(given[key] for key in positional), *arguments[len(names) :], **rest)
 
-            return wrapper(call, dict(zip(names, arguments, strict=False), **named))
+            return _guarded(wrapper, call, dict(zip(names, arguments, strict=False), **named))
 
         setattr(owner, name, wrapped)
 
@@ -80,7 +89,39 @@ class Trackers:
         if declines or given.get("id") or any(map(setting, _WANDB_CHOICES)):
             return init(given)
         key = self._key("wandb", setting("project"), setting("group"), setting("name"))
-        return init(given | {"id": key, "resume": "allow"})
+        for attempt in range(1, _WANDB_IDS + 1):
+            try:
+                run = init(given | {"id": key, "resume": "allow"})
+                break
+            except Exception as error:
+                if attempt == _WANDB_IDS or not any(word in str(error) for word in (key, "deleted", "409")):
+                    raise
+                logger.warning("W&B refuses the run %s, so the job takes its next id: %r", key, error)
+                key = derived(self._seed, key)[:16]
+        if hasattr(config := getattr(run or sys.modules["wandb"], "config", None), "setdefaults"):
+            self._note_config(config, given.get("config"))
+        return run
+
+    def _note_config(self, config: Any, given: Any) -> None:
+        self._configs.append((config, keys := dict.fromkeys(config.keys(), False)))
+        own = {*type(config)().keys(), *sys.modules["wandb.sdk.wandb_helper"].parse_config(given or {})}
+        keys.update(dict.fromkeys(keys.keys() - own, True))
+
+    def _initial_keys(self, config: Any) -> dict[str, bool]:
+        return next((keys for each, keys in self._configs if each is config), {})
+
+    def _set_config(self, check: Call, given: dict[str, Any]) -> Any:
+        """A resumed run brings its config, and W&B refuses to change a value, such as a host or an edited rate."""
+        if self._initial_keys(given["self"]).pop(given["key"].strip("-"), None) is None:
+            return check(given)
+        return check(given | {"allow_val_change": True})
+
+    def _set_defaults(self, set_defaults: Call, given: dict[str, Any]) -> Any:
+        """The script may read its settings from the config, so those of an earlier start must not hide an edit."""
+        config, defaults = given["self"], sys.modules["wandb.sdk.wandb_helper"].parse_config(given["d"])
+        if inherited := {key: each for key, each in defaults.items() if self._initial_keys(config).get(key)}:
+            config.update(inherited)
+        return set_defaults(given)
 
     def _create(self, create: Call, given: dict[str, Any]) -> Any:
         client, experiment, tags = given["self"], given.get("experiment_id"), given.get("tags") or {}
@@ -88,7 +129,7 @@ class Trackers:
         key = self._key("mlflow", experiment, name, tags.get("mlflow.parentRunId"))
         try:
             found = client.search_runs([experiment or "0"], f"tags.`{TAG}` = '{key}'", max_results=1)
-        except sys.modules["mlflow.exceptions"].MlflowException as error:
+        except Exception as error:  # noqa: BLE001  The new run still gets its tag.
             logger.warning("MLflow cannot look for this job's run, so a new one begins: %s", error)
             found = []
         if not found:
@@ -114,6 +155,30 @@ class Trackers:
         """MLflow refuses to change a parameter, which would end each resume after an edit. So the edit is a tag."""
         if (first := self._params[given["run_id"]].get(key)) in (None, str(value)):
             return value
-        given["self"].set_tag(given["run_id"], tag := f"coxless.changed.{key}", value)
-        logger.warning("MLflow keeps the first value of the parameter %r. The new one is in the tag %r.", key, tag)
+        try:
+            given["self"].set_tag(given["run_id"], tag := f"coxless.changed.{key}", value)
+        except Exception as error:  # noqa: BLE001  The script's own call would be refused too.
+            logger.warning("MLflow keeps the first value of the parameter %r, and takes no tag for it: %r", key, error)
+        else:
+            logger.warning("MLflow keeps the first value of the parameter %r. The new one is in the tag %r.", key, tag)
         return first
+
+
+def _guarded(wrapper: Call, original: Call, given: dict[str, Any]) -> Any:
+    """Run a wrapper, and raise only an error that the script's own call raises."""
+    results: list[Any] = []
+    is_unchanged = False
+
+    def call(arguments: dict[str, Any]) -> Any:
+        nonlocal is_unchanged
+        is_unchanged = arguments.keys() == given.keys() and all(arguments[key] is given[key] for key in given)
+        results.append(original(arguments))
+        return results[-1]
+
+    try:
+        return wrapper(call, dict(given))
+    except Exception as error:
+        if is_unchanged and not results:
+            raise
+        logger.warning("The tracker's run cannot be continued, so the script's call is made as written: %r", error)
+    return results[-1] if results else original(given)

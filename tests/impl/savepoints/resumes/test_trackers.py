@@ -4,6 +4,7 @@ import os
 import subprocess
 import sys
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -24,8 +25,18 @@ with mlflow.start_run() as run:
 """
 WANDB = """
 import wandb
-with wandb.init(project="p", settings=wandb.Settings(x_disable_stats=True, x_disable_meta=True)) as run:
-    print(run.id)
+def answer_as_for_a_resumed_run(run, record, original=wandb.Run._set_run_obj):
+    for key in ("host", "lr", "decay"):
+        record.config.update.add(key=key, value_json='{"value": "old"}')
+    original(run, record)
+wandb.Run._set_run_obj = answer_as_for_a_resumed_run
+settings = wandb.Settings(x_disable_stats=True, x_disable_meta=True)
+with wandb.init(project="p", config={"size": "given"}, settings=settings) as run:
+    assert run.config.host == "old"
+    wandb.config.update({"host": "new"})
+    run.config.lr = "new"
+    run.config.setdefaults({"decay": "new", "size": "default", "lr": "default"})
+    print(run.id, *(run.config[key] for key in ("host", "lr", "decay", "size")))
 """
 
 
@@ -33,10 +44,10 @@ with wandb.init(project="p", settings=wandb.Settings(x_disable_stats=True, x_dis
 def start(monkeypatch):
     """Returns the `wandb.init` of a new process, which returns its arguments."""
 
-    def start(seed):
+    def start(seed, init=lambda **given: given):
         monkeypatch.setattr(sys, "meta_path", sys.meta_path[:])
         monkeypatch.setattr(trackers, "opened", [])
-        monkeypatch.setitem(sys.modules, "wandb", SimpleNamespace(init=lambda **given: given))
+        monkeypatch.setitem(sys.modules, "wandb", SimpleNamespace(init=init))
         trackers.Trackers(seed).install()
         return sys.modules["wandb"].init
 
@@ -56,6 +67,60 @@ def test_each_run_keeps_its_id_also_if_a_named_one_is_skipped(start):
 )
 def test_the_choice_of_the_script_wins(start, given):
     assert start("job")(**given) == given
+
+
+def test_all_later_starts_take_the_same_new_id_after_a_run_was_deleted(start):
+    def init(**given):
+        if given["id"] in deleted:
+            raise OSError(f"run {given['id']} was previously created and deleted")
+        return given["id"]
+
+    deleted = []
+    for _ in range(3):
+        deleted.append(start("job", init)())
+    assert start("job", init)() == start("job", init)() not in deleted
+
+
+def test_a_run_that_cannot_be_continued_is_opened_as_the_script_asks(start, caplog):
+    def init(**given):
+        if "resume" in given:
+            raise TimeoutError("no answer")
+        return given
+
+    assert start("job", init)(project="p") == {"project": "p"}
+    assert "no answer" in caplog.text
+
+
+def test_an_error_of_the_scripts_own_call_reaches_it_after_one_attempt(start):
+    init = Mock(side_effect=PermissionError)
+    with pytest.raises(PermissionError):
+        start("job", init)(id="own")
+    assert init.call_count == 1
+
+
+def test_a_config_of_an_unknown_kind_neither_fails_nor_opens_a_second_run(start):
+    init = Mock(return_value=SimpleNamespace(config=SimpleNamespace(setdefaults=None)))
+    assert start("job", init)() is init.return_value
+    assert init.call_count == 1
+
+
+@pytest.mark.parametrize(("failing", "run"), [("search_runs", "new"), ("update_run", "new"), ("set_tag", "old")])
+def test_no_request_that_coxless_adds_to_those_of_mlflow_fails_the_script(start, monkeypatch, failing, run):
+    class Client:
+        found = SimpleNamespace(info=SimpleNamespace(run_id="old"), data=SimpleNamespace(params={"lr": "1"}))
+        search_runs, update_run, set_tag, get_run = Mock(return_value=[found]), Mock(), Mock(), str
+
+        def create_run(self, experiment_id, tags=None):
+            return "new"
+
+        def log_param(self, run_id, key, value):
+            assert run_id == "new" or value == "1"
+            return value
+
+    getattr(Client, failing).side_effect = ConnectionError
+    monkeypatch.setitem(sys.modules, "mlflow.tracking.client", SimpleNamespace(MlflowClient=Client))
+    start("job")
+    assert (Client().create_run("0"), Client().log_param(run, "lr", "2")) == (run, "2")
 
 
 def printed(requirement, script, folder, *starts):
@@ -79,6 +144,6 @@ def test_mlflow_continues_its_run_after_an_edit(tmp_path):
 
 @pytest.mark.processes
 @pytest.mark.long
-def test_wandb_keeps_its_id(tmp_path):
+def test_wandb_keeps_its_id_and_takes_the_config_of_this_start(tmp_path):
     first, again = printed("wandb==0.32.0", WANDB, tmp_path, ("a", ""), ("a", ""))
-    assert first == again != []
+    assert first == again and first[1:] == ["new", "new", "new", "given"]
