@@ -19,6 +19,7 @@ from coxless.errors import StateMismatchError
 from coxless.tracking.loading import edited, prepared, rereading
 from coxless.tracking.loading.anatomy import Anatomy, datasets_within, is_wrapper
 from coxless.tracking.loading.contents import Contents
+from coxless.tracking.loading.kept_iterators import KeptIterators
 from coxless.tracking.loading.passes import Lasting, Pass, Progress
 from coxless.tracking.loading.readers import warn_of_fallback
 from coxless.tracking.loading.resplit import Resplit, layout_of, named
@@ -41,7 +42,8 @@ def resumable(loader: Iterable[Any], *, rank: int, size: int, full_size: int, wa
     The cursor iterates with the `__iter__` that the loader has now, so the caller may replace that afterwards.
     warn: takes a format and its arguments, as a logger does, and logs each message once.
 
-    Raises TypeError for an iterator that is not the script's own class, and for what is not iterable.
+    Raises TypeError for an iterator that is not the script's own class, for what is not iterable, and for a
+    DataLoader that keeps one iterator for all its passes.
     """
     runs_again = isinstance(loader, Iterable) and (not isinstance(loader, Iterator) or hasattr(loader, "__getitem__"))
     if not (runs_again or is_wrapper(loader)):
@@ -60,6 +62,7 @@ class Cursor:
         self._rank, self._size, self._full_size, self._warn = rank, size, full_size, warn
         self._parts = parts = Anatomy(loader)
         self._iterate: Callable[[Any], Iterator[Any]] = getattr(type(loader), "__iter__", _itself)
+        self.kept_iterators = KeptIterators(None if parts.transparent or parts.dataset is loader else loader, warn)
         self.is_direct = False
         """Whether a new pass goes on with the wrapper as it is, since the script calls `next` on that."""
         held = [each for each in parts.within() if isinstance(each, DataLoader) and each is not parts.base]
@@ -184,6 +187,7 @@ class Cursor:
             "numbers": self._numbers(),
             "contents": self._contents.state_dict() if has_contents else None,
             "inner": None if progress else self._inner_states(),
+            "kept iterator": self.kept_iterators.lasting,
             "seed": lasting.seed,
             "workers": list(lasting.stamps.latest) if between else None,
             "pass": recorded,
@@ -199,6 +203,7 @@ class Cursor:
         if own and state["size"] == self._size:
             self._find_changes(state)
         self._end_pass()
+        self.kept_iterators.lasting = state.get("kept iterator", "")
         self._parts.forget_loaded_place()
         if self._lasting.running or state["seed"] is not None:
             self._parts.end_workers()
@@ -299,7 +304,9 @@ class Cursor:
             )
         self._progress = Progress(self._parts, self._lasting, self._own, recorded)
         iterate = partial(_itself if self.is_direct else self._iterate, self._parts.loader)
+        check = self.kept_iterators.begin_pass(is_direct=self.is_direct)
         opened = Pass(self._progress, self._at_start, self._progress.open(iterate))
+        opened.after_first_batch = check
         self._open = weakref.ref(opened)
         return opened
 

@@ -333,6 +333,7 @@ class Pass:
         self._iterator: Iterator[Any] | None = iterator
         self.announce: Callable[[], None] | None = None
         """Called before each batch."""
+        self.after_first_batch: Callable[[], None] | None = None
         self.gate: Gate | None = None
         """It is shut from a resume until the next batch."""
 
@@ -351,11 +352,15 @@ class Pass:
         if self._iterator is None:
             raise StopIteration
         try:
-            return self.progress.next(self._iterator)
+            batch = self.progress.next(self._iterator)
         except StopIteration:
             self._iterator = None
             self.progress.end(exhausted=True)
             raise
+        if self.after_first_batch is not None:
+            check, self.after_first_batch = self.after_first_batch, None
+            check()
+        return batch
 
     def catch_up(self) -> bool:
         """See `Progress.catch_up`."""
