@@ -52,6 +52,8 @@ class Welcome:
     name: str = ""
     iteration: int = 0
     archives: bool = False
+    checkpoint: str = ""
+    """The path of the checkpoint folder, or its URL without credentials."""
 
 
 @message

@@ -113,6 +113,8 @@ class Client:
         """For `Record.is_over`."""
         self.earlier, self._first_tick = Earlier(self.rank, self.size), 0
         self._drills_at = self.step + _DRILL if welcome.drills and not self.restarted else -1
+        self.checkpoint: str = welcome.checkpoint
+        """The job's checkpoint folder, or ""."""
         self.released: str | None = welcome.released
         """The checkpoint folder, if it has only what an earlier release has written."""
         self._every: int = welcome.every or messages.NEVER

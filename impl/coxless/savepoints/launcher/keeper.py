@@ -165,6 +165,7 @@ class Keeper:
             name=state.ring.name,
             iteration=start.iteration,
             archives=archiver.folder is not None,
+            checkpoint=str(archiver.folder.path) if archiver.folder else "",
         )
         return welcome, [os.dup(start.page)]
 
