@@ -43,7 +43,7 @@ EVENTS = {
     "savepoint_resumed": "After a fault all ranks train again, from a `position`. The pause has taken `seconds`, and "
     "`repeated` steps are made again.",
     "resume_checked": "A resume at a `position` was compared with the first run. `result`: `exact`, "
-    "`close` or `unchecked`.",
+    "`close`, `unchecked`, or `amended` if it has changed saved state on purpose.",
     "resume_differs": "That step is another than in the first run on this rank. The `reason` says how.",
     "drill": "The job has resumed at a `position` after the kill of `--drill`. `result`: as of `resume_checked`, or "
     "`differs`. `seconds` and `repeated`: as of `savepoint_resumed`.",

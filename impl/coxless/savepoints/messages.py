@@ -67,6 +67,7 @@ class Result(StrEnum):
     UNCHECKED = auto()
     EXACT = auto()
     CLOSE = auto()
+    AMENDED = auto()
     DIFFERS = auto()
 
 

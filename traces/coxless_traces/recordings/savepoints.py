@@ -14,7 +14,7 @@ _MARKS = (
     *("launcher_began", "training_began", "training_paused", "training_stopped"),
     *("store_away", "rank_failed", "savepoint_committed"),
 )
-RESULTS = ("exact", "close", "unchecked", "differs")
+RESULTS = ("exact", "close", "unchecked", "amended", "differs")
 """Of the check of a resume, the best first. Of several, the worst counts."""
 
 

@@ -23,7 +23,13 @@ ROWS = 1000
 """A table has at most so many rows, the latest. The sums, the chart and the trace events have all."""
 _WIDTH, _HEIGHT = 1200, 240
 """Of the chart's coordinates. It is stretched to the page."""
-_RESULTS = {"exact": "exact", "close": "equal up to rounding", "unchecked": "not checked", "differs": "not exact"}
+_RESULTS = {
+    "exact": "exact",
+    "close": "equal up to rounding",
+    "unchecked": "not checked",
+    "amended": "amended",
+    "differs": "not exact",
+}
 _STYLE = """
 .chart { display: grid; grid-template-columns: auto 1fr; gap: .2rem .5rem; font-size: .87rem; color: var(--soft) }
 .chart div { display: flex; justify-content: space-between }

@@ -253,6 +253,8 @@ class Fit:
                     state, changes = self._arguments.merged(name, self._states[name], applies=is_edit)
                     owner.load_state_dict(state)
                     context.changes += changes
+                elif self._states.get(name):  # as Lightning's own resume leaves it out
+                    context.amended.append(f"`{name}`")
             self._states.clear()
             self._progress.load_state_dict(own["progress"])
             if self._training.are_stale() or self._validation.are_stale():
@@ -261,11 +263,14 @@ class Fit:
             self._progress.load_state_dict(own["progress"])
             self._training.resumed(context)
             self._validation.resumed(context)
+            may_go_on = is_edit and self._trainer.should_stop and not in_epoch
+            if may_go_on:
+                context.amended.append("`trainer.should_stop`, which is decided anew")
             self._marked.restore()
             self._logged.load_state_dict(own["logged"])
             if saved.size != client.size:
                 self._logged.inherit(inherited)
-            if is_edit and self._trainer.should_stop and self._trainer.fit_loop._can_stop_early and not in_epoch:
+            if may_go_on and self._trainer.fit_loop._can_stop_early:
                 owners.reconsider_stop(self._trainer)
         owners.restart_clocks(self._trainer)
         self._outputs.resume()

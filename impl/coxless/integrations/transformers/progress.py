@@ -89,13 +89,14 @@ class Progress:
         }
         return {KIND: dict(vars(self))}
 
-    def follow(self, args: Any, max_steps: int) -> None:
-        """Take the intervals that the script has changed. The others may come from a callback or a checkpoint."""
+    def follow(self, args: Any, max_steps: int) -> list[str]:
+        """Take and name the intervals that the script has changed. Others may come from a callback or a checkpoint."""
         state = TrainerState()
         state.compute_steps(args, max_steps)
         now = {name: getattr(state, name) for name in INTERVALS}
-        self.state |= {name: each for name, each in now.items() if each != (self.intervals or self.state).get(name)}
-        self.intervals = now
+        changed = {name: each for name, each in now.items() if each != (self.intervals or self.state).get(name)}
+        self.state, self.intervals = self.state | changed, now
+        return list(changed)
 
     def reopen(self) -> None:
         """Take back the end of the training, and that of an epoch which it has cut short."""

@@ -67,6 +67,7 @@ class ResumedTraining(Training):
         self._is_edit = session.client.is_new_launch and not session.client.replays
         self._is_reopened, self._batch_size = False, progress.batch_size
         self._changes: list[Change] = []
+        self._new_intervals: list[str] = []
         self._has_other_epochs, self._last_weights = False, ""
         """The Trainer's checkpoint of the last update, if the savepoint has the best weights instead."""
 
@@ -177,7 +178,7 @@ class ResumedTraining(Training):
         epochs, self._updates_per_epoch, max_steps = values[0], values[1], values[-1]
         self._check_batches(loader)
         self._check_end(epochs, max_steps)
-        progress.follow(args, max_steps)
+        self._new_intervals += progress.follow(args, max_steps)
         if progress.output is not None:
             self._write_stand_in(epochs * self._updates_per_epoch)
         else:  # the step number at the end of an epoch would stand for the start of the next
@@ -265,6 +266,9 @@ class ResumedTraining(Training):
         self._track()
         engine, progress = self._loop.engine, self._progress
         engine.context.changes += self._changes
+        if self._is_reopened:
+            engine.context.amended.append("`control.should_training_stop`")
+        engine.context.amended += [f"`{name}`" for name in self._new_intervals]
         if progress.stopped_pass is not None and engine.resumed is not None:
             progress.stopped_pass = self._loop.resumed[KIND]["stopped_pass"]  # with its tensors
             for name, state in progress.stopped_pass.items() if self._is_reopened else ():

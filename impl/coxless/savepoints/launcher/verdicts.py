@@ -16,6 +16,7 @@ _WORDS = {
     Result.EXACT: "is exact",
     Result.CLOSE: "is equal within rounding",
     Result.UNCHECKED: "is not checked",
+    Result.AMENDED: "is amended",
     Result.DIFFERS: "differs",
 }
 

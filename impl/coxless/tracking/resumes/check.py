@@ -22,10 +22,12 @@ from coxless.savepoints.calls import Checked, Fingerprint
 from coxless.savepoints.client import Client
 from coxless.savepoints.messages import STEP, Result
 from coxless.tracking.loading.cursor import Cursor
+from coxless.tracking.loading.kept_iterators import NOT_RESUMED
 from coxless.tracking.resumes import fingerprint
 from coxless.tracking.resumes.fingerprint import Entry, Finding
 from coxless.tracking.state.parameters import Parameters
 
+_NAMED = 6
 _BATCHES = 8
 """Of each loader in one step. Later ones show in the gradients."""
 _BATCH, _STATE, _UPDATE, _WEIGHTS = "batch ", "state of ", "update of ", "weights"
@@ -68,6 +70,10 @@ class Context:
     """The hyperparameters for which the script has other values than the training. That is a difference."""
     changes: list[Change] = field(default_factory=list)
     """The edits of the user, for the table."""
+    amended: list[str] = field(default_factory=list)
+    """What else the resume has changed on purpose, such as a time limit. With any of it, the resume is not exact."""
+    unplaced: dict[str, object] = field(default_factory=dict)
+    """The saved values for which the script has no place, by name."""
     is_script_edited: bool = False
     """Whether the source or any setting differs from the last launch's."""
     is_fresh: bool = False
@@ -97,6 +103,11 @@ class Context:
         """Whether an edit applies, so that the update has to differ."""
         return any(each.applies for each in self.changes)
 
+    @property
+    def amendments(self) -> list[str]:
+        """The names of all that the resume has changed or dropped on purpose."""
+        return list(dict.fromkeys([*(each.name for each in self.changes if each.applies), *self.amended]))
+
     def note(self, change: Change) -> None:
         """Add a row to the table in place of those of its name and items, unless the restored value is the new one."""
         saved, now = change.saved, change.now
@@ -112,7 +123,9 @@ class Context:
         self.changes += [each._replace(name=f"`{name}.{each.name}`") for each in cursor.changes]
         self.has_other_batches |= bool(cursor.changes)
         self.allows_other_data |= cursor.may_change
-        if cursor.has_other_batches:
+        if path := cursor.kept_iterators.lasting:
+            self.lost = f"{name!r} {NOT_RESUMED % path}"
+        elif cursor.has_other_batches:
             self.suspect(f"{name!r} has given other batches on the way to its position. Seed its sampler and dataset.")
         elif not (self.resized or cursor.changes) and _LOADERS not in self.verified:
             self.verified.append(_LOADERS)
@@ -268,12 +281,16 @@ def verdict(results: Mapping[str, Result], context: Context, *, is_new_launch: b
     equal = [word for kind, word in _WORDS if any(key.startswith(kind) for key in agreeing)]
     clauses = [f"its first step has the same {_listed(equal)} as before"] if equal else []
     clauses += [f"{_listed(context.verified)} agree with the savepoint"] if context.verified else []
+    if names := context.amendments:
+        shown = [*names[:_NAMED], f"{len(names) - _NAMED} more"] if names[_NAMED:] else names
+        return Finding(Result.AMENDED, "; ".join([f"it departs from the savepoint in {_listed(shown)}", *clauses]))
     if any(key.startswith((_UPDATE, _WEIGHTS)) for key in agreeing):
         return Finding(Result.CLOSE if Result.CLOSE in results.values() else Result.EXACT, ", and ".join(clauses))
-    why = "the script was edited" if context.is_edited else "the first run has left none"
     # Only an update could tell whether the other numbers of a restart matter. Those of a new launch are edits.
     is_open = not clauses or (context.changed and not is_new_launch)
-    reason = "; ".join(filter(None, (", and ".join(clauses), f"no update is compared, since {why}")))
+    reason = "; ".join(
+        filter(None, (", and ".join(clauses), "no update is compared, since the first run has left none"))
+    )
     return Finding(Result.UNCHECKED if is_open else Result.EXACT, reason)
 
 

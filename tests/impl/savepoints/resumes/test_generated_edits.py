@@ -164,8 +164,10 @@ def test_each_launch_ends_as_with_the_scripts_own_checkpoint(warned, verdicts, c
             found = disturbed(with_coxless, script, launch, stop, checkpoint=Path(folder, "saved"))
             assert found == pytest.approx(wanted, abs=1e-9)
             resumes = (before is not None) + sum(start <= step < stop for step, _ in launch.faults)
-            assert verdicts == ["exact"] * resumes
             table = rows(warned())
+            assert len(verdicts) == resumes and set(verdicts) <= ({"amended", "exact"} if table else {"exact"})
+            if before is not None and (before.lr, before.frozen) != (launch.lr, launch.frozen):
+                assert verdicts[0] == "amended"
             assert {row[-1] for row in table.values()} <= {"applies"} and len(warned()) <= 1
             for setting, name in {"frozen": "requires_grad", "batch_size": "batch_size", "scale": "scale"}.items():
                 is_edited = getattr(before or launch, setting) != getattr(launch, setting)

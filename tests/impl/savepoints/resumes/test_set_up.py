@@ -141,7 +141,7 @@ def test_each_optimizer_follows_its_own_schedule_although_all_have_saved_the_sam
     launch(script, steps=4, settings=[(0.1, 8)] * 4)
     for steps in (6, 7):
         assert launch(script, steps=steps, settings=edited) == pytest.approx(script(untracked, calm, steps, edited))
-    assert verdicts == ["exact"] * 2
+    assert verdicts == ["amended", "exact"]
 
 
 @pytest.mark.slow
