@@ -191,6 +191,7 @@ def _import_for_examples() -> None:
     import sklearn.datasets  # noqa: F401
     import torch._dynamo  # noqa: F401  (the first optimizer would import it, on each rank)
 
+    import coxless.inference.plugin
     import coxless.launcher.supervisor
     import coxless.tracking.engine  # noqa: F401
 

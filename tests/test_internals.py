@@ -9,7 +9,7 @@ import pytest
 pytestmark = pytest.mark.slow
 
 IMPL = Path(__file__).parents[1] / "impl"
-PYTORCH, INTROSPECTION = "coxless/_internal/pytorch/", "coxless/_internal/introspection/"
+PYTORCH, INTROSPECTION = "coxless/_internal/pytorch/", ("coxless/_internal/introspection/", "coxless/inference/")
 
 ADAPTERS = ("coxless/adapters/", "coxless/integrations/", "coxless_deprecated/checkpoints/")
 """They use the private names of their own frameworks, but none that `PYTORCH` has."""
@@ -95,7 +95,7 @@ def test_the_private_names_of_torch_lie_in_one_package(sources):
     assert len(of_torch) > 60
 
 
-def test_frames_and_bytecode_are_read_in_one_package(sources):
+def test_frames_and_bytecode_are_read_only_by_the_introspection_and_the_inference(sources):
     found = {path: sorted(set(filter(OF_FRAMES.fullmatch, reached_in(tree)))) for path, tree in sources.items()}
     outside = {path: names for path, names in found.items() if names and not path.startswith(INTROSPECTION)}
     assert outside == {f"{PYTORCH}compiled.py": ["__code__"]}  # it only hands the code to torch

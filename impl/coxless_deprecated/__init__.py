@@ -22,7 +22,7 @@ from typing import Any
 _REMOVED = "coxless_deprecated.removed"
 _DISTRIBUTED = "coxless.distributed"
 _ELASTIC = "coxless.training.elastic"
-_INTROSPECTION = "coxless._internal.introspection"
+_INFERENCE = "coxless.inference"
 _SUPERVISOR = "coxless.launcher.supervisor"
 
 MOVED_MODULES: Mapping[str, tuple[str, ...]] = {
@@ -50,7 +50,7 @@ MOVED_MODULES: Mapping[str, tuple[str, ...]] = {
     f"{_ELASTIC}.guard": ("coxless.reentry.guard.groups",),
     f"{_ELASTIC}.loading": ("coxless.tracking.loading.cursor",),
     f"{_ELASTIC}.tracked": ("coxless.tracking.loops.state",),
-    f"{_ELASTIC}.variables": (f"{_INTROSPECTION}.variables.carried",),
+    f"{_ELASTIC}.variables": (f"{_INFERENCE}.variables.carried",),
     "coxless.training.groups": ("coxless.training.group.epoch_group", "coxless.errors"),
     "coxless.training.sharding": ("coxless.training.data.sharding",),
     "coxless.training.state.values": ("coxless._internal.state.values",),  # pickles name it
@@ -66,10 +66,11 @@ MOVED_NAMES: Mapping[str, str] = {
     "coxless.training.average.average_buffers": _REMOVED,
     "coxless.training.average_buffers": _REMOVED,
     f"{_ELASTIC}.guard.check_torch": "coxless._internal.pytorch.c10d",
-    f"{_ELASTIC}.loading.counting_from": f"{_INTROSPECTION}.counting",
+    f"{_ELASTIC}.loading.counting_from": f"{_INFERENCE}.script.counting",
     f"{_ELASTIC}.loading.is_loader": "coxless.tracking.loading.anatomy",
     f"{_ELASTIC}.tracked.track": "coxless.tracking.track",
-    **{f"{_ELASTIC}.variables.{name}": f"{_INTROSPECTION}.frames" for name in ("can_resume", "loop_frame")},
+    f"{_ELASTIC}.variables.can_resume": f"{_INFERENCE}.script.frame_variables",
+    f"{_ELASTIC}.variables.loop_frame": "coxless._internal.introspection.frames",
     "coxless.training.trainer.CrewFinished": "coxless.errors",
 }
 """A name that has moved by itself, and the module that has it now."""

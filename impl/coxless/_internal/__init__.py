@@ -1,7 +1,7 @@
 """What the front ends share. Nothing in here is public, and nothing imports a front end.
 
 pytorch/        every private name of torch
-introspection/  all that reads frames or bytecode, and the loop variables that are carried by that
+introspection/  the stack, the heap, and whose code is the script's
 trees/          encodes, copies and hashes trees of values, tensors and RNG states
 state/          parts of a training state that all front ends keep
 garbage.py      pauses the garbage collector

@@ -1,9 +1,12 @@
 """Pauses the cyclic garbage collector."""
 
 import gc
+import sys
 import threading
+import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Any
 
 _lock = threading.RLock()  # a signal handler may pause, too
 _pauses: list[bool] = []
@@ -22,3 +25,19 @@ def no_garbage_collection() -> Iterator[None]:
         with _lock:
             if _pauses.pop():
                 gc.enable()
+
+
+class Reference:
+    """A weak reference, also to an object that has none, such as a list."""
+
+    def __init__(self, value: Any) -> None:
+        try:
+            self._held, self._reference = None, weakref.ref(value)
+        except TypeError:
+            self._held = value
+
+    def get(self) -> Any:
+        """None once the script has let go of it."""
+        if self._held is None:
+            return self._reference()
+        return self._held if sys.getrefcount(self._held) > 2 else None  # the attribute, and the argument

@@ -10,7 +10,7 @@ import xxhash
 from torch import Tensor
 from torch.optim import Optimizer
 
-from coxless._internal.introspection.liveness import assignments
+from coxless._internal.introspection.bytecode import assignments
 from coxless.adapters.adapter import Adapter, FlatShard, register
 from coxless.errors import StateMismatchError
 

@@ -165,6 +165,12 @@ Exit code:
     "[default: by their cost and the failures]",
 )
 @click.option(
+    "--state",
+    metavar="inferred|explicit",
+    help="What a savepoint holds. explicit: only what coxless.track() was given or a Trainer would save, the positions "
+    "of the loops and the global generators. inferred: also the variables that the loops change.  [default: inferred]",
+)
+@click.option(
     "--exact",
     is_flag=True,
     help="End the job, with its state saved, if the first step after a resume differs from the first run, or if "
@@ -297,7 +303,7 @@ def run(
                 where, environment = served.enter_context(serving.served_run(metrics_port, placement.host))
                 if where is not None and not quiet:
                     log.say(f"metrics: {where}")
-            needy = [name for name in ("checkpoint", "savepoint_every", "exact", "drill") if settings[name]]
+            needy = [name for name in ("checkpoint", "savepoint_every", "state", "exact", "drill") if settings[name]]
             if savepoints:
                 environment |= served.enter_context(watched_children())
             elif needy and (no_python or not uses_coxless(script, module=module, folders=_path())):

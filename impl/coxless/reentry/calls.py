@@ -13,7 +13,6 @@ from typing import Any
 
 from torch.distributed import HashStore, Store
 
-from coxless._internal.introspection.sites import Site
 from coxless.errors import AttemptsFailedError, CoxlessError, DivergedError, StateLostError
 from coxless.reentry import results
 from coxless.reentry.client import ElasticClient, park
@@ -26,6 +25,8 @@ from coxless.runtime.fault_injection import observers_of_training
 from coxless.savepoints.calls import Timeout
 from coxless.savepoints.messages import IN_CALL, IN_TRAINING, NEVER
 from coxless.stores.connect import connect
+from coxless.tracking.extensions import extended
+from coxless.tracking.extensions.sites import Site
 from coxless.tracking.session import go_on_without, warn_once
 from coxless.training.health.verdict import backoff
 
@@ -86,7 +87,7 @@ class Calls:
                 self._client.row[IN_CALL] = 0
 
     def _call(self, function: Callable[[], Any], name: str, has_effects: Callable[[], bool]) -> Any:
-        site, first_tick, is_placed = Site.here(), None, self.has_own_launcher
+        site, first_tick, is_placed = extended(Site).here(), None, self.has_own_launcher
         # A restarted rank enters such an earlier function again, and needs all others there.
         since = -1 if all(self._returned) or self.has_own_launcher else NEVER
         outlived: Iterable[object] = ()

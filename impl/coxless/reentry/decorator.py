@@ -13,9 +13,9 @@ from typing import Any, ParamSpec, TypeVar, overload
 
 import torch.distributed as dist
 
-from coxless._internal.introspection.inputs import Inputs
 from coxless._internal.pytorch.c10d import check_torch
 from coxless.errors import CoxlessError
+from coxless.inference.script.inputs import Inputs
 from coxless.protocol.variables import set_within, variable
 from coxless.reentry.calls import Calls
 from coxless.reentry.entry import run_alone

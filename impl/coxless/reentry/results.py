@@ -6,9 +6,9 @@ It skips that one if a return value and the state of the generators are all that
 import copy
 from typing import Any
 
-from coxless._internal.introspection.variables.attributes import Attributes
 from coxless._internal.trees import generators
 from coxless.errors import UnfinishedJobError
+from coxless.inference.variables.attributes import Attributes
 
 
 def kept(value: object) -> list[Any]:

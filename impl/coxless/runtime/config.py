@@ -37,6 +37,7 @@ RESUME_FROM = "COXLESS_RESUME_FROM"
 SAVEPOINT_EVERY = "COXLESS_SAVEPOINT_EVERY"
 SETUP_TIMEOUT = "COXLESS_SETUP_TIMEOUT"
 STALL_TIMEOUT = "COXLESS_STALL_TIMEOUT"
+STATE = "COXLESS_STATE"
 _TIMING_VARIABLES = {
     "heartbeat_interval": "COXLESS_HEARTBEAT_INTERVAL",
     "heartbeat_timeout": "COXLESS_HEARTBEAT_TIMEOUT",
@@ -214,6 +215,7 @@ class Settings:
         self.resume_from()
         self.exact()
         self.drill()
+        self.explicit_state()
         durations = self._durations()
         self._refuse_rare_beats(durations, durations)
 
@@ -295,6 +297,12 @@ class Settings:
     def drill(self) -> bool:
         """Whether a rank is killed soon after the first savepoint."""
         return self._switch(DRILL)
+
+    def explicit_state(self) -> bool:
+        """Whether savepoints hold only what the script has named."""
+        if (text := self._text(STATE)) not in (None, "inferred", "explicit"):
+            raise ValueError(f"{self._said(STATE)} is not allowed: give inferred or explicit")
+        return text == "explicit"
 
     def _switch(self, variable: str) -> bool:
         if (text := self._text(variable)) not in (None, "0", "1"):

@@ -13,6 +13,5 @@ loops/          the tracked loops of a plain script
 loading/        data loaders that resume in mid-epoch
 resumes/        checks a resume, and helps the set-up that runs again
 resizing/       resumes with another number of ranks
-
-The variables of the loops are carried by `_internal.introspection`.
+extensions/     where the package `inference` plugs in, to carry the variables of the loops
 """

@@ -7,9 +7,9 @@ from contextlib import suppress
 import torch.distributed as dist
 from torch import Tensor
 
-from coxless._internal.introspection.variables.snapshot import storage_of
 from coxless._internal.pytorch.c10d import store_of
 from coxless._internal.pytorch.dtensors import local
+from coxless._internal.trees.bits import storage_of
 from coxless.tracking.loops.feeds import Feed
 
 _OTHER_SAMPLES = (

@@ -7,11 +7,6 @@ from types import FrameType
 
 import torch
 
-from coxless._internal.introspection.restored import Restored
-from coxless._internal.introspection.variables.attributes import Attributes
-from coxless._internal.introspection.variables.carried import Carried
-from coxless._internal.introspection.variables.uncarried import Uncarried
-from coxless._internal.pytorch.switches import switches
 from coxless._internal.pytorch.timeouts import Timeouts
 from coxless._internal.state.values import Values
 from coxless.errors import StateMismatchError
@@ -21,27 +16,22 @@ from coxless.savepoints.calls import GetExpected, Loaded, Timeout
 from coxless.savepoints.client import SHARED, Client
 from coxless.savepoints.messages import PAST_SET_UP
 from coxless.tracking import checks
+from coxless.tracking.extensions import extended
+from coxless.tracking.extensions.layer import Layer, Training
+from coxless.tracking.extensions.variables import Variables
 from coxless.tracking.loops.engine import Moment, Tree
 from coxless.tracking.loops.feeds import Feed, Opened
 from coxless.tracking.loops.gradients import Gradients
 from coxless.tracking.loops.loops import RANGE
 from coxless.tracking.parts.part import Draft, LoopStart, Part, Resume
-from coxless.tracking.parts.timers import Timers
 from coxless.tracking.parts.tracked import GeneratorsPart, GradientsPart, ModelPart, ObjectsPart
-from coxless.tracking.parts.variables import InPlacePart, VariablesPart
 from coxless.tracking.resizing.loaders import Loaders
 from coxless.tracking.resizing.old_ranks import OldRanks
 from coxless.tracking.resizing.resized import Resized
 from coxless.tracking.resizing.streams import Streams
 from coxless.tracking.resumes.check import Check, Context
-from coxless.tracking.resumes.conflicts import Conflicts
 from coxless.tracking.resumes.edits import Edits
-from coxless.tracking.resumes.heads import Heads
-from coxless.tracking.resumes.inputs import Inputs
 from coxless.tracking.resumes.names import Names
-from coxless.tracking.resumes.own_checkpoints import OwnCheckpoints
-from coxless.tracking.resumes.paths import Paths
-from coxless.tracking.resumes.scope import Scope
 from coxless.tracking.signals import Signals
 from coxless.tracking.state import settings
 from coxless.tracking.state.ddp import Wrappers
@@ -89,7 +79,6 @@ class SlotEngine:
         self._tensors = tensors = Tensors(things)
         device = next((each.device for each in tensors.parameters.values()), torch.device("cpu"))
         self._settings, self._objects = settings.Settings(things, tensors), Objects(things, values, device)
-        self._restored = Restored(things.stateful, [*things.given, *tensors.parameters.values()])
         self._timeouts = Timeouts(Settings().duration(COLLECTIVE_TIMEOUT))
         self._apply_timeouts()
         try:
@@ -110,30 +99,22 @@ class SlotEngine:
         for feed in self.feeds.values():
             feed.on_batch = partial(self.check.batch, feed.name)
         built = self.moment()
-        uncarried = Uncarried("The training", set(map(id, things.given)), warn)
-        scope = Scope(client, things, tensors, self._settings, values)
-        self.heads, self._conflicts = Heads(scope), Conflicts(scope, client.rank, warn)
+        self.layer = layer = extended(Layer)(
+            Training(
+                client, things, tensors, self._settings, values, self.feeds, self._signals, warn, installed, reenters
+            )
+        )
+        self.heads, self.restores_variables = layer.heads, layer.restores_variables
+        edits = Edits(client, things, tensors, self._settings, built, warn, layer.bound_numbers)
+        objects = ObjectsPart(things, self._objects, self._settings, built)
         self._parts: list[Part] = [  # in the order of each phase
-            scope,
-            Edits(client, things, tensors, self._settings, built, warn),
-            OwnCheckpoints(client, tensors, warn, installed),
-            self.heads,
-            self._conflicts,
-            Paths(client, warn),
-            Inputs(tensors),
-            variables := VariablesPart(reenters=reenters),
-            ModelPart(things, tensors, self._settings, warn),
-            objects := ObjectsPart(things, self._objects, self._settings, self._restored, built, warn),
-            in_place := InPlacePart(tensors, uncarried, self._signals, client, warn),
-            Timers(client, scope, warn),
+            *layer.parts(edits, [ModelPart(things, tensors, self._settings, warn), objects]),
             GradientsPart(tensors, wrappers),
             self._loaders,
             GeneratorsPart(client, self._objects, Streams(things.generators, device)),
             *of_session,
         ]
-        self.stale: Callable[[], list[Callable[[], object]]] = lambda: (
-            variables.stale + objects.stale + in_place.stale()
-        )
+        self.stale: Callable[[], list[Callable[[], object]]] = lambda: objects.stale + layer.stale()
         """After `close`: gives weak references to what a loop has changed, and what cannot be put back."""
 
         with self._refusing():
@@ -202,44 +183,26 @@ class SlotEngine:
 
     def carried(
         self, frame: FrameType, place: tuple[int, str], left_alone: Iterable[object], warn: Callable[..., None]
-    ) -> Carried:
+    ) -> Variables:
         """A loop begins: watch its variables."""
         self._signals.wrap()
-        left_alone = list(left_alone)
         self.gradients.in_epochs = place[0] > 0 and not place[1].startswith(RANGE)
-        others, roots, undone = self._saved_otherwise(left_alone), self._roots(), self._signals.undone
-        carried = Carried(frame, left_alone=others, warn=warn, roots=roots, alone=False, around=undone)
-        self._begin_loop(LoopStart(*place, carried.carrier, frame, others))
-        return carried
+        return self._begin_loop(self.layer.watch_loop(frame, place, list(left_alone), warn))
 
-    def attributes(self, roots: Mapping[str, object], left_alone: Iterable[object]) -> Attributes:
+    def attributes(self, roots: Mapping[str, object], left_alone: Iterable[object]) -> Variables:
         """The loop of a framework begins: watch these objects and the tracked ones."""
-        others, undone = self._saved_otherwise([*self._things.given, *left_alone]), self._signals.undone
-        attributes = Attributes(
-            self._roots() | {**roots}, left_alone=others, warn=self._warn, alone=False, around=undone
-        )
-        self._begin_loop(LoopStart(0, "", attributes.carrier, None, others))
-        return attributes
-
-    def _roots(self) -> dict[str, object]:
-        """A loop changes these by calling them, also if no variable names them."""
-        things = self._things
-        others = things.optimizers | things.loaders | things.stateful | things.adapters.roots()
-        return {name or "model": each for name, each in things.modules.items()} | others | switches()
-
-    def _saved_otherwise(self, left_alone: list[object]) -> list[object]:
-        of_cursors = [each for feed in self.feeds.values() for each in feed.cursor.left_alone()]
-        return [*left_alone, *of_cursors, *self._restored.left_alone, *self._things.adapters.left_alone()]
+        return self._begin_loop(self.layer.watch_roots(roots, [*self._things.given, *left_alone]))
 
     def _end_set_up(self) -> None:
         if not self._is_set_up:
             self._is_set_up = True
             self._phase(lambda part: part.end_set_up(self._resume))
 
-    def _begin_loop(self, loop: LoopStart) -> None:
+    def _begin_loop(self, loop: LoopStart) -> Variables:
         self._end_set_up()
         self._client.row[PAST_SET_UP] = 1
         self._phase(lambda part: part.begin_loop(loop, self._resume))
+        return loop.variables
 
     # --- Saving
 
@@ -265,7 +228,7 @@ class SlotEngine:
     def let_objects_run_the_loop(self) -> None:
         """Such an object goes on from the state that `track` has given it, and has more that its `state_dict` omits."""
         self._objects.skips_equal = True
-        self._restored.find(carried=self._things.others.keys() - self.moment().large.keys())
+        self.layer.carry_whole(self._things.others.keys() - self.moment().large.keys())
 
     def moment(self) -> Moment:
         """Copy the small state."""
@@ -301,7 +264,7 @@ class SlotEngine:
         client = self._client
         if self._resumes_checkpoint and client.step <= self._first_step + 1 and not client.rank:
             has_stepped, is_cut = client.step > self._first_step, not (client.is_over or client.record.is_over)
-            is_told = is_cut and self._conflicts.ended_at_once(has_stepped=has_stepped)
+            is_told = is_cut and self.layer.ended_at_once(has_stepped=has_stepped)
             if not (is_told or has_stepped or self.gradients.steps):
                 self._warn(_FINISHED)
         if self._things.optimizers:

@@ -7,10 +7,9 @@ from typing import Any
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from coxless._internal.introspection.libraries import script_variables
-from coxless._internal.introspection.variables.attributes import Attributes
 from coxless._internal.state.values import Values
 from coxless.tracking.engine import SlotEngine
+from coxless.tracking.extensions.variables import Variables
 from coxless.tracking.loops.engine import Tree
 from coxless.tracking.loops.feeds import Feed, Opened
 from coxless.tracking.loops.iterators import Link
@@ -115,7 +114,7 @@ class Marks:
 
     def __init__(self, session: Session, engine: SlotEngine, loops: Loops, link: Link) -> None:
         self._session, self._engine, self._loops, self._link = session, engine, loops, link
-        self._attributes: Attributes | None = None
+        self._attributes: Variables | None = None
         self._steps = 0
         """At the last call."""
 
@@ -142,7 +141,7 @@ class Marks:
         if not engine.gradients.pending and engine.reached([2 if engine.count else 1], last=False):
             _take(engine, None, self._attributes, None)
 
-    def _begin(self) -> Attributes:
+    def _begin(self) -> Variables:
         engine = self._engine
         if engine.gradients.steps or any(
             each.cursor.is_open and each.cursor.consumed for each in engine.feeds.values()
@@ -152,14 +151,14 @@ class Marks:
                 "before its state is restored. Call it before each batch is fetched: with ignite, at "
                 "Events.GET_BATCH_STARTED. Give an earlier phase of the training a coxless.track() of its own"
             )
-        roots = {name: each for variables in reversed(script_variables()) for name, each in variables.items()}
+        roots = engine.layer.script_variables()
         engine.let_objects_run_the_loop()
         attributes = engine.attributes(roots, self._loops.left_alone)
         self._session.at_exit.append(lambda completed: None if completed else attributes.rewind())
         return attributes
 
 
-def _take(engine: SlotEngine, position: Any, attributes: Attributes, loop: tuple[Feed, Opened] | None) -> None:
+def _take(engine: SlotEngine, position: Any, attributes: Variables, loop: tuple[Feed, Opened] | None) -> None:
     changes = attributes.state_dict()
     own: Tree = {"loops": [], POSITION: position, "variables": without_parts(changes), "rare": changes["rare"]}
     engine.take(engine.moment(), own, loop)

@@ -13,7 +13,6 @@ from types import TracebackType
 import torch.distributed as dist
 
 from coxless._internal.introspection import frames
-from coxless._internal.introspection.frames import instruction
 from coxless._internal.introspection.libraries import place_in_script
 from coxless._internal.pytorch.error_texts import is_of_gloo, is_own_error
 from coxless.errors import CoxlessError
@@ -21,6 +20,8 @@ from coxless.savepoints.calls import Failed, Finished
 from coxless.savepoints.client import Client
 from coxless.savepoints.launcher.faults import Raised
 from coxless.savepoints.messages import RELEASED
+from coxless.tracking.extensions import extended
+from coxless.tracking.extensions.callers import Callers
 
 _LONGEST_CHAIN = 20
 _LONGEST_MESSAGE = 300
@@ -33,7 +34,7 @@ class Process:
         self._client, self._pid = client, os.getpid()
         self.at_exit: list[Callable[[], object]] = []
         """Called when the script has ended. A CoxlessError from one of them makes the start a failure."""
-        self._has_raised = False
+        self._has_raised, self._callers = False, extended(Callers)()
         self._outermost = [*frames.stack()][-1] if threading.current_thread() is threading.main_thread() else None
         self._print, sys.excepthook = sys.excepthook, self._uncaught
         atexit.register(self._exit)
@@ -65,7 +66,7 @@ class Process:
         try:
             for each in self.at_exit:
                 each()
-            if not self._has_raised and self._outermost and instruction(self._outermost).startswith("RETURN"):
+            if not self._has_raised and self._outermost and self._callers.has_returned(self._outermost):
                 self._client.call(Finished())
         except CoxlessError as error:
             if not self._has_raised:

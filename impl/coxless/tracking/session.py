@@ -7,8 +7,6 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
-from coxless._internal.introspection.sites import Site
-from coxless._internal.introspection.variables.uncarried import Losses
 from coxless._internal.pytorch.state_dicts import read_state
 from coxless._internal.pytorch.switches import switches
 from coxless._internal.state.values import Values
@@ -18,8 +16,11 @@ from coxless.runtime.crew.launchers import be_represented, refuse_member
 from coxless.savepoints.client import Client, NotProtectedError
 from coxless.savepoints.messages import IN_TRAINING
 from coxless.tracking.engine import SlotEngine
+from coxless.tracking.extensions import extended
+from coxless.tracking.extensions.layer import Files
+from coxless.tracking.extensions.sites import Site
+from coxless.tracking.extensions.variables import Findings
 from coxless.tracking.process import Process
-from coxless.tracking.resumes.deletions import Deletions
 from coxless.tracking.resumes.files import atomic_saves
 from coxless.tracking.state.ddp import Wrappers
 from coxless.tracking.state.objects import LARGE, size_of
@@ -62,9 +63,9 @@ class Session:
         self._has_begun = self._has_engine = False
         self._switches = {each: each.value for each in switches().values()}
         self._installed = ExitStack()
-        self._deletions = Deletions(client)
-        self._installed.enter_context(atomic_saves(self._deletions.wrote))
-        self._installed.enter_context(self._deletions.installed())
+        self._files = extended(Files)(client)
+        self._installed.enter_context(atomic_saves(self._files.wrote))
+        self._installed.enter_context(self._files.installed())
 
     def claim(self, owner: str) -> None:
         """Begin a training, and end the one before. Raises as `attach`."""
@@ -81,7 +82,7 @@ class Session:
             self._end_training(completed=True)
             self.stale += map(weakref.ref, self.trained)  # no loop of a new call would put these back
         if not self._has_begun:
-            self._begin(Site.here(self._function, len(self.trainings)))
+            self._begin(extended(Site).here(self._function, len(self.trainings)))
         self.owner = owner
         self.at_attach()
 
@@ -153,7 +154,7 @@ class Session:
         self.at_exit.append(lambda _: installed.close())
         self._installed.callback(wrappers.close)
         engine = SlotEngine(
-            self.client, things, values, wrappers, warn_once, installed, [self._deletions], reenters=self.reenters
+            self.client, things, values, wrappers, warn_once, installed, [self._files], reenters=self.reenters
         )
 
         def close(completed: bool) -> None:
@@ -233,9 +234,9 @@ def current(session: Session | None) -> Iterator[None]:
 
 
 def warn_once(message: str, *arguments: object) -> None:
-    """Log a warning, the first time in this process. Of `Losses` it names those that no other loop has named."""
-    if arguments and isinstance(losses := arguments[-1], Losses):
-        if not (new := Losses(each for each in losses if each not in _said)):
+    """Log a warning, the first time in this process. Of `Findings` it names those that no other loop has named."""
+    if arguments and isinstance(losses := arguments[-1], Findings):
+        if not (new := type(losses)(each for each in losses if each not in _said)):
             return
         _said.update(new)
         arguments = *arguments[:-1], new

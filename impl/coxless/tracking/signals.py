@@ -1,7 +1,4 @@
-"""Signals to a rank: SIGTERM waits for a savepoint, and no savepoint holds what the script's handlers assign.
-
-A flag such as `stop = True` belongs to the process that got the signal. Restored, it would stop the next job too.
-"""
+"""Signals to a rank: SIGTERM waits for a savepoint, and the script's handlers never run within one."""
 
 import os
 import signal
@@ -12,11 +9,10 @@ from functools import partial
 from types import FrameType
 from typing import Any
 
-from coxless._internal.introspection.variables.baseline import Baseline
-from coxless._internal.introspection.variables.kinds import NUMERIC, Kind, fields, remove_field, set_field
-from coxless._internal.introspection.variables.watched import MISSING, Watched
 from coxless._internal.pytorch.loaders import wrapping_worker_signals
 from coxless.savepoints.messages import RELEASED, SIGNALLED
+from coxless.tracking.extensions import extended
+from coxless.tracking.extensions.variables import HandlerWrites
 
 _REQUESTS = (
     *(signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2),
@@ -40,11 +36,8 @@ class Signals:
 
     def __init__(self, row: memoryview, left_alone: list[Any]) -> None:
         """row: the rank's numbers on the launcher's page. left_alone: the tracked objects."""
-        self._row, self._left_alone, self._pid = row, left_alone, os.getpid()
-        self._assigned: dict[tuple[str, Any], tuple[Any, Any, Any]] = {}
-        """By an object's path and a key: the object, the value before the signals, and the handler's."""
-        self._filled: dict[int, tuple[Watched, Watched]] = {}
-        """Lists and tensors, before the signals and after."""
+        self._row, self._pid = row, os.getpid()
+        self.writes = extended(HandlerWrites)(left_alone)
         self._held: list[Callable[[], None]] | None = None
         """Within `undone`: the calls of handlers that have to wait."""
         self.wrap()
@@ -93,27 +86,8 @@ class Signals:
             self._call(handler.own, number, frame)
 
     def _call(self, own: Callable[..., object], number: int, frame: FrameType | None) -> None:
-        reachable = Baseline("__main__", self._left_alone)
-        reachable.add("handler", own, outlives=True)
-        reachable.add_computed_globals()
-        reachable.keep_copies()
-        try:
+        with self.writes.recording(own):
             own(number, frame)
-        finally:
-            for changed in reachable.to_rewind():
-                self._note(changed)
-
-    def _note(self, changed: Watched) -> None:
-        value = changed.value
-        if changed.kind in NUMERIC or changed.kind is Kind.COLLECTION:
-            first = self._filled.get(id(value), (changed,))[0]
-            self._filled[id(value)] = first, _as_it_is(changed)
-            return
-        for key in changed.changed_keys():
-            place = changed.path if changed.kind is Kind.CELL else str(id(value)), key
-            before, now = changed.fields_before.get(key, MISSING), fields(value).get(key, MISSING)
-            _, first, last = self._assigned.get(place, (None, None, MISSING))
-            self._assigned[place] = value, first if place in self._assigned and last is before else before, now
 
     @contextmanager
     def undone(self) -> Iterator[None]:
@@ -121,16 +95,7 @@ class Signals:
         with ExitStack() as redo:
             self._held = []
             redo.callback(self._call_held)
-            for (_, key), (value, before, now) in list(self._assigned.items()):
-                if fields(value).get(key, MISSING) is now:
-                    _put(value, key, before)
-                    redo.callback(_put, value, key, now)
-            for identity, (first, last) in list(self._filled.items()):
-                if last.has_changed():  # the script has gone on with it
-                    del self._filled[identity]
-                else:
-                    first.rewind()
-                    redo.callback(self._refill, first, last)
+            redo.enter_context(self.writes.undone())
             yield
 
     @contextmanager
@@ -153,20 +118,3 @@ class Signals:
         held, self._held = self._held, None
         for call in held or ():
             call()
-
-    def _refill(self, first: Watched, last: Watched) -> None:
-        last.rewind()
-        self._filled[id(last.value)] = first, _as_it_is(last)  # it has a new version
-
-
-def _as_it_is(earlier: Watched) -> Watched:
-    watched = Watched(earlier.path, earlier.value, outlives=True)
-    watched.keep_copy(on_host=True)
-    return watched
-
-
-def _put(owner: Any, key: Any, value: Any) -> None:
-    if value is MISSING:
-        remove_field(owner, key)
-    else:
-        set_field(owner, key, value)

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from coxless._internal.introspection.frames import is_unwinding
+from coxless._internal.introspection.bytecode import is_unwinding
 from coxless.training import DataParallel
 from coxless.training.data.loading import Part
 from coxless.training.driver.attempt import Attempt

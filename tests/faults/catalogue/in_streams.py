@@ -30,7 +30,7 @@ FAULTS = (
         "the rows in a shuffle buffer are lost",
         (f"{STREAMS}test_any_pipeline_goes_on_from_its_position_with_the_rows_that_the_library_gives",)),
     Fault("tracking.loading.readers:Seeker._look_at_functions",
-        "self._functions.carrier.baseline.changes()", "[]",
+        "self._functions.changed()", "[]",
         "a map that counts its rows begins to count anew",
         (READ_AGAIN,)),
     Fault("tracking.loading.bookmarks:Bookmarks._pass",

@@ -2,7 +2,7 @@
 
 from tests.faults.fault import Fault
 
-IN = "_internal.introspection.variables."
+IN = "inference.variables."
 BULK = "impl/tracking/variables/test_bulk.py::"
 FOUND = (f"{BULK}test_a_change_is_found_in_its_item_and_in_no_other",)
 RESUMED = (f"{BULK}test_any_change_in_large_data_survives_two_resumes",)

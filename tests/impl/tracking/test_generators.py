@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 import torch
 
-from coxless._internal.introspection.variables.numbers import generator_from
 from coxless._internal.trees import generators
+from coxless._internal.trees.numbers import generator_from
 from coxless._internal.trees.packing import pack, unpack
 from coxless.training.state.transfer import digest_of
 

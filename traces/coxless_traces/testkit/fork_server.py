@@ -140,6 +140,7 @@ def main(preload: Sequence[str] = ()) -> None:
     """Run the server. In each new process, this returns when the function has returned."""
     gc.disable()  # what the imports make stays to the end
     import coxless
+    import coxless.inference.plugin
     import coxless.reentry.decorator
     import coxless.runtime.crew
     import coxless.tracking.track  # noqa: F401

@@ -1,11 +1,8 @@
-"""What the frames, the bytecode and the modules of a script tell. Check it first for a new version of Python.
+"""Facts about the running process that need no analysis of the script. That analysis is in `inference`.
 
-frames.py       the stack, and the variables of a frame
-flow.py         the control flow graph of a code object, and liveness.py which variables it can still read
-libraries.py    whose code is the script's
-callers.py      how the script drives an iterator, and counting.py the `enumerate` around it
-sites.py        tells the trainings of a script apart
-constants.py, lengths.py, inputs.py   what the set-up has computed, and what it reads from outside
-restored.py     which attributes a `load_state_dict` restores
-variables/      the variables that a loop carries
+frames.py     the stack, and sampling.py that of another thread
+libraries.py  whose code is the script's
+kinds.py      what kind of thing a value is
+heap.py       finds objects by class, and wrappers.py the iterators around a tracked loop
+bytecode.py   single instructions, for the standby, the adapters and `DataParallel`
 """

@@ -6,6 +6,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from coxless._internal.pytorch.dtensors import local
+
 
 def bytes_of(tensor: Tensor) -> Tensor:
     """The elements of a tensor as bytes, in row-major order; a view if it is contiguous."""
@@ -27,3 +29,15 @@ def memory_of(tensor: Tensor) -> Any:
 def tensor_from(data: bytes) -> Tensor:
     """A copy of some bytes, in memory of its own."""
     return torch.frombuffer(bytearray(data), dtype=torch.uint8)
+
+
+def storage_of(tensor: Tensor) -> int:
+    """The address of its memory; 0 if it has no plain numbers. FSDP frees the memory of tensors that stay."""
+    own = local(tensor)
+    plain = type(own) in (Tensor, torch.nn.Parameter) and own.layout is torch.strided
+    if not plain or own.is_nested or own.is_quantized or own.is_meta:
+        return 0
+    try:
+        return int(own.untyped_storage().data_ptr())
+    except RuntimeError:
+        return 0

@@ -9,13 +9,14 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import Any
 
-from coxless._internal.introspection.variables.attributes import Attributes
 from coxless._internal.patching import replaced, wrapped
 from coxless._internal.trees import generators
 from coxless.errors import StateMismatchError
 from coxless.integrations.lightning.layouts import carried_over
 from coxless.integrations.lightning.packages import stock
 from coxless.integrations.samplers import agree_on_order, label, refuse
+from coxless.tracking.extensions import extended
+from coxless.tracking.extensions.variables import Variables
 from coxless.tracking.loading.anatomy import Anatomy
 from coxless.tracking.loading.cursor import resumable
 from coxless.tracking.loading.resplit import data_parallel_place
@@ -107,7 +108,7 @@ class Loaders:
         """The place before the batch that Lightning fetches ahead from a loader without a length."""
         self._installed = ExitStack()
         self._left_alone: list[Any] | None = None
-        self._attributes: Attributes | None = None
+        self._attributes: Variables | None = None
         """Those of the datasets that were made after `roots`."""
 
     @contextmanager
@@ -141,7 +142,9 @@ class Loaders:
         if self._origin is not origin:
             return
         if self._left_alone is not None:
-            self._attributes = Attributes(self._datasets(), left_alone=self._left_alone, warn=self._session.warn)
+            self._attributes = extended(Variables)(
+                self._datasets(), left_alone=self._left_alone, warn=self._session.warn
+            )
         self._unweight()
         cursors = [feed.cursor for feed in self.feeds if self._trains and feed.cursor.resplit is not None]
         self._unweight = Weighting(cursors, self._session.warn).install() if cursors else lambda: None

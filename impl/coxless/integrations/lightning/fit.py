@@ -14,7 +14,6 @@ import torch
 from fsspec.core import url_to_fs
 
 from coxless._internal.introspection.libraries import Without
-from coxless._internal.introspection.variables.attributes import Attributes
 from coxless._internal.patching import replaced, skipped, wrapped
 from coxless._internal.pytorch.state_dicts import read_state
 from coxless.errors import StateMismatchError
@@ -28,6 +27,8 @@ from coxless.integrations.lightning.packages import stock
 from coxless.integrations.lightning.progress import CLOCKS, Progress
 from coxless.integrations.lightning.saved import KEY, Saved, Tree, decoder
 from coxless.integrations.samplers import refuse
+from coxless.tracking.extensions import extended
+from coxless.tracking.extensions.variables import Variables
 from coxless.tracking.marked import MarkedLoop
 from coxless.tracking.session import Session
 
@@ -75,7 +76,7 @@ class Fit:
         """Whether the set-up is over. A Tuner's `fit` ends before that."""
         self._is_wanted = False
         self._stage = ExitStack()
-        self._prelude: Attributes | None = None
+        self._prelude: Variables | None = None
 
     def first_ckpt_path(self, ckpt_path: Any) -> Any:
         """The checkpoint that the set-up loads: that of the first start, whatever "last" has come to mean."""
@@ -123,7 +124,9 @@ class Fit:
         that has been overwritten.
         """
         roots = owners.with_attributes(self._trainer) | {"model": self._trainer.lightning_module}
-        prelude = self._prelude = Attributes(roots, left_alone=owners.tracked(self._trainer), warn=lambda *_: None)
+        prelude = self._prelude = extended(Variables)(
+            roots, left_alone=owners.tracked(self._trainer), warn=lambda *_: None
+        )
         self._session.at_exit.append(lambda completed: None if completed else prelude.rewind())
 
     def _begin(self) -> None:
@@ -150,7 +153,7 @@ class Fit:
         self._logged = Logged(trainer, dict(torch.nn.ModuleList(modules).named_modules()))
         self._states: Tree = {}
         """What each `state_dict` of Lightning's protocol has last returned. It may hold any kind of value."""
-        self._carrier = Attributes({"the state_dict": self._states}, left_alone=things, warn=warn)
+        self._carrier = extended(Variables)({"the state_dict": self._states}, left_alone=things, warn=warn)
         roots = owners.with_attributes(trainer) | self._training.roots(things) | self._validation.roots(things)
         left_alone = [self._not_carried, *owners.unused_clocks(trainer)]
         self._marked = MarkedLoop(self._session, things, roots | {"trainer": trainer}, left_alone)

@@ -12,6 +12,8 @@ from coxless._internal.introspection.frames import stack
 from coxless._internal.patching import replaced
 from coxless.integrations.samplers import agree_on_order
 from coxless.integrations.transformers.streams import Redealt
+from coxless.tracking.extensions import extended
+from coxless.tracking.extensions.callers import Callers
 from coxless.tracking.loops.feeds import Feed, Opened
 from coxless.tracking.marked import MarkedLoop
 
@@ -63,6 +65,7 @@ def through(loop: MarkedLoop, feeds: Mapping[int, Feed], kind: Any) -> AbstractC
         if loop.resumed is None:
             agree_on_order(loader, feed.cursor)
         frame = next(islice(stack(), 1, None))
-        return Batches(loop, feed, feed.open(frame, lazily=loop.resumed is not None))
+        is_for = bool(extended(Callers)().begins_for(frame))
+        return Batches(loop, feed, feed.open(frame, lazily=loop.resumed is not None, is_for=is_for))
 
     return replaced(kind, "__iter__", iterate)

@@ -6,7 +6,7 @@ from typing import Any
 
 from transformers.trainer_callback import ExportableState, TrainerState
 
-from coxless._internal.introspection.variables.kinds import ATOMS
+from coxless._internal.introspection.kinds import ATOMS
 from coxless._internal.trees.mapping import mapped
 from coxless.errors import StateMismatchError
 from coxless.savepoints import trees

@@ -13,7 +13,8 @@ import warnings
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
-from coxless._internal.introspection.frames import function_of, instruction, line_of, module_of, stack
+from coxless._internal.introspection.bytecode import instruction
+from coxless._internal.introspection.frames import function_of, line_of, module_of, stack
 from coxless.launcher.standby.files import file_of, installed_in, stamp
 
 _HARMLESS = re.compile(

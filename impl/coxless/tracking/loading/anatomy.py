@@ -24,8 +24,8 @@ from torch.utils.data import (
     WeightedRandomSampler,
 )
 
+from coxless._internal.introspection.kinds import Kind, kind_of
 from coxless._internal.introspection.libraries import is_framework
-from coxless._internal.introspection.variables.kinds import Kind, kind_of
 from coxless._internal.pytorch import loaders
 from coxless._internal.pytorch.loaders import ITERATOR
 from coxless._internal.trees.packing import pack

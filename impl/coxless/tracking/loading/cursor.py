@@ -10,15 +10,16 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
-from coxless._internal.introspection.counting import resumed_batch
 from coxless._internal.introspection.libraries import Without
 from coxless._internal.state.changes import Change, Text
 from coxless._internal.state.dataset_fingerprint import dataset_fingerprint
 from coxless.adapters.datasets import streams_among
 from coxless.errors import StateMismatchError
+from coxless.tracking.extensions import extended
+from coxless.tracking.extensions.callers import Callers
+from coxless.tracking.extensions.data import Contents
 from coxless.tracking.loading import edited, prepared, rereading
 from coxless.tracking.loading.anatomy import Anatomy, datasets_within, is_wrapper
-from coxless.tracking.loading.contents import Contents
 from coxless.tracking.loading.kept_iterators import KeptIterators
 from coxless.tracking.loading.passes import Lasting, Pass, Progress
 from coxless.tracking.loading.readers import warn_of_fallback
@@ -95,7 +96,7 @@ class Cursor:
         self._unsettled: State | None = None
         """A wrapper's copy of `state_dict`, to be taken again when the open pass has been abandoned."""
         self._open: Callable[[], Pass | None] = lambda: None
-        self._contents = Contents(parts, self.left_alone())
+        self._contents = extended(Contents)(parts, self.left_alone())
         self._first_contents = self._contents.state_dict() if parts.is_opaque else None
         self._first_generators = self._own, self._own.get()
         if parts.workers and not getattr(parts.base, "in_order", True):
@@ -346,7 +347,7 @@ class Cursor:
             )
         self._contents.load_state_dict(recorded.get("contents") and state["contents"])
         self._set(state, state)
-        opened.announce = partial(resumed_batch, self, self.consumed, self._warn)
+        opened.announce = partial(extended(Callers)().resumed, self, self.consumed, self._warn)
         return opened
 
     def _read_again(self, state: State, recorded: State) -> tuple[Pass, bool]:

@@ -12,8 +12,9 @@ from typing import Any, NamedTuple
 
 from coxless._internal.trees.checksum import checksum
 from coxless.adapters import datasets
+from coxless.tracking.extensions import extended
+from coxless.tracking.extensions.data import StreamFunctions
 from coxless.tracking.loading.anatomy import unsharded
-from coxless.tracking.loading.contents import watch_without_models
 from coxless.tracking.loading.sources import Generators, State
 from coxless.tracking.loading.tape import digest
 from coxless.tracking.loading.workers import bare
@@ -142,25 +143,16 @@ class Seeker(Reader):
             self._rows = itertools.islice(shard, len(head) // shard.num_processes, None)
 
     def _watch_functions(self) -> None:
-        lost: list[tuple[str, str]] = []
         roots = datasets.functions_of(self._stream) | {"collate_fn": self._collate}
-        try:
-            self._functions = watch_without_models(roots, [*self._own], lambda *words: lost.extend(words[-1]))
-            carrier = self._functions.carrier
-            for path, value in carrier.baseline.objects.items():
-                carrier.note_position(path, value)
-            carrier.uncarried.tell()
-        except RuntimeError as error:  # a thread of the stream has changed a container meanwhile
-            self.report = self.report._replace(obstacle=f"its functions keep state ({error})")
-        if lost:
-            self.report = self.report._replace(obstacle="its functions use `{}`, {}".format(*lost[0]))
+        self._functions = extended(StreamFunctions)(roots, [*self._own])
+        self.report = self.report._replace(obstacle=self._functions.obstacle or self.report.obstacle)
 
     def _look_at_functions(self) -> None:
         if self.report.obstacle or time.monotonic() < self._look_at:
             return
         began = time.thread_time()
-        if changes := self._functions.carrier.baseline.changes():
-            self.report = self.report._replace(obstacle=f"its functions use `{changes[0].path}`, which changes")
+        if path := self._functions.changed():
+            self.report = self.report._replace(obstacle=f"its functions use `{path}`, which changes")
         else:
             self.report = self.report._replace(stateless=self.report.batches)
         if (seconds := time.thread_time() - began) > _CHEAP:

@@ -16,7 +16,7 @@ from typing import Any
 
 import torch
 
-from coxless._internal.introspection.variables.kinds import Kind, kind_of
+from coxless._internal.introspection.kinds import Kind, kind_of
 from coxless._internal.trees.generators import is_generator, of_process, set_state, state_of
 from coxless.adapters.datasets import streams_among
 

@@ -10,7 +10,6 @@ of the dataset, such as the epoch that a shuffling stage counts.
 
 from __future__ import annotations
 
-import ctypes
 import itertools
 import weakref
 from collections import deque
@@ -18,13 +17,13 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 import torch
-from torch import Tensor, nn
 from torch.utils.data import IterableDataset, get_worker_info
 
-from coxless._internal.introspection.variables.attributes import Attributes
 from coxless._internal.pytorch.loaders import EndOfStream, StreamFetcher
 from coxless._internal.trees.packing import pack, unpack
 from coxless.adapters.datasets import Starts
+from coxless.tracking.extensions import extended
+from coxless.tracking.extensions.data import WorkerContents
 from coxless.tracking.loading.anatomy import END, datasets_within
 from coxless.tracking.loading.sources import (
     Generators,
@@ -136,10 +135,7 @@ class _Worker:
 
     def _stamp_ends(self, owners: dict[str, object], first: State | None) -> None:
         """It changes classes of torch, which serve only this loader in this process."""
-        reachable = Attributes(owners, warn=lambda *_: None, alone=False, lasting=True).carrier.baseline.objects
-        lost: list[Any] = []
-        shared = list(filter(_is_the_scripts, reachable.values()))
-        contents = Attributes(owners, left_alone=shared, warn=lambda *words: lost.extend(words[-1]), lasting=True)
+        contents = extended(WorkerContents)(owners)
         if first is not None:
             contents.load_state_dict(first)
         fetcher, end, stamp = StreamFetcher, EndOfStream, State()
@@ -154,7 +150,7 @@ class _Worker:
             except StopIteration:
                 stamp = differing(self._generators.get(), self._unused)
                 stamp[_CONTENTS] = _without_tensors(contents.state_dict())
-                stamp |= {MOVED: lost[0][0]} if lost else {}
+                stamp |= {MOVED: contents.lost} if contents.lost else {}
                 raise
 
         fetcher.fetch = fetch_or_end
@@ -175,15 +171,6 @@ def _tree_of(text: str, raw: list[tuple[Any, list[int], bytes]]) -> Any:
         for dtype, shape, data in raw
     ]
     return unpack(text, tensors)
-
-
-def _is_the_scripts(value: object) -> bool:
-    """Whether the training process has its state: a worker must not write an earlier value into shared memory."""
-    if isinstance(value, Tensor):
-        return bool(value.is_shared())
-    if isinstance(value, nn.Module):
-        return next(value.parameters(), None) is not None
-    return isinstance(value, ctypes._SimpleCData | ctypes.Array) or type(value).__module__.startswith("multiprocessing")
 
 
 def _numbers_in(owners: Mapping[str, object]) -> State:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from types import FrameType
 from typing import Any, NamedTuple, Protocol
 
 from torch.optim import Optimizer
 
-from coxless._internal.introspection.variables.carried import Carried
+from coxless.tracking.extensions.variables import Variables
 from coxless.tracking.loops.feeds import Feed, Opened
 
 Tree = dict[str, Any]
@@ -46,13 +47,21 @@ class Updates(Protocol):
         """An iteration of a training loop is over. steps_before: `steps` at its start."""
 
 
-class HeadEdits(Protocol):
-    """Finds the edits that act through the head of an iteration."""
+class HeadEdits:
+    """Finds the edits that act through the head of an iteration. The base finds none."""
 
-    has_used_later_weights: bool
+    has_used_later_weights = False
+
+    def begin_head(self) -> None:
+        """A resume is about to run a head again."""
+
+    def hook(self, *, is_faithful: bool) -> AbstractContextManager[None]:
+        """Return the context for a framework's hook, which is a head too."""
+        return nullcontext()
 
     def end_head(self, depth: int, restore: Callable[[], None], *, has_skipped: bool) -> None:
         """The head has come to the loop that resumes. restore: loads the variables that it had there."""
+        restore()
 
 
 class Engine(Protocol):
@@ -64,6 +73,8 @@ class Engine(Protocol):
     """The boundaries so far."""
     resized: bool
     """Whether the savepoint to resume had another number of ranks."""
+    restores_variables: bool
+    """False with explicit state."""
     has_later_weights: bool
     """Whether `load_weights` has loaded any."""
 
@@ -81,7 +92,7 @@ class Engine(Protocol):
 
     def carried(
         self, frame: FrameType, place: tuple[int, str], left_alone: Iterable[object], warn: Callable[..., None]
-    ) -> Carried:
+    ) -> Variables:
         """The variables of a loop that begins in this frame. place: its depth, and its name within its body."""
 
     def reached(self, iterations: list[int], *, last: bool) -> bool:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import FrameType
 from typing import Any
 
-from coxless._internal.introspection.frames import instruction, is_generator
+from coxless._internal.introspection.frames import is_generator
 from coxless.tracking.loading.cursor import resumable
 
 
@@ -61,23 +61,34 @@ class Feed:
         self._waiting: Opened | None = None
         """A resumed stream that the script has not asked for yet."""
 
-    def open(self, caller: FrameType, *, lazily: bool) -> Opened:
-        """The caller has called `iter`. lazily: the pass may be skipped or resumed, so start no workers yet."""
+    def open(self, caller: FrameType, *, lazily: bool, is_for: bool | None) -> Opened:
+        """The caller has called `iter`.
+
+        lazily: the pass may be skipped or resumed, so start no workers yet.
+        is_for: a `for` statement takes it. If that is None and a stream does, call `as_stream`.
+        """
         generator = caller if is_generator(caller) else None
         goes_on = generator is not None and generator is self._generator
         self._generator, self._lap = generator, self._lap + 1 if goes_on else 0
         self._batches = self._batches if goes_on else 0
         opened = Opened(by_generator=generator is not None, lap=self._lap, before=self._batches)
         waiting = self._waiting
-        if waiting and waiting.by_generator == opened.by_generator and (generator or instruction(caller) != "GET_ITER"):
+        if waiting and waiting.by_generator == opened.by_generator and (generator or is_for is False):
             if opened.lap < waiting.lap:
                 opened.iterator = iter(())  # the generator counts its epochs again
                 return opened
             opened, self._waiting = waiting, None
-        elif not lazily:
+        elif not (lazily or (waiting and is_for is None and not generator)):
             opened.iterator = self.cursor.begin()
         self._passes += 1
         self._opened = [*(each for each in self._opened if each()), weakref.ref(opened)]
+        return opened
+
+    def as_stream(self, opened: Opened) -> Opened:
+        """Return the resumed stream in place of a pass that has not begun, if one is waiting."""
+        if opened.iterator is None and self._waiting and not self._waiting.by_generator:
+            opened, self._waiting = self._waiting, None
+            self._opened.append(weakref.ref(opened))
         return opened
 
     def next(self, opened: Opened) -> Any:

@@ -19,9 +19,7 @@ from torch.optim import Optimizer, lr_scheduler
 from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils.data import DataLoader
 
-from coxless._internal.introspection.callers import caller, is_called_from, is_carrying
-from coxless._internal.introspection.counting import counting_from
-from coxless._internal.introspection.frames import module_of
+from coxless._internal.introspection.frames import caller, is_called_from, module_of
 from coxless._internal.introspection.heap import instances
 from coxless._internal.patching import replaced
 from coxless._internal.pytorch.compiled import global_hooks_expected, uncompiled_hook
@@ -194,19 +192,20 @@ class Hooks:
         roots, install = set(map(id, things.modules.values())), self._replay.enter_context
 
         def has_later_weights(module: nn.Module) -> bool:
-            return id(module) in roots and (self._savepoints.has_later_weights or id(module) in outlived)
+            is_later = id(module) in roots and (self._savepoints.has_later_weights or id(module) in outlived)
+            return is_later and not self._link.callers.is_carrying()
 
         def warn(text: str) -> None:
             self._savepoints.heads.has_used_later_weights = True
             self._warn(text)
 
         install(warning_of_use(has_later_weights, warn))
-        install(counting_from(self))
+        install(self._link.callers.counting_from(self))
         assert self._savepoints.resumed is not None
         kinds = [kind for loop in self._savepoints.resumed["loops"][-1:] for kind in loop["address"]]
         for feed in self._savepoints.feeds.values():
             if feed.kind in kinds:
-                self._installed.enter_context(counting_from(feed.cursor))
+                self._installed.enter_context(self._link.callers.counting_from(feed.cursor))
 
 
 @contextmanager
@@ -214,7 +213,7 @@ def warning_of_use(has_later_weights: Callable[[nn.Module], bool], warn: Callabl
     """Within the block, warn if such a module is called, copied or saved."""
 
     def used(module: nn.Module, *_: object) -> None:
-        if has_later_weights(module) and not is_carrying():
+        if has_later_weights(module):
             warn(
                 "The script uses, copies or saves its model before the loop that resumes. After a fault that code runs "
                 "again on later weights, so its results can differ from the first time. Move it to where the model is "

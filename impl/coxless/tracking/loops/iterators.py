@@ -9,19 +9,18 @@ from collections.abc import Callable, Iterable, Iterator, Sized
 from contextlib import suppress
 from typing import Any, Generic, TypeVar, cast
 
-from coxless._internal.introspection.callers import (
+from coxless._internal.introspection.frames import (
     caller,
-    counting_wrapper,
-    enumerates_around,
-    forwarding_iterator,
-    frames_between,
-    is_for_statement,
+    is_next_method,
     is_renewing,
-    loops_at_once,
+    line_of,
+    loop_frame,
+    module_of,
 )
-from coxless._internal.introspection.counting import count_of, count_on, resumed_batch
-from coxless._internal.introspection.frames import code_of, is_next_method, line_of, loop_frame, module_of
+from coxless._internal.introspection.wrappers import counting_wrapper, may_count
 from coxless._internal.patching import replaced
+from coxless.tracking.extensions import extended
+from coxless.tracking.extensions.callers import Callers
 from coxless.tracking.loops.feeds import Feed
 from coxless.tracking.loops.loops import RANGE, Loop, Loops
 from coxless.tracking.loops.position import Replay
@@ -35,6 +34,10 @@ _CYCLES = (
     "The iterator at %s begins a tracked loader anew and then works on its batch, which cannot resume in later epochs. "
     "Return that batch at once, or use a generator: `while True: yield from loader`."
 )
+_ENUMERATES = (
+    "the enumerate() at %s would count from 0 after a fault, since --state explicit leaves the builtins alone: write "
+    "state.enumerate()"
+)
 
 
 class Link:
@@ -43,10 +46,11 @@ class Link:
     def __init__(self, loops: Loops) -> None:
         self._loops: Loops | None = loops
         self._owner = os.getpid(), threading.get_ident()
+        self.callers = extended(Callers)()
+        self.skipped_items = 0
+        """What the loop that has resumed last had given before, for `State.enumerate`."""
         self.wrappers: dict[str, str | None] = {}
         """What `counting_wrapper` has found, by site."""
-        self.counts_batches: set[tuple[object, ...]] = set()
-        """The sites, with the code between each and its loader, at which `enumerate` counts the loader's batches."""
         self.skipped_passes, self.is_cycling = 0, False
         """See `Pass._after_skipped_passes`."""
 
@@ -131,7 +135,8 @@ class _Counting:
                 raise _spanning()
             self._within = loops.stack[-1], loops.stack[-1].iterations
             return
-        if not is_for_statement(frame):
+        self._refuse_enumerate(line_of(frame))
+        if not self._link.callers.can_resume_range(frame):
             raise RuntimeError(
                 f"{line_of(frame)} takes from a tracked loop in a comprehension, or with "
                 "next() or list(), which cannot resume: write a for statement"
@@ -148,6 +153,13 @@ class _Counting:
         else:
             loops.advance(loop, self._place)
 
+    def _refuse_enumerate(self, where: str) -> None:
+        link = self._link
+        if not link.callers.resumes_enumerate and where not in link.wrappers:
+            if counting_wrapper(self, lambda kind: kind is enumerate):
+                raise RuntimeError(_ENUMERATES % where)
+            link.wrappers[where] = None
+
     def _skip_to(self, place: int, loops: Loops) -> None:
         """By number, not by count: the script may take the start from a file that it has saved since."""
         skipped, self._place = (place - self._place) // self._step, place
@@ -157,7 +169,8 @@ class _Counting:
             self._iterator = itertools.count(place, self._step)
         else:
             next(itertools.islice(self._iterator, skipped, skipped), None)
-        resumed_batch(self, skipped, loops.warn)
+        self._link.skipped_items = skipped
+        self._link.callers.resumed(self, skipped, loops.warn)
 
     def __del__(self) -> None:
         if self._loop is not None and (loops := self._link.get()) is not None:
@@ -179,7 +192,11 @@ class Pass:
         self._loop: Loop | None = None
         frame = caller()
         # A pass draws from the generators when it begins. If a `for` statement follows at once, nothing comes between.
-        self._opened = feed.open(frame, lazily=loops.replays and loops_at_once(frame))
+        lazily, self._is_for = loops.replays and link.callers.loops_at_once(frame), link.callers.begins_for(frame)
+        self._opened = feed.open(frame, lazily=lazily, is_for=self._is_for)
+        self._opened_at = None if feed.cursor.is_direct else line_of(loop_frame())
+        self._no_boundary_at: int | None = None
+        """The length of the pass, if it cannot resume at its end."""
         self._handed_on = self._opened.by_generator and module_of(frame).partition(".")[0] != "tqdm"
         self._handed_on |= is_next_method(frame)
         self._is_skipped = False
@@ -232,7 +249,7 @@ class Pass:
         link, skipped = self._link, None
         link.skipped_passes += 1
         if not link.is_cycling and is_renewing():
-            if (iterator := forwarding_iterator()) is None:
+            if (iterator := link.callers.forwarding_iterator()) is None:
                 raise RuntimeError(_CYCLES % line_of(caller()))
             with replaced(link, "is_cycling", True):
                 while skipped != link.skipped_passes:
@@ -243,7 +260,10 @@ class Pass:
 
     def _begin(self, loops: Loops) -> None:
         frame, feed, opened, self._loop, self._is_skipped = loop_frame(), self._feed, self._opened, None, False
-        if not (loops.can_begin(frame) and is_for_statement(frame)):
+        callers = self._link.callers
+        if not (loops.can_begin(frame) and callers.is_loop(frame, None if opened.consumed else self._opened_at)):
+            if self._is_for is None:
+                self._opened = feed.as_stream(opened)
             self._stream(loops)
             return
         self._from_start = opened.consumed == 0
@@ -252,31 +272,28 @@ class Pass:
         if self._is_skipped:
             return
         self._loop = loop
-        if feed.has_trained and is_renewing() and forwarding_iterator() is None:
+        if not loops.can_resume_at_end:
+            self._no_boundary_at = feed.cursor.batches()["length"]
+        if feed.has_trained and is_renewing() and callers.forwarding_iterator() is None:
             loops.warn(_CYCLES, line_of(caller()))
         if loop.replay is Replay.RESUME:
             loops.resume(loop, (feed, opened))
+            self._link.skipped_items = opened.before + opened.consumed
             if opened.counts:
-                count_on(opened.counts, self)
+                callers.count_on(opened.counts, self)
             elif opened.before:  # an `enumerate` around a generator has counted its earlier passes, too
-                resumed_batch(self, opened.before + opened.consumed, loops.warn)
+                callers.resumed(self, opened.before + opened.consumed, loops.warn)
 
     def _counts(self) -> list[int]:
         """A wrapper may hold batches back, drop them or join them. To keep an `enumerate` would keep the pass open."""
         assert self._loop is not None
-        site = self._loop.where, *map(code_of, frames_between())
-        if site in self._link.counts_batches:
-            return []
-        found = enumerates_around(self)
-        if all(is_plain for _, is_plain in found):
-            self._link.counts_batches.add(site)
-        return [count_of(counter) for counter, _ in found]
+        return self._link.callers.counts(self, self._loop.where)
 
     def _stream(self, loops: Loops) -> None:
         count, before, self._savepoints = loops.savepoints.count, self._savepoints, loops.savepoints.count
         if before is None or before == count:
             return
-        if not self._feed.streams and counting_wrapper(self) == "cycle":
+        if not self._feed.streams and counting_wrapper(self, may_count) == "cycle":
             raise TypeError(
                 "itertools.cycle keeps the batches of a loader where no savepoint can hold them. Use a generator: "
                 "`while True: yield from loader`"
@@ -287,15 +304,18 @@ class Pass:
         """Whether the `for` statement would go on in the right place if this pass did."""
         assert self._loop is not None
         where, wrappers = self._loop.where, self._link.wrappers
+        resumes_enumerate = self._link.callers.resumes_enumerate
         if where not in wrappers:
-            wrappers[where] = counting_wrapper(self)
+            wrappers[where] = counting_wrapper(
+                self, lambda kind: may_count(kind) or (kind is enumerate and not resumes_enumerate)
+            )
         if wrappers[where] is not None:
             loops.warn(
                 "The loop at %s takes its batches through %s(), which would count from 0 after a fault. So it has no "
-                "savepoints, and is made again from its start. Use enumerate() and break.",
-                *(where, wrappers[where]),
+                "savepoints, and is made again from its start. Use %s.",
+                *(where, wrappers[where], "enumerate() and break" if resumes_enumerate else "state.enumerate()"),
             )
-        return self._from_start and wrappers[where] is None
+        return self._from_start and wrappers[where] is None and self._opened.consumed != self._no_boundary_at
 
     def __del__(self) -> None:
         if self._loop is not None and (loops := self._link.get()) is not None:

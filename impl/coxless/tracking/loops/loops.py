@@ -12,10 +12,9 @@ from functools import partial
 from types import FrameType
 from typing import Any
 
-from coxless._internal.introspection.callers import site_of
-from coxless._internal.introspection.frames import line_of, statement_of
-from coxless._internal.introspection.variables.carried import Carried
+from coxless._internal.introspection.frames import line_of, site_of, statement_of
 from coxless.errors import StateMismatchError
+from coxless.tracking.extensions.variables import Variables
 from coxless.tracking.loops.engine import Engine, Tree, moment_of, opening_of
 from coxless.tracking.loops.feeds import Feed, Opened
 from coxless.tracking.loops.position import Address, Body, Replay, replay_of, with_parts, without_parts
@@ -38,7 +37,7 @@ class Loop:
     steps_at_start: int
     steps_before: int
     """`Gradients.steps` at the start of this iteration."""
-    carried: Carried | None = None
+    carried: Variables | None = None
     """None within an iteration that cannot be replayed."""
     replay: Replay | None = None
     iterations: int = 0
@@ -64,7 +63,7 @@ class Loops:
         """What the loops' variables need not carry."""
         self._function = Loop({}, (0, 0), "", False, 0, 0)
         self.stack: list[Loop] = []
-        self._outermost: list[Carried] = []
+        self._outermost: list[Variables] = []
         """Of the loops that lie within no other. They have seen all that may outlive the function."""
         self.steps_at_savepoint = 0
         self.resumed_training = False
@@ -80,6 +79,14 @@ class Loops:
     def replays(self) -> bool:
         """Whether the script is still on its way to the resume point."""
         return self.savepoints.resumed is not None
+
+    @property
+    def can_resume_at_end(self) -> bool:
+        """Whether the end of the innermost loop is a boundary.
+
+        After a resume there, the code behind the loop would miss the variables of its last iteration, such as `loss`.
+        """
+        return self.savepoints.restores_variables or len(self.stack) == 1
 
     @property
     def _steps(self) -> int:
@@ -206,7 +213,8 @@ class Loops:
         loop.can_replay = loop.carried is not None and (loop.nests or loop.iterations < _OPENINGS)
         loop.place, loop.steps_before = place, self._steps
         loop.iterations += 1
-        due = not gradients.pending and self._reached(last=last and len(self.stack) == 1)
+        can_save = not gradients.pending and (not last or self.can_resume_at_end)
+        due = can_save and self._reached(last=last and len(self.stack) == 1)
         if not (due or loop.can_replay):
             loop.body = Body()
             return

@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 from torch.utils.data import DataLoader
 
 from coxless._internal.state.values import Values
+from coxless.tracking.loops.enumerated import Enumerated
 from coxless.tracking.loops.iterators import Counted, Endless, Link
 from coxless.tracking.state.things import Things, is_thing
 
@@ -59,6 +60,13 @@ class State:
                 "state.iterate is given a DataLoader: name it in coxless.track(), and loop over it as it is"
             )
         return Counted(self._link, items)
+
+    def enumerate(self, items: Iterable[T], start: int = 0) -> Enumerated[T]:
+        """As the builtin, for a `for` statement over a tracked loader or a loop of this state, or a bar around one.
+
+        The numbers go on after a resume. With `--state explicit`, those of the builtin do not.
+        """
+        return Enumerated(self._link, items, operator.index(start))
 
     def __getattr__(self, name: str) -> Any:
         if not hasattr(State, name):

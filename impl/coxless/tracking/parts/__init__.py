@@ -2,8 +2,6 @@
 
 part.py       the interface, with the phases in their order. Start here
 tracked.py    the objects that the script has named
-variables.py  what the loops change besides
-timers.py     the script's readings of a clock, and its time limits
 
 `resizing.loaders` and `resumes` have further parts.
 """

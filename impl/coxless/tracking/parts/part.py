@@ -3,12 +3,11 @@
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from types import FrameType
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
-from coxless._internal.introspection.places import Place
-from coxless._internal.introspection.variables.carrier import Carrier
 from coxless._internal.state.changes import Change
 from coxless.savepoints.client import SHARED
+from coxless.tracking.extensions.variables import Variables
 from coxless.tracking.loops.engine import Moment, Tree
 from coxless.tracking.loops.feeds import Feed, Opened
 from coxless.tracking.resizing.old_ranks import OldRanks
@@ -34,11 +33,19 @@ class LoopStart(NamedTuple):
 
     depth: int
     name: str
-    carrier: Carrier
+    variables: Variables
     frame: FrameType | None
     """None for the loop of a framework."""
-    left_alone: list[object]
-    """The objects that the carrier leaves to the other parts."""
+    constants: Callable[[], dict[str, str]] = dict
+    """Gives the numbers that the loop can read, by name, as a message prints them."""
+
+
+class Place(Protocol):
+    """A variable, an attribute or an entry."""
+
+    @property
+    def path(self) -> str:
+        """Its name, which is the same in each start."""
 
 
 @dataclass

@@ -2,9 +2,8 @@
 
 from collections.abc import Callable
 
-from coxless._internal.introspection.restored import Restored
-from coxless._internal.introspection.variables.in_place import Reference
-from coxless._internal.pytorch.private import LAST_RATES, mark_stepped
+from coxless._internal.garbage import Reference
+from coxless._internal.pytorch.private import mark_stepped
 from coxless.savepoints.client import Client
 from coxless.tracking.loops.engine import OTHER_HOOKS, Moment
 from coxless.tracking.parts.part import Draft, LoopStart, Part, Resume
@@ -38,7 +37,7 @@ class ModelPart(Part):
     def begin_loop(self, loop: LoopStart, resume: Resume | None) -> None:
         """Name the wrappers of libraries that the script has not tracked."""
         if not loop.depth:
-            self._things.adapters.warn_of_untracked(loop.carrier.baseline.modules)
+            self._things.adapters.warn_of_untracked(loop.variables.modules())
 
     def preload(self, resume: Resume) -> None:
         """Leave out the parameters and groups that the script has yet to make."""
@@ -79,34 +78,21 @@ class ModelPart(Part):
 class ObjectsPart(Part):
     """The named values, the metrics, and the objects with a `state_dict`."""
 
-    def __init__(
-        self,
-        things: Things,
-        objects: Objects,
-        settings: Settings,
-        restored: Restored,
-        built: Moment,
-        warn: Callable[..., None],
-    ) -> None:
+    def __init__(self, things: Things, objects: Objects, settings: Settings, built: Moment) -> None:
         self._things, self._objects, self._settings = things, objects, settings
-        self._restored, self._warn = restored, warn
         self._built = built._replace(large={})
         self.stale: list[Callable[[], object]] = []
         """Weak references to the objects that `rewind` could not put back."""
 
     def save(self, draft: Draft) -> None:
-        """Add the states, and checksums of the attributes that they should restore."""
-        draft.own.update(objects=draft.moment.objects, checksums=self._restored.state_dict())
+        """Add the states."""
+        draft.own.update(objects=draft.moment.objects)
         draft.own["optimizer entries"] = self._optimizer_entries()
         draft.shared["objects"] = draft.moment.large
 
     def load(self, resume: Resume) -> None:
         """Restore the values and the small objects."""
         self._objects.load(resume.own["objects"])
-
-    def attach(self, resume: Resume | None) -> None:
-        """Find the attributes that each `load_state_dict` restores."""
-        self._restored.find()
 
     def restore(self, resume: Resume) -> None:
         """Restore the large objects too."""
@@ -134,11 +120,6 @@ class ObjectsPart(Part):
                 resume.context.lost = f"`{name}` has a state for {now} parameters, and had one for {then}. Track it."
         if not resume.resized and (name := self._objects.unrestored(resume.own["objects"], resume.shared["objects"])):
             resume.context.lost = f"the state_dict of `{name}` is not the one that its load_state_dict has got."
-        saved = resume.own.get("checksums", {})
-        if resume.context.is_edited:  # the rates that a scheduler remembers follow an edit
-            saved = {path: each for path, each in saved.items() if not path.endswith(LAST_RATES)}
-        if not resume.resized and (lost := self._restored.check(saved, self._warn)):
-            resume.context.suspect(f"load_state_dict has not restored {lost}.")
 
     def rewind(self) -> None:
         """Put back the schedulers and the small objects."""
@@ -188,7 +169,7 @@ class GeneratorsPart(Part):
     def begin_loop(self, loop: LoopStart, resume: Resume | None) -> None:
         """Give a new rank streams of its own."""
         own, old = (resume.own, resume.old) if resume else (None, None)
-        self._streams.begin(loop.carrier.baseline.objects, own, old, self._client.rank, self._client.size)
+        self._streams.begin(loop.variables.reached(), own, old, self._client.rank, self._client.size)
 
     def settle(self, resume: Resume) -> None:
         """Restore them only now, since the other parts may have drawn."""

@@ -5,7 +5,7 @@ tensors have one owner, hardly a byte is read.
 """
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
 from coxless.errors import StateMismatchError
@@ -57,7 +57,7 @@ def of_script(tree: Tree) -> dict[str, list[Any]]:
     entries = [
         *(item for each in variables(own) for kind in ("variables", "changes") for item in each[kind].items()),
         *((f"state.{name}", each) for name, each in objects["values"].items() if each is not None),
-        *((path, each) for (_, _, path), each in tree[SHARED]["in place"].items() if not _is_shard(each)),
+        *((path, each) for (_, _, path), each in tree[SHARED].get("in place", {}).items() if not _is_shard(each)),
         *(objects["others"] | tree[SHARED]["objects"]).items(),
     ]
     found = defaultdict(list)
@@ -99,3 +99,13 @@ def listed(names: Iterable[str]) -> str:
     return ", ".join(
         ", ".join(each) if len(each) < 4 else f"{each[0]} and {len(each) - 1} like it" for each in alike.values()
     )
+
+
+_SHOWN = 10
+
+
+def changes(before: Mapping[str, str], now: Mapping[str, str]) -> str:
+    """Those of two results of `constants` that differ, for a message; "" if none does."""
+    names = sorted(name for name, value in now.items() if before.get(name, value) != value)
+    told = ", ".join(f"`{name}` (was {before[name]}, is {now[name]})" for name in names[:_SHOWN])
+    return told + f" and {len(names) - _SHOWN} more" * (len(names) > _SHOWN)

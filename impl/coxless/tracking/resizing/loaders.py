@@ -2,9 +2,10 @@
 
 from collections.abc import Callable
 
-from coxless._internal.introspection.lengths import Lengths
 from coxless.errors import StateMismatchError
 from coxless.savepoints.client import Client
+from coxless.tracking.extensions import extended
+from coxless.tracking.extensions.variables import Lengths
 from coxless.tracking.loading.anatomy import Anatomy
 from coxless.tracking.loading.resplit import data_parallel_place
 from coxless.tracking.loops.engine import Tree, own_pass
@@ -39,7 +40,7 @@ class Loaders(Part):
             feed.cursor.weighted = True
         if client.size < client.full_size and not (client.resume or client.rank):
             warn(_BEGUN_WITH_FEWER, client.size, client.full_size)
-        self._lengths = Lengths(things.loaders, things.schedulers)
+        self._lengths = extended(Lengths)(things.loaders, things.schedulers)
         self._unweight: Callable[[], None] = lambda: None
         self._consumed: dict[str, int] = {}
         self._resumed_at: dict[str, int] = {}

@@ -7,7 +7,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from coxless._internal.introspection.constants import changes
 from coxless._internal.pytorch.dtensors import is_dtensor, local
 from coxless._internal.trees.mapping import mapped
 from coxless.errors import StateMismatchError
@@ -16,6 +15,7 @@ from coxless.savepoints.client import SHARED
 from coxless.savepoints.slots import Stored
 from coxless.tracking.loops.engine import Tree
 from coxless.tracking.resizing import differences
+from coxless.tracking.resizing.differences import changes
 from coxless.tracking.resizing.old_ranks import OldRanks, Unread, moments, variables
 from coxless.tracking.resizing.resharding import Resharding, whole_shape
 from coxless.tracking.state.parameters import Parameters
@@ -158,7 +158,7 @@ class Resized:
         for by_parameter in (shared["parameters"], shared["gradients"], *shared["optimizers"].values()):
             for name, each in by_parameter.items():
                 mapped(each, functools.partial(read, like=pairs.get(name)), Unread)
-        self._in_place, shared["in place"] = shared["in place"], {}  # see `fit_variables`
+        self._in_place, shared["in place"] = shared.get("in place", {}), {}  # see `fit_variables`
         return trees.completed(mapped(self._tree, read, Unread))
 
     def fit_variables(

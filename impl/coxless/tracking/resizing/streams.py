@@ -9,8 +9,7 @@ import numpy as np
 import torch
 import xxhash
 
-from coxless._internal.introspection.variables import numbers
-from coxless._internal.trees import generators
+from coxless._internal.trees import generators, numbers
 from coxless._internal.trees.generators import is_generator, state_of
 from coxless._internal.trees.mapping import mapped
 from coxless.tracking.loading.sources import Generators

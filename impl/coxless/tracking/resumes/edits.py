@@ -12,13 +12,12 @@ from typing import Any
 
 from torch.optim.lr_scheduler import LRScheduler
 
-from coxless._internal.introspection.constants import constants
-from coxless._internal.introspection.places import OPAQUE, plain
-from coxless._internal.introspection.timers import clock_of
 from coxless._internal.pytorch.dtensors import local
 from coxless._internal.state import hyperparameters
 from coxless._internal.state.changes import UNKNOWN, Change, Text, applied, compare, listed, noteworthy, table
+from coxless._internal.state.clocks import clock_of
 from coxless._internal.state.hyperparameters import Path, assigned, leaves, name_of
+from coxless._internal.state.plain import OPAQUE, plain
 from coxless._internal.state.schedules import by_optimizer, unwrapped
 from coxless._internal.trees.pieces import content_key
 from coxless.errors import StateMismatchError
@@ -68,8 +67,10 @@ class Edits(Part):
         settings: Settings,
         built: Moment,
         warn: Callable[..., None],
+        bound_numbers: Callable[[object], dict[str, Any]],
     ) -> None:
-        """built: the small state before anything is restored."""
+        """built: the small state before anything is restored. bound_numbers: that of the `Layer`."""
+        self._bound_numbers = bound_numbers
         self._client, self._things, self._tensors, self._settings, self._warn = client, things, tensors, settings, warn
         small = {name: each for name, each in built.objects["own"]["others"].items() if each is not None}
         self._wrapped = [name for name in small if isinstance(unwrapped(things.others.get(name)), LRScheduler)]
@@ -169,7 +170,7 @@ class Edits(Part):
         short = {name: plain(each) for name, each in self._tensors.dense_buffers(persistent=True).items()}
         built["short buffers"] = {name: each for name, each in short.items() if each is not OPAQUE}
         built |= self._settings.flags() | {"groups": groups, "assigned": late, "buffers": buffers}
-        built["lambdas"] = lambdas.numbers(self._schedulers, self._client.began)
+        built["lambdas"] = lambdas.numbers(self._schedulers, self._client.began, self._bound_numbers)
         if resume is None or not self._then:
             return
         states = [(each, each["objects"]["own"]["others"]) for each in moments(resume.own)]
@@ -260,7 +261,7 @@ class Edits(Part):
     def begin_loop(self, loop: LoopStart, resume: Resume | None) -> None:
         """Note the numbers that the first loop can read."""
         if self._constants is None and loop.frame is not None:
-            read = partial(constants, loop.frame, loop.carrier.objects, loop.left_alone, self._client.began)
+            read = loop.constants
             self._constants, self._read_constants = read(), read if resume else None
 
     def settle(self, resume: Resume) -> None:
@@ -268,7 +269,7 @@ class Edits(Part):
         if resume.context.is_edited:  # a `load_state_dict` of the optimizer's own has put back the old ones
             self._settings.load_groups(resume.own["settings"])
         for name, now in self._built["lambdas"].items() if self._applies else ():
-            restored = lambdas.numbers(self._schedulers, self._client.began)[name]
+            restored = lambdas.numbers(self._schedulers, self._client.began, self._bound_numbers)[name]
             then = self._then.get("lambdas", {}).get(name, {})
             resume.context.changes += [each for each in _observed(then, now, restored) if each.applies]
             # The attributes of a callable object are in the `state_dict`, and have their rows already.

@@ -10,13 +10,14 @@ import xxhash
 from torch import Tensor
 from torch.optim import Optimizer
 
-from coxless._internal.introspection.libraries import loop_targets
-from coxless._internal.introspection.variables.snapshot import storage_of
 from coxless._internal.pytorch.dtensors import local
 from coxless._internal.pytorch.private import sparse_parts, tree_leaves, without_wrappers
 from coxless._internal.trees import generators
+from coxless._internal.trees.bits import storage_of
 from coxless._internal.trees.checksum import checksum
 from coxless.savepoints.messages import Result
+from coxless.tracking.extensions import extended
+from coxless.tracking.extensions.callers import Callers
 from coxless.tracking.state.parameters import parameters_of
 from coxless.tracking.state.subclasses import taken_apart
 from coxless.tracking.state.things import optimizers_within
@@ -107,7 +108,7 @@ def of_update(name: str, optimizer: Optimizer, names: Mapping[int, str], numbers
         for key, value in group.items()
         if _is_number(value)
     }
-    counters = {name: value for name, value in loop_targets().items() if type(value) is int}
+    counters = {name: value for name, value in extended(Callers)().loop_variables().items() if type(value) is int}
     return {
         "counters": {f"the number of the batch from {name!r}": each for name, each in numbers.items()}
         | {f"the loop variable `{name}`": each for name, each in counters.items()},

@@ -1,18 +1,19 @@
 """Edits of a `LambdaLR`, whose schedule lies in functions that no `state_dict` holds."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from torch import Tensor
 from torch.optim.lr_scheduler import LambdaLR
 
-from coxless._internal.introspection.constants import bound_numbers
-from coxless._internal.introspection.timers import clock_of
 from coxless._internal.pytorch.private import LAST_RATES
+from coxless._internal.state.clocks import clock_of
 from coxless._internal.state.schedules import unwrapped
 
 
-def numbers(schedulers: Mapping[str, Any], since: float) -> dict[str, dict[str, Any]]:
+def numbers(
+    schedulers: Mapping[str, Any], since: float, bound_numbers: Callable[[object], dict[str, Any]]
+) -> dict[str, dict[str, Any]]:
     """Return the numbers of each such scheduler's functions. since: as for `clock_of`."""
     return {
         name: {

@@ -6,7 +6,7 @@ from typing import Any
 
 from torch import Tensor
 
-from coxless._internal.introspection.variables.kinds import fields, set_field
+from coxless._internal.introspection.kinds import fields, set_field
 from coxless._internal.trees import generators
 
 

@@ -9,10 +9,10 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from coxless._internal.introspection.variables.snapshot import storage_of
 from coxless._internal.pytorch.dtensors import is_dtensor, local
 from coxless._internal.pytorch.private import buffers_of, non_persistent_buffers_of, own_parameters_of
 from coxless._internal.state.buffers import put_buffer
+from coxless._internal.trees.bits import storage_of
 from coxless._internal.trees.mapping import mapped, mapped_with_paths
 from coxless._internal.trees.pieces import same_bits
 from coxless.errors import StateMismatchError

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Generator
 from typing import Any
 
-from coxless._internal.introspection.frames import is_unwinding
+from coxless._internal.introspection.bytecode import is_unwinding
 from coxless.errors import (
     CollectiveError,
     CoxlessError,

@@ -4,7 +4,7 @@ import sys
 from collections.abc import Callable, Generator, Iterator
 from typing import TypeVar
 
-from coxless._internal.introspection.frames import is_unwinding
+from coxless._internal.introspection.bytecode import is_unwinding
 
 T = TypeVar("T")
 

@@ -4,8 +4,9 @@ import sys
 
 import pytest
 
-from coxless._internal.introspection.constants import bound_numbers, changes, constants
-from coxless._internal.introspection.variables.carried import Carried
+from coxless.inference.script.constants import bound_numbers, constants
+from coxless.inference.variables.carried import Carried
+from coxless.tracking.resizing.differences import changes
 
 SCRIPT = """
 import argparse, time

@@ -13,11 +13,11 @@ import torch
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 from coxless.errors import CoxlessError
+from coxless.inference.parts.inputs import differs, digest
 from coxless.savepoints.launcher.fingerprints import Fingerprints
 from coxless.savepoints.messages import Result
 from coxless.tracking.resumes import fingerprint
 from coxless.tracking.resumes.check import Context, verdict
-from coxless.tracking.resumes.inputs import differs, digest
 from tests.impl.tracking.tracked.kit import _visits, calm, disturbed, loss_of, outcome, parts, untracked, update
 from tests.tiers.older_torch.marks import needs_elastic
 

@@ -16,7 +16,7 @@ from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict, se
 from torch.optim import lr_scheduler
 from torch.utils.data._utils import signal_handling
 
-from coxless.tracking.resumes.deletions import Deletions
+from coxless.inference.parts.deletions import Deletions
 from coxless.tracking.signals import Signals
 from tests.impl.tracking.tracked.kit import _visits, calm, disturbed, network, outcome, parts, seed, untracked, update
 from tests.tiers.older_torch.marks import needs_elastic

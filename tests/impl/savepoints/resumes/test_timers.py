@@ -7,7 +7,8 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from coxless._internal.introspection import timers
+from coxless._internal.state import clocks as readings
+from coxless.inference.script import timers
 from tests.impl.tracking.tracked.kit import calm, disturbed
 from tests.tiers.older_torch.marks import needs_elastic
 
@@ -24,14 +25,14 @@ class Clocks:
         return self.wall - self.boot
 
     def read(self):
-        return {timers.WALL: self.wall, timers.MONOTONIC: self.wall - self.boot}
+        return {readings.WALL: self.wall, readings.MONOTONIC: self.wall - self.boot}
 
 
 @pytest.fixture
 def clocks(monkeypatch):
-    made, clock_of = Clocks(), timers.clock_of
-    monkeypatch.setattr(timers, "read_clocks", made.read)
-    monkeypatch.setattr(timers, "clock_of", lambda value, _: clock_of(value, 4e9))
+    made, clock_of = Clocks(), readings.clock_of
+    monkeypatch.setattr(readings, "read_clocks", made.read)
+    monkeypatch.setattr(readings, "clock_of", lambda value, _: clock_of(value, 4e9))
     return made
 
 

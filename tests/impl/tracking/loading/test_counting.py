@@ -7,7 +7,7 @@ import pytest
 from torch.utils.data import DataLoader
 from tqdm import tqdm
 
-from coxless._internal.introspection.counting import counting_from
+from coxless.inference.script.counting import counting_from
 from tests.impl.tracking.loading import scripts as s
 
 BUILTIN = enumerate

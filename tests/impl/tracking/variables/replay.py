@@ -1,8 +1,8 @@
 """Tracked loops in one process, with nothing to save but their variables."""
 
 from coxless._internal.introspection.frames import loop_frame
-from coxless._internal.introspection.variables.carried import Carried
 from coxless._internal.trees.packing import pack, unpack
+from coxless.inference.variables.carried import Carried
 
 
 class Fault(BaseException):

@@ -18,12 +18,12 @@ import torch
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from coxless._internal.introspection.variables import baseline
-from coxless._internal.introspection.variables.attributes import Attributes
-from coxless._internal.introspection.variables.bulk import batches, copies, memory
-from coxless._internal.introspection.variables.bulk.graph import Graph, Known
 from coxless._internal.pytorch.tensor_impls import impl_layout
 from coxless._internal.trees.packing import pack, unpack
+from coxless.inference.variables import baseline
+from coxless.inference.variables.attributes import Attributes
+from coxless.inference.variables.bulk import batches, copies, memory
+from coxless.inference.variables.bulk.graph import Graph, Known
 from tests.fuzz.reach import reached, reaches
 
 

@@ -9,9 +9,10 @@ import pytest
 import torch
 from torch import nn
 
-from coxless._internal.introspection.callers import loops_at_once
-from coxless._internal.introspection.frames import caller_of, can_resume, loop_frame
+from coxless._internal.introspection.frames import caller_of, loop_frame
 from coxless._internal.trees.packing import pack
+from coxless.inference.script.callers import InferredCallers
+from coxless.inference.script.frame_variables import can_resume
 from coxless.training.state.transfer import digest_of
 from tests.impl.tracking.variables.replay import Entry, Fault, Plain, failed
 
@@ -189,7 +190,7 @@ def test_a_look_at_the_stack_keeps_no_variable_of_the_script_alive():
 
     class Loader:
         def __iter__(self):
-            return iter([loops_at_once(caller_of())])
+            return iter([InferredCallers().loops_at_once(caller_of())])
 
     def script():
         variable = Loader()

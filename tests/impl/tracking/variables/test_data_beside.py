@@ -8,11 +8,11 @@ import pytest
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from coxless._internal.introspection.variables import in_place
-from coxless._internal.introspection.variables.attributes import Attributes
-from coxless._internal.introspection.variables.costs import Costs
+from coxless.inference.parts.variables import VariablesPart
+from coxless.inference.variables import in_place
+from coxless.inference.variables.attributes import Attributes
+from coxless.inference.variables.costs import Costs
 from coxless.tracking.parts.part import LoopStart
-from coxless.tracking.parts.variables import VariablesPart
 from coxless.tracking.resumes.fingerprint import of_state
 from tests.impl.savepoints.resumes.conftest import launch  # noqa: F401
 from tests.impl.savepoints.resumes.tables import rows
@@ -34,7 +34,7 @@ def test_a_tensor_is_copied_only_if_its_changes_may_have_to_be_taken_back(reente
     table = torch.zeros(1000)
     with Copies() as copies:
         attributes = Attributes({"table": table}, alone=False)
-        VariablesPart(reenters=reenters).begin_loop(LoopStart(0, "", attributes.carrier, None, []), resume)
+        VariablesPart(reenters=reenters).begin_loop(LoopStart(0, "", attributes, None), resume)
     unchanged = attributes.state_dict()
     table += 1
     attributes.load_state_dict(unchanged)

@@ -4,9 +4,9 @@ import sys
 
 import pytest
 
-from coxless._internal.introspection.frames import read, returns_result, stack, write
-from coxless._internal.introspection.libraries import loop_targets
-from coxless._internal.introspection.sites import Site
+from coxless._internal.introspection.frames import stack
+from coxless.inference.script.frame_variables import loop_targets, read, returns_result, write
+from coxless.inference.script.sites import InferredSite
 
 
 @pytest.mark.parametrize(
@@ -84,7 +84,7 @@ def test_a_training_in_a_comprehension_resumes_its_checkpoint_of_0_4_0_and_warns
     released, matches = labels[min(sys.version_info.minor, max(labels))], []
 
     def train():
-        site = Site.here()
+        site = InferredSite.here()
         matches.append(site._replace(calls=[]).is_at(site._replace(label=released).address))
         matches.append(site._replace(calls=[]).is_at(site._replace(label="seed=7, fold=0").address))
 

@@ -23,10 +23,10 @@ from torch import nn
 from torch.utils.weak import WeakTensorKeyDictionary
 
 from coxless._internal.introspection.libraries import Without
-from coxless._internal.introspection.variables import checksums
-from coxless._internal.introspection.variables.attributes import Attributes
 from coxless._internal.pytorch.switches import switches
 from coxless._internal.trees.packing import pack, unpack
+from coxless.inference.variables import checksums
+from coxless.inference.variables.attributes import Attributes
 from coxless.tracking import session
 from tests.impl.tracking.variables.replay import Entry, Plain, failed
 from tests.impl.tracking.variables.test_carried import assert_resumes

@@ -5,7 +5,7 @@ import gc
 import numpy as np
 import pytest
 
-from coxless._internal.introspection.variables.bulk import memory
+from coxless.inference.variables.bulk import memory
 
 
 def test_types_lengths_and_items_are_those_that_python_gives():

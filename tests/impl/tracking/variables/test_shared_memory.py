@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from coxless._internal.introspection.variables.watched import LARGE_BYTES, Watched
+from coxless.inference.variables.watched import LARGE_BYTES, Watched
 
 CHANGES = {
     "a write": lambda data: data.add_(1),

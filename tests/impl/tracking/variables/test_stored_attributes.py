@@ -1,4 +1,4 @@
-from coxless._internal.introspection.liveness import stored_in
+from coxless._internal.introspection.bytecode import stored_in
 
 
 def test_assigned_and_deleted_attributes_are_found_also_beyond_256_names():

@@ -13,8 +13,8 @@ import torch
 import torch.distributed as dist
 
 import coxless
-from coxless._internal.introspection.inputs import Inputs
 from coxless._internal.trees import generators
+from coxless.inference.script.inputs import Inputs
 from coxless.reentry import decorator, devices
 from coxless.reentry.unwinding import Reenter
 from tests.impl.savepoints.front_ends.reentry import counter

@@ -1,0 +1,10 @@
+"""Infers the state that a script has not named. `--state explicit` runs without this package.
+
+plugin.py    what it plugs into `tracking/extensions`. Start here
+layer.py     adds its parts to the engine
+parts/       those parts
+variables/   finds, saves and restores what a loop changes
+script/      reads the script's source, bytecode and frames
+data.py      the state within loaders and their workers
+handlers.py  what signal handlers assign
+"""

@@ -1,0 +1,71 @@
+"""Extension points for the state that a script has not named. With explicit state none of it is saved."""
+
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any
+
+from torch import nn
+
+
+class Findings(list[Any]):
+    """The last argument of a warning, of which `warn_once` logs each item once."""
+
+
+class Variables:
+    """What a loop changes in its variables, or below some root objects."""
+
+    def __init__(
+        self, roots: Mapping[str, object], *, left_alone: Iterable[object] = (), warn: Callable[..., None]
+    ) -> None:
+        """left_alone: objects that are saved in another way."""
+
+    def reached(self) -> Mapping[str, Any]:
+        """Return the watched objects by path."""
+        return {}
+
+    def modules(self) -> Mapping[str, nn.Module]:
+        """Return the outermost modules among those."""
+        return {}
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the changes. "rare" has their large parts."""
+        return {"variables": {}, "changes": {}, "rare": {}}
+
+    def load_state_dict(self, tree: Mapping[str, Any], *, only_carried: bool = False) -> None:
+        """Undo `state_dict`. only_carried: leave the variables that each iteration assigns anew."""
+
+    def close(self) -> None:
+        """Release the objects, since the loop has ended."""
+
+    def rewind(self) -> None:
+        """Undo the changes of the objects that outlive an elastic function."""
+
+
+class HandlerWrites:
+    """What the script's signal handlers assign."""
+
+    def __init__(self, left_alone: list[Any]) -> None:
+        """left_alone: the tracked objects."""
+
+    def recording(self, handler: Callable[..., object]) -> AbstractContextManager[None]:
+        """Return the context in which a handler is called."""
+        return nullcontext()
+
+    def undone(self) -> AbstractContextManager[None]:
+        """Return a context in which the recorded assignments are taken back."""
+        return nullcontext()
+
+
+class Lengths:
+    """The numbers that the set-up has computed from `len(loader)`."""
+
+    def __init__(self, loaders: Mapping[str, object], schedulers: Mapping[str, object]) -> None:
+        """Both are the tracked ones, by name."""
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the numbers by name."""
+        return {}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> dict[str, Any]:
+        """Assign the saved numbers, and return those that have changed."""
+        return {}
