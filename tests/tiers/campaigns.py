@@ -49,7 +49,9 @@ CAMPAIGNS = {
         "model/ traces/training/test_savepoints.py traces/training/test_mirrors.py traces/training/test_jobs.py "
         "traces/training/test_repeatable.py traces/training/test_defaults.py"
     ),
-    "failover": Campaign("traces/training/test_failover.py impl/launcher/cluster/test_failover.py"),
+    "failover": Campaign(
+        "traces/training/test_failover.py traces/training/test_forced_terms.py impl/launcher/cluster/test_failover.py"
+    ),
     "proof": Campaign(
         "model/proof/ model/cli/test_prove.py",
         inputs=(

@@ -79,6 +79,8 @@ def _ballot(then: Job, action: Action, now: Job) -> Iterator[str]:
         return
     who, voters = action.rank, then.machines[action.rank].term.voters
     was, proposal = then.machines[who].proposal, now.machines[who].proposal
+    if action.note:
+        yield action.note
     if was and proposal and was.value != proposal.value:
         yield f"adopts the term of {_named(proposal.value.voters)}"
     if proposal and proposal.accepting == bool(was and was.accepting):

@@ -83,6 +83,10 @@ class SavepointsEntry(_Job):
 class _OfMachines(_Job):
     frequent: ClassVar[tuple[str, ...]]
     """The faults that can strike in few steps, and so have to take their chance."""
+    edition: ClassVar[int]
+
+    def system(self, guard: str, given: Bounds) -> System:
+        return super().system(guard, given.over(Bounds({"edition": self.edition})))
 
     def rules(self, system: Any) -> int:
         return int(20 * system.ranks * system.ticks)  # a machine takes few steps before it waits for another
@@ -99,6 +103,7 @@ _MACHINES = {"ranks": "machines", "crashes": "losses", "restarts": "replacements
 
 class MirrorsEntry(_OfMachines):
     name = "mirrors"
+    edition = mirrors_state.EDITION
     terms = _MACHINES | {
         "suspicions": "cuts",
         "hangs": "rank_failures",
@@ -120,9 +125,6 @@ class MirrorsEntry(_OfMachines):
         committed=lambda state: state.shared.ghost.last.tick if state.shared.ghost.last else 0,
         has_recovered=lambda state: state.shared.outcome in (mirrors_state.FINISH, mirrors_state.STOP),
     )
-
-    def system(self, guard: str, given: Bounds) -> System:
-        return super().system(guard, given.over(Bounds({"edition": mirrors_state.EDITION})))
 
     def narrate(self, run: Trace) -> Narration:
         return mirrors.narrate(run)
@@ -146,6 +148,7 @@ def _has_a_store(state: State) -> bool:
 
 class FailoverEntry(_OfMachines):
     name = "failover"
+    edition = failover_state.EDITION
     terms = _MACHINES | {"iterations": "ballots", "link_faults": "cuts", "hangs": "freezes"}
     random_bounds = _random(3, 12, crashes=1, hangs=2, link_faults=3, leaves=1, restarts=2)
     killers, mutations = failover_state.GUARDS, guards.FAILOVER

@@ -14,7 +14,6 @@ from coxless_model.savepoints.failover.state import GUARDS as FAILOVER_GUARDS
 from coxless_model.savepoints.failover.system import PROTOCOL as FAILOVER
 from coxless_model.savepoints.failover.system import Failover
 from coxless_model.savepoints.ledger import GUARDS as SAVEPOINT_GUARDS
-from coxless_model.savepoints.mirrors.state import EDITION
 from coxless_model.savepoints.mirrors.state import GUARDS as MIRROR_GUARDS
 from coxless_model.savepoints.mirrors.system import PROTOCOL as MIRRORS
 from coxless_model.savepoints.mirrors.system import Mirrors
@@ -116,11 +115,12 @@ def configured(configuration: Configuration) -> System:
         if name in budgets or name in ("ranks", "iterations", "min_ranks", "lag"):
             _check_number(name, value)
     if protocol in _OF_SAVEPOINTS:
-        edition = given.pop("edition", 1) if protocol == MIRRORS else None  # the traces of 0.4.0 name none
-        if type(edition or 0) is not int or edition not in (None, *range(1, EDITION + 1)):
-            raise ValueError(f"edition is {edition!r:.60}, and this coxless knows 1 to {EDITION}: upgrade it")
+        latest = getattr(_OF_SAVEPOINTS[protocol][0], "edition", 0)
+        edition = given.pop("edition", 1) if latest else None  # the traces of the first edition name none
+        if type(edition or 0) is not int or edition not in (None, *range(1, latest + 1)):
+            raise ValueError(f"edition is {edition!r:.60}, and this coxless knows 1 to {latest}: upgrade it")
         system = _savepoints(protocol, str(given.pop("mutant", "")), {**given, **budgets})
-        return system._replace(edition=edition or 1) if isinstance(system, Mirrors) else system
+        return system._replace(edition=edition or 1) if isinstance(system, Mirrors | Failover) else system
     if protocol == hosts.PROTOCOL:
         return _hosts(str(given.pop("mutant", "")), {**given, **budgets})
     if protocol not in BUDGETS:

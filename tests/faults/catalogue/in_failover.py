@@ -7,6 +7,7 @@ PLANNING = "impl/savepoints/machines/test_planning.py::"
 WITNESS = "impl/savepoints/checkpoints/test_witness.py::"
 OWNERSHIP = "impl/savepoints/checkpoints/test_ownership.py::"
 MODEL = "traces/training/test_failover.py::"
+FORCED = "traces/training/test_forced_terms.py::"
 
 # fmt: off
 FAULTS: tuple[Fault, ...] = (
@@ -38,6 +39,14 @@ FAULTS: tuple[Fault, ...] = (
         "reply.accepted > proposal.highest", "False",
         "a term is chosen twice",
         (f"{MODEL}test_runs_of_up_to_five_machines_with_many_faults_hold_and_the_library_takes_their_steps",)),
+    Fault("savepoints.failover.paxos:Proposal.value",
+        "self.adopted.forced == self.term.forced", "False",
+        "a forced ballot fills a position that a quorum fills too",
+        (f"{FORCED}test_the_branches_of_a_job_have_different_positions_in_the_model_and_the_library",)),
+    Fault("savepoints.failover.election:decide",
+        "survey.nonce", "1",
+        "two forced terms share a position",
+        (f"{FORCED}test_the_branches_of_a_job_have_different_positions_in_the_model_and_the_library",)),
     Fault("savepoints.failover.voter:Voter.fence",
         "self.me.member not in latest.members", "False",
         "a machine that was left out writes checkpoints",

@@ -13,8 +13,9 @@ from tests.faults.catalogue.in_failover import FAULTS
 from tests.traces.simulation.mutants import Mutant
 
 RARE = [f"{model.name}:{guard}" for model in (SavepointsEntry, MirrorsEntry, FailoverEntry) for guard in model.rare]
-# The replay does not run the thread that asks whether a term needs a successor.
-OF_VOTERS = [each for each in FAULTS if ".failover." in each.place and "needs_successor" not in each.place]
+# The replay does not run the thread that asks whether a term needs a successor. A forced ballot seldom adopts a value.
+UNREACHED = ("Term.needs_successor", "Proposal.value")
+OF_VOTERS = [each for each in FAULTS if ".failover." in each.place and not each.place.endswith(UNREACHED)]
 
 
 def search(folder, *arguments):

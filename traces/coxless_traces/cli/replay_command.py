@@ -19,6 +19,7 @@ from coxless_model.registry.causes import explanation, first_difference, omitted
 from coxless_model.registry.lookup import entry_of
 from coxless_model.runs import claims, itf
 from coxless_model.runs.opening import Opened
+from coxless_model.savepoints.failover.system import Failover
 from coxless_model.savepoints.mirrors.system import Mirrors
 from coxless_model.spec.drawn import Drawn
 from coxless_model.spec.environment import Hardened
@@ -203,6 +204,8 @@ def _replay_job(trace: Opened, asked: _Asked) -> int:
                 break
     _tell(trace, asked.quiet)
     click.echo(mismatch or f"{len(run.actions)} steps, no difference")
+    if isinstance(system, Failover) and system.edition == 1 and not guards and (mismatch or file.broken == "F3"):
+        click.echo("The trace is of 0.5.0, where a forced term could take the position of another. That is fixed")
     if not guards:
         return int(bool(mismatch or (file.broken and not model.is_own(system, file.broken))))
     if guards[0] in DRIVERS[model.name].duties:

@@ -11,6 +11,7 @@ from coxless_model.registry.lookup import entry_of
 from coxless_model.runs import names
 from coxless_model.runs.opening import open_trace
 from coxless_model.savepoints.mirrors.state import EDITION
+from coxless_model.savepoints.mirrors.system import Mirrors
 from coxless_model.testing.counterexamples import Folder, counterexample, folder_named
 from coxless_model.testing.job_scenario import JobScenario
 from coxless_model.testing.model import Model
@@ -128,7 +129,7 @@ def _run_of(scenario: Scenario | JobScenario | str | os.PathLike[str]) -> tuple[
     if not isinstance(scenario, str | os.PathLike):
         raise TypeError(f"replay takes a Scenario or the path of a trace, not {scenario!r:.60}")
     source, _, system, trace = open_trace(os.fspath(scenario))
-    if entry_of(system).name not in DRIVERS or getattr(system, "edition", EDITION) != EDITION:
+    if entry_of(system).name not in DRIVERS or (isinstance(system, Mirrors) and system.edition != EDITION):
         raise ValueError(
             f"{source} is a run of the model {system.name!r}, not of the library's protocol: take `coxless replay`"
         )

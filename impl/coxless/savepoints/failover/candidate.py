@@ -22,6 +22,7 @@ _SHORTEST_INTERVAL, _LONGEST_INTERVAL = 0.3, 2.0
 """Seconds between two calls of one acceptor, at first and after a long wait."""
 _SETTLED_AFTER = CALL_TIMEOUT + 1.0
 """Seconds after which a survey no longer waits for the first answer of the folder."""
+_NONCES = 1 << 40
 _random = random.SystemRandom()
 
 
@@ -97,7 +98,10 @@ class Candidate:
         answers = poll.answers | {due.me: Role.CANDIDATE}
         step = election.decide(
             due._replace(
-                answers=answers, refusing=poll.refusing, replacement=replacement if is_recent else Replacement.NONE
+                answers=answers,
+                refusing=poll.refusing,
+                replacement=replacement if is_recent else Replacement.NONE,
+                nonce=_random.randrange(1, _NONCES),
             )
         )
         self.obstacle = step.obstacle if is_settled and isinstance(step, Wait) else ""

@@ -53,6 +53,8 @@ class Survey(NamedTuple):
     """The voters whose hosts refuse the connection: their launchers have ended, or a firewall answers."""
     has_thawed: bool = False
     """This launcher has just stood still for longer than the timeout."""
+    nonce: int = 1
+    """A new random number above 0, by which a forced term raises `Term.forced`."""
 
 
 class Propose(NamedTuple):
@@ -111,7 +113,7 @@ def decide(survey: Survey) -> Propose | Wait | GiveUp:
         return Wait(_obstacle(survey))
     if survey.overdue < delay + _FORCE_WAITS * bool(term.roster.owner):
         return Wait()
-    return Propose(value._replace(forced=term.forced + 1), frozenset(answers))
+    return Propose(value._replace(forced=term.forced + survey.nonce), frozenset(answers))
 
 
 def may_force(survey: Survey) -> bool:

@@ -68,13 +68,25 @@ class Proposal(NamedTuple):
 
     term: Term
     ballot: Ballot
-    value: Term
+    wanted: Term
     forced_by: frozenset[str] = frozenset()
     """The acceptors that stand in for a quorum, if the term is forced."""
     phase: Phase = Phase.PREPARING
     granted: frozenset[str] = frozenset()
     highest: Ballot = Ballot()
-    """The highest ballot that a promise has reported as accepted. Its value replaces the proposer's own."""
+    """The highest ballot that a promise has reported as accepted."""
+    adopted: Term | None = None
+    """The value of that ballot. It may be chosen already, so it replaces `wanted`."""
+
+    @property
+    def value(self) -> Term:
+        """The term that this attempt would choose."""
+        if self.adopted is None:
+            return self.wanted
+        if self.adopted.forced == self.term.forced:
+            # Only a quorum may fill that position. A forced proposal keeps its own, and adopts the store and voters.
+            return self.adopted._replace(forced=self.wanted.forced)
+        return self.adopted
 
     @property
     def request(self) -> Request:
@@ -88,7 +100,7 @@ def heard(proposal: Proposal, acceptor: str, reply: Acceptor) -> Proposal:
         return proposal._replace(phase=Phase.REJECTED)
     prepares, granted = proposal.phase is Phase.PREPARING, proposal.granted | {acceptor}
     if prepares and reply.value is not None and reply.accepted > proposal.highest:
-        proposal = proposal._replace(value=reply.value, highest=reply.accepted)
+        proposal = proposal._replace(adopted=reply.value, highest=reply.accepted)
     if not (granted >= proposal.forced_by if proposal.forced_by else is_quorum(proposal.term, granted)):
         return proposal._replace(granted=granted)
     return proposal._replace(phase=Phase.ACCEPTING if prepares else Phase.CHOSEN, granted=frozenset())

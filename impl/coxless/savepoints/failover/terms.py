@@ -62,7 +62,10 @@ class Term(NamedTuple):
     """The voter that runs the store."""
     voters: tuple[Peer, ...]
     forced: int = 0
-    """How many terms were chosen without a quorum: see `election.may_force`."""
+    """Grows with each term that is proposed without a quorum: see `election.may_force`.
+
+    Such a term may fork the job. The increment is random, so that two branches do not share a position.
+    """
     number: int = 0
     generation: int = 0
     """How often the store has moved."""

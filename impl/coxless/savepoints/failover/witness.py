@@ -17,7 +17,7 @@ from coxless.savepoints.failover.paxos import Acceptor, Request
 from coxless.savepoints.failover.terms import Term
 
 FOLDER = ".terms"
-_NAME = re.compile(r"(\w+)-(\d{1,9})-(\d{1,9})-\d+-\w*-(?:prepare|accept)\.json")
+_NAME = re.compile(r"(\w+)-(\d{1,24})-(\d{1,9})-\d+-\w*-(?:prepare|accept)\.json")
 _RESERVE, _RESERVED_BYTES = "reserve", 64 << 10
 """This file is deleted when the disk is full, so that the job can still choose a term."""
 

@@ -23,9 +23,19 @@ def steps(job: Job, who: int, missing: str) -> Iterator[Move]:
             yield move(who, "give_up", job.change(who, proposal=None))
     elif elections.is_due(job, who) and (wanted := elections.wanted(job, who, missing)):
         ballot = max(job.acceptor(each).promised[0] for each in job.answering(who)) + 1, who
-        proposal = Proposal(ballot, *wanted)
-        _, after = _request(job._replace(ballots=job.ballots - 1), who, who, proposal, missing)
-        yield move(who, "force" if proposal.forced_by else "propose", after, proposal.value.voters)
+        for note, proposal in _proposals(job, Proposal(ballot, *wanted)):
+            _, after = _request(job._replace(ballots=job.ballots - 1), who, who, proposal, missing)
+            yield move(who, "force" if proposal.forced_by else "propose", after, proposal.value.voters, note)
+
+
+def _proposals(job: Job, proposal: Proposal) -> Iterator[tuple[str, Proposal]]:
+    """The proposal, or a forced one with each outcome of its random increment. The note tells their actions apart."""
+    if not proposal.forced_by:
+        yield "", proposal
+        return
+    for higher, forced in enumerate(elections.fresh_numbers(job, proposal.value.forced)):
+        note = f"below {higher} of the other forced terms" if higher else ""
+        yield note, proposal._replace(value=proposal.value._replace(forced=forced), forced=forced)
 
 
 def _request(job: Job, who: int, other: int, proposal: Proposal, missing: str) -> Move:
@@ -54,7 +64,10 @@ def _heard(job: Job, who: int, other: int, reply: Acceptor, proposal: Proposal, 
     if reply.term != term or reply.promised != proposal.ballot:
         return job.change(who, proposal=None).teach(who, reply.term)
     if not proposal.accepting and reply.value and reply.accepted > proposal.highest and missing != "adopt_accepted":
-        proposal = proposal._replace(value=reply.value, highest=reply.accepted)
+        value = reply.value
+        if proposal.forced_by and value.forced == term.forced and job.edition > 1:
+            value = value._replace(forced=proposal.forced)  # only a quorum may fill the position of that value
+        proposal = proposal._replace(value=value, highest=reply.accepted)
     if not (proposal.forced_by <= granted if proposal.forced_by else elections.is_quorum(job, term, granted, missing)):
         return job.change(who, proposal=proposal._replace(granted=granted))
     if not proposal.accepting:

@@ -1,6 +1,11 @@
 """Which term a machine proposes. Every timeout may have passed, so all sides try at once."""
 
+from itertools import pairwise
+
 from coxless_model.savepoints.failover.state import FOLDER, RUNNING, Job, Term
+
+_ROOM = 1 << 20
+"""Between two values of `Term.forced`, for those that are drawn later."""
 
 
 def is_quorum(job: Job, term: Term, acceptors: frozenset[int], missing: str = "") -> bool:
@@ -58,3 +63,18 @@ def wanted(job: Job, who: int, missing: str = "") -> tuple[Term, frozenset[int]]
     if replaced and (FOLDER in answering if job.folder else are_too_few):
         return value._replace(forced=term.forced + 1), answering
     return None
+
+
+def fresh_numbers(job: Job, least: int) -> list[int]:
+    """Unused values for `Term.forced` from `least` on: one for each place among those in use, the highest first.
+
+    The library draws a random one, of which only the order matters.
+    """
+    if job.edition == 1:
+        return [least]
+    proposals = [own.proposal for own in job.machines if own.proposal]
+    accepted = [job.acceptor(who).value for who in range(FOLDER if job.folder else 0, len(job.machines))]
+    terms = (*job.ghost.chosen, *filter(None, accepted), *(each.value for each in proposals))
+    used = sorted({each.forced for each in terms} | {each.forced for each in proposals}, reverse=True)
+    between = ((high + low) // 2 for high, low in pairwise(used) if high - low > 1)
+    return [each for each in (used[0] + _ROOM, *between) if each >= least]

@@ -18,6 +18,9 @@ GUARDS = {
 """Each guard, and the property that breaks without it."""
 DUTIES = ("stay_to_vote",)
 """The guards that the launcher's threads keep, and not the voters of a replay."""
+EDITION = 2
+"""Edition 1 is the model of 0.5.0, which violates F3: it counts the forced terms, and a forced ballot adopts a value
+with its position. It is kept for the stored traces."""
 RUNNING, FROZEN, LEAVING, GONE = "running", "frozen", "leaving", "gone"
 FOLDER = -1
 """The checkpoint folder, among the numbers of the machines."""
@@ -81,6 +84,8 @@ class Proposal(NamedTuple):
     highest: Ballot = NO_BALLOT
     written: bool = False
     """The request of this phase is in the folder, and the proposer has yet to read the others."""
+    forced: int = 0
+    """`Term.forced` of the proposer's own value, while a forced ballot prepares."""
 
 
 class Machine(NamedTuple):
@@ -117,6 +122,7 @@ class Job(NamedTuple):
     folder: Acceptor | None = None
     cut: frozenset[tuple[int, int]] = frozenset()
     """Links, with the lower end first."""
+    edition: int = EDITION
 
     def change(self, who: int, **fields: Any) -> "Job":
         own = self.machines[who]._replace(**fields)
@@ -178,5 +184,5 @@ class Job(NamedTuple):
 Move = tuple[Action, Job]
 
 
-def move(who: int, name: str, after: Job, result: Hashable = None) -> Move:
-    return Action(who, name, None, result), after
+def move(who: int, name: str, after: Job, result: Hashable = None, note: str = "") -> Move:
+    return Action(who, name, None, result, note), after

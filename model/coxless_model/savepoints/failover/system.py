@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 from coxless_model.checker.system import ENVIRONMENT, Action, Goal, Invariant, Situation, State, Step
 from coxless_model.savepoints.failover import ballots, properties
 from coxless_model.savepoints.failover.state import (
+    EDITION,
     FOLDER,
     FROZEN,
     GONE,
@@ -42,6 +43,7 @@ class Failover(NamedTuple):
     budgets: Budgets = USUAL_FAULTS
     missing: str = ""
     """The guard that a mutant lacks."""
+    edition: int = EDITION
 
     @property
     def name(self) -> str:
@@ -50,7 +52,7 @@ class Failover(NamedTuple):
     @property
     def configuration(self) -> Mapping[str, Any]:
         bounds = {"ranks": self.ranks, "iterations": self.ticks, "budgets": self.budgets._asdict()}
-        return {"protocol": PROTOCOL, "mutant": self.missing, **bounds}
+        return {"protocol": PROTOCOL, "mutant": self.missing, "edition": self.edition, **bounds}
 
     @property
     def invariants(self) -> tuple[Invariant, ...]:
@@ -76,7 +78,8 @@ class Failover(NamedTuple):
     def initial(self) -> State:
         first = self._first
         machines = (Machine(Acceptor(first)),) * self.ranks
-        return State(Job(machines, self.budgets, self.ticks, Ghost((first,), first, first)), (None,))
+        job = Job(machines, self.budgets, self.ticks, Ghost((first,), first, first), edition=self.edition)
+        return State(job, (None,))
 
     def fair(self, action: Action) -> Hashable | None:
         return None if action.name in FAULTS else (action.rank, action.name)

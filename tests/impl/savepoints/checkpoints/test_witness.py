@@ -2,16 +2,20 @@
 
 import errno
 from contextlib import closing
+from unittest.mock import Mock
 
 import pytest
 
 from coxless.errors import CheckpointError
 from coxless.savepoints.checkpoints import files
 from coxless.savepoints.checkpoints.ownership import FolderTakenError, JobEndedError, Owner, write_owner
+from coxless.savepoints.failover.candidate import Candidate
 from coxless.savepoints.failover.paxos import Ballot, Request
+from coxless.savepoints.failover.terms import WITNESS
 from coxless.savepoints.failover.voter import Standing, Voter
 from coxless.savepoints.failover.witness import Witness
-from tests.impl.savepoints.machines.test_elections import peers, term
+from tests.impl.savepoints.machines.test_elections import crew, peers, survey, term
+from tests.tiers.polling import until
 
 FIRST = term(folder=True)
 WITHOUT_A = FIRST._replace(number=1, host="b", voters=peers("bc"))
@@ -68,3 +72,21 @@ def test_a_full_disk_still_takes_a_ballot(witness, tmp_path, monkeypatch):
     capacity, put = used(), files.put
     monkeypatch.setattr(files, "put", put_if_it_fits)
     assert witness.answer(Request(FIRST, Ballot(1, "b"), WITHOUT_A)).value == WITHOUT_A
+
+
+def test_each_forced_term_gets_a_position_of_its_own_which_the_folder_records(tmp_path):
+    def forced(folder):
+        old = term(least=3, folder=True)
+        folder.mkdir()
+        write_owner(folder, Owner("job"))
+        with closing(Voter("a", "127.0.0.1", folder, Standing)) as voter:
+            voter.adopt(old)
+            voter.ask = Mock(side_effect=ConnectionRefusedError)
+            candidate = Candidate(voter)
+            until(lambda: WITNESS in (poll := candidate.survey(old)).answers and poll.is_settled)
+            candidate.campaign(survey(old, "a", crew=crew(old, "axy")))
+            voter.fence()
+            assert Witness(folder).latest() == voter.term != old
+            return voter.term.position
+
+    assert forced(tmp_path / "one") != forced(tmp_path / "other")

@@ -61,7 +61,9 @@ class FailoverLockstep:
             case "record" | "checkpoint":
                 self._fence(job, who)
             case "propose" | "force":
-                self._propose(before.shared, who)
+                own = job.machines[who]
+                drawn = own.proposal.forced or own.proposal.value.forced
+                self._propose(before.shared, who, nonce=max(drawn - own.term.forced, 1))
             case "prepare" | "accept":
                 self._call(who, other)
             case "write_folder":
@@ -98,7 +100,7 @@ class FailoverLockstep:
             allowed = True
         _same("the right to write a checkpoint", allowed, who in job.machines[who].term.voters)
 
-    def _decide(self, job: model.Job, who: int) -> Propose | None:
+    def _decide(self, job: model.Job, who: int, nonce: int = 1) -> Propose | None:
         def role(each: int) -> Role:
             if each == model.FOLDER or job.machines[each].at != model.RUNNING or job.machines[each].is_spare:
                 return Role.BYSTANDER
@@ -109,10 +111,10 @@ class FailoverLockstep:
             survey = survey._replace(crew=(_roster(job, job.crew(who)), self._electorate(job, who)))
         if elections.is_replaced(job, who):
             survey = survey._replace(replacement=Replacement.SAME_ADDRESS)
-        return step if isinstance(step := election.decide(survey), Propose) else None
+        return step if isinstance(step := election.decide(survey._replace(nonce=nonce)), Propose) else None
 
-    def _propose(self, job: model.Job, who: int) -> None:
-        if (wanted := self._decide(job, who)) is None:
+    def _propose(self, job: model.Job, who: int, nonce: int) -> None:
+        if (wanted := self._decide(job, who, nonce)) is None:
             raise Mismatch("the library waits, and the model proposes a term")
         round_ = max(self._acceptor(each).promised.round for each in job.answering(who)) + 1
         self._proposals[who] = Proposal(self._term(who), Ballot(round_, _name(who)), *wanted)
