@@ -24,6 +24,7 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+from coxless.launcher.pinning.process import pinning
 from coxless.launcher.rank_process import with_parent_death_signal
 from coxless.launcher.standby import ROLE
 from coxless.savepoints.messages import ADDRESS
@@ -221,6 +222,8 @@ def _run(wanted: _Wanted, streams: Sequence[int], between: int) -> None:
     if "triton" in sys.modules:  # it comes with CUDA builds, and would print the frozen objects as leaks
         atexit.register(gc.unfreeze)
     how, *arguments = wanted.arguments
+    sys.argv = ["-c"]  # the script is run from the disk
+    pinning().begin_rank()
     if how == "-m":
         sys.path.insert(0, wanted.folder)
         sys.argv = arguments

@@ -4,7 +4,7 @@
 framework is imported before the script does it: the script may first set variables that the import reads.
 """
 
-import builtins
+import io
 import os
 import pkgutil
 import runpy
@@ -13,15 +13,15 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from importlib import import_module
-from importlib.machinery import SourceFileLoader
 from pathlib import Path
 from types import ModuleType
 from typing import NoReturn
 
 from coxless._internal.import_hook import ImportHook
-from coxless._internal.introspection.frames import module_of
 from coxless.errors import CoxlessError
 from coxless.integrations.unprotected import watch
+from coxless.launcher.pinning.process import pinning
+from coxless.launcher.pinning.script import execute, new_main, report_as_python
 
 _TRAINERS = {
     "transformers.trainer": ("transformers", (), "train"),
@@ -38,31 +38,23 @@ def main() -> None:
     as_module = sys.argv[1] == "-m"
     script, *arguments = sys.argv[1 + as_module :]
     sys.argv[:] = ["-m" if as_module else script, *arguments]
-    sys.modules["__main__"] = module = ModuleType("__main__")
-    vars(module).update(__builtins__=builtins)
-    if sys.version_info < (3, 14):  # from then on it would hide the script's lazy annotations
-        module.__annotations__ = {}
+    module = new_main()
     actions: dict[str, Callable[[], object]] = {name: partial(_protect, name) for name in _TRAINERS}
     reminder = watch()
     reminder.serve_rank()
     hook = ImportHook(actions, _IMPORTING_THEM)
-    try:
-        run = partial(_run_module, script) if as_module else _prepare_file(script, module)
+
+    def run() -> None:
+        run_script = partial(_run_module, script) if as_module else _prepare_file(script, module)
         hook.install()
-        run()
-        return
-    except SystemExit as ending:  # also that of runpy for a missing module, and that of argparse
-        if ending.code:
-            reminder.cancel()
-        raise
-    except Exception as error:  # noqa: BLE001  (it is reported as Python does, without the frames of this module)
-        trace = error.__traceback__
-        while trace is not None and module_of(trace.tb_frame) == __name__:
-            trace = trace.tb_next
-        uncaught = error.with_traceback(trace)
-    sys.last_type, sys.last_value, sys.last_traceback = type(uncaught), uncaught, trace
-    sys.excepthook(type(uncaught), uncaught, trace)
-    sys.exit(1)
+        try:
+            run_script()
+        except SystemExit as ending:  # also that of runpy for a missing module, and that of argparse
+            if ending.code:
+                reminder.cancel()
+            raise
+
+    report_as_python(run)
 
 
 def _run_module(name: str, *, sets_argv: bool = True) -> None:
@@ -71,17 +63,16 @@ def _run_module(name: str, *, sets_argv: bool = True) -> None:
 
 
 def _prepare_file(script: str, module: ModuleType) -> Callable[[], None]:
-    """Set `sys.path` and the module's attributes. Returns what runs the file."""
+    """Set `sys.path`. Returns what runs the file."""
     path = os.path.join(os.getcwd(), script)
     if pkgutil.get_importer(path) is not None:  # a zip file
         sys.path[: not sys.flags.safe_path] = [path]
         return partial(_run_module, "__main__", sets_argv=False)
+    text, real_path = pinning().edited_script(path) or (Path(path).read_bytes(), os.path.realpath(path))
     if not sys.flags.safe_path:
-        sys.path[0] = str(Path(path).resolve().parent)
-    with open(path, "rb") as file:
-        code = pkgutil.read_code(file) or compile(Path(path).read_bytes(), path, "exec", dont_inherit=True)
-    vars(module).update(__file__=path, __cached__=None, __loader__=SourceFileLoader("__main__", path))
-    return partial(exec, code, vars(module))
+        sys.path[0] = os.path.dirname(real_path)
+    code = pkgutil.read_code(io.BytesIO(text)) or compile(text, path, "exec", dont_inherit=True)
+    return partial(execute, code, path, module)
 
 
 def _protect(name: str) -> None:

@@ -1,6 +1,7 @@
 """The script and its arguments in the command of a rank."""
 
 import os
+import shutil
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -21,6 +22,19 @@ def script_of(command: Sequence[str]) -> str:
 def arguments_of(command: Sequence[str]) -> Sequence[str]:
     """The script's."""
     return command[_script_at(command) + 1 :]
+
+
+def project_of(command: Sequence[str]) -> str:
+    """The script's folder; for a module, the working folder."""
+    script = command[_script_at(command)]
+    return os.path.dirname(os.path.abspath(script)) if os.path.isfile(script) else os.getcwd()
+
+
+def wrappers_of(command: Sequence[str]) -> list[str]:
+    """The program, and the shell scripts among the arguments of one that is not Python."""
+    if _script_at(command):
+        return []
+    return [shutil.which(command[0]) or command[0], *(each for each in command[1:] if each.endswith(".sh"))]
 
 
 def line_of(command: Sequence[str], settings: Settings) -> identity.Line:

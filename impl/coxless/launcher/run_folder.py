@@ -6,6 +6,7 @@ import shutil
 from pathlib import Path
 
 RESCUE_FOLDER = "rescue"
+LEDGER_FILE = "ledger"
 STANDBY_FOLDER = "standby"
 
 

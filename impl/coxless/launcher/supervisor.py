@@ -21,14 +21,17 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
+from coxless.errors import CoxlessError
 from coxless.events import happened
-from coxless.launcher.command_line import arguments_of, line_of, script_of
+from coxless.launcher.command_line import arguments_of, line_of, project_of, script_of, wrappers_of
 from coxless.launcher.dead_marks import DeadMarker, expect_ranks, mark_dead
 from coxless.launcher.events import Event, Exited, Kind, RestartPolicy, backoff
 from coxless.launcher.output import OnLine, OutputForwarder, print_line
+from coxless.launcher.pinning.keeper import LedgerKeeper
+from coxless.launcher.pinning.manifest import LedgerManifest
 from coxless.launcher.rank import Rank
 from coxless.launcher.rank_process import RankProcess, rank_environment, whole_environment
-from coxless.launcher.run_folder import RESCUE_FOLDER, STANDBY_FOLDER, clean_up, lacks_last_checkpoint
+from coxless.launcher.run_folder import LEDGER_FILE, RESCUE_FOLDER, STANDBY_FOLDER, clean_up, lacks_last_checkpoint
 from coxless.launcher.seeds import first_entropy, hash_variable, is_own_python
 from coxless.launcher.signals import STOPPING, handling
 from coxless.launcher.standby.keeper import Keeper, check_command
@@ -47,6 +50,7 @@ from coxless.savepoints.entropy import rank_seed
 from coxless.savepoints.failover.service import Failover
 from coxless.savepoints.launcher.job import Job
 from coxless.savepoints.launcher.keeper import Keeper as SavepointKeeper
+from coxless.savepoints.lifecycle.events import Fatal
 from coxless.savepoints.seeding import SEED
 from coxless.stores.address import normalized, parse
 from coxless_deprecated.signatures import with_max_restarts
@@ -166,6 +170,7 @@ class Supervisor:
         self._server: SupervisedServer | None = None
         self._standby = standby
         self._keeper: Keeper | None = None
+        self._pins: LedgerKeeper | None = None
         self._savepoints: SavepointKeeper | None = None
         self._group: RankGroup | None = None
         """From when the script is known to keep savepoints."""
@@ -211,6 +216,7 @@ class Supervisor:
             self._forwarder = OutputForwarder(self._forward)
             self._folder = Path(tempfile.mkdtemp(prefix="coxless-run-"))
             if on_linux:
+                self._pins = LedgerKeeper(self._folder / LEDGER_FILE, wrappers_of(self.command))
                 place = self._numbers, self.world_size, self.store_address, self.run_id
                 rescue, arguments = self._folder / RESCUE_FOLDER, arguments_of(self.command)
                 settings = self._settings
@@ -222,6 +228,7 @@ class Supervisor:
                     line=line_of(self.command, settings),
                     failover=self._failover,
                     entropy=first_entropy(None if is_told else settings.checkpoint()),
+                    manifest=LedgerManifest(self._pins.ledger, project_of(self.command)),
                 )
                 self._savepoints = SavepointKeeper(job)
             if self._standby is not None:
@@ -252,6 +259,8 @@ class Supervisor:
             self._watcher.address = self._marker.address = self._failover.store
         if self._keeper is not None and self._restarts_warm and not self._closed:
             self._keeper.check(trains=self._group is not None and self._group.is_calm)
+        if self._pins is not None and not self._closed and (refusal := self._pins.poll()) and self._savepoints:
+            self._savepoints.driver.dispatch(Fatal(refusal))
         held = self._keeper is not None and self._keeper.worth_waiting
         if (group := self._protected()) is not None:
             if not self._closed:
@@ -403,6 +412,8 @@ class Supervisor:
             finished = self._outcome() == ALL_ENDED_WELL
             self._savepoints.close(lambda: self._stops > 1, finished=finished)
             unsaved = self._savepoints.rescued
+        if self._pins is not None:
+            self._pins.close()
         if self._marker is not None:
             # Nobody reads marks in a store server that is about to end. But a mark that is being written needs it
             # until then.
@@ -539,13 +550,21 @@ class Supervisor:
             return {}
         return {SEED: rank_seed(self._savepoints.entropy, self._number_of(rank))}
 
+    def _pinning_of(self, rank: int) -> dict[str, str]:
+        """Only a job with savepoints, which any first start may turn out to be, can stop for an edited input."""
+        if self._pins is None or not (self._group or is_own_python(self.command)):
+            return {}
+        restarted = self._ranks[rank].restarts.count > 0
+        return self._pins.variable(restarted=restarted, watches_inputs=self._group is not None or not restarted)
+
     def _sample_environments(self) -> list[dict[str, str]]:
         """Two processes of each rank: they differ in every variable in which any two processes may."""
         moves, alone = self._moves, self.world_size == len(self._ranks)
         later = ANY_LATER_STORE if moves or (self._savepoints is not None and alone) else None
         varying = _PER_PROCESS + _PER_PLAN * moves
+        pinning = self._pinning_of(self._first_rank)
         return [
-            whole_environment(self._environment_of(rank, store) | dict.fromkeys(varying, life))
+            whole_environment(self._environment_of(rank, store) | pinning | dict.fromkeys(varying, life))
             for rank in self._ranks
             for life, store in (("0", self.store_address), ("1", later or self.store_address))
         ]
@@ -554,10 +573,13 @@ class Supervisor:
         assert self._forwarder is not None and self._folder is not None
         forwarder, folder = self._forwarder, self._folder
         keeper = self._keeper if self._restarts_warm or not self._ranks[rank].restarts.count else None
+        if self._pins is not None and self._group is not None and (refusal := self._pins.check_programs()):
+            raise CoxlessError(refusal)
 
         def start(end_file: Path) -> RankProcess:
             store = (self._group and self._group.store) or self.store_address
             environment = {END_FILE: str(end_file), **self._environment_of(rank, store), **self._seed_of(rank)}
+            environment |= self._pinning_of(rank)
             return RankProcess(self._number_of(rank), self.command, environment, forwarder, folder, keeper)
 
         self._ranks[rank].launch(folder, start)

@@ -207,6 +207,11 @@ class Client:
                 self._sampler.follow()
             self.call(calls.Running())
 
+    @property
+    def is_running(self) -> bool:
+        """Whether the script has begun to train in this start, beyond what its savepoint has."""
+        return not self._is_new
+
     def refuse(self, reason: str) -> None:
         """Say why the job cannot train with this number of ranks. The launcher ends this process."""
         self.call(calls.Refuse(reason))

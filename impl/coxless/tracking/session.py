@@ -5,16 +5,19 @@ import os
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import Any
 
 from coxless._internal.pytorch.state_dicts import read_state
 from coxless._internal.pytorch.switches import switches
 from coxless._internal.state.values import Values
 from coxless.errors import StateMismatchError
+from coxless.launcher.pinning.inputs import Stage
+from coxless.launcher.pinning.process import pinning
 from coxless.protocol.variables import variable
 from coxless.runtime.crew.launchers import be_represented, refuse_member
 from coxless.savepoints.client import Client, NotProtectedError
-from coxless.savepoints.messages import IN_TRAINING
+from coxless.savepoints.messages import IN_LOOP, IN_TRAINING, PAST_SET_UP
 from coxless.tracking.engine import SlotEngine
 from coxless.tracking.extensions import extended
 from coxless.tracking.extensions.layer import Files
@@ -62,6 +65,7 @@ class Session:
         """The savepoint's trainings that the script has come to."""
         self._has_begun = self._has_engine = False
         self._switches = {each: each.value for each in switches().values()}
+        pinning().stage = partial(_stage_of, client)
         self._installed = ExitStack()
         self._files = extended(Files)(client)
         self._installed.enter_context(atomic_saves(self._files.wrote))
@@ -164,6 +168,12 @@ class Session:
         self.before_return.append(engine.check_end)
         self.at_exit.append(close)
         return engine
+
+
+def _stage_of(client: Client) -> Stage:
+    if client.is_running:
+        return Stage(replays=False, in_loop=bool(client.row[IN_LOOP]))
+    return Stage(replays=client.restarted, in_loop=bool(client.row[PAST_SET_UP]))
 
 
 _current: list[Session | None] = []

@@ -367,7 +367,7 @@ def test_nothing_is_left_of_a_run_in_the_temporary_folder(
         supervisor.kill(1)
         watch.until(supervisor, watch.seen("here", 4))
         (folder,) = tmp_path.iterdir()
-        assert len(list(folder.iterdir())) == 3
+        assert len(list(folder.iterdir())) == 4  # with the ledger
     assert list(tmp_path.iterdir()) == []
 
 

@@ -8,6 +8,10 @@ from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import Any
 
+_LIBRARY = str(Path(__file__).parents[2])
+OURS = (_LIBRARY + os.sep, f"{_LIBRARY}_deprecated{os.sep}")
+"""The folders of coxless itself."""
+
 
 def installed_in(path: Sequence[str]) -> tuple[str, ...]:
     """The folders with the standard library and with what an installer has put there. The first is the script's."""

@@ -1,7 +1,7 @@
 """The imports of a rank in their order, each with the variables and the search path that it found.
 
 A journal is a file with a line of JSON for each import: [name], or [name, variables, path] where those have changed.
-For an automatic standby it also has {"read": [file, stamp]} for each file of the preamble, and {"late": why} after it.
+For an automatic standby it also has {"late": why} after the preamble.
 """
 
 import contextlib
@@ -79,7 +79,7 @@ class _Recorder:
         self._last: object = None
         self._names = set(skip)
         """A loop may try a missing module again and again."""
-        self._preamble = Preamble(lambda *read: self._write({"read": read})) if marks == "preamble" else None
+        self._preamble = Preamble() if marks == "preamble" else None
         if marks == "all late":
             self._write({"late": "only a restarted rank imports it"})
 
@@ -133,11 +133,6 @@ def read(file: Path) -> list[Import]:
                 variables, path = line[1:] or imports[-1][1:3]
                 imports.append(Import(line[0], variables, path, late=late))
     return imports
-
-
-def sources(file: Path) -> list[tuple[str, str]]:
-    """The files of the preamble, each with the stamp that it had when the rank ran it."""
-    return [tuple(line["read"]) for line in _lines(file) if isinstance(line, dict) and "read" in line]
 
 
 def merged(journals: Sequence[Sequence[Import]]) -> list[Import]:

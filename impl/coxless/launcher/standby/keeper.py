@@ -159,8 +159,8 @@ class Keeper:
             self._drop(f"torch is not imported ahead, since {why}. If that does no harm, add --standby")
         elif answer["spoiled"]:
             self.close()
-        elif self._wanted.automatic:  # the earlier ones stay: a cleaner of /tmp may have deleted their journals
-            self._stamps |= dict.fromkeys(map(tuple, json.loads((self._folder / STAMPS).read_bytes())))
+        elif self._wanted.automatic:
+            self._stamps = dict.fromkeys(map(tuple, json.loads((self._folder / STAMPS).read_bytes())))
 
     @property
     def _facts(self) -> Facts:

@@ -5,25 +5,23 @@ a later one may depend on a patch or a setting that the script has made by then.
 """
 
 import ast
+import linecache
 import math
-import os
 import re
 import sys
 import warnings
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from coxless._internal.introspection.bytecode import instruction
 from coxless._internal.introspection.frames import function_of, line_of, module_of, stack
-from coxless.launcher.standby.files import file_of, installed_in, stamp
+from coxless.launcher.standby.files import OURS, file_of, installed_in
 
 _HARMLESS = re.compile(
     r"((os\.)?environ|sys\.path|__all__)\b|(dotenv\.)?load_dotenv\(|(print|(sys\.)?exit|\w+\.add_argument)\("
     r"|warnings\.(filterwarnings|simplefilter)\((action=)?'ignore'|(matplotlib|mpl)\.use\("
 )
 """The standby repeats changes of the variables and of the search path. The others work after an import as before it."""
-_LIBRARY = str(Path(__file__).parents[2])
-_OURS = (_LIBRARY + os.sep, f"{_LIBRARY}_deprecated{os.sep}")
 
 
 def is_core(name: str) -> bool:
@@ -72,9 +70,7 @@ def _executed(nodes: Iterable[ast.AST]) -> Iterator[ast.AST]:
 class Preamble:
     """Follows the imports of a rank through the script and its own modules."""
 
-    def __init__(self, on_read: Callable[[str, str], None]) -> None:
-        """on_read: gets each file on which the answers rest, and its stamp."""
-        self._on_read = on_read
+    def __init__(self) -> None:
         self._effects: dict[str, float] = {}
         """By file of the user's that has begun to run."""
         self._new: list[str] = []
@@ -107,11 +103,11 @@ class Preamble:
             return True
         if sys.path != self._path:
             self._path, self._installed = sys.path[:], installed_in([*map(str, sys.path)])
-        if not file or file.startswith(("<", *_OURS)) or (module != "__main__" and file.startswith(self._installed)):
+        if not file or file.startswith(("<", *OURS)) or (module != "__main__" and file.startswith(self._installed)):
             return False
-        self._on_read(os.path.abspath(file), stamp(file))
         try:
-            self._effects[file] = first_effect(Path(file).read_bytes(), is_main=module == "__main__")
+            text = "".join(linecache.getlines(file)) or Path(file).read_bytes()  # the cache has the pinned text
+            self._effects[file] = first_effect(text, is_main=module == "__main__")
         except (OSError, SyntaxError, ValueError, RecursionError):  # compiled, or in an archive
             self._effects[file] = 1
         return True

@@ -16,6 +16,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from coxless.launcher.pinning import PINNING
+from coxless.launcher.pinning.process import pinning
 from coxless.launcher.standby import journal
 from coxless.launcher.standby.cautious import CautiousPreloader
 from coxless.launcher.standby.gate import Gate
@@ -87,8 +89,9 @@ def serve(
         preloader.generators.close()
         _renew()
         take_seed()
+        pinning().begin_rank()
         if request["journal"]:
-            unseeded = journal.changed(launched, {SEED: None})
+            unseeded = journal.changed(launched, {SEED: None, PINNING: None})
             marks: journal.Marks = "all late" if automatic else "nothing"
             journal.keep_journal(request["journal"], unseeded, marks, skip=[each.name for each in learned])
         imported = {key: each._replace(environment=each.environment | own) for key, each in preloader.done.items()}
@@ -114,8 +117,7 @@ def _learn(preloader: Preloader, imports: list[journal.Import], named: Sequence[
 
 def _leave_stamps(folder: Path, stamps: Mapping[str, str]) -> None:
     """They are too many for a message."""
-    own = {each for file in folder.glob(JOURNALS) for each in journal.sources(file)}
-    (folder / STAMPS).write_text(json.dumps([*own, *stamps.items()]), encoding="ascii")
+    (folder / STAMPS).write_text(json.dumps(list(stamps.items())), encoding="ascii")
 
 
 def _fork_orphan() -> bool:

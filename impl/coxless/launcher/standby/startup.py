@@ -1,10 +1,11 @@
-"""What a Python process does before its script begins: it takes its seed, and its role in a run with a standby."""
+"""What a Python process does before its script begins: it takes its seed, its sources, and its role for a standby."""
 
 import json
 import os
 import sys
 from importlib import import_module
 
+from coxless.launcher.pinning.process import pinning
 from coxless.launcher.standby import ROLE
 from coxless.savepoints.seeding import take_seed
 
@@ -20,6 +21,10 @@ def begin() -> None:
     if rest or search is not None:
         os.environ["PYTHONPATH"] = os.pathsep.join(rest)
     take_seed()
+    if "channel" in role:
+        pinning().begin_standby()
+    else:
+        pinning().begin_rank()
     try:
         import_module("sitecustomize")  # the one that the hook hides; `site` deals with its errors
     finally:

@@ -3,6 +3,7 @@
 planning.py     what the job does after a fault: which machines run, from which savepoint. Start here
 blame.py        whether a failure is a bug of the script, or a broken machine
 identity.py     whether a launcher's line is that of the job
+gossip.py       which files the ranks of all machines have read and written
 records.py      the reports and plans that go through the store
 node.py         the thread for the state machine's blocking tasks
 messenger.py    the thread for its notices, and notices.py their types

@@ -3,7 +3,7 @@
 import time
 from contextlib import suppress
 
-from coxless.savepoints.cluster import notices, peers
+from coxless.savepoints.cluster import gossip, notices, peers
 from coxless.savepoints.cluster.notices import Expect, Notice, Status
 from coxless.savepoints.cluster.records import Machine, Part
 from coxless.savepoints.cluster.transfer import Transfers
@@ -42,6 +42,8 @@ class Messenger:
     def __init__(self, driver: Driver) -> None:
         self._driver, self.transfers = driver, Transfers(driver.memory.bases)
         self.health = network.Network(driver, lambda peer, call, check: self.wire.call(peer, call, check))
+        manifest = driver.job.manifest
+        self.gossip = gossip.Gossip(manifest, lambda *call: self.wire.call(*call)) if manifest else None
 
     def run(self) -> None:
         """Send the notices that the state machine asks for, until the launcher has left."""
@@ -72,6 +74,13 @@ class Messenger:
                 began, cut = time.monotonic(), peers.probe([state.machines[state.ring.place - 1]])
                 self._driver.dispatch(on.LinkProbed(state.ring.name, time.monotonic() - began if cut else None))
             time.sleep(control.PROBE_EVERY)
+
+    def spread_notes(self) -> None:
+        """Tell other machines about the ranks' files, until the launcher has left."""
+        while self.gossip is not None and (state := self._driver.state).ring.phase is not Phase.LEFT:
+            if len(state.machines) > 1:
+                self.gossip.spread(gossip.listeners(state.machines, state.ring.place))
+            time.sleep(gossip.EVERY)
 
     def send(self, task: do.Send, check: Check | None = None) -> Status:
         """Send a notice. check: ends the wait for one machine; by default after some seconds."""
@@ -116,6 +125,8 @@ class Messenger:
         driver = self._driver
         if network.KEY in call:
             return self.health.answer(call), ()
+        if gossip.KEY in call:
+            return self.gossip.answer(call) if self.gossip else {gossip.KEY: []}, ()
         if "start" in call:
             return encode(self._receive(call["start"], notices.decode(call), call["root"])), ()
         if "encoded" not in call:

@@ -5,7 +5,7 @@ import os
 import socket
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing, suppress
 from functools import partial
 from typing import Any, NamedTuple, Protocol, TypeVar
@@ -18,7 +18,7 @@ from coxless.runtime.peers.links import Listener
 from coxless.savepoints.checkpoints import Folder
 from coxless.savepoints.checkpoints.folder import unreadable
 from coxless.savepoints.checkpoints.ownership import JobEndedError, read_owner
-from coxless.savepoints.cluster import peers
+from coxless.savepoints.cluster import gossip, peers
 from coxless.savepoints.cluster.alone import Alone
 from coxless.savepoints.cluster.membership import Membership, MissedTheEndError, VoteNeededError
 from coxless.savepoints.cluster.messenger import POLL, Fingerprints, Messenger
@@ -94,6 +94,8 @@ class Node:
         self._has_crew, self._checked_at = False, 0.0
         self._bound: socket.socket | None = None
         self._lease: Leaseholder | None = None
+        self._other_files = ""
+        """Why the files of this new machine keep it out of the job."""
         self._rendezvous: Any = None
         """The store at which the ranks of a start meet, on its first machine."""
 
@@ -104,7 +106,9 @@ class Node:
             if (failover := self._driver.job.failover) is not None:  # an elastic function may only now have named it
                 failover.voter.witness, folder.fence = Witness(folder.path), failover.voter.fence
         threads = {"commits": self._run, "notices": self.messenger.run}
-        for name, run in (threads if self._driver.job.alone else threads | {"link": self.messenger.watch_link}).items():
+        if not self._driver.job.alone:
+            threads |= {"link": self.messenger.watch_link, "files": self.messenger.spread_notes}
+        for name, run in threads.items():
             threading.Thread(target=self._guarded, args=(run,), name=f"coxless-{name}", daemon=True).start()
 
     def _guarded(self, run: Callable[[], None]) -> None:
@@ -212,9 +216,24 @@ class Node:
                 )
             case do.Probe(machines) if cut := peers.probe(peers.near(machines, me.member)):
                 raise ConnectionError(f"{next(iter(cut))} cannot be reached")
+            case do.Probe(machines) if len(machines) > 1:
+                self._compare_files(machines)
             case do.Listen() if (bound := self._bound) is not None:
                 self._bound, self._rendezvous = None, listen(bound, me.address)
         return on.TaskDone()
+
+    def _compare_files(self, machines: Sequence[Machine]) -> None:
+        """Before a start: tell what the ranks here have written. Raises OSError on a new machine with other files."""
+        ring, notes, members = self._driver.state.ring, self.messenger.gossip, [each.member for each in machines]
+        if notes is None or ring.plan is None:
+            return
+        if ring.start is not None:
+            notes.spread(gossip.listeners(machines, members.index(self.member.view.me.member)))
+        elif ring.plan.publisher in members:
+            known = notes.fetch(machines[members.index(ring.plan.publisher)], self._check)
+            self._other_files = self._aside(lambda _: notes.manifest.join(known))
+            if self._other_files:
+                raise OSError("its files are not those of the job")
 
     # --- The crew
 
@@ -290,6 +309,7 @@ class Node:
         report = task.report._replace(
             unreachable=unreachable, rendezvous_port=self._bound.getsockname()[1], pause=pause
         )
+        report = report._replace(broken=report.broken or self._other_files)
         self.member.put(report._replace(holds_lease=self._lease is not None and self._lease.is_current))
 
     def await_records(self) -> on.Reported | on.Planned:

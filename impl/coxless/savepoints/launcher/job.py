@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from coxless.runtime.config import REJOIN_TIMEOUT, SETUP_TIMEOUT, STALL_TIMEOUT, Settings, Timing
 from coxless.savepoints.checkpoints.files import Place
+from coxless.savepoints.cluster.gossip import Manifest
 from coxless.savepoints.cluster.identity import Line
 from coxless.savepoints.cluster.planning import Limits
 from coxless.savepoints.entropy import Entropy
@@ -52,6 +53,8 @@ class Job(NamedTuple):
     """Moves the store, if one of the launchers runs it."""
     entropy: Entropy = ()
     """See `Report.entropy`."""
+    manifest: Manifest | None = None
+    """None: this launcher does not start its ranks itself."""
 
     @property
     def present_store(self) -> str:

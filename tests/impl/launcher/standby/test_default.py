@@ -81,7 +81,7 @@ def test_an_import_that_is_not_safe_is_left_to_the_ranks_with_all_after_it(job, 
 
 
 @pytest.mark.long_after_first
-@pytest.mark.parametrize("file", ["site/heavy.py", "settings", "work/train.py"])
+@pytest.mark.parametrize("file", ["site/heavy.py", "settings"])
 def test_after_an_edit_one_restart_is_cold_and_one_line_says_why(job, file):
     job.write("settings", "old")
     job.library("heavy", "import pathlib; value = 'old' + pathlib.Path('settings').read_text()")
@@ -106,12 +106,24 @@ def test_an_error_in_following_the_imports_is_named_and_does_not_reach_the_scrip
     assert "the script's imports could not be followed (AttributeError(" in job.ready().detail
 
 
-def test_a_new_module_that_hides_an_installed_one_is_imported(job):
-    job.script("import heavy\ntell(file=heavy.__file__)")
+@pytest.mark.long
+def test_a_restart_after_an_edit_of_the_project_is_warm_and_runs_the_old_sources(job):
+    job.write("work/mine.py", "value = 'old'")
+    job.script("import heavy, mine\ntell(value=mine.value)")
     job.start(standby=AUTOMATIC, ranks=1)
     job.ready()
-    job.write("work/heavy.py", "")
-    assert job.restart(0)["file"].endswith("work/heavy.py")
+    for name in ("train", "mine", "heavy"):
+        job.write(f"work/{name}.py", "half (")
+    warm = job.restart(0)
+    assert (warm["ahead"], warm["value"]) == (["heavy"], "old")
+
+
+def test_another_copy_of_a_package_on_the_search_path_is_imported(job):
+    job.script("sys.path.insert(0, os.environ['TORCHELASTIC_RESTART_COUNT'])\nimport heavy\ntell(file=heavy.__file__)")
+    job.write("1/heavy.py", "")
+    job.start(standby=AUTOMATIC, ranks=1)
+    job.ready()
+    assert job.restart(0)["file"].endswith("1/heavy.py")
 
 
 @pytest.mark.long_after_first

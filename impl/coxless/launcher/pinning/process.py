@@ -1,0 +1,119 @@
+"""Pins the sources and watches the inputs of a rank, and of the workers that `multiprocessing` spawns for it."""
+
+import json
+import os
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from functools import cache
+from types import ModuleType
+from typing import Any
+
+from coxless._internal.import_hook import ImportHook
+from coxless.launcher.pinning import PINNING
+from coxless.launcher.pinning.inputs import Inputs, Stage
+from coxless.launcher.pinning.ledger import Launch, Ledger
+from coxless.launcher.pinning.script import PinnedScript, pin_script
+from coxless.launcher.pinning.sources import Sources
+from coxless.launcher.standby.files import OURS, installed_in
+
+_MAIN = "init_main_from_path"
+"""The key of the script's path in what `multiprocessing` sends to a new process."""
+
+
+class Pinning:
+    """The hooks of this process."""
+
+    def __init__(self) -> None:
+        self.stage: Callable[[], Stage] = lambda: Stage(replays=False)
+        """A training replaces it."""
+        self._sources: Sources | None = None
+        self._installed: tuple[str, ...] = ()
+
+    def begin_rank(self) -> None:
+        """Apply `PINNING` before the script runs, and hide it from the script."""
+        if (launch := _take_launch()) is None:
+            return
+        self.stage = lambda: Stage(replays=launch.restarted and launch.watches_inputs)
+        with suppress(OSError):  # the working folder is gone
+            self._begin(launch)
+            file = os.path.join(os.getcwd(), sys.argv[0])
+            if sys.argv[0] not in ("-m", "-c") and (pinned := self.edited_script(file)):
+                sys.path_importer_cache[file] = PinnedScript(file, *pinned)
+
+    def begin_standby(self) -> None:
+        """Import what the ranks have pinned, and record nothing."""
+        if (launch := _take_launch()) is not None:
+            self._begin(launch._replace(watches_inputs=False)).file = ""
+
+    def begin_worker(self, launch: Launch, preparation: dict[str, Any]) -> None:
+        """Do in a spawned process what its rank has done, before `multiprocessing` imports the script there."""
+        self.stage = lambda: Stage(replays=False, in_loop=True)
+        self._begin(launch)
+        if (file := preparation.get(_MAIN)) and (pinned := self.edited_script(file)):
+            from multiprocessing import spawn
+
+            spawn.prepare({key: value for key, value in preparation.items() if key != _MAIN})
+            # `multiprocessing` leaves a main module alone that has the script's path.
+            sys.modules["__main__"] = sys.modules["__mp_main__"] = main = ModuleType("__mp_main__")
+            main.__file__ = file
+            exec(compile(pinned[0], file, "exec", dont_inherit=True), vars(main))
+
+    def edited_script(self, file: str) -> tuple[bytes, str] | None:
+        """As `pin_script`; None in a process without a launcher."""
+        return pin_script(self._sources, file) if self._sources else None
+
+    def _begin(self, launch: Launch) -> Ledger:
+        ledger = Ledger(launch.ledger)
+        ledger.refresh()
+        if self._sources is None:
+            self._installed = (*installed_in(["", *(each for each in sys.path if each != os.getcwd())]), *OURS)
+            self._sources = Sources(launch, ledger, self._installed, lambda: self.stage().replays)
+            self._sources.install()
+            ImportHook({"multiprocessing.spawn": self._reach_workers}, ()).install()
+        else:  # a fork of the standby
+            self._sources.launch, self._sources.ledger = launch, ledger
+        if launch.watches_inputs:
+            inputs = Inputs(launch, ledger, self._installed, lambda: self.stage())
+            if self.stage().replays:
+                inputs.check_deleted()
+            inputs.install()
+        return ledger
+
+    def _reach_workers(self) -> None:
+        spawn: Any = sys.modules["multiprocessing.spawn"]
+        original = spawn.get_preparation_data
+
+        def get_preparation_data(name: str) -> dict[str, Any]:
+            assert self._sources is not None
+            data: dict[str, Any] = original(name)
+            if name == "ignore":  # for the fork server, which would import the script from the disk
+                return {key: value for key, value in data.items() if key != _MAIN}
+            return data | {PINNING: _WorkerStart(self._sources.launch, data)}
+
+        spawn.get_preparation_data = get_preparation_data
+
+
+@cache
+def pinning() -> Pinning:
+    """That of this process."""
+    return Pinning()
+
+
+def _take_launch() -> Launch | None:
+    told = os.environ.pop(PINNING, None)
+    return Launch(*json.loads(told)) if told else None
+
+
+class _WorkerStart:
+    """Calls `begin_worker` where it is unpickled, which is the first thing that a spawned process does."""
+
+    def __init__(self, launch: Launch, preparation: dict[str, Any]) -> None:
+        self._arguments = launch, preparation
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _begin_worker, self._arguments
+
+
+def _begin_worker(launch: Launch, preparation: dict[str, Any]) -> None:
+    pinning().begin_worker(launch, preparation)

@@ -1,0 +1,1 @@
+"""A restart runs the program that the launch began with."""
