@@ -275,7 +275,8 @@ def run(
         from coxless.integrations.children.advice import WITHOUT_THE_FLAG
         from coxless.integrations.children.reports import watched_children
         from coxless.launcher import supervisor
-        from coxless.launcher.output import FoldedTracebacks, print_line
+        from coxless.launcher.output import FoldedTracebacks
+        from coxless.launcher.terminal.console import Console
         from coxless.metrics import serving
         from coxless.metrics.catalogue import RUN
         from coxless.metrics.counts import COUNTS
@@ -310,15 +311,17 @@ def run(
                 flag = "--" + needy[0].replace("_", "-")
                 environment |= served.enter_context(watched_children(instead=WITHOUT_THE_FLAG % flag))
             place = served.enter_context(placed(placement, chosen, quiet=quiet, spares=True, command=command, log=log))
+            console = served.enter_context(Console(log.stamp))
             crew = (place.replica_supervisor if as_host else place.supervisor)(
                 command,
                 restart=supervisor.backoff(restarts, first=backoff, window=restart_window, stable=stable),
                 standby=warm,
                 environment=environment | defaults | chosen,
-                on_line=served.enter_context(FoldedTracebacks(lambda *line: print_line(*line, stamp=log.stamp()))),
+                on_line=served.enter_context(FoldedTracebacks(console.print_line)),
                 on_event=None if quiet else _Log(log),
                 grace=grace if placement.grace is None else placement.grace,
             )
+            crew._console = console
             if crew.run_id and not as_host:  # else the ranks will tell
                 COUNTS.tell(RUN, None, label=crew.run_id)
             code = crew.run(handle_signals=True)

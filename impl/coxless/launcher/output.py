@@ -15,8 +15,10 @@ import sys
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
-from typing import IO, Self
+from collections.abc import Callable, Mapping
+from typing import IO, Protocol, Self
+
+from coxless.launcher.terminal.streams import Streams
 
 logger = logging.getLogger(__name__)
 
@@ -30,6 +32,8 @@ QUEUED_LINES = 100_000
 REMEMBERED_LINES = 100_000
 """After so many different lines of tracebacks, each is shown once more."""
 
+_LOOK_AGAIN = 0.05
+"""Seconds between two looks at the streams that hold lines back."""
 _HEADER = "Traceback (most recent call last):"
 _CHAINS = (
     "During handling of the above exception, another exception occurred:",
@@ -50,17 +54,42 @@ def print_line(rank: int, stream: str, line: str, *, stamp: str = "") -> None:
     out.flush()
 
 
+def without_colors(line: str) -> str:
+    """The line without the escape sequences that set colours."""
+    return _COLOR.sub("", line)
+
+
+class Stream(Protocol):
+    """A rank's pipe, and the way in which its bytes become lines."""
+
+    rank: int
+    name: str
+    pipe: IO[bytes]
+
+    def lines(self, data: bytes) -> list[bytes]:
+        """The lines that `data` completes."""
+
+    def due(self, *, hurry: bool = False) -> list[bytes] | None:
+        """The lines that time has completed; None if only more data can complete one.
+
+        hurry: the rank's other stream has later lines.
+        """
+
+    def rest(self) -> list[bytes]:
+        """What is left at the end of the output."""
+
+
 class OutputForwarder:
     """Reads pipes, and calls `on_line` with every line, always in the same thread."""
 
     def __init__(self, on_line: OnLine = print_line) -> None:
         self._on_line = on_line
         self._selector = selectors.DefaultSelector()
-        self._streams: dict[int, _Stream] = {}
+        self._streams: dict[int, Stream] = {}
         self._wake, self._waker = os.pipe()
         os.set_blocking(self._waker, False)
         self._selector.register(self._wake, selectors.EVENT_READ)
-        self._fresh: deque[_Stream] = deque()
+        self._fresh: deque[Stream] = deque()
         self._lines: deque[tuple[int, str, str]] = deque()
         self._dropped = 0
         self._unwritten = 0
@@ -75,8 +104,18 @@ class OutputForwarder:
 
     def follow(self, rank: int, stream: str, pipe: IO[bytes]) -> None:
         """Forward the lines of `pipe` until its end, and close it then."""
-        os.set_blocking(pipe.fileno(), False)
-        self._fresh.append(_Stream(rank, stream, pipe))
+        self._add(_Stream(rank, stream, pipe))
+
+    def connect(self, rank: int, environment: Mapping[str, str]) -> Streams:
+        """Open and follow the standard streams of a process that is about to start with these variables."""
+        streams = Streams()
+        for name, reader in streams.readers.items():
+            self.follow(rank, name, reader)
+        return streams
+
+    def _add(self, stream: Stream) -> None:
+        os.set_blocking(stream.pipe.fileno(), False)
+        self._fresh.append(stream)
         self._wake_reader()
 
     def write(self, rank: int, stream: str, text: str) -> None:
@@ -106,7 +145,7 @@ class OutputForwarder:
     def _read(self) -> None:
         while True:
             # While closing, the processes are dead: when there is nothing to read now, nothing will come.
-            ready = self._selector.select(0.05 if self._closing.is_set() else None)
+            ready = self._selector.select(_LOOK_AGAIN if self._queue_due() or self._closing.is_set() else None)
             if not ready and self._closing.is_set() and not self._fresh:
                 break
             while self._fresh:
@@ -121,6 +160,13 @@ class OutputForwarder:
         for stream in self._streams.values():
             self._queue(stream, stream.rest())
             stream.pipe.close()
+
+    def _queue_due(self) -> bool:
+        """Returns whether more lines may become due."""
+        pending = [(stream, lines) for stream in self._streams.values() if (lines := stream.due()) is not None]
+        for stream, lines in pending:
+            self._queue(stream, lines)
+        return bool(pending)
 
     def _take(self, descriptor: int) -> None:
         stream = self._streams[descriptor]
@@ -139,9 +185,15 @@ class OutputForwarder:
         del self._streams[descriptor]
         stream.pipe.close()
 
-    def _queue(self, stream: "_Stream", lines: list[bytes]) -> None:
+    def _queue(self, stream: Stream, lines: list[bytes]) -> None:
         if not lines:
             return
+        for other in self._streams.values():
+            if other.rank == stream.rank and other is not stream:
+                self._append(other, other.due(hurry=True) or [])
+        self._append(stream, lines)
+
+    def _append(self, stream: Stream, lines: list[bytes]) -> None:
         with self._changed:
             for line in lines:
                 if len(self._lines) >= QUEUED_LINES:
@@ -210,6 +262,9 @@ class _Stream:
             rest = rest[LONGEST_LINE:]
         self._rest = rest + held
         return lines
+
+    def due(self, *, hurry: bool = False) -> None:
+        """No line is held back for a time."""
 
     def rest(self) -> list[bytes]:
         """The incomplete line at the end of the output, if there is one."""

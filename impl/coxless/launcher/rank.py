@@ -17,6 +17,8 @@ from coxless.launcher.watch.restarts import Restarts
 from coxless.runtime.crew.launchers import REPLACED, Ending, read_ending
 from coxless.savepoints.launcher.faults import Raised, of_the_watchdog
 
+_AFTER_A_PROMPT = 10.0
+"""Seconds until the heartbeats of a rank show that its loop has woken."""
 _READ_FILES_EVERY = 0.5
 """Seconds between two looks at what a process has told."""
 _TIME_FOR_STACKS = 1.0
@@ -83,7 +85,7 @@ class Rank:
         self._policy = policy
         self._report = report
         self._end_file = Path()
-        self._read_at = -math.inf
+        self._read_at = self._prompt_at = -math.inf
         self._signals: list[tuple[float, int]] | None = None
         """While the supervisor ends the process: which signals are still to be sent, and when."""
         self._regroups = False
@@ -108,6 +110,10 @@ class Rank:
         """Take note of a line of its stderr. Any thread may call this."""
         self.last_lines.append(line)
         self.watchdog = self.watchdog or of_the_watchdog(line)
+
+    def at_prompt(self) -> None:
+        """Note that its process waits for the user, and so does not hang."""
+        self._prompt_at = time.monotonic()
 
     def abandon(self) -> None:
         """Wait no longer for processes that have survived SIGKILL."""
@@ -157,6 +163,8 @@ class Rank:
     def _follow_findings(self, process: RankProcess, now: float, grace: float) -> None:
         if self._signals is not None:
             return
+        if now - self._prompt_at < _AFTER_A_PROMPT:
+            self.hang = None
         if (hang := self.hang) is not None and hang.token == self.token:
             self._report(Kind.HUNG, self.number, pid=process.pid, detail=hang.reason)
             if hang.pid == process.pid:
@@ -216,6 +224,8 @@ class Rank:
         # A rank that has never joined may have the wrong address.
         elif in_vain := self.restarts.in_vain(ending.timeout if self.joined else 0.0, now):
             detail = f"{in_vain}, last with {ending.error}"
+        elif code == 1 and any(each.endswith("bdb.BdbQuit") for each in list(self.last_lines)):
+            detail = "its debugger was quit, or has no input"
         else:
             delay = self._policy.delay(exited)
         if delay is None:

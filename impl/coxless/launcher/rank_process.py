@@ -13,7 +13,7 @@ import threading
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import IO, Protocol
+from typing import Protocol
 
 from coxless.launcher.events import COLD, WARM
 from coxless.launcher.output import OutputForwarder
@@ -121,15 +121,13 @@ class Child(Protocol):
     """A child of this process, as a Popen."""
 
     pid: int
-    stdout: IO[bytes] | None
-    stderr: IO[bytes] | None
 
     def wait(self) -> int:
         """Reap it, and return its exit code, or minus the signal."""
 
 
 class _Standby(Protocol):
-    def fork(self, environment: Mapping[str, str]) -> Child | str: ...
+    def fork(self, environment: Mapping[str, str], descriptors: Sequence[int]) -> Child | str: ...
 
     def observed(self, environment: Mapping[str, str]) -> Mapping[str, str]: ...
 
@@ -157,7 +155,7 @@ class RankProcess:
             rank: the rank that it runs.
             command: the program and its arguments.
             environment: its variables, in addition to those of this process.
-            forwarder: reads its output.
+            forwarder: gives it its standard streams, and reads its output.
             folder: where it gets its member file (COXLESS_MEMBER_FILE). It writes the name of each member that it is
                 there.
             standby: forks the process, if it is ready.
@@ -180,25 +178,23 @@ class RankProcess:
         self._complained = False
         full = whole_environment({**environment, MEMBER_FILE: name})
         try:
-            fork = standby.fork(full) if standby else ""
-            how = ", ".join(filter(None, (COLD, fork))) if isinstance(fork, str) else WARM
-            self.origin = how if standby else ""
-            """Whether it came from the standby, where there is one."""
-            self._process: Child = (None if isinstance(fork, str) else fork) or subprocess.Popen(
-                with_parent_death_signal(command),
-                env=with_seeding(standby.observed(full) if standby else full, folder),
-                stdin=subprocess.DEVNULL,
-                stdout=subprocess.PIPE,
-                stderr=subprocess.PIPE,
-                start_new_session=True,
-            )
+            with forwarder.connect(rank, full) as streams:
+                fork = standby.fork(full, streams.descriptors) if standby else ""
+                how = ", ".join(filter(None, (COLD, fork))) if isinstance(fork, str) else WARM
+                self.origin = how if standby else ""
+                """Whether it came from the standby, where there is one."""
+                self._process: Child = (None if isinstance(fork, str) else fork) or subprocess.Popen(
+                    with_parent_death_signal(command),
+                    env=with_seeding(standby.observed(full) if standby else full, folder),
+                    stdin=streams.descriptors[0],
+                    stdout=streams.descriptors[1],
+                    stderr=streams.descriptors[2],
+                    start_new_session=True,
+                )
         except BaseException:
             self.forget()
             raise
-        assert self._process.stdout is not None
-        assert self._process.stderr is not None
-        forwarder.follow(rank, "stdout", self._process.stdout)
-        forwarder.follow(rank, "stderr", self._process.stderr)
+        self._streams, streams.pid = streams, self.pid
 
     @property
     def pid(self) -> int:
@@ -216,6 +212,7 @@ class RankProcess:
                 # Before it is reaped: until then no other process or group can get its id.
                 with contextlib.suppress(ProcessLookupError, PermissionError):
                     os.killpg(self.pid, signal.SIGKILL)
+                self._streams.has_ended = True
                 self.returncode = self._process.wait()
             return self.returncode
 

@@ -15,14 +15,15 @@ _REPEATED = 1.0
 
 
 @contextlib.contextmanager
-def handling(stop: Callable[[int], None], forward: Callable[[int], None]) -> Iterator[None]:
+def handling(stop: Callable[[int], None], forward: Callable[[int], None], *, ctrl_z: bool = False) -> Iterator[None]:
     """Handle signals inside the block. SIGHUP stays ignored where it was, as under `nohup`.
 
     Args:
         stop: called with the exit code of the run.
         forward: called with the number of a signal for the ranks.
+        ctrl_z: SIGTSTP goes to `forward` too, whose owner has to call `suspend`.
 
-    Both are called between any two instructions of the main thread, so they must not take a lock.
+    The functions are called between any two instructions of the main thread, so they must not take a lock.
     """
     first: list[float] = []
 
@@ -35,9 +36,20 @@ def handling(stop: Callable[[int], None], forward: Callable[[int], None]) -> Ite
     handlers |= dict.fromkeys(FORWARDED, lambda number, frame: forward(number))
     if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
         del handlers[signal.SIGHUP]
+    if ctrl_z and signal.getsignal(signal.SIGTSTP) is not signal.SIG_IGN:
+        handlers[signal.SIGTSTP] = handlers[FORWARDED[0]]
     before = {number: signal.signal(number, handler) for number, handler in handlers.items()}
     try:
         yield
     finally:
         for number, former in before.items():
             signal.signal(number, former)
+
+
+def suspend() -> None:
+    """Stop this process as Ctrl-Z does, and return when it is continued. Only in the main thread."""
+    handler = signal.signal(signal.SIGTSTP, signal.SIG_DFL)
+    try:
+        signal.raise_signal(signal.SIGTSTP)
+    finally:
+        signal.signal(signal.SIGTSTP, handler)

@@ -26,16 +26,17 @@ from coxless.events import happened
 from coxless.launcher.command_line import arguments_of, line_of, project_of, script_of, wrappers_of
 from coxless.launcher.dead_marks import DeadMarker, expect_ranks, mark_dead
 from coxless.launcher.events import Event, Exited, Kind, RestartPolicy, backoff
-from coxless.launcher.output import OnLine, OutputForwarder, print_line
+from coxless.launcher.output import OnLine, OutputForwarder, print_line, without_colors
 from coxless.launcher.pinning.keeper import LedgerKeeper
 from coxless.launcher.pinning.manifest import LedgerManifest
 from coxless.launcher.rank import Rank
 from coxless.launcher.rank_process import RankProcess, rank_environment, whole_environment
 from coxless.launcher.run_folder import LEDGER_FILE, RESCUE_FOLDER, STANDBY_FOLDER, clean_up, lacks_last_checkpoint
 from coxless.launcher.seeds import first_entropy, hash_variable, is_own_python
-from coxless.launcher.signals import STOPPING, handling
+from coxless.launcher.signals import STOPPING, handling, suspend
 from coxless.launcher.standby.keeper import Keeper, check_command
 from coxless.launcher.standby.keeper import Standby as Standby  # public, but `import *` binds what it always has
+from coxless.launcher.terminal.console import Console
 from coxless.launcher.watch.rank_group import ANY_LATER_STORE, RankGroup
 from coxless.launcher.watch.store_server import SupervisedServer
 from coxless.launcher.watch.watcher import Watcher
@@ -175,6 +176,8 @@ class Supervisor:
         self._group: RankGroup | None = None
         """From when the script is known to keep savepoints."""
         self._failover: Failover | None = None
+        self._console: Console | None = None
+        """`coxless run` sets it. Without one the ranks have pipes, and no input."""
         self._stops = 0
         self._marker: DeadMarker | None = None
         self._watcher: Watcher | None = None
@@ -213,7 +216,7 @@ class Supervisor:
             self._watcher.start(cancelled=lambda: self._stop_code is not None)
             if self._given_store is not None:
                 expect_ranks(self._given_store, self.run_id, self._ranks)
-            self._forwarder = OutputForwarder(self._forward)
+            self._forwarder = (self._console.forwarder if self._console else OutputForwarder)(self._forward)
             self._folder = Path(tempfile.mkdtemp(prefix="coxless-run-"))
             if on_linux:
                 self._pins = LedgerKeeper(self._folder / LEDGER_FILE, wrappers_of(self.command))
@@ -233,7 +236,10 @@ class Supervisor:
                 self._savepoints = SavepointKeeper(job)
             if self._standby is not None:
                 folder = self._folder / STANDBY_FOLDER
-                self._keeper = Keeper(self._standby, self.command, folder, self._sample_environments, self._report)
+                on_terminal = self._console.on_terminal if self._console else ()
+                self._keeper = Keeper(
+                    self._standby, self.command, folder, self._sample_environments, self._report, on_terminal
+                )
             planned = self._protected() is not None
             for rank in () if planned else self._ranks:
                 if self._stop_code is None:  # a signal may have stopped the run meanwhile
@@ -273,7 +279,9 @@ class Supervisor:
         savepoints, watcher = self._savepoints, self._watcher
         if self._group is None and savepoints and watcher and (savepoints.protects or watcher.keeps_savepoints):
             assert self._forwarder is not None
-            self._group = RankGroup(list(self._ranks.values()), savepoints, self._launch, self._forwarder.write)
+            self._group = RankGroup(
+                list(self._ranks.values()), savepoints, self._launch, self._forwarder.write, self._console
+            )
             if self._moves and self._keeper is not None:
                 self._keeper.close()  # the next standby knows that the ranks can change
         return self._group
@@ -284,6 +292,8 @@ class Supervisor:
             self._report(Kind.REGROUPING, detail="a process group of torch.distributed has lost a rank")
         for rank, state in self._ranks.items():
             waited = state.process is None
+            if self._console and state.process and self._console.is_at_prompt(state.process.pid):
+                state.at_prompt()
             state.check(grace)
             if not waited and groups.undecided(state):
                 watcher.hurry()
@@ -308,7 +318,9 @@ class Supervisor:
             if it was stopped, and a rank had to be killed because it did not end in time.
         """
         with (
-            handling(self.request_stop, self._signals_to_forward.append) if handle_signals else contextlib.nullcontext()
+            handling(self.request_stop, self._signals_to_forward.append, ctrl_z=self._console is not None)
+            if handle_signals
+            else contextlib.nullcontext()
         ):
             try:
                 self.start()
@@ -355,6 +367,8 @@ class Supervisor:
             # SIGTERM spares its process group: a rank that is saving its state would fail if one of its workers died.
             process.signal(signal.SIGINT if ctrl_c else signal.SIGTERM, group=ctrl_c)
             process.signal(signal.SIGCONT, group=True)  # a stopped process does not handle SIGTERM
+        if self._console is not None:
+            self._console.end_input()
         try:
             if self._savepoints is not None:
                 self._savepoints.resume_ranks()
@@ -400,9 +414,24 @@ class Supervisor:
     def _forward_signals(self) -> None:
         while self._signals_to_forward:
             number = self._signals_to_forward.popleft()
-            for state in self._ranks.values():
-                if state.process is not None:
-                    state.process.signal(number)
+            if number == signal.SIGTSTP and self._console is not None:
+                self._suspend(self._console)
+            else:
+                self._signal_ranks(number)
+
+    def _signal_ranks(self, number: int, *, group: bool = False) -> None:
+        for state in self._ranks.values():
+            if state.process is not None:
+                state.process.signal(number, group=group)
+
+    def _suspend(self, console: Console) -> None:
+        """Ctrl-Z. The ranks have sessions of their own, so the terminal does not stop them."""
+        self._signal_ranks(signal.SIGSTOP, group=True)
+        with console.released():
+            suspend()
+        self._signal_ranks(signal.SIGCONT, group=True)
+        if self._group is not None:
+            self._group.was_suspended = True
 
     def _close(self) -> None:
         if self._keeper is not None:
@@ -586,7 +615,7 @@ class Supervisor:
 
     def _forward(self, rank: int, stream: str, line: str) -> None:
         if stream == "stderr" and rank in (numbers := self._numbers):
-            self._ranks[self._first_rank + numbers.index(rank)].printed(line[:1000])
+            self._ranks[self._first_rank + numbers.index(rank)].printed(without_colors(line[:1000]))
         self._on_line(rank, stream, line)
         if rank == self._first_rank and "environment variable MASTER_ADDR expected" in line:
             logger.warning("this store gives the ranks no MASTER_ADDR. If they call coxless.track(), add --savepoints")

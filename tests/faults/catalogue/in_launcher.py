@@ -75,7 +75,7 @@ FAULTS: tuple[Fault, ...] = (
         "self._queue(stream, stream.rest())", "pass",
         "the last line of a rank is lost if a process that it has started still runs",
         (f"{OUTPUT}test_the_last_line_comes_with_and_without_its_end",)),
-    Fault("launcher.output:OutputForwarder._queue",
+    Fault("launcher.output:OutputForwarder._append",
         "len(self._lines) >= QUEUED_LINES", "False",
         "the supervisor runs out of memory when its own output is not read",
         (f"{OUTPUT}test_lines_that_nobody_reads_are_dropped_and_counted",)),

@@ -317,7 +317,7 @@ FAULTS: tuple[Fault, ...] = (
         "a resume that skips much data is killed each time",
         (f"{RANKS}test_a_resume_may_take_as_long_as_the_training_before_it",)),
     Fault("savepoints.lifecycle.hangs:overdue",
-        "max(group.began, group.any_read_at)", "group.began",
+        "max(group.began, group.any_read_at, group.paused_at)", "group.began",
         "a slow read counts as a hung set-up",
         (f"{RANKS}test_a_joiner_costs_no_step_and_the_others_wait_while_it_reads_its_shard",)),
     Fault("savepoints.lifecycle.hangs:overdue",

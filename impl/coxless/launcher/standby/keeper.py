@@ -113,10 +113,11 @@ class Keeper:
         folder: Path,
         environments: Callable[[], Sequence[Mapping[str, str]]],
         report: _Report,
+        on_terminal: Sequence[str] = (),
     ) -> None:
         """environments: gives variables with which ranks start. The standby gets those that are the same in all."""
         self._wanted, self._command, self._folder = wanted, command, folder
-        self._environments, self._report = environments, report
+        self._environments, self._report, self._on_terminal = environments, report, on_terminal
         self._process: StandbyProcess | None = None
         self._unfit: dict[str, str] = {}
         self._starts = self._deaths = self._forks = 0
@@ -211,6 +212,7 @@ class Keeper:
             self._command,
             common,
             self._folder,
+            self._on_terminal,
             imports=list(self._wanted.imports),
             exclude=list(self._wanted.exclude),
             varying=sorted({name for each in environments for name in each} - common.keys()),
@@ -224,7 +226,7 @@ class Keeper:
         asked = self._asked_at
         return self._answer is not None and asked is not None and time.monotonic() - asked < _WORTH_WAITING
 
-    def fork(self, environment: Mapping[str, str]) -> Fork | str:
+    def fork(self, environment: Mapping[str, str], descriptors: Sequence[int]) -> Fork | str:
         """Start a rank from the standby, or say why not. Of ranks that start together, only the first gets a reason."""
         if self._cold:
             return ""
@@ -237,7 +239,9 @@ class Keeper:
             return "this rank has another hash seed than the standby"
         try:
             self._forks += 1
-            return self._process.fork(environment, self._new_journal() if self._forks <= _OBSERVED_FORKS else None)
+            return self._process.fork(
+                environment, descriptors, self._new_journal() if self._forks <= _OBSERVED_FORKS else None
+            )
         except OSError as error:
             self._lose(error)
             self._cold = why_cold(self._facts)

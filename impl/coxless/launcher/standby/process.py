@@ -9,13 +9,14 @@ import socket
 import subprocess
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import IO, Any
+from typing import Any
 
 from coxless.launcher.output import OutputForwarder
 from coxless.launcher.rank_process import with_parent_death_signal
 from coxless.launcher.standby.hook import hooked
 from coxless.launcher.standby.journal import changes
 from coxless.launcher.standby.server import LONGEST_MESSAGE
+from coxless.launcher.terminal.streams import Streams
 
 _FORK_WITHIN = 3.0
 """Seconds. A fork takes some milliseconds."""
@@ -25,10 +26,8 @@ _PR_SET_CHILD_SUBREAPER, _PR_GET_CHILD_SUBREAPER = 36, 37
 class Fork:
     """A child of this process that the standby has made. It has what `RankProcess` uses of a Popen."""
 
-    def __init__(self, pid: int, stdout: IO[bytes], stderr: IO[bytes]) -> None:
+    def __init__(self, pid: int) -> None:
         self.pid = pid
-        self.stdout: IO[bytes] | None = stdout
-        self.stderr: IO[bytes] | None = stderr
 
     def wait(self) -> int:
         """Reap it, and return its exit code, or minus the signal."""
@@ -38,29 +37,41 @@ class Fork:
 class StandbyProcess:
     """Its methods raise OSError if the process has ended or does not answer."""
 
-    def __init__(self, command: Sequence[str], environment: Mapping[str, str], folder: Path, **role: object) -> None:
-        """Start it. `role` has the other arguments of `serve`."""
+    def __init__(
+        self,
+        command: Sequence[str],
+        environment: Mapping[str, str],
+        folder: Path,
+        on_terminal: Sequence[str],
+        **role: object,
+    ) -> None:
+        """Start it. `role` has the other arguments of `serve`.
+
+        on_terminal: the ranks' output streams that are terminals. A module may ask that when it is imported.
+        """
         self.last_line = ""
         """Of its output, which nobody else sees: the ranks have printed the same."""
         self._environment = environment
         self._channel, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
-        with theirs, contextlib.ExitStack() as on_error:
+        with theirs, Streams(on_terminal) as streams, contextlib.ExitStack() as on_error:
             on_error.enter_context(self._channel)
+            for reader in streams.readers.values():
+                on_error.enter_context(reader)
             self._process = subprocess.Popen(
                 with_parent_death_signal(command),
                 env=hooked(environment, folder, {"channel": theirs.fileno(), "folder": str(folder), **role}),
-                stdin=subprocess.DEVNULL,
-                stdout=subprocess.PIPE,
-                stderr=subprocess.STDOUT,
+                stdin=streams.descriptors[0],
+                stdout=streams.descriptors[1],
+                stderr=streams.descriptors[2] if on_terminal else subprocess.STDOUT,
                 pass_fds=[theirs.fileno()],
                 start_new_session=True,
             )
             on_error.pop_all()
         self._channel.setblocking(False)
         self.pid = self._process.pid
-        assert self._process.stdout is not None
         self._output = OutputForwarder(lambda rank, stream, line: setattr(self, "last_line", line or self.last_line))
-        self._output.follow(0, "stdout", self._process.stdout)
+        for name, reader in streams.readers.items():
+            self._output.follow(0, name, reader)
 
     def hashes_as(self, environment: Mapping[str, str]) -> bool:
         """Whether it has the hash seed of these variables. A fork cannot take another."""
@@ -80,26 +91,19 @@ class StandbyProcess:
             raise ConnectionResetError("it has ended")
         return dict(json.loads(message))
 
-    def fork(self, environment: Mapping[str, str], journal: str | None) -> Fork:
-        """Start a rank with these variables. It writes its further imports to `journal`."""
+    def fork(self, environment: Mapping[str, str], descriptors: Sequence[int], journal: str | None) -> Fork:
+        """Start a rank with these variables and standard streams. It writes its further imports to `journal`."""
         ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
-        with ours, contextlib.ExitStack() as on_error, _adopting_orphans():
-            with theirs, contextlib.ExitStack() as sent:
-                readers, writers = [], []
-                for _ in ("stdout", "stderr"):
-                    reader, writer = os.pipe()
-                    sent.callback(os.close, writer)
-                    writers.append(writer)
-                    readers.append(on_error.enter_context(open(reader, "rb", buffering=0)))
+        with ours, _adopting_orphans():
+            with theirs:
                 message = json.dumps({"variables": changes(self._environment, environment), "journal": journal})
-                socket.send_fds(self._channel, [message.encode()], [theirs.fileno(), *writers])
+                socket.send_fds(self._channel, [message.encode()], [theirs.fileno(), *descriptors])
             ours.settimeout(_FORK_WITHIN)
             if not (pid := ours.recv(32)):
                 raise ConnectionResetError("its fork has ended")
             with contextlib.suppress(OSError):  # if it was killed just now, that is the death of a rank
                 ours.send(b"!")
-            on_error.pop_all()
-        return Fork(int(pid), *readers)
+        return Fork(int(pid))
 
     def close(self) -> int:
         """Kill it, and what its imports have started. Returns its exit code, or minus the signal."""

@@ -63,7 +63,7 @@ def serve(
         with socket.socket(fileno=channel) as connection:
             connection.set_inheritable(False)
             while True:
-                message, descriptors, _, _ = socket.recv_fds(connection, LONGEST_MESSAGE, 3)
+                message, descriptors, _, _ = socket.recv_fds(connection, LONGEST_MESSAGE, 4)
                 if not message:
                     os._exit(0)
                 request = json.loads(message)
@@ -133,13 +133,13 @@ def _fork_orphan() -> bool:
     return True
 
 
-def _become_child(supervisor: int, handshake: int, stdout: int, stderr: int) -> None:
+def _become_child(supervisor: int, handshake: int, *streams: int) -> None:
     """Become what the supervisor starts otherwise. End, unless it takes this process: it may have given up waiting."""
     os.setsid()
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     if os.getppid() != supervisor:
         os._exit(1)
-    for descriptor, standard in ((stdout, 1), (stderr, 2)):
+    for standard, descriptor in enumerate(streams):
         os.dup2(descriptor, standard)
         os.close(descriptor)
     with socket.socket(fileno=handshake) as connection:

@@ -9,6 +9,7 @@ from coxless.errors import CoxlessError
 from coxless.launcher.events import Kind
 from coxless.launcher.rank import Rank
 from coxless.launcher.rank_process import state_of
+from coxless.launcher.terminal.console import Console
 from coxless.savepoints.calls import Unparked
 from coxless.savepoints.health import records
 from coxless.savepoints.launcher import faults
@@ -16,7 +17,7 @@ from coxless.savepoints.launcher.keeper import Keeper
 from coxless.savepoints.lifecycle import effects as do
 from coxless.savepoints.lifecycle import events as on
 from coxless.savepoints.lifecycle.state import GroupPhase
-from coxless.savepoints.messages import IN_CALL, WAITED
+from coxless.savepoints.messages import IN_CALL, TICK, WAITED
 from coxless.stores.address import TcpAddress
 
 ANY_LATER_STORE = "127.0.0.1:1"
@@ -33,6 +34,7 @@ class RankGroup:
         keeper: Keeper,
         launch: Callable[[int], None],
         write: Callable[[int, str, str], None],
+        console: Console | None = None,
     ) -> None:
         """launch: starts a rank's process. write: adds text to a rank's stream."""
         self._ranks, self._keeper, self._driver, self._launch, self._write = (
@@ -46,6 +48,9 @@ class RankGroup:
         """The address at which the ranks of a restart meet. The job's store has the keys of the first start."""
         self.reason = ""
         """Why the job has failed."""
+        self.was_suspended = False
+        """Set it after Ctrl-Z, so that the time since the last poll is no hang."""
+        self._console, self._ticks = console, dict[int, int]()
         self._read_at = 0.0
         self._kernel: dict[int, tuple[bool, bool]] = {}
         """By pid: whether it is stopped, and whether it is exiting."""
@@ -72,7 +77,9 @@ class RankGroup:
             start, processes = driver.start, tuple(map(self._process, range(len(self._ranks))))
             told = tuple(start.raised.items()), start.refusal, start.drilled, start.timeout, start.timeout_is_ours
             stall = driver.board.get(0, records.Kind.HUNG)
-            effects = driver.dispatch(on.Polled(processes, *told, standby_pending, stall.ranks if stall else ()))
+            stalled = stall.ranks if stall else ()
+            effects = driver.dispatch(on.Polled(processes, *told, standby_pending, stalled, self.was_suspended))
+            self.was_suspended = False
         for effect in effects:
             self._perform(effect)
 
@@ -91,7 +98,16 @@ class RankGroup:
         pid, parked = rank.process.pid, self._keeper.parked.get(self._keeper.processes[number])
         stopped, exiting = self._kernel.get(pid, (False, False))
         parked_since, waited = parked.since if parked else None, self._driver.start.rows[number][WAITED]
-        return on.Process(None, (pid,), rank.watchdog, finished, stopped, exiting, parked_since, waited)
+        at_prompt = self._is_at_prompt(number, pid)
+        return on.Process(None, (pid,), rank.watchdog, finished, stopped, exiting, parked_since, waited, at_prompt)
+
+    def _is_at_prompt(self, number: int, pid: int) -> bool:
+        if self._console is None:
+            return False
+        if (tick := self._driver.start.rows[number][TICK]) != self._ticks.get(number, tick):
+            self._console.stepped(pid)
+        self._ticks[number] = tick
+        return self._console.is_at_prompt(pid)
 
     def _perform(self, effect: do.ProcessEffect) -> None:
         keeper = self._keeper

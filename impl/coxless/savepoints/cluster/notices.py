@@ -94,7 +94,12 @@ class Poll:
     """Asks only for the `Status`."""
 
 
-Notice = Fence | Request | WantLast | Expect | Announce | Abort | Archive | Archived | EndStart | Poll
+@message
+class AtPrompt:
+    """A rank waits for the user's input, so no rank of the job hangs."""
+
+
+Notice = Fence | Request | WantLast | Expect | Announce | Abort | Archive | Archived | EndStart | Poll | AtPrompt
 
 
 @message

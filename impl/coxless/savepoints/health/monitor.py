@@ -94,6 +94,10 @@ class Monitor:
         ranks, host_of = sorted(self._network.ask(state, GetVitals()).vitals), hosts_of(state)
         if self._watched != state.ring.name:
             self._watch, self._watched = stragglers.Watch(), state.ring.name
+        unpaused = self._driver.clock() - state.group.paused_at
+        if unpaused < _PER_EXAMINATION * INTERVAL:  # a rank that is stepped through in a debugger is no straggler
+            self._watch = stragglers.Watch()
+        ranks = [each._replace(still=min(each.still, unpaused)) for each in ranks]
         self._watch = stragglers.observed(self._watch, ranks)
         self._post(state, Kind.STRAGGLER, stragglers.find(self._watch, host_of))
         stall = stalls.find(ranks, stalls.limit(tuple(self._step_times)), host_of)

@@ -20,6 +20,8 @@ _ASK_AGAIN = 3.0
 """Seconds until the machines are asked again whether they can write the same savepoint."""
 _READING = 5.0
 """Seconds after its last bytes for which a rank counts as reading."""
+_TELL_PROMPT = 1.0
+"""Seconds between two notices of a prompt. See `hangs.PAUSE`."""
 
 
 def halt(state: Launcher, why: Halt) -> Launcher:
@@ -89,6 +91,10 @@ def _task(state: Launcher) -> ControlTask | None:
     if ring.phase is not Phase.TRAINING or ring.halt is not None:
         blames = state.group.phase is GroupPhase.FAILED and state.group.silent and state.group.others_silent
         return do.Send(ring.name, notices.Poll()) if blames and may_poll and not state.leaving else None
+    if state.machines[1:] and any(
+        each.prompt_at > state.group.prompt_told_at + _TELL_PROMPT for each in state.group.times
+    ):
+        return do.Send(ring.name, notices.AtPrompt())
     if ring.place and state.rounds.last_wanted and not own.last_asked:
         return do.Send(ring.name, notices.WantLast(), state.machines[0])
     if own.agreed and latest is not None and not isinstance(ring.task, do.Vote):
@@ -154,6 +160,8 @@ def answered(state: Launcher, status: Status | None) -> Launcher:
             return state.with_control(last_asked=status is not None)
         case notices.Archive():
             return state.with_control(agreed=False)
+        case notices.AtPrompt():
+            return state.with_group(prompt_told_at=state.now)
         case notices.Poll() if status:
             return _polled(state.with_control(polled_at=state.now), status)
     return state
@@ -197,6 +205,8 @@ def received(state: Launcher, event: Received, out: Effects) -> Launcher:
             return rounds.requested(state, request)
         case notices.WantLast():
             return state.with_control(last_asked=True)
+        case notices.AtPrompt():
+            return state.with_group(paused_at=state.now)
         case notices.Expect(tick) if rounds.can_write_at(state, tick):
             is_open = own.ledger.round is not None and own.ledger.round.savepoint.tick == tick
             return state if is_open else state.with_rounds(expected=own.expected | {tick})

@@ -73,6 +73,8 @@ class Process(NamedTuple):
     """See `calls.Park.since`."""
     waited: int = 0
     """The microseconds that it has spent in collectives. See `messages.WAITED`."""
+    at_prompt: bool = False
+    """It waits for the user's input."""
 
 
 class View(NamedTuple):
@@ -168,6 +170,8 @@ class Polled:
     standby_pending: bool = False
     stalled: tuple[int, ...] = ()
     """The ranks of the whole job that `health.stalls` has named as holding it up."""
+    was_suspended: bool = False
+    """Ctrl-Z has stopped the launcher and its ranks since the last poll."""
 
 
 @message

@@ -32,6 +32,10 @@ _LINGER = 10.0, 60.0
 """The least and the most seconds that the other machines get to come to an error which is repeated here."""
 _SLOW_TO_DIE = 10.0
 """Seconds after SIGKILL at which a process is named."""
+_TIMED_OUT_IN_PAUSE = (
+    "a collective has timed out while the job was paused. Once you go on, the ranks resume from the last savepoint. "
+    "To avoid that, raise --collective-timeout, or use torch.distributed.breakpoint()"
+)
 
 
 def polled(state: Launcher, event: Polled, out: Effects) -> Launcher:
@@ -67,8 +71,18 @@ def _watch(state: Launcher, event: Polled, out: Effects) -> Launcher:
     failed = [each for each in seen if has_failed(each)]
     if (silent := any(each.code is None and not has_failed(each) for each in seen)) != state.group.silent:
         state = state.with_group(silent=silent)
+    if quitter := next((each for each in failed if each.raised and each.raised.kind == "BdbQuit"), None):
+        reason = f"the debugger of rank {state.ring.part.first + quitter.rank} was quit, or has no input"
+        state = state._replace(fatal=state.fatal or reason)
     if state.fatal or event.refusal:
         return _begin_end(state, None, event, out)
+    if halt is None and _are_timeouts(failed):
+        if hangs.is_paused(state):
+            state = state.with_group(timed_out_in_pause=True)
+            return state.once(("timeout in a pause", state.starts.begun), out, do.Warn(_TIMED_OUT_IN_PAUSE))
+        if state.group.timed_out_in_pause:
+            reason = "has timed out in a collective while the job was paused"
+            return _begin_end(state, Fault(failed[0].rank, reason, None), event, out)
     if failed or (halt is not None and halt.timeout is not None):
         if state.group.phase is not GroupPhase.FAILED:
             state = _enter(state, GroupPhase.FAILED).with_group(idle_since=state.now, drilled=event.drilled)
@@ -82,6 +96,12 @@ def _watch(state: Launcher, event: Polled, out: Effects) -> Launcher:
     if not silent and state.group.planned and state.group.phase is not GroupPhase.FINISHED:
         return _enter(rounds.ranks_ended(state), GroupPhase.FINISHED)
     return state
+
+
+def _are_timeouts(failed: Sequence[Evidence]) -> bool:
+    """Whether a collective has timed out, and nothing but collectives has failed."""
+    errors = [each.raised for each in failed if each.raised is not None and each.raised.in_collective]
+    return len(errors) == len(failed) and any(is_timeout(each.message) for each in errors)
 
 
 def _blame(
@@ -205,6 +225,9 @@ def _end(state: Launcher, event: Polled, out: Effects) -> Launcher:
         may_park = not (status.signalled or (fault and is_culprit and fault.hung))
         if process.code is None and process.parked is not None and may_park:
             continue
+        if process.code is None and rank in told and process.at_prompt and rank not in state.group.killed:
+            state, settled = state.with_group(since=state.now), False  # a post-mortem debugger
+            continue
         patience = _TIME_TO_LEAVE if status.in_call and may_park else _TIME_TO_END * (is_culprit and rank in told)
         if process.code is not None or state.now >= state.group.since + patience:
             state = _kill(state, do.Kill(rank), out)
@@ -217,7 +240,7 @@ def _end(state: Launcher, event: Polled, out: Effects) -> Launcher:
         return _down(state, len(state.ranks), out)
     if (allowed := state.config.attempts) is not None and fault.rank not in state.group.killed:
         return _attempt_failed(state, fault, allowed, out)
-    if state.group.drilled:  # it uses up no restart
+    if state.group.drilled or state.group.timed_out_in_pause:  # it uses up no restart
         return charged(state, 0.0, out)
     out.append(do.Charge(fault.rank))
     return _enter(state, GroupPhase.CHARGING)

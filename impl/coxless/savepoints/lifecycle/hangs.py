@@ -21,6 +21,8 @@ _FOR_THE_CULPRIT = 5.0
 """Seconds added to the stall timeout of a rank in a collective, until `health.stalls` has named a rank."""
 _SAMPLE_AGE = 2.0
 """Seconds for which a sample of a rank's activity holds. `health.sampler` pauses for 1.5 at most."""
+PAUSE = 3.0
+"""Seconds for which a pause outlasts its prompt, since a debugger runs a command and then asks again."""
 SET_UP, RESUME = "set-up", "resume"
 
 
@@ -28,7 +30,9 @@ def observed(state: Launcher, event: Polled) -> Launcher:
     """Note since when each rank has been as it is."""
     now, own = state.now, state.rounds
     before = state.group.times or (RankTimes(-1, now),) * len(state.ranks)
-    waits = bool(own.waiting or own.held)  # for this launcher, and the other ranks for these
+    if event.was_suspended or any(each.at_prompt for each in event.processes):
+        state = state.with_group(paused_at=now)
+    waits = bool(own.waiting or own.held) or is_paused(state)  # for this launcher or the user, and the others for these
     times = tuple(
         RankTimes(
             status.tick,
@@ -37,6 +41,7 @@ def observed(state: Launcher, event: Polled) -> Launcher:
             min(old.dying_at, now) if process.exiting or process.code is not None else old.dying_at,
             process.waited,
             now if process.waited > old.waited else old.waited_at,
+            now if process.at_prompt else old.prompt_at,
         )
         for status, process, old in zip(state.ranks, event.processes, before, strict=True)
     )
@@ -49,6 +54,11 @@ def observed(state: Launcher, event: Polled) -> Launcher:
     if not state.starts.set_up and all(_stage(state, each) != SET_UP for each in state.ranks):
         state = state.with_starts(set_up=max(now - state.group.began, 1e-3))
     return state
+
+
+def is_paused(state: Launcher) -> bool:
+    """Whether the job waits for the user. No deadline of the ranks runs meanwhile."""
+    return state.now - state.group.paused_at < PAUSE
 
 
 def evidence(state: Launcher, event: Polled) -> list[Evidence]:
@@ -109,7 +119,8 @@ def set_up_limit(state: Launcher) -> float:
 def overdue(state: Launcher, event: Polled, out: Effects) -> tuple[Launcher, Fault | None]:
     """The fault of a rank whose set-up or resume has exceeded its deadline, here or on another machine."""
     group, plan, halt, limit = state.group, state.ring.start, state.ring.halt, set_up_limit(state)
-    waited, elsewhere = state.now - max(group.began, group.any_read_at), halt is not None and halt.overdue
+    since = max(group.began, group.any_read_at, group.paused_at)
+    waited, elsewhere = state.now - since, halt is not None and halt.overdue
     if plan is None or (waited <= limit and not elsewhere):
         return state, None
     # A resume may read all data again that the training has read.

@@ -133,6 +133,8 @@ class RankTimes(NamedTuple):
     waited: int = 0
     waited_at: float = -math.inf
     """When `Process.waited` last grew."""
+    prompt_at: float = -math.inf
+    """When it was last seen at a prompt."""
 
 
 class Group(NamedTuple):
@@ -149,6 +151,11 @@ class Group(NamedTuple):
     read_at: float = -math.inf
     """When a rank here has last got bytes from another machine; `any_read_at`: a rank anywhere."""
     any_read_at: float = -math.inf
+    paused_at: float = -math.inf
+    """When the job was last known to wait for the user: at a prompt on any machine, or after Ctrl-Z."""
+    prompt_told_at: float = -math.inf
+    """When the other machines were last told of a prompt here."""
+    timed_out_in_pause: bool = False
     loads: tuple[int, ...] = ()
     """A rank, for each time that it has loaded a savepoint."""
     loaded_at: float = 0.0

@@ -26,6 +26,9 @@ def polled(state: Launcher, event: Polled, out: Effects) -> Launcher:
     run = state.group.phase is GroupPhase.RUNNING and all(each.code is None for each in event.processes)
     if state.leaving or not run or event.raised or state.ring.halt is not None or rounds.last_is_over(state):
         return leave(state)
+    if any(each.at_prompt for each in event.processes):
+        out.append(do.Warn("a rank waits for input, so the last savepoint has to do"))
+        return leave(state)
     copies = state.rounds.facts.last  # the copy has begun, and has the rest of the grace
     if state.now - state.stop.since < (1.0 if copies else _FOR_THE_SAVEPOINT) * state.stop.grace:
         return state
