@@ -132,7 +132,7 @@ def _without_seeding_hook(environment: dict[str, str]) -> dict[str, str]:
     It writes no journal, so the default standby never starts for it. tests/impl/launcher/standby has that one.
     """
     role = json.loads(environment.get(ROLE, "{}"))
-    if role.keys() == {"hook", "search"} or role.get("marks") == "preamble":
+    if role.keys() == {"hook", "search"} or role.get("marks") in ("preamble", "up to torch"):
         del environment[ROLE], environment["PYTHONPATH"]
         environment |= {} if role["search"] is None else {"PYTHONPATH": role["search"]}
     if ADDRESS in environment and ROLE not in environment and "PYTHONHASHSEED" not in os.environ:

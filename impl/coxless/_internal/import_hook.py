@@ -5,7 +5,7 @@ import importlib
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from importlib.machinery import BuiltinImporter, ModuleSpec
-from types import ModuleType
+from types import BuiltinFunctionType, ModuleType
 from typing import Any
 
 
@@ -21,6 +21,9 @@ class ImportHook:
         """Begin to watch, and run the actions of the modules that a standby has imported."""
         finders: list[Any] = sys.meta_path
         finders.insert(finders.index(BuiltinImporter), self)  # after the standby's recorder, which has to see all
+        if isinstance(builtins.__import__, BuiltinFunctionType):
+            self._act()
+            return
         # The standby compares the variables at the script's first import of a package, and these are not the script's.
         checked, builtins.__import__ = builtins.__import__, importlib.__import__
         try:

@@ -1,8 +1,8 @@
 """In a fork of the standby: starts the rank anew, cold, if the script imports a package under other variables.
 
 A script may set variables before its imports, and the standby has repeated what an earlier process did. But the script
-may have been edited since, or may set another value in each process. Native code reads variables unseen, so any
-difference counts. So does a search path that leads to another copy of the package.
+may set another value in each process. Native code reads variables unseen, so any difference counts. So does a search
+path that leads to another copy of the package.
 """
 
 import builtins
@@ -11,13 +11,14 @@ import os
 import random
 import sys
 import threading
-from collections.abc import Collection, Mapping
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn
 
 from coxless.launcher.standby.files import origin_of
 from coxless.launcher.standby.hook import with_seeding
-from coxless.launcher.standby.journal import Changes, changed, changes, raw_environment, set_environment
+from coxless.launcher.standby.journal import Changes, Import, changed, changes, raw_environment, set_environment
 from coxless.protocol.variables import path_variable
 
 
@@ -55,10 +56,9 @@ class Gate:
         """
         self._packages = {name: each for name, each in imported.items() if "." not in name}
         self._read_lazily = {variable for name, each in imported.items() if "." in name for variable in each.read}
-        self._known, self._launched, self._complaint = known, launched, complaint
+        self._known, self._cold = known, ColdStart(launched, complaint)
         self._at_start, self._checked = dict(os.environ), raw_environment()
         self._exported = changes(launched, self._at_start)
-        self._folder, self._pid = os.getcwd(), os.getpid()
         self._import = builtins.__import__
         self._closed = False
 
@@ -85,17 +85,73 @@ class Gate:
             # A package imports its lazy parts unseen. So a value that they have read may at least not be a new one.
             self._checked, news = now, changes(self._at_start, dict(os.environ)).items() - self._known
             differing |= {variable for variable, _ in news} & self._read_lazily
-        if (differing or threading.active_count() > 1) and self._is_connected():
+        if (differing or threading.active_count() > 1) and self._cold.is_too_late():
             self._closed = not any(each.draws for each in self._packages.values())
             if self._closed and builtins.__import__ is self:
                 builtins.__import__ = self._import
         elif differing:
-            self._start_cold(f"at the import of {name}, {min(differing)} is not the same in each process")
+            self._cold.begin(f"at the import of {name}, {min(differing)} is not the same in each process")
         elif package is not None:  # it would have overwritten what the script has set
             again = package.exported.keys() & changes(self._at_start, environment := dict(os.environ))
             set_environment(changed(environment, {variable: package.exported[variable] for variable in again}))
 
-    def _is_connected(self) -> bool:
+
+class VariableGate:
+    """An audit hook that stands in for `Gate` with explicit state, where `__import__` stays as it is.
+
+    It cannot see the import of a preloaded package. So it checks the variables as the script sets them.
+    """
+
+    def __init__(
+        self,
+        imported: Mapping[str, Imported],
+        learned: Iterable[Import],
+        known: Collection[tuple[str, str | None]],
+        cold: "ColdStart",
+    ) -> None:
+        """learned: the imports of the journals. The other arguments are as in `Gate`."""
+        self._known, self._cold, self._at_start = known, cold, dict(os.environ)
+        self._read = {variable for each in imported.values() for variable in each.read}
+        self._expected = defaultdict[str, set[str | None]](set)
+        """The values that the script has yet to set, and under which the standby has imported a package."""
+        self._unfit: set[str] = set()
+        """The variables that differ by rank at such an import, or that the import would overwrite."""
+        exported = {item for each in imported.values() for item in each.exported.items()}
+        for each in learned:
+            if "." not in each.name and each.name in imported:
+                own = dict(each.variables.items() - exported)
+                self._unfit |= each.disputed | (own.keys() & imported[each.name].exported.keys())
+                for variable, value in own.items():
+                    self._expected[variable].add(value)
+
+    def install(self) -> None:
+        """Watch until the process ends."""
+
+        def audit(event: str, arguments: tuple[Any, ...]) -> None:
+            if event in ("os.putenv", "os.unsetenv"):
+                self._check(*map(os.fsdecode, arguments))
+
+        sys.addaudithook(audit)
+
+    def _check(self, variable: str, value: str | None = None) -> None:
+        if expected := self._expected.get(variable):
+            differs = value not in expected
+            expected.discard(value)
+        else:
+            is_new = (variable, value) not in self._known and value != self._at_start.get(variable)
+            differs = is_new and variable in self._read and expected is None
+        if (differs or variable in self._unfit) and not self._cold.is_too_late():
+            self._cold.begin(f"at the imports, {variable} is not the same in each process")
+
+
+class ColdStart:
+    """Replaces a fork by a new Python. The arguments are as in `Gate`."""
+
+    def __init__(self, launched: Mapping[str, str], complaint: Path) -> None:
+        self._launched, self._complaint = launched, complaint
+        self._folder, self._pid = os.getcwd(), os.getpid()
+
+    def is_too_late(self) -> bool:
         """Whether others may count on this process."""
         with contextlib.suppress(OSError):
             if os.path.getsize(path_variable("COXLESS_MEMBER_FILE", self._launched) or ""):
@@ -106,7 +162,8 @@ class Gate:
                     return True
         return os.getpid() != self._pid
 
-    def _start_cold(self, why: str) -> NoReturn:
+    def begin(self, why: str) -> NoReturn:
+        """Tell the supervisor why, and run the rank's command anew."""
         with contextlib.suppress(OSError):
             self._complaint.parent.mkdir(mode=0o700, exist_ok=True)
             self._complaint.write_text(why, encoding="utf-8", errors="replace")

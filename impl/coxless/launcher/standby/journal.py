@@ -14,11 +14,11 @@ from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 from coxless._internal.introspection.frames import function_of, stack
-from coxless.launcher.standby.preamble import Preamble
+from coxless.launcher.standby.preamble import Preamble, UpToTorch
 
 Changes = Mapping[str, str | None]
 """Variables with their new values; None: removed."""
-Marks = Literal["nothing", "preamble", "all late"]
+Marks = Literal["nothing", "preamble", "up to torch", "all late"]
 """What a journal says about the place of its imports. A fork does not see the imports of its preamble."""
 
 
@@ -79,8 +79,12 @@ class _Recorder:
         self._last: object = None
         self._names = set(skip)
         """A loop may try a missing module again and again."""
-        self._preamble = Preamble() if marks == "preamble" else None
-        if marks == "all late":
+        self._preamble: Preamble | UpToTorch | None = None
+        if marks == "preamble":
+            self._preamble = Preamble()
+        elif marks == "up to torch":
+            self._preamble = UpToTorch()
+        elif marks == "all late":
             self._write({"late": "only a restarted rank imports it"})
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> None:

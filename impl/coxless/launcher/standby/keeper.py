@@ -21,6 +21,8 @@ from coxless.launcher.standby.files import first_changed
 from coxless.launcher.standby.hook import hooked
 from coxless.launcher.standby.process import Fork, StandbyProcess
 from coxless.launcher.standby.server import COMPLAINT, JOURNALS, STAMPS
+from coxless.protocol.variables import variable
+from coxless.runtime.config import STATE
 from coxless.savepoints.launcher.memory import room
 from coxless.stores.blocking_calls import Attempt
 
@@ -218,6 +220,7 @@ class Keeper:
             varying=sorted({name for each in environments for name in each} - common.keys()),
             unfit=self._unfit,
             automatic=self._wanted.automatic,
+            explicit=_is_explicit(common),
         )
 
     @property
@@ -269,7 +272,9 @@ class Keeper:
 
     def observed(self, environment: Mapping[str, str]) -> Mapping[str, str]:
         """The variables for a rank that starts cold: with them it writes a journal."""
-        marks = "preamble" if self._wanted.automatic else "nothing"
+        marks = "nothing"
+        if self._wanted.automatic:
+            marks = "up to torch" if _is_explicit(environment) else "preamble"
         if not self._dropped and (journal := self._new_journal()):
             with contextlib.suppress(OSError):
                 return hooked(environment, self._folder, {"journal": journal, "marks": marks})
@@ -308,6 +313,10 @@ class Keeper:
         process, self._process, self._stamps = self._process, None, {}
         self._asked_at, self._answer, self._learned, self._announced = None, None, None, False
         return None if process is None else process.close()
+
+
+def _is_explicit(environment: Mapping[str, str]) -> bool:
+    return variable(STATE, environment) == "explicit"
 
 
 def _left_out(unfit: Mapping[str, str]) -> str:

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from coxless._internal.introspection.bytecode import instruction
 from coxless._internal.introspection.frames import function_of, line_of, module_of, stack
-from coxless.launcher.standby.files import OURS, file_of, installed_in
+from coxless.launcher.standby.files import OURS, file_of, installed_in, origin_of
 
 _HARMLESS = re.compile(
     r"((os\.)?environ|sys\.path|__all__)\b|(dotenv\.)?load_dotenv\(|(print|(sys\.)?exit|\w+\.add_argument)\("
@@ -65,6 +65,24 @@ def _executed(nodes: Iterable[ast.AST]) -> Iterator[ast.AST]:
         yield node
         if not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda):
             yield from _executed(ast.iter_child_nodes(node))
+
+
+class UpToTorch:
+    """The preamble with explicit state, where no source is read: it ends with torch, or at any other library."""
+
+    _REQUIRED = frozenset({"torch", "numpy", "xxhash", "coxless", "coxless_deprecated", *sys.stdlib_module_names})
+
+    def __init__(self) -> None:
+        self._has_torch = False
+
+    def end_before(self, name: str) -> str:
+        """As in `Preamble`."""
+        if self._has_torch:
+            return "--state explicit does not read the code that"
+        self._has_torch = name == "torch"
+        if "." in name or name in self._REQUIRED or not origin_of(name).startswith(installed_in([*map(str, sys.path)])):
+            return ""
+        return f"the library {name}"
 
 
 class Preamble:

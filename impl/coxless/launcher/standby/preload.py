@@ -53,6 +53,8 @@ class Preloader:
         self.added_paths: list[str] = []
         """What they have added to `sys.path`."""
         self.generators = GeneratorWatch()
+        self.repeats_draw = True
+        """Whether a fork has a `Gate` that repeats the draw of `_DRAWS_ONCE`."""
         self._named = {name.partition(".")[0] for name in named}
         self._exclude = frozenset(exclude)
         self._varying = frozenset(varying)
@@ -104,7 +106,7 @@ class Preloader:
         self.done[name] = Imported(environment, frozenset(read - self.exported.keys()), exported, origin)
         self.exported |= self.done[name].exported
         self.added_paths += [each for each in sys.path if each not in path]
-        used, brings_rich = self.generators.used(), not had_rich and _DRAWS_ONCE in sys.modules
+        used, brings_rich = self.generators.used(), self.repeats_draw and not had_rich and _DRAWS_ONCE in sys.modules
         if used == ["random"] and brings_rich and "." not in name and random.getstate() == expected.getstate():
             self.done[name] = self.done[name]._replace(draws=True)
         elif used:

@@ -20,7 +20,7 @@ from coxless.launcher.pinning import PINNING
 from coxless.launcher.pinning.process import pinning
 from coxless.launcher.standby import journal
 from coxless.launcher.standby.cautious import CautiousPreloader
-from coxless.launcher.standby.gate import Gate
+from coxless.launcher.standby.gate import ColdStart, Gate, VariableGate
 from coxless.launcher.standby.preload import Preloader
 from coxless.savepoints.seeding import SEED, take_seed
 
@@ -42,6 +42,7 @@ def serve(
     varying: Sequence[str],
     unfit: Mapping[str, str],
     automatic: bool,
+    explicit: bool,
 ) -> None:
     """Import and fork as the supervisor asks. Returns only in a fork, which is a rank then.
 
@@ -53,11 +54,13 @@ def serve(
         varying: the variables that the supervisor does not give to each process alike. This one lacks them.
         unfit: what an earlier standby has found out.
         automatic: import only what needs no word of the user.
+        explicit: the job has `--state explicit`, so its ranks keep their `__import__`.
     """
     try:
         supervisor, name, at_start = os.getppid(), _NAME.read_bytes().rstrip(b"\n"), dict(os.environ)
         _NAME.write_bytes(b"coxless-standby")
         preloader = (CautiousPreloader if automatic else Preloader)(imports, exclude, varying, unfit)
+        preloader.repeats_draw = not explicit
         learned: list[journal.Import] = []
         known: set[tuple[str, str | None]] = set()
         with socket.socket(fileno=channel) as connection:
@@ -95,7 +98,10 @@ def serve(
             marks: journal.Marks = "all late" if automatic else "nothing"
             journal.keep_journal(request["journal"], unseeded, marks, skip=[each.name for each in learned])
         imported = {key: each._replace(environment=each.environment | own) for key, each in preloader.done.items()}
-        builtins.__import__ = Gate(imported, known, launched, Path(folder, COMPLAINT))
+        if explicit:
+            VariableGate(imported, learned, known, ColdStart(launched, Path(folder, COMPLAINT))).install()
+        else:
+            builtins.__import__ = Gate(imported, known, launched, Path(folder, COMPLAINT))
     except BaseException:  # noqa: BLE001  (`site` would print the error and go on to the script)
         try:
             traceback.print_exc()

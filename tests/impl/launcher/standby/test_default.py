@@ -147,6 +147,15 @@ def test_a_script_that_acts_before_it_imports_torch_is_told_the_line_and_the_fla
     assert re.search(r"cold, .*train.py:5 runs before its import.* add --standby", job.of(Kind.RESTARTED)[0].detail)
 
 
+@pytest.mark.long
+def test_with_explicit_state_a_library_before_torch_is_named_with_the_flag(job):
+    job.library("torch")
+    job.script("import heavy, torch")
+    job.start(standby=AUTOMATIC, ranks=1, COXLESS_STATE="explicit")
+    (lost,) = job.until(lambda: job.of(Kind.STANDBY_LOST))
+    assert re.search(r"the library heavy runs before its import.* add --standby", lost.detail)
+
+
 def test_a_job_without_savepoints_restarts_as_without_a_standby(project):
     project.script("import heavy")
     project.start(standby=AUTOMATIC, ranks=1)
@@ -186,6 +195,27 @@ def test_with_default_flags_a_young_job_restarts_cold_and_an_older_one_warm_to_t
     assert re.findall(r"ahead (\w+)", done.stdout) == ["False", "False", "True"]
     for lines in (re.findall(f"{word}.*", done.stdout) for word in ("set-up", "weights")):
         assert lines == lines[:1] * 3
+
+
+EXPLICIT = """
+import ast, builtins
+parse, parsed = ast.parse, []
+ast.parse = lambda text, *more, **named: parsed.append("this script" in str(text)) or parse(text, *more, **named)
+from coxless import track
+{}
+    print("untouched", type(builtins.__import__) is type(len) and not any(parsed))
+"""
+
+
+@pytest.mark.long
+def test_with_explicit_state_a_restart_is_warm_without_a_patch_or_a_look_at_the_source(tmp_path):
+    early, late = UNSEEDED.split("import numpy")
+    (tmp_path / "train.py").write_text(early + EXPLICIT.format(f"import numpy{late}"))
+    command = [sys.executable, "-m", "coxless", "run", "--state=explicit", "--events=events", "train.py"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=240, check=False)
+    assert (done.returncode, re.findall(r"ahead (\w+)", done.stdout)) == (0, ["False", "False", "True"]), done.stderr
+    assert set(re.findall(r"untouched (\w+)", done.stdout)) == {"True"}
+    assert len(set(re.findall("weights.*", done.stdout))) == 1
 
 
 ON_TWO_MACHINES = """

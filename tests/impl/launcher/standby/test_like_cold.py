@@ -211,3 +211,21 @@ def test_an_import_that_draws_leaves_the_generator_as_in_a_cold_rank(project, so
     project.ready()
     warm = project.restart(0, 1)
     assert (warm["ahead"], warm["random"]) == (ahead, cold["random"])
+
+
+@pytest.mark.long_after_first
+@pytest.mark.parametrize(
+    ("value", "ahead"),
+    [("'1'", ["heavy"]), ("os.environ['RANK']", []), ("os.environ['TORCHELASTIC_RESTART_COUNT']", [])],
+    ids=["constant", "by rank", "by life"],
+)
+def test_with_explicit_state_the_variables_are_checked_and_import_is_pythons_own(project, value, ahead):
+    project.library("heavy", NATIVE)
+    project.script(
+        f"os.environ['X'] = {value}; import heavy; os.environ['X'] = str(os.getpid())\n"
+        "tell(seen=heavy.seen, own=type(__import__) is type(len))"
+    )
+    project.start(COXLESS_STATE="explicit")
+    project.ready()
+    warm = project.restart(1)
+    assert (warm["ahead"], warm["seen"], warm["own"]) == (ahead, "b'1'", True)
