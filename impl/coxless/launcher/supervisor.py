@@ -580,11 +580,11 @@ class Supervisor:
         return {SEED: rank_seed(self._savepoints.entropy, self._number_of(rank))}
 
     def _pinning_of(self, rank: int) -> dict[str, str]:
-        """Only a job with savepoints, which any first start may turn out to be, can stop for an edited input."""
+        """As with the seed, the Pythons of another program get it only in a job with savepoints."""
         if self._pins is None or not (self._group or is_own_python(self.command)):
             return {}
         restarted = self._ranks[rank].restarts.count > 0
-        return self._pins.variable(restarted=restarted, watches_inputs=self._group is not None or not restarted)
+        return self._pins.variable(restarted=restarted, has_savepoints=self._group is not None)
 
     def _sample_environments(self) -> list[dict[str, str]]:
         """Two processes of each rank: they differ in every variable in which any two processes may."""

@@ -135,7 +135,7 @@ FAULTS: tuple[Fault, ...] = (
         "is_written(ledger, path)", "False",
         "a job stops for a file that it has written itself",
         (f"{PINNING}test_ledger.py::test_what_one_machine_has_written_is_no_edit_on_any",)),
-    Fault("launcher.pinning.process:Pinning._begin",
+    Fault("launcher.pinning.process:Pinning.begin_rank",
         "inputs.check_deleted()", "pass",
         "a restart trains with the script's defaults, since its config is gone",
         (f"{PINNING}test_inputs.py::test_the_launcher_ends_the_job_before_the_restart_has_used_the_file",)),

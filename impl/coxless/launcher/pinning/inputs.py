@@ -12,6 +12,7 @@ from collections import defaultdict
 from collections.abc import Callable
 from contextlib import suppress
 from enum import Enum, auto
+from functools import partial
 from itertools import dropwhile, islice
 from pathlib import PurePath
 from typing import Any, NamedTuple
@@ -48,6 +49,8 @@ class Stage(NamedTuple):
     replays: bool
     """It repeats what it did before a fault, and has not come to its savepoint."""
     in_loop: bool = False
+    can_stop: bool = True
+    """The job has savepoints. In any other, neither the end of the set-up is known, nor is the state safe."""
 
 
 class Verdict(Enum):
@@ -122,10 +125,10 @@ class Inputs:
         self._originals: dict[str, str] = {}
         """By the path of a copy that the set-up has made."""
 
-    def install(self) -> None:
-        """Watch until the process ends."""
+    def install(self, *, reads: bool = True) -> None:
+        """Watch until the process ends. reads: also those, and not only the writes."""
         handlers: dict[str, Callable[..., None]] = {
-            "open": self._open,
+            "open": partial(self._open, reads),
             "os.rename": self._rename,
             "os.remove": self._remove,
             "shutil.rmtree": self._remove,
@@ -148,11 +151,12 @@ class Inputs:
                 if not os.path.exists(path):
                     self._check(path)
 
-    def _open(self, file: Any, mode: str | None, flags: int) -> None:
+    def _open(self, reads: bool, file: Any, mode: str | None, flags: int) -> None:
         if isinstance(file, int) or (path := _absolute(file)).startswith(self._ignored):
             return
         if not flags & (os.O_WRONLY | os.O_RDWR):
-            self._read(path)
+            if reads:
+                self._read(path)
         elif not os.path.isdir(path):  # a temporary file is opened by its folder
             self._write(path)
             self._write(os.path.realpath(path))
@@ -226,7 +230,10 @@ class Inputs:
         return not (is_hidden or path.startswith(_OF_THE_SYSTEM) or os.path.basename(path) == ".netrc")
 
     def _check(self, path: str) -> None:
-        if not may_go_on(self._ledger, path):
+        if not self._stage().can_stop:
+            if judge(self._ledger, path) is not Verdict.GO_ON:
+                self._ledger.add(Fact.WARNING, path, _DIFFERS.format(path))
+        elif not may_go_on(self._ledger, path):
             try:  # The script could catch an exception, and go on with its defaults.
                 time.sleep(_TO_BE_ENDED)
                 print(_EDITED.format(ascii(path)), file=sys.stderr)

@@ -32,9 +32,9 @@ class LedgerKeeper:
                     self.ledger.add(Fact.INPUT, path, digest_of(text))
                     self._programs.append(path)
 
-    def variable(self, *, restarted: bool, watches_inputs: bool) -> dict[str, str]:
+    def variable(self, *, restarted: bool, has_savepoints: bool) -> dict[str, str]:
         """`PINNING` for a process that starts now."""
-        return {PINNING: json.dumps(Launch(str(self._file), self._began, time.time(), restarted, watches_inputs))}
+        return {PINNING: json.dumps(Launch(str(self._file), self._began, time.time(), restarted, has_savepoints))}
 
     def check_programs(self) -> str:
         """Compare the programs with the disk, and `poll`."""

@@ -4,10 +4,13 @@ Each line is JSON: [fact, path, value]. The first value of a fact wins, so proce
 """
 
 import json
+import logging
 import os
 from contextlib import suppress
 from enum import StrEnum, auto
 from typing import NamedTuple
+
+logger = logging.getLogger(__name__)
 
 
 class Fact(StrEnum):
@@ -41,7 +44,8 @@ class Launch(NamedTuple):
     start: float
     """When this rank's process was started."""
     restarted: bool
-    watches_inputs: bool
+    has_savepoints: bool
+    """As far as the launcher knew at that time."""
 
 
 class Ledger:
@@ -49,6 +53,7 @@ class Ledger:
 
     def __init__(self, file: str) -> None:
         self.file, self._offset = file, 0
+        self.is_read_only = self._has_warned = False
         self._facts: dict[str, dict[str, str]] = {each: {} for each in Fact}
 
     def __getitem__(self, fact: Fact) -> dict[str, str]:
@@ -74,10 +79,20 @@ class Ledger:
         if path not in self[fact]:
             self.refresh()
         if path not in self[fact]:
-            with suppress(OSError), open(os.open(self.file, os.O_WRONLY | os.O_APPEND), "wb", buffering=0) as stream:
-                stream.write(f"\n{json.dumps([fact, path, value])}\n".encode())
+            self._append(f"\n{json.dumps([fact, path, value])}\n".encode())
             self.refresh()
         return self[fact].setdefault(path, value)
+
+    def _append(self, line: bytes) -> None:
+        if self.is_read_only:
+            return
+        try:
+            with open(os.open(self.file, os.O_WRONLY | os.O_APPEND), "wb") as stream:
+                stream.write(line)
+        except OSError as error:
+            if not self._has_warned:
+                self._has_warned = True
+                logger.warning("A restart may take edits of the job's files, since they cannot be recorded: %s", error)
 
 
 def modified(path: str) -> float:

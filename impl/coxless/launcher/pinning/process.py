@@ -34,9 +34,12 @@ class Pinning:
         """Apply `PINNING` before the script runs, and hide it from the script."""
         if (launch := _take_launch()) is None:
             return
-        self.stage = lambda: Stage(replays=launch.restarted and launch.watches_inputs)
+        self.stage = lambda: Stage(replays=launch.restarted, can_stop=launch.has_savepoints)
         with suppress(OSError):  # the working folder is gone
-            self._begin(launch)
+            inputs = Inputs(launch, self._pin_sources(launch), self._installed, lambda: self.stage())
+            if launch.restarted:
+                inputs.check_deleted()
+            inputs.install()
             file = os.path.join(os.getcwd(), sys.argv[0])
             if sys.argv[0] not in ("-m", "-c") and (pinned := self.edited_script(file)):
                 sys.path_importer_cache[file] = PinnedScript(file, *pinned)
@@ -44,12 +47,12 @@ class Pinning:
     def begin_standby(self) -> None:
         """Import what the ranks have pinned, and record nothing."""
         if (launch := _take_launch()) is not None:
-            self._begin(launch._replace(watches_inputs=False)).file = ""
+            self._pin_sources(launch).is_read_only = True
 
     def begin_worker(self, launch: Launch, preparation: dict[str, Any]) -> None:
         """Do in a spawned process what its rank has done, before `multiprocessing` imports the script there."""
-        self.stage = lambda: Stage(replays=False, in_loop=True)
-        self._begin(launch)
+        # Only its writes count: it reads the config again with the script, which makes that no file of the loop.
+        Inputs(launch, self._pin_sources(launch), self._installed, self.stage).install(reads=False)
         if (file := preparation.get(_MAIN)) and (pinned := self.edited_script(file)):
             from multiprocessing import spawn
 
@@ -63,21 +66,18 @@ class Pinning:
         """As `pin_script`; None in a process without a launcher."""
         return pin_script(self._sources, file) if self._sources else None
 
-    def _begin(self, launch: Launch) -> Ledger:
+    def _pin_sources(self, launch: Launch) -> Ledger:
         ledger = Ledger(launch.ledger)
         ledger.refresh()
         if self._sources is None:
             self._installed = (*installed_in(["", *(each for each in sys.path if each != os.getcwd())]), *OURS)
-            self._sources = Sources(launch, ledger, self._installed, lambda: self.stage().replays)
+            self._sources = Sources(
+                launch, ledger, self._installed, lambda: self.stage().replays and self.stage().can_stop
+            )
             self._sources.install()
             ImportHook({"multiprocessing.spawn": self._reach_workers}, ()).install()
         else:  # a fork of the standby
             self._sources.launch, self._sources.ledger = launch, ledger
-        if launch.watches_inputs:
-            inputs = Inputs(launch, ledger, self._installed, lambda: self.stage())
-            if self.stage().replays:
-                inputs.check_deleted()
-            inputs.install()
         return ledger
 
     def _reach_workers(self) -> None:

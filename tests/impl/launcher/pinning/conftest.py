@@ -32,11 +32,11 @@ class Starts:
         done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=120, check=False)
         return done.returncode, done.stdout, done.stderr
 
-    def start(self, *words):
+    def start(self, *words, has_savepoints=True):
         """The same of the launch's next start."""
         restarted = self.keeper is not None
         self.keeper = self.keeper or LedgerKeeper(self.folder / f"ledger{time.time_ns()}", ())
-        variable = self.keeper.variable(restarted=restarted, watches_inputs=True)
+        variable = self.keeper.variable(restarted=restarted, has_savepoints=has_savepoints)
         return self.plain(*words, environment=with_seeding(self.environment | variable, self.folder))
 
     def end_launch(self):

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from coxless.launcher.pinning.inputs import Verdict, judge
 from coxless.launcher.pinning.ledger import Fact
 from coxless.launcher.supervisor import Supervisor, backoff
 
@@ -80,6 +81,30 @@ def test_a_restart_stops_for_an_edit_and_for_nothing_that_the_job_has_done(start
     found = [(Path(os.path.relpath(path)).parts[0], fact) for fact in STOP + WARN for path in ledger[fact]]
     assert {name: [fact for of, fact in found if of == name] for name in CASES} == expected
     assert sum(path.endswith(".txt") for path in ledger[Fact.INPUT]) == 256
+
+
+@pytest.mark.long
+def test_a_spawned_worker_makes_no_config_a_file_of_the_loop_and_its_writes_are_the_jobs(starts):
+    script = """
+        import multiprocessing, pathlib
+        open("config").read(), open("cache").read()
+        if __name__ == "__main__":
+            with multiprocessing.get_context("spawn").Pool(1) as pool:
+                pool.apply(pathlib.Path("cache").write_text, ["new"])
+        """
+    starts.write({"train.py": script, "config": "old", "cache": "old"})
+    assert starts.start("train.py") == (0, "", "")
+    starts.write({"config": "new"})
+    (ledger := starts.keeper.ledger).refresh()
+    assert [judge(ledger, os.path.abspath(each)) for each in ("config", "cache")] == [Verdict.STOP, Verdict.GO_ON]
+
+
+@pytest.mark.long
+def test_a_job_without_savepoints_goes_on_and_names_the_file(starts, caplog):
+    for text in ("old", "new"):
+        starts.write({"config": text})
+        assert starts.start("-c", "print(open('config').read())", has_savepoints=False) == (0, f"{text}\n", "")
+    assert (starts.keeper.poll(), caplog.text.count("config has changed")) == ("", 1)
 
 
 @pytest.mark.parametrize("edit", ["echo second > config", "rm config"])

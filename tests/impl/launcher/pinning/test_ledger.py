@@ -19,8 +19,10 @@ def test_the_first_value_wins_also_after_a_torn_line(tmp_path):
     assert [first.add(Fact.SOURCE, "a", "one\n\xff"), second.add(Fact.SOURCE, "a", "two")] == ["one\n\xff"] * 2
 
 
-def test_a_full_disk_raises_nothing():
-    assert Ledger("/dev/full").add(Fact.SOURCE, "a", "text") == "text"
+def test_a_full_disk_is_one_warning(caplog):
+    ledger = Ledger("/dev/full")
+    assert [ledger.add(Fact.SOURCE, name, "text") for name in "ab"] == ["text", "text"]
+    assert caplog.text.count("No space left") == 1
 
 
 def test_the_ledger_outlives_a_cleaner_of_the_temporary_folder(tmp_path):
