@@ -28,8 +28,10 @@ from coxless._internal.pytorch.private import version_of, without_wrappers
 from coxless._internal.trees.bits import storage_of
 from coxless.inference.variables import checksums
 from coxless.inference.variables.baseline import Baseline
+from coxless.inference.variables.bulk import memory
 from coxless.inference.variables.bulk.graph import Graph, Known, Route
 from coxless.inference.variables.bulk.memory import addresses_of, same
+from coxless.inference.variables.bulk.plain_graph import PlainGraph
 from coxless.inference.variables.costs import Costs
 from coxless.inference.variables.decoding import Decoder
 from coxless.inference.variables.encoding import Encoder
@@ -141,7 +143,7 @@ class InPlace:
             container, graphs = baseline.objects[path], heapq.nlargest(_SHARED, graphs, attrgetter("size"))
             outlives = not depth and id(container) in baseline.outliving
             with self.costs.of_first_look(path):
-                graphs.append(graph := Graph(items, known, graphs))
+                graphs.append(graph := (Graph if memory.IS_READABLE else PlainGraph)(items, known, graphs))
             self._keys[graph] = depth, name, path
             self._seen[depth, name, path] = _Items(container, items, around, graph, outlives=outlives)
 

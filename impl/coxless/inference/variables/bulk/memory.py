@@ -22,8 +22,6 @@ from numpy.typing import NDArray
 Integers: TypeAlias = NDArray[np.signedinteger[Any]]
 Mask: TypeAlias = NDArray[np.bool_]
 
-READS_LISTS = not sysconfig.get_config_var("Py_GIL_DISABLED")
-"""Only the GIL keeps another thread from freeing the items of a list while they are read."""
 LONGEST_LIST = 2048
 """For `items_of_lists`, which keeps a view for each length."""
 
@@ -36,8 +34,6 @@ _UNDER_THE_GIL = 500
 _PIECE, _MOST_PIECES = 1024, 16
 """With more pieces for each range, hashing each in place is quicker."""
 _ARGUMENTS = ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t
-_memcmp = ctypes.PYFUNCTYPE(ctypes.c_int, *_ARGUMENTS)(("memcmp", ctypes.pythonapi))  # These keep the GIL.
-_memcpy = ctypes.PYFUNCTYPE(ctypes.c_void_p, *_ARGUMENTS)(("memcpy", ctypes.pythonapi))
 
 
 def _word(address: int) -> int:
@@ -64,8 +60,13 @@ def _has_rising_versions() -> bool:
     return versions == sorted(set(versions))
 
 
-if not _has_known_layout():
-    raise ImportError(f"coxless cannot read the objects of Python {sys.version}: use a 64-bit CPython 3.11 to 3.14")
+IS_READABLE = _has_known_layout()
+"""If not, only `addresses_of`, `have_versions` and `same` may be called. They then use plain Python."""
+if IS_READABLE:
+    _memcmp = ctypes.PYFUNCTYPE(ctypes.c_int, *_ARGUMENTS)(("memcmp", ctypes.pythonapi))  # These keep the GIL.
+    _memcpy = ctypes.PYFUNCTYPE(ctypes.c_void_p, *_ARGUMENTS)(("memcpy", ctypes.pythonapi))
+READS_LISTS = IS_READABLE and not sysconfig.get_config_var("Py_GIL_DISABLED")
+"""Only the GIL keeps another thread from freeing the items of a list while they are read."""
 HAS_VERSIONS = READS_LISTS and sys.version_info < (3, 14) and _has_rising_versions()
 """Whether each write to a dictionary gives it a version above those of all others (PEP 509)."""
 
@@ -94,6 +95,8 @@ def _field(offset: int, addresses: Integers) -> Integers:
 
 def addresses_of(objects: list[Any]) -> Integers:
     """The `id` of each item, as a view that keeps the list alive. Nobody may change the list meanwhile."""
+    if not IS_READABLE:
+        return np.fromiter(map(id, objects), np.int64, len(objects))
     start = ctypes.c_void_p.from_address(id(objects) + _ITEMS).value
     return np.asarray(_Region(start, len(objects), "i8", _WORD, objects)) if start else np.empty(0, np.int64)
 
