@@ -7,6 +7,7 @@ from typing import Any
 
 from typing_extensions import override
 
+from coxless._internal.observers import observing
 from coxless._internal.pytorch.switches import switches
 from coxless.inference.parts.conflicts import Conflicts
 from coxless.inference.parts.heads import Heads
@@ -41,7 +42,7 @@ class Search(Layer):
     ) -> LoopStart:
         others, undone = self._saved_otherwise(left_alone), self.training.signals.undone
         carried = Carried(frame, left_alone=others, warn=warn, roots=self._roots(), alone=False, around=undone)
-        read = partial(constants, frame, carried.objects, others, self.training.client.began)
+        read = partial(_constants, frame, carried.objects, others, self.training.client.began)
         return LoopStart(*place, carried, frame, read)
 
     @override
@@ -115,3 +116,9 @@ class Inference(Search):
     @override
     def stale(self) -> list[Callable[[], object]]:
         return self._variables.stale + self._in_place.stale()
+
+
+def _constants(frame: FrameType, objects: Mapping[str, Any], tracked: list[object], since: float) -> dict[str, str]:
+    with observing("compare the numbers of the set-up"):
+        return constants(frame, objects, tracked, since)
+    return {}

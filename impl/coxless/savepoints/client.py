@@ -16,13 +16,14 @@ import torch
 from torch import Tensor
 
 from coxless._internal.garbage import no_garbage_collection
+from coxless._internal.observers import observing
 from coxless._internal.pytorch.dtensors import local
 from coxless.errors import CoxlessError
 from coxless.protocol.variables import variable
 from coxless.savepoints import calls, devices, messages, seeding, trainings, trees
 from coxless.savepoints.codec import encode
 from coxless.savepoints.frozen import Frozen, without_gradient, write_base
-from coxless.savepoints.health.sampler import Sampler
+from coxless.savepoints.health.sampler import SAMPLING, Sampler
 from coxless.savepoints.messages import BOUNDARY, DUE, IN_LOOP, PRIVATE, READY, RELEASED, SEGMENT, STEP, TICK, Elastic
 from coxless.savepoints.resumed import resumed
 from coxless.savepoints.slots import Reader
@@ -174,8 +175,9 @@ class Client:
 
     def begin_training(self, address: str, saved: str | None) -> None:
         """Keep the last savepoint of the training before, and choose `resume`. saved: one of `saved_trainings`."""
-        self._sampler = self._sampler or Sampler(self.row, *self.exchange(calls.Watch())[1])
-        self._sampler.follow()
+        with observing(SAMPLING):
+            self._sampler = self._sampler or Sampler(self.row, *self.exchange(calls.Watch())[1])
+            self._sampler.follow()
         record = self.record
         self._frozen = Frozen(record.changing if self._latest else ())
         if self.training is not None and self.training not in self.earlier.sizes:
@@ -324,9 +326,11 @@ class Client:
             slot.prepare(layout.size, next(iter(self._devices), None))
         owned = layout.write(slot, grant.number, digests)
         shared = {name: (owner - self._neighbours.start, digest) for name, (owner, digest) in owned.items()}
-        replicas, size = tuple(layout.replicas()), layout.size + (layout.base.size if layout.base else 0)
+        replicas, size = [], layout.size + (layout.base.size if layout.base else 0)
+        with observing("compare the replicas of the model"):
+            replicas = list(layout.replicas())
         pause = time.perf_counter() - self._began
-        self.call(calls.Written(shared, json.dumps(place), pause, size, self._plan, replicas=replicas))
+        self.call(calls.Written(shared, json.dumps(place), pause, size, self._plan, replicas=tuple(replicas)))
         self.written = grant.number
 
     def _keep_base(self, layout: Layout) -> str:

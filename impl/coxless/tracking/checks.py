@@ -7,6 +7,7 @@ from contextlib import suppress
 import torch.distributed as dist
 from torch import Tensor
 
+from coxless._internal.observers import observing
 from coxless._internal.pytorch.c10d import store_of
 from coxless._internal.pytorch.dtensors import local
 from coxless._internal.trees.bits import storage_of
@@ -23,6 +24,7 @@ _NAN = (
 )
 
 
+@observing("compare the datasets of the ranks")
 def compare_datasets(feeds: Iterable[Feed], warn: Callable[..., None]) -> None:
     """One rank warns if the ranks divide different datasets. It is no collective, since some may have no batch."""
     if not dist.is_initialized() or (size := dist.get_world_size()) == 1:
@@ -35,6 +37,7 @@ def compare_datasets(feeds: Iterable[Feed], warn: Callable[..., None]) -> None:
                     warn(_OTHER_SAMPLES, feed.name)
 
 
+@observing("look for NaN in the weights")
 def look_for_nan(parameters: Mapping[str, Tensor], warn: Callable[..., None]) -> None:
     """Name the first trained parameter whose local part has a NaN. Infinity can be meant, as in a mask."""
     for name, parameter in parameters.items():

@@ -7,6 +7,7 @@ from types import FrameType
 
 import torch
 
+from coxless._internal.observers import observing
 from coxless._internal.pytorch.timeouts import Timeouts
 from coxless._internal.state.values import Values
 from coxless.errors import StateMismatchError
@@ -135,10 +136,20 @@ class SlotEngine:
         """Until the resume point: takes the edits and differences that a framework finds in its own state."""
         return self._resume.context if self._resume else Context()
 
-    def _phase(self, call: Callable[[Part], None]) -> None:
+    def _phase(self, call: Callable[[Part], None], *, observes: str = "") -> None:
+        """observes: as `Part.observes`, for a phase in which no part changes state."""
         with self._refusing():
             for part in self._parts:
-                call(part)
+                if what := part.observes or observes:
+                    with observing(what, partial(self._observer_failed, part)):
+                        call(part)
+                else:
+                    call(part)
+
+    def _observer_failed(self, part: Part) -> None:
+        self.context.is_incomplete = True
+        if part.observes:
+            self._parts = [each for each in self._parts if each is not part]
 
     @contextmanager
     def _refusing(self) -> Iterator[None]:
@@ -303,7 +314,7 @@ class SlotEngine:
             resume.context.recorded = client.call(
                 GetExpected(number, resume.old.donor if resume.old else client.rank)
             ).entries
-        self._phase(lambda part: part.verify(resume))
+        self._phase(lambda part: part.verify(resume), observes="verify the restored state")
         self._phase(lambda part: part.amend(resume))
         self._resume, self._resumes_checkpoint = None, client.is_new_launch and not client.replays
         self.count, self._steps, self.gradients.pending = 1, self.gradients.steps, False

@@ -37,6 +37,8 @@ Digest = tuple[int, int | None]
 class Inputs(Part):
     """Keeps a digest of each table that the outermost loop can reach, until the training changes that table."""
 
+    observes = "compare the data of the set-up"
+
     def __init__(self, tensors: Tensors) -> None:
         self._tensors = tensors
         self._carriers: list[Carrier] = []

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 from torch import Tensor
 
+from coxless._internal.observers import observing
 from coxless._internal.pytorch.dtensors import local
 from coxless._internal.pytorch.private import without_wrappers, wrapping_torch_save
 from coxless._internal.trees.bits import storage_of
@@ -40,6 +41,8 @@ class Written(NamedTuple):
 
 class OwnCheckpoints(Part):
     """Knows the script's files by a digest of the weights, however it names and loads them. Only rank 0 looks."""
+
+    observes = "follow the script's own checkpoints"
 
     def __init__(self, client: Client, tensors: Tensors, warn: Callable[..., None], installed: ExitStack) -> None:
         self._client, self._tensors, self._warn, self._installed = client, tensors, warn, installed
@@ -81,8 +84,9 @@ class OwnCheckpoints(Part):
     def _open(self, original: Callable[[Any], Any], file: Any) -> Any:
         path = file if isinstance(file, str) else getattr(file, "name", None)
         if isinstance(path, str) and self._thread == (os.getpid(), threading.get_ident()):
-            entry = Written(os.path.abspath(path), self._client.step, self._digest())
-            self._written = [*self._written[1 - _FILES :], entry]
+            with observing(self.observes):
+                entry = Written(os.path.abspath(path), self._client.step, self._digest())
+                self._written = [*self._written[1 - _FILES :], entry]
         return original(file)
 
     def save(self, draft: Draft) -> None:

@@ -30,6 +30,8 @@ _OTHER_FOLDER = (
 class Paths(Part):
     """The folders and files that the script's variables name."""
 
+    observes = "compare the script's paths"
+
     def __init__(self, client: Client, warn: Callable[..., None]) -> None:
         self._warn, self._paths, self._files = warn, dict[str, str](), dict[str, str]()
         self._began, self._has_looked = math.inf if client.rank else client.began, False

@@ -23,6 +23,7 @@ from coxless._internal.introspection.kinds import (
     may_be_address,
 )
 from coxless._internal.introspection.libraries import Without
+from coxless._internal.observers import observing
 from coxless._internal.pytorch.state_dicts import read_state
 from coxless.inference.script.liveness import attribute_chains, names_in
 from coxless.inference.variables.bookkeeping import bookkeeping, is_among
@@ -82,7 +83,9 @@ class Restored:
 
 def _checksum(value: Any, skipped: Container[int]) -> str:
     """Of all the numbers and strings in a value. skipped: the ids of objects that are left out."""
-    return xxhash.xxh3_64_hexdigest(ascii(_plain(value, skipped, 0)).encode())
+    with observing("check what a load_state_dict restores"):
+        return xxhash.xxh3_64_hexdigest(ascii(_plain(value, skipped, 0)).encode())
+    return ""
 
 
 def _plain(value: Any, skipped: Container[int], depth: int) -> object:

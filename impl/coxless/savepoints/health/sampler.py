@@ -13,12 +13,14 @@ from collections.abc import Sequence
 from itertools import dropwhile
 
 from coxless._internal.introspection.sampling import Frame, sample_stack
+from coxless._internal.observers import observing
 from coxless._internal.pytorch.collectives import BACKWARD, DISPATCHERS, NcclStatus, sequence_numbers
 from coxless._internal.stacks import SAMPLE_SIGNAL
 from coxless.savepoints import messages
 from coxless.savepoints.health.records import Activity, Snapshot
 from coxless.savepoints.messages import INSPECTED, SAMPLES, WAITED
 
+SAMPLING = "sample the training thread for hangs and stragglers"
 INTERVAL = 0.1
 """The mean time between two samples, in seconds."""
 _GOLDEN = 0.6180339887498949
@@ -61,12 +63,18 @@ class Sampler:
         atexit.register(self.close)
         row[SAMPLES] = 1
         self._thread = threading.Thread(target=self._run, name="coxless-sampler", daemon=True)
-        self._thread.start()
+        try:
+            self._thread.start()
+        except RuntimeError:  # no thread is left. Samples that stand still would look like a frozen rank.
+            row[SAMPLES] = -1
+            atexit.unregister(self.close)
+            raise
 
     def follow(self) -> None:
         """Sample the calling thread from now on."""
         self._ident, self._stat = threading.get_ident(), f"/proc/self/task/{threading.get_native_id()}/stat"
 
+    @observing(SAMPLING)
     def _run(self) -> None:
         row, cost, recent = self._row, 0.0, deque[Activity](maxlen=_PER_SNAPSHOT)
         try:

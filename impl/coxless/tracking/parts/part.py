@@ -86,6 +86,9 @@ class Part:
     A phase of a resume raises StateMismatchError if the savepoint does not fit.
     """
 
+    observes = ""
+    """If the part restores nothing: what it does, for a warning. After any other error it is then left out."""
+
     def load(self, resume: Resume) -> None:
         """Within `track`: restore what the rest of the set-up may read."""
 

@@ -9,12 +9,14 @@ import os
 import signal
 import threading
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from typing import Any
 
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from coxless._internal.observers import observing
 from coxless._internal.pytorch.compiled import uncompiled_hook
 from coxless._internal.pytorch.state_dicts import is_reading_state
 from coxless._internal.state.changes import UNKNOWN, Change, same
@@ -38,6 +40,7 @@ _WORDS = (
     (_UPDATE, "gradients"),
     (_WEIGHTS, "weights"),
 )
+_FAILED: Entry = {"failed": True}
 _LOADERS = "the loaders' positions"
 _OF_DRAWS = "the step draws other random numbers, since code that does not run again has changed what it does."
 _OF_GRADIENTS = (
@@ -88,6 +91,8 @@ class Context:
     """State that is not as it was. That is a difference."""
     other_inputs: str = ""
     """The data that the set-up has computed differently. That is one too: a single step reads only a part of it."""
+    is_incomplete: bool = False
+    """Whether a part of the check has failed with an error."""
     verified: list[str] = field(default_factory=list)
     """What the parts have compared, for the verdict."""
     recorded: dict[str, Entry] = field(default_factory=dict)
@@ -199,14 +204,14 @@ class Check:
             step.numbers[loader] = number
             step.batches[loader] += 1
             if step.batches[loader] <= _BATCHES:
-                entry = entry or fingerprint.of_batch(loader, number, batch)
+                entry = entry or _taken(fingerprint.of_batch, loader, number, batch)
                 self._note(step, f"{_BATCH}{step.batches[loader]} of {loader}", entry)
 
     def _before_update(self, optimizer: Optimizer, *_: object) -> None:
         if not self._steps or is_reading_state() or (name := self._optimizers.get(id(optimizer))) is None:
             return
         if steps := [each for each in self._steps if name not in each.updates]:
-            entry = fingerprint.of_state(name, optimizer)
+            entry = _taken(fingerprint.of_state, name, optimizer)
             for step in steps:
                 self._note(step, _STATE + name, entry)
 
@@ -216,14 +221,16 @@ class Check:
             if (name := self._optimizers[id(optimizer)]) not in step.updates:
                 step.updates.add(name)
                 self._note(
-                    step, _UPDATE + name, fingerprint.of_update(name, optimizer, self._parameters.names, step.numbers)
+                    step,
+                    _UPDATE + name,
+                    _taken(fingerprint.of_update, name, optimizer, self._parameters.names, step.numbers),
                 )
 
     def step_ended(self) -> None:
         """The script is at a boundary, and has made a step since the last one."""
         if not self._steps:
             return
-        steps, self._steps, weights = self._steps, [], fingerprint.of_weights(self._parameters.contents())
+        steps, self._steps, weights = self._steps, [], _taken(fingerprint.of_weights, self._parameters.contents())
         if (comparison := self._comparison) is not None:
             if missing := [key.removeprefix(_UPDATE) for key in comparison.expected if key.startswith(_UPDATE)]:
                 self._tell(Finding(Result.DIFFERS, f"{missing[0]!r} has made no update, and did before."))
@@ -243,7 +250,12 @@ class Check:
             os.kill(os.getpid(), signal.SIGKILL)
 
     def _compare(self, comparison: _Comparison, key: str, then: Entry, now: Entry) -> None:
-        result, reason, cause = fingerprint.compared(then, now, resized=comparison.context.resized)
+        finding = None
+        if _FAILED not in (then, now):
+            with observing("compare the fingerprints of a step"):
+                finding = fingerprint.compared(then, now, resized=comparison.context.resized)
+        comparison.context.is_incomplete |= finding is None
+        result, reason, cause = finding or Finding(Result.UNCHECKED)
         if result is not Result.DIFFERS:
             comparison.results[key] = result
             self._conclude()
@@ -268,6 +280,12 @@ class Check:
             self._client.call(Checked(result, reason[:1500]))
 
 
+def _taken(take: Callable[..., Entry], *arguments: Any) -> Entry:
+    with observing("take the fingerprint of a step"):
+        return take(*arguments)
+    return _FAILED
+
+
 def verdict(results: Mapping[str, Result], context: Context, *, is_new_launch: bool) -> Finding:
     """Judge a resume in which no entry has differed, and say what the verdict covers. results: by entry."""
     if context.resized:
@@ -284,6 +302,10 @@ def verdict(results: Mapping[str, Result], context: Context, *, is_new_launch: b
     if names := context.amendments:
         shown = [*names[:_NAMED], f"{len(names) - _NAMED} more"] if names[_NAMED:] else names
         return Finding(Result.AMENDED, "; ".join([f"it departs from the savepoint in {_listed(shown)}", *clauses]))
+    if context.is_incomplete:
+        return Finding(
+            Result.UNCHECKED, "; ".join(["a part of the check has failed, as a warning above says", *clauses])
+        )
     if any(key.startswith((_UPDATE, _WEIGHTS)) for key in agreeing):
         return Finding(Result.CLOSE if Result.CLOSE in results.values() else Result.EXACT, ", and ".join(clauses))
     # Only an update could tell whether the other numbers of a restart matter. Those of a new launch are edits.
