@@ -94,7 +94,8 @@ def elastic(
     Raises:
         TypeError: An argument has a wrong type, or the function is a generator or a coroutine.
         ValueError: A number is out of range.
-        RuntimeError: At the call, if this version of torch lacks a private function that is needed.
+        RuntimeError: At the call, if this version of torch lacks a private function that is needed, or under
+            `--state explicit`.
     """
     options = Options(wait, timeout, max_attempts, checkpoint, every, keep, compare_every, start_over)
 
@@ -109,6 +110,11 @@ def elastic(
 
         @functools.wraps(function)
         def call(*arguments: P.args, **named: P.kwargs) -> R:
+            if Settings().explicit_state():
+                raise RuntimeError(
+                    f"{name} has @coxless.elastic, which has to infer and undo what a failed call has changed. Remove "
+                    "the decorator, or --state explicit"
+                )
             if not is_attached():  # there it would pass for an error of the script, and be tried again
                 check_torch()
             exits: list[SystemExit] = []

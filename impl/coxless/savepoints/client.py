@@ -20,6 +20,7 @@ from coxless._internal.observers import observing
 from coxless._internal.pytorch.dtensors import local
 from coxless.errors import CoxlessError
 from coxless.protocol.variables import variable
+from coxless.runtime.config import Settings
 from coxless.savepoints import calls, devices, messages, seeding, trainings, trees
 from coxless.savepoints.codec import encode
 from coxless.savepoints.frozen import Frozen, without_gradient, write_base
@@ -102,6 +103,7 @@ class Client:
         """The number of the savepoint that the last call of `save` has written."""
         self.reads_remotely = welcome.reads_remotely
         """Whether some ranks of this start read their savepoint from other machines."""
+        self.is_explicit = Settings().explicit_state()
         self.restarted: bool = welcome.restarted
         self.began: float = welcome.began
         """The time.time() from which the set-up of this start has run."""
@@ -292,7 +294,9 @@ class Client:
             TypeError: The tree has something that cannot be saved.
         """
         record = Record(self.record.name, self._welcome.launch, self.training, self.earlier.sizes, self.is_over)
-        record = record._replace(is_final=self._is_final, changing=sorted(self._frozen.changing))
+        record = record._replace(
+            is_final=self._is_final, is_explicit=self.is_explicit, changing=sorted(self._frozen.changing)
+        )
         flat, self.written = trees.Flattened({**tree, trainings.KEY: record._asdict()}), None
         self._devices = [*dict.fromkeys(each.device for each in flat.tensors.values() if not each.is_cpu)]
         with self._untimed():  # other streams may still write the state

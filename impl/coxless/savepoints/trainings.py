@@ -40,6 +40,8 @@ class Record(NamedTuple):
     """Whether the training ends with this savepoint, also under a Trainer."""
     changing: Sequence[str] = ()
     """See `Frozen.changing`."""
+    is_explicit: bool = False
+    """Whether it was written under `--state explicit`."""
 
     @classmethod
     def of(cls, slot: Reader) -> Self:

@@ -79,7 +79,8 @@ class SlotEngine:
         self._installed, self._signals = installed, installed.enter_context(closing(Signals(client.row, things.given)))
         self._tensors = tensors = Tensors(things)
         device = next((each.device for each in tensors.parameters.values()), torch.device("cpu"))
-        self._settings, self._objects = settings.Settings(things, tensors), Objects(things, values, device)
+        self._settings = settings.Settings(things, tensors)
+        self._objects = Objects(things, values, device, in_place=client.is_explicit)
         self._timeouts = Timeouts(Settings().duration(COLLECTIVE_TIMEOUT))
         self._apply_timeouts()
         try:

@@ -31,6 +31,14 @@ from coxless.tracking.state.things import Things
 
 logger = logging.getLogger("coxless.tracking.track")
 
+_OTHER_STATE = (
+    "the state to resume was saved with --state {0}, and the other mode would lose a part of it. Launch all machines "
+    "with --state {0}, or begin with an empty checkpoint folder"
+)
+_BY_ORDER = (
+    "With --state explicit, the trainings of a script are known only by their order. Let a restart skip none of them: "
+    "a finished one is restored and makes no step."
+)
 _HEAVY = 1 << 30
 """Bytes of earlier trainings on a rank, from which the user is told what they cost."""
 
@@ -92,6 +100,10 @@ class Session:
 
     def _begin(self, site: Site) -> None:
         client = self.client
+        if client.resumes and client.record.is_explicit != client.is_explicit:
+            raise StateMismatchError(_OTHER_STATE.format("inferred" if client.is_explicit else "explicit"))
+        if client.is_explicit and self.trainings and not client.rank:
+            self.warn(_BY_ORDER)
         left = [each for each in client.saved_trainings if each not in self._resumed]
         if (saved := next(filter(site.is_at, left), None)) is not None:
             self._resumed.append(saved)

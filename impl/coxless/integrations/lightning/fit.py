@@ -21,6 +21,7 @@ from coxless.integrations import rollback
 from coxless.integrations.lightning import owners
 from coxless.integrations.lightning.arguments import Arguments
 from coxless.integrations.lightning.data import Loaders
+from coxless.integrations.lightning.explicit import ExplicitState, is_stock
 from coxless.integrations.lightning.logged import Logged
 from coxless.integrations.lightning.outputs import Outputs
 from coxless.integrations.lightning.packages import stock
@@ -153,9 +154,14 @@ class Fit:
         self._logged = Logged(trainer, dict(torch.nn.ModuleList(modules).named_modules()))
         self._states: Tree = {}
         """What each `state_dict` of Lightning's protocol has last returned. It may hold any kind of value."""
-        self._carrier = extended(Variables)({"the state_dict": self._states}, left_alone=things, warn=warn)
         roots = owners.with_attributes(trainer) | self._training.roots(things) | self._validation.roots(things)
         left_alone = [self._not_carried, *owners.unused_clocks(trainer)]
+        self._carrier: ExplicitState | Variables
+        if self._session.client.is_explicit:
+            self._carrier = ExplicitState(trainer, self._states)
+            left_alone += [each for each in trainer.callbacks if is_stock(type(each))]
+        else:
+            self._carrier = extended(Variables)({"the state_dict": self._states}, left_alone=things, warn=warn)
         self._marked = MarkedLoop(self._session, things, roots | {"trainer": trainer}, left_alone)
         self._updates = self._count_updates()
 
@@ -260,6 +266,8 @@ class Fit:
                     context.amended.append(f"`{name}`")
             self._states.clear()
             self._progress.load_state_dict(own["progress"])
+            if isinstance(self._carrier, ExplicitState):
+                self._carrier.call_load_hooks(self._marked.engine.load_weights)
             if self._training.are_stale() or self._validation.are_stale():
                 self._marked.load_roots()  # the hooks that make the loaders may read them
             self._move()

@@ -22,7 +22,7 @@ from coxless._internal.patching import replaced
 from coxless._internal.state.changes import Change, compare
 from coxless.errors import StateMismatchError
 from coxless.integrations.samplers import refuse
-from coxless.integrations.transformers import checkpoints
+from coxless.integrations.transformers import checkpoints, explicit
 from coxless.integrations.transformers.batches import Batches
 from coxless.integrations.transformers.progress import INTERVALS, KIND, Progress, callbacks_of, saved_stream
 from coxless.integrations.transformers.requirements import LOADS
@@ -330,6 +330,8 @@ class ResumedTraining(Training):
         if self._stream is not None and self._batches is not None and self._progress.stream is not None:
             self._loop.load_roots()
             self._stream.resume(self._progress.stream, self._batches.loop[1])
+        if self._session.client.is_explicit:
+            explicit.load_state_dict(trainer, self._of_the_state, self._loop.resumed[explicit.KEY])
         self._loop.restore(None if self._batches is None else self._batches.loop)
         if self._last_weights:
             model = trainer.model_wrapped if trainer.is_fsdp_enabled else None

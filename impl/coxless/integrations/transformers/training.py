@@ -12,7 +12,7 @@ from transformers.trainer_utils import has_length
 
 from coxless._internal.patching import replaced, wrapped
 from coxless.integrations.samplers import label
-from coxless.integrations.transformers import checkpoints
+from coxless.integrations.transformers import checkpoints, explicit
 from coxless.integrations.transformers.batches import Batches, through
 from coxless.integrations.transformers.progress import Progress, callbacks_of
 from coxless.integrations.transformers.resizing import is_dealt
@@ -113,7 +113,10 @@ class Training:
             loaders.append(self._rest)
         install(replaced(owner, name, self._skip))
         roots, left_alone = roots_of(trainer)
-        roots["trainer.state"] = self._of_the_state
+        if self._session.client.is_explicit:
+            left_alone += explicit.left_alone(trainer)
+        else:
+            roots["trainer.state"] = self._of_the_state
         feeds = self._feed(loaders, roots, left_alone)
         for kind in set(map(type, loaders)):
             install(through(self._loop, feeds, kind))
@@ -223,4 +226,7 @@ class Training:
             progress.checkpoint_ages = checkpoints.ages(str(trainer.args.output_dir))
         kept = getattr(trainer, "_eval_dataloaders", {})
         progress.eval_workers = [name for name, each in kept.items() if getattr(each, "_iterator", None) is not None]
-        return progress.state_dict(trainer, self._of_the_state)
+        position = progress.state_dict(trainer, self._of_the_state)
+        if self._session.client.is_explicit:
+            position[explicit.KEY] = explicit.state_dict(trainer, self._of_the_state)
+        return position

@@ -16,6 +16,7 @@ from coxless._internal.introspection.sampling import Frame, sample_stack
 from coxless._internal.observers import observing
 from coxless._internal.pytorch.collectives import BACKWARD, DISPATCHERS, NcclStatus, sequence_numbers
 from coxless._internal.stacks import SAMPLE_SIGNAL
+from coxless.runtime.config import Settings
 from coxless.savepoints import messages
 from coxless.savepoints.health.records import Activity, Snapshot
 from coxless.savepoints.messages import INSPECTED, SAMPLES, WAITED
@@ -37,7 +38,7 @@ _WAIT = re.compile(r"\.wait\(|\.wait_tensor\b")
 """`Work.wait` and `Future.wait` have no Python frame."""
 
 
-def activity_of(stack: Sequence[Frame], *, on_nccl: bool) -> Activity:
+def activity_of(stack: Sequence[Frame], *, on_nccl: bool, reads_source: bool = True) -> Activity:
     """What a sleeping thread with this stack waits for. With a GPU it sleeps through each backward pass."""
     frame = next((each for each in stack if each.module not in _NEUTRAL), None)
     if frame is None:
@@ -47,7 +48,7 @@ def activity_of(stack: Sequence[Frame], *, on_nccl: bool) -> Activity:
     if frame.module.startswith(_COLLECTIVES) or (frame[:2] == BACKWARD and not on_nccl):
         return Activity.COLLECTIVE
     is_native = frame is stack[0] or stack[0].module in DISPATCHERS
-    waits = is_native and _WAIT.search(linecache.getline(frame.file, frame.line))
+    waits = is_native and reads_source and _WAIT.search(linecache.getline(frame.file, frame.line))
     return Activity.COLLECTIVE if waits else Activity.OWN_CODE
 
 
@@ -58,6 +59,7 @@ class Sampler:
         """It owns the two descriptors. See `calls.Watch`."""
         self._row, self._snapshots, self._dumps = row, snapshots, dumps
         self._nccl, self._pid, self._closed = NcclStatus(), os.getpid(), threading.Event()
+        self._reads_source = not Settings().explicit_state()
         self.follow()
         faulthandler.register(SAMPLE_SIGNAL, file=dumps, all_threads=False)
         atexit.register(self.close)
@@ -95,7 +97,9 @@ class Sampler:
             return Activity.COLLECTIVE
         if not self._sleeps():
             return Activity.OWN_CODE
-        return activity_of(sample_stack(self._ident, _TOP), on_nccl=pending is not None)
+        return activity_of(
+            sample_stack(self._ident, _TOP), on_nccl=pending is not None, reads_source=self._reads_source
+        )
 
     def _sleeps(self) -> bool:
         """The read frees the GIL, so a thread that has only waited for that counts as running."""

@@ -36,7 +36,9 @@ class _ExtraState(NamedTuple):
 class Objects:
     """Copies and restores them."""
 
-    def __init__(self, things: Things, values: Values, device: torch.device) -> None:
+    def __init__(self, things: Things, values: Values, device: torch.device, *, in_place: bool = False) -> None:
+        """in_place: restore into the containers and tensors that `track` was given, which the script may still use."""
+        self._given = mutable_values(values) if in_place else {}
         self._generators, self._values, self._device = things.generators, values, device
         self.skips_equal = False
         """Whether `load` leaves an object alone whose `state_dict` is the saved one already."""
@@ -73,6 +75,8 @@ class Objects:
             "on_device": [] if self._device.type == "cpu" else paths_on_device(own),
             "large": list(large),
         }
+        if self._given:
+            private["given"] = [name for name, each in self._given.items() if own["values"].get(name) is each]
         return private, large
 
     def generators(self) -> dict[str, Any]:
@@ -89,6 +93,8 @@ class Objects:
             StateMismatchError: An object has no state there.
         """
         own = moved(copied(private["own"]), private["on_device"], self._device)
+        for name in self._given.keys() & private.get("given", ()) & own["values"].keys():
+            own["values"][name] = _filled(self._given[name], own["values"][name])
         self._values.load_state_dict(own["values"])
         for kind, live in (("others", self._others), ("metrics", self._metrics)):
             if missing := [name for name in live if name not in own[kind]]:
@@ -129,6 +135,28 @@ class Objects:
     def _load_tracked_generators(self, private: Mapping[str, Any]) -> None:
         for name in self._generators.keys() & private["generators"].keys():
             generators.set_state(self._generators[name], private["generators"][name])
+
+
+def mutable_values(values: Values) -> dict[str, Any]:
+    """Return the lists, dictionaries and tensors among the named values."""
+    return {name: each for name, each in vars(values).items() if isinstance(each, list | dict | torch.Tensor)}
+
+
+def _filled(given: Any, saved: Any) -> Any:
+    """Return `given` with the contents of `saved`; or `saved`, if the script gives another kind of value now."""
+    if isinstance(given, torch.Tensor) and isinstance(saved, torch.Tensor):
+        if (given.shape, given.dtype) == (saved.shape, saved.dtype):
+            given.data.copy_(saved)
+        else:
+            given.data = saved.to(given.device)
+    elif isinstance(given, list) and isinstance(saved, list):
+        given[:] = saved
+    elif isinstance(given, dict) and isinstance(saved, dict):
+        given.clear()
+        given.update(saved)
+    else:
+        return saved
+    return given
 
 
 def _equal(state: Any, other: Any) -> bool:
