@@ -80,7 +80,8 @@ class Feed:
             opened, self._waiting = waiting, None
         elif not (lazily or (waiting and is_for is None and not generator)):
             opened.iterator = self.cursor.begin()
-        self._passes += 1
+        if opened is not waiting:
+            self._passes += 1
         self._opened = [*(each for each in self._opened if each()), weakref.ref(opened)]
         return opened
 
@@ -89,6 +90,7 @@ class Feed:
         if opened.iterator is None and self._waiting and not self._waiting.by_generator:
             opened, self._waiting = self._waiting, None
             self._opened.append(weakref.ref(opened))
+            opened.spans = self.streams = True
         return opened
 
     def next(self, opened: Opened) -> Any:
