@@ -179,7 +179,8 @@ Exit code:
 @click.option(
     "--drill",
     is_flag=True,
-    help="Kill rank 0 once, soon after the first savepoint, and say whether the resume was exact and what it has cost.",
+    help="Kill rank 0 once, soon after the first savepoint, and say whether the resume was exact and what it has cost. "
+    "With --state explicit, also name each variable that the loops change and that is not tracked.",
 )
 @click.option(
     "--events",

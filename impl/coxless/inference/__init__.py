@@ -5,6 +5,7 @@ layer.py     adds its parts to the engine
 parts/       those parts
 variables/   finds, saves and restores what a loop changes
 script/      reads the script's source, bytecode and frames
+linter/      names what explicit state would lose, for `--drill`
 data.py      the state within loaders and their workers
 handlers.py  what signal handlers assign
 """

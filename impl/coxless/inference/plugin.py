@@ -3,6 +3,7 @@
 from coxless.inference.data import InferredContents, InferredStreamFunctions, InferredWorkerContents
 from coxless.inference.handlers import InferredHandlerWrites
 from coxless.inference.layer import Inference
+from coxless.inference.linter.layer import Linter
 from coxless.inference.parts.deletions import Deletions
 from coxless.inference.script.callers import InferredCallers
 from coxless.inference.script.lengths import InferredLengths
@@ -26,3 +27,5 @@ INFERENCE: dict[type, type] = {
     StreamFunctions: InferredStreamFunctions,
     Site: InferredSite,
 }
+LINTER: dict[type, type] = {Layer: Linter}
+"""For `--drill` with explicit state."""

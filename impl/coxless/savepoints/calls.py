@@ -329,4 +329,11 @@ class Checked(Call[Done]):
     reason: str
 
 
+@message
+class Untracked(Call[Done]):
+    """State that `--state explicit` does not save. findings: a sentence with the remedy, by the variable's name."""
+
+    findings: dict[str, str]
+
+
 decode = Decoder(*globals().values())

@@ -18,6 +18,8 @@ class Place:
     """It is the head of a `for` statement, or lies in a `while` statement."""
     live: frozenset[str]
     """Locals and cells whose present value may be read."""
+    live_after: frozenset[str]
+    """Those that may be read once the loop has run out."""
     unlikely: frozenset[str]
     """Those read only if a context manager swallows an exception: whatever is assigned under `autocast()`."""
     deleted: frozenset[str]
@@ -52,6 +54,7 @@ def place_of(code: CodeType, offset: int) -> Place:
     return Place(
         resumable=not here.in_comprehension and (here.opname == "FOR_ITER" or (bool(body) and not flow.is_for(body))),
         live=live,
+        live_after=captured.union(*(before[each] for each in here.successors if each not in body)),
         unlikely=possible - live,
         deleted=_live(flow, swallowing=swallows, deleting=True)[index] - live,
         made_anew=own - captured - before[min(index + 1, len(before) - 1)],

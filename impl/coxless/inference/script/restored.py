@@ -115,6 +115,13 @@ def _own_fields(owner: object) -> dict[str, Any]:
     return {key: value for key, value in fields(owner).items() if not is_among(key, ignored)}
 
 
+def used_by(owner: object, methods: Iterable[str]) -> list[Without]:
+    """Return the attributes that these methods of an object assign or fill."""
+    chains, is_computed = _closure(type(owner), {(each,) for each in methods if hasattr(type(owner), each)})
+    chains |= {(key, "") for key in fields(owner) if is_computed}
+    return [each._replace(is_tracked=False) for each in _used(owner, chains) if each.names]
+
+
 def _used(owner: Any, chains: set[Chain], depth: int = 0) -> Iterator[Without]:
     names = {chain[0] for chain in chains if chain[1:] == ("",)}
     for name, value in fields(owner).items():

@@ -106,6 +106,8 @@ class Answers:
                 return calls.Expected(driver.fingerprints.of(savepoint, of))
             case calls.Checked():
                 self._checked(start, rank, call)
+            case calls.Untracked(findings):
+                self.verdicts.add_untracked(findings)
             case calls.Loaded():
                 driver.dispatch(on.RankLoaded(rank))
                 self.wait(start, lambda: not awaits_readers(driver.state, rank))

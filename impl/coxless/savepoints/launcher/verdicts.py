@@ -1,6 +1,7 @@
 """Tells what the ranks have found when they checked a resume, and how a drill has gone."""
 
 import logging
+from collections.abc import Mapping
 from enum import Enum, auto
 
 from coxless.protocol.text import printable
@@ -36,6 +37,7 @@ class Verdicts:
     def __init__(self, history: History, report: Report, drill: Drill) -> None:
         self._history, self._report, self.drill = history, report, drill
         self._differences: list[str] = []
+        self._untracked: dict[str, str] = {}
         self._drilled, self._earlier_outages = "", 0
 
     def begin_drill(self) -> None:
@@ -57,6 +59,13 @@ class Verdicts:
             self._conclude(step, *max(start.verdicts.values(), key=lambda each: list(Result).index(each[0])))
         return text
 
+    def add_untracked(self, findings: Mapping[str, str]) -> None:
+        """Log what the linter of a rank has found, unless another rank or start has named it."""
+        for name, text in findings.items():
+            if name not in self._untracked:
+                self._untracked[name] = text
+                logger.warning("drill: %s", printable(text))
+
     def _conclude(self, step: int, result: Result, reason: str) -> None:
         if result is not Result.DIFFERS:
             text = printable(f"the resume at step {step} {_WORDS[result]}: {reason}")
@@ -64,7 +73,8 @@ class Verdicts:
         if self.drill is Drill.KILLED and (costs := self._history.costs[self._earlier_outages :]):
             self.drill, (seconds, repeated) = Drill.DONE, costs[0]
             steps = "1 repeated step" if repeated == 1 else f"{repeated} repeated steps"
-            self._drilled = f"drill: the resume {_WORDS[result]}. The kill has cost {seconds:.1f} s and {steps}"
+            scope = " of the tracked state" if self._untracked else ""
+            self._drilled = f"drill: the resume{scope} {_WORDS[result]}. The kill has cost {seconds:.1f} s and {steps}"
             facts = {"result": str(result), "seconds": seconds, "repeated": repeated}
             self._report("drill", None, self._drilled, position=step, **facts)
 
@@ -79,4 +89,9 @@ class Verdicts:
             )
         elif self.drill is Drill.KILLED:
             lines.append("drill: failed, since the job has not repeated the step after the kill. See the errors above")
-        return lines + [self._drilled] * bool(self._drilled)
+        if self._drilled:
+            lines.append(self._drilled)
+        if self._untracked:
+            names = printable(", ".join(f"`{name}`" for name in self._untracked))
+            lines.append(f"drill: not tracked, and lost at a resume: {names}. The lines above say what to add")
+        return lines

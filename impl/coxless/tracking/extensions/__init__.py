@@ -20,7 +20,9 @@ _PLUGIN = "coxless.inference.plugin"
 
 def extended(base: type[_T]) -> type[_T]:
     """Return the class that this job uses at an extension point."""
-    if Settings().explicit_state():
-        return base
-    chosen: type[_T] = import_module(_PLUGIN).INFERENCE[base]
+    settings, chosen = Settings(), base
+    if not settings.explicit_state():
+        chosen = import_module(_PLUGIN).INFERENCE[base]
+    elif settings.drill():
+        chosen = import_module(_PLUGIN).LINTER.get(base, base)
     return chosen

@@ -35,8 +35,8 @@ _CYCLES = (
     "Return that batch at once, or use a generator: `while True: yield from loader`."
 )
 _ENUMERATES = (
-    "the enumerate() at %s would count from 0 after a fault, since --state explicit leaves the builtins alone: write "
-    "state.enumerate()"
+    "With --state explicit, the enumerate() at %s would count from 0 after a fault, so its loop cannot resume. "
+    "Use state.enumerate()."
 )
 
 
@@ -51,6 +51,7 @@ class Link:
         """What the loop that has resumed last had given before, for `State.enumerate`."""
         self.wrappers: dict[str, str | None] = {}
         """What `counting_wrapper` has found, by site."""
+        self._enumerates: dict[str, bool] = {}
         self.skipped_passes, self.is_cycling = 0, False
         """See `Pass._after_skipped_passes`."""
 
@@ -62,6 +63,14 @@ class Link:
     def is_open(self) -> bool:
         """Whether the entry lasts, and this is its process."""
         return self._loops is not None and self._owner[0] == os.getpid()
+
+    def loses_count(self, iterator: object, where: str) -> bool:
+        """Whether an `enumerate` around the iterator would count from 0 after a resume. Each line is searched once."""
+        if self.callers.resumes_enumerate:
+            return False
+        if where not in self._enumerates:
+            self._enumerates[where] = counting_wrapper(iterator, lambda kind: kind is enumerate) is not None
+        return self._enumerates[where]
 
     def cut(self) -> None:
         """The entry is over."""
@@ -135,7 +144,8 @@ class _Counting:
                 raise _spanning()
             self._within = loops.stack[-1], loops.stack[-1].iterations
             return
-        self._refuse_enumerate(line_of(frame))
+        if self._link.loses_count(self, line_of(frame)):
+            raise RuntimeError(_ENUMERATES % line_of(frame))
         if not self._link.callers.can_resume_range(frame):
             raise RuntimeError(
                 f"{line_of(frame)} takes from a tracked loop in a comprehension, or with "
@@ -152,13 +162,6 @@ class _Counting:
             loops.resume(loop, None)
         else:
             loops.advance(loop, self._place)
-
-    def _refuse_enumerate(self, where: str) -> None:
-        link = self._link
-        if not link.callers.resumes_enumerate and where not in link.wrappers:
-            if counting_wrapper(self, lambda kind: kind is enumerate):
-                raise RuntimeError(_ENUMERATES % where)
-            link.wrappers[where] = None
 
     def _skip_to(self, place: int, loops: Loops) -> None:
         """By number, not by count: the script may take the start from a file that it has saved since."""
@@ -200,7 +203,7 @@ class Pass:
         self._handed_on = self._opened.by_generator and module_of(frame).partition(".")[0] != "tqdm"
         self._handed_on |= is_next_method(frame)
         self._is_skipped = False
-        self._from_start = True
+        self._from_start, self._first_steps = True, loops.savepoints.gradients.steps
         self._savepoints: int | None = None
         self._warn: Callable[..., None] = loops.warn
 
@@ -264,6 +267,8 @@ class Pass:
         if not (loops.can_begin(frame) and callers.is_loop(frame, None if opened.consumed else self._opened_at)):
             if self._is_for is None:
                 self._opened = feed.as_stream(opened)
+            if loops.savepoints.gradients.steps > self._first_steps and self._link.loses_count(self, line_of(frame)):
+                loops.warn(_ENUMERATES, line_of(frame))
             self._stream(loops)
             return
         self._from_start = opened.consumed == 0
@@ -304,16 +309,16 @@ class Pass:
         """Whether the `for` statement would go on in the right place if this pass did."""
         assert self._loop is not None
         where, wrappers = self._loop.where, self._link.wrappers
-        resumes_enumerate = self._link.callers.resumes_enumerate
+        if self._link.loses_count(self, where):
+            loops.warn(_ENUMERATES, where)
+            return False
         if where not in wrappers:
-            wrappers[where] = counting_wrapper(
-                self, lambda kind: may_count(kind) or (kind is enumerate and not resumes_enumerate)
-            )
+            wrappers[where] = counting_wrapper(self, may_count)
         if wrappers[where] is not None:
             loops.warn(
                 "The loop at %s takes its batches through %s(), which would count from 0 after a fault. So it has no "
-                "savepoints, and is made again from its start. Use %s.",
-                *(where, wrappers[where], "enumerate() and break" if resumes_enumerate else "state.enumerate()"),
+                "savepoints, and is made again from its start. Use %s() and break.",
+                *(where, wrappers[where], "enumerate" if self._link.callers.resumes_enumerate else "state.enumerate"),
             )
         return self._from_start and wrappers[where] is None and self._opened.consumed != self._no_boundary_at
 

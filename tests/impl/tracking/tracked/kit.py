@@ -20,7 +20,7 @@ from coxless.reentry.options import Options
 
 def untracked(*_, **named):
     """Stands for `coxless.track` in the unmodified script."""
-    return SimpleNamespace(range=range, count=itertools.count, iterate=iter, **named)
+    return SimpleNamespace(range=range, count=itertools.count, iterate=iter, enumerate=enumerate, **named)
 
 
 @cache
