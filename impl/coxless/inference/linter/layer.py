@@ -1,29 +1,21 @@
 """The layer that watches the loops of a job with explicit state, and tells the launcher what they would lose."""
 
+import sys
 from collections.abc import Callable, Iterator, Mapping
 from types import FrameType
 from typing import Any
 
-from torch import Tensor, nn
-from torch.optim.lr_scheduler import LRScheduler
+from torch import nn
 from typing_extensions import override
 
-from coxless._internal.introspection import frames
-from coxless._internal.introspection.kinds import Global, Kind, fields, kind_of
+from coxless._internal.introspection.bytecode import assignments
+from coxless._internal.introspection.libraries import Without
 from coxless._internal.observers import observing
-from coxless._internal.state.clocks import clock_of
-from coxless._internal.trees.mapping import mapped
 from coxless.inference.layer import Search
-from coxless.inference.linter.advice import Advice, for_change, for_variable, label
-from coxless.inference.script import frame_variables
-from coxless.inference.script.liveness import place_of
+from coxless.inference.linter.watches import LoopWatch, Watch
 from coxless.inference.script.restored import used_by
-from coxless.inference.variables.carrier import carrier_of
-from coxless.inference.variables.in_place import InPlace
 from coxless.savepoints.calls import Untracked
 from coxless.tracking.extensions.layer import Layer, Training
-from coxless.tracking.extensions.variables import Variables
-from coxless.tracking.loops.loops import RANGE
 from coxless.tracking.parts.part import Draft, LoopStart, Part, Resume
 from coxless.tracking.state.objects import mutable_values
 
@@ -41,7 +33,7 @@ class Linter(Layer, Part):
         """The paths of what the inference could not carry either."""
         self._search = Search(training._replace(warn=self._note_losses))
         self._values = list(mutable_values(training.values).values())
-        self._open: list[_Watch] = []
+        self._open: list[Watch] = []
         self._reported: set[str] = set()
         self._is_marked = False
         """Whether the roots are the variables of a script with `coxless.savepoint`, and not a Trainer's objects."""
@@ -65,7 +57,7 @@ class Linter(Layer, Part):
     ) -> LoopStart:
         with observing(_LINTING):
             loop = self._search.watch_loop(frame, place, [*left_alone, *self._saved([])], self._note_losses)
-            watch = _LoopWatch(self.training, loop, self._ended)
+            watch = LoopWatch(self.training, loop, self._ended)
             for outer in self._open:
                 outer.temporaries |= watch.temporaries
             self._open.append(watch)
@@ -76,8 +68,8 @@ class Linter(Layer, Part):
     def watch_roots(self, roots: Mapping[str, object], left_alone: list[object]) -> LoopStart:
         with observing(_LINTING):
             owners = [] if self._is_marked else list(roots.values())
-            loop = self._search.watch_roots(roots, [*left_alone, *self._saved(owners)])
-            self._open.append(_Watch(self.training, loop, owners))
+            loop = self._search.watch_roots(roots, [*left_alone, *self._saved(owners), *_of_the_stock_trainer(roots)])
+            self._open.append(Watch(self.training, loop, owners))
         return super().watch_roots(roots, left_alone)
 
     def _saved(self, of_trainer: list[object]) -> Iterator[object]:
@@ -96,95 +88,21 @@ class Linter(Layer, Part):
         for watch in self._open:
             self._report(watch)
 
-    def _ended(self, watch: "_Watch", *, has_trained: bool) -> None:
+    def _ended(self, watch: Watch, *, has_trained: bool) -> None:
         if watch in self._open:
             self._open.remove(watch)
             if has_trained:
                 with observing(_LINTING):
                     self._report(watch)
 
-    def _report(self, watch: "_Watch") -> None:
+    def _report(self, watch: Watch) -> None:
         found = {name: f"{watch.who} changes `{name}`: {remedy}" for name, remedy in watch.findings(self._lost)}
         if new := {name: text for name, text in found.items() if name not in self._reported}:
             self._reported |= new.keys()
             self.training.client.call(Untracked(new))
 
 
-class _Watch(Variables):
-    """The objects that a training reaches. To the engine it has no state."""
-
-    who = "the training"
-
-    def __init__(self, training: Training, loop: LoopStart, of_trainer: list[object]) -> None:
-        self._client, self._inferred, self._carrier = training.client, loop.variables, carrier_of(loop.variables)
-        self._tracked = set(map(id, [*training.things.given, *of_trainer]))
-        self.temporaries: set[tuple[int, str]] = set()
-        """The variables that each iteration of this loop or of one within assigns anew, with the id of their code."""
-        tensors: list[Tensor] = []
-        mapped(training.tensors.state_dict(), tensors.append)
-        self._in_place = InPlace(lambda: tensors, self._carrier.uncarried)
-        self._in_place.watch(0, "", self._carrier.baseline)
-
-    def findings(self, lost: list[str]) -> Iterator[Advice]:
-        """Yield all that has changed so far. lost: grows during this call."""
-        baseline, changes = self._carrier.baseline, self._inferred.state_dict()["changes"]
-        paths = [key[2] for each in self._in_place.state_dict(1) for key in each]
-        paths += [path for path in lost if path in baseline.objects or path.rpartition(".")[0] in baseline.objects]
-        # The search skips torch's schedulers, whose `state_dict` is complete.
-        paths += [path for path, each in self._carrier.objects.items() if issubclass(type(each), LRScheduler)]
-        for path, change in changes.items():
-            watched = baseline.watched[id(baseline.objects[path])]
-            if change[0] != "fields" or watched.kind is Kind.MAPPING:
-                paths.append(path)
-                continue
-            for key in (*change[1][::2], *change[2]):
-                if clock_of(now := fields(watched.value).get(key), self._client.began):
-                    continue
-                if type(watched.value) is Global:
-                    yield for_variable(label(path), watched.fields_before.get(key), now)
-                else:
-                    paths.append(path if watched.kind is Kind.CELL else f"{path}.{key}")
-        for path in paths:
-            if id(baseline.objects.get(path)) not in self._tracked:
-                yield for_change(path, baseline.objects, self._tracked)
-
-
-class _LoopWatch(_Watch):
-    """Also the variables of a script's loop."""
-
-    def __init__(self, training: Training, loop: LoopStart, ended: Callable[..., None]) -> None:
-        super().__init__(training, loop, [])
-        frame = loop.frame
-        assert frame is not None
-        self.who, self._ended, self._depth = f"the loop at {frames.line_of(frame)}", ended, loop.depth
-        self._is_range, self._first_step = loop.name.startswith(RANGE), training.client.step
-        self._frame, self._code = id(frame), id(frame.f_code)  # the frame itself would keep the loop's iterator
-        self._head = head = place_of(frame.f_code, frame.f_lasti)
-        self._first = frame_variables.read(frame, head.live)
-        self.temporaries = {(self._code, name) for name in head.made_anew & head.assigned}
-
-    @override
-    def findings(self, lost: list[str]) -> Iterator[Advice]:
-        yield from super().findings(lost)
-        head = self._head
-        for frame in (each for each in frames.stack() if (id(each), id(each.f_code)) == (self._frame, self._code)):
-            for name, now in sorted(frame_variables.read(frame, head.live).items()):
-                first = self._first.get(name)
-                if (name not in head.assigned and now is first) or clock_of(now, self._client.began):
-                    continue
-                if (
-                    id(now) in self._tracked
-                    or kind_of(type(now)) is Kind.REPORTER
-                    or self._carrier.uncarried.resumes(now)
-                ):
-                    continue
-                advice = for_variable(name, first, now)
-                if (self._code, name) not in self.temporaries:
-                    yield advice
-                elif not self._depth and name in head.live_after:
-                    yield advice._replace(remedy=f"a resume at the loop's end would miss it, so {advice.remedy}")
-
-    @override
-    def close(self) -> None:
-        self._ended(self, has_trained=self._is_range or self._client.step > self._first_step)
-        self._inferred.close()
+def _of_the_stock_trainer(roots: Mapping[str, object]) -> Iterator[Without]:
+    """The attributes that the Trainer of transformers keeps for itself."""
+    if "trainer" in roots and (stock := getattr(sys.modules.get("transformers.trainer"), "Trainer", None)):
+        yield Without(roots["trainer"], frozenset({"is_in_train"}).union(*assignments(stock)))

@@ -155,11 +155,13 @@ class Fit:
         self._states: Tree = {}
         """What each `state_dict` of Lightning's protocol has last returned. It may hold any kind of value."""
         roots = owners.with_attributes(trainer) | self._training.roots(things) | self._validation.roots(things)
-        left_alone = [self._not_carried, *owners.unused_clocks(trainer)]
+        left_alone: list[object] = [self._not_carried, *owners.unused_clocks(trainer)]
         self._carrier: ExplicitState | Variables
         if self._session.client.is_explicit:
             self._carrier = ExplicitState(trainer, self._states)
             left_alone += [each for each in trainer.callbacks if is_stock(type(each))]
+            for feed in (*self._training.feeds, *self._validation.feeds):
+                left_alone += feed.cursor.left_alone()
         else:
             self._carrier = extended(Variables)({"the state_dict": self._states}, left_alone=things, warn=warn)
         self._marked = MarkedLoop(self._session, things, roots | {"trainer": trainer}, left_alone)

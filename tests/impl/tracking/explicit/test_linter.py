@@ -5,6 +5,7 @@ import random
 import re
 import time
 from argparse import Namespace
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -95,3 +96,22 @@ def test_each_untracked_variable_is_named_with_its_line_and_no_other(lint):
 @pytest.mark.parametrize("script", test_loops.SHAPES)
 def test_a_script_that_resumes_exactly_gets_no_finding(lint, script):
     assert lint(script) == {}
+
+
+def test_the_manuals_loop_resumes_and_its_finding_is_as_printed(lint):
+    page = (Path(__file__).parents[4] / "docs/how-to/explicit-state.md").read_text()
+    code = re.search("```python\n(.*?)```", page, re.DOTALL)[1]
+
+    def script(track, fault):
+        model, optimizer, loader = parts()
+
+        def train_step(number, batch):
+            return (number == 2 and fault()) or update(model, optimizer, batch)
+
+        names = {"model": model, "optimizer": optimizer, "loader": loader, "train_step": train_step}
+        exec(code, names := names | {"coxless": Namespace(track=track), "__name__": "__main__"})
+        return outcome(model, history=names["history"])
+
+    assert disturbed(script) == script(untracked, calm)
+    code = code.replace("state.total", "total")
+    assert lint(script) == dict(re.findall("changes `(.*?)`: (.*)", page))

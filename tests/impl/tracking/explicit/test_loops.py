@@ -226,3 +226,9 @@ def test_the_checkpoint_of_the_other_mode_is_refused_and_kept(then, now, monkeyp
 def test_the_decorator_is_refused():
     with pytest.raises(RuntimeError, match="Remove the decorator, or --state explicit"):
         coxless.elastic(calm)()
+
+
+def test_a_value_may_still_be_named_enumerate():
+    state = coxless.track(enumerate=1)
+    state.enumerate += 1
+    assert state.enumerate == 2

@@ -13,7 +13,7 @@ import torch.distributed as dist
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 sys.path.insert(0, str(Path(__file__).parents[2] / "savepoints" / "scripts"))
-from strike import strike
+from strike import _kept, strike
 
 torch.set_default_dtype(torch.float64)
 dist.init_process_group("gloo")
@@ -56,4 +56,5 @@ for epoch in state.range(3):
         state.step += 1
         forgotten += 1
 print("result", json.dumps([state.step, *model(x).flatten().tolist()]))
+_kept.append(dist.group.WORLD)  # see `strike.finish`
 dist.destroy_process_group()
