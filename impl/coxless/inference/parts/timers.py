@@ -1,6 +1,7 @@
 """Lets the script's timers go on from their saved time, and gives each new launch its own time limit."""
 
 import ast
+import shlex
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
@@ -11,14 +12,20 @@ from coxless._internal.state.clocks import WALL, seconds_of
 from coxless._internal.state.plain import plain
 from coxless.inference.parts.scope import Scope
 from coxless.inference.script import places, timers
+from coxless.inference.script.bindings import Bindings, Symbol
 from coxless.inference.script.places import Place
+from coxless.inference.script.time_limits import TimeLimits
 from coxless.protocol.text import printable
+from coxless.runtime.config import Settings
 from coxless.savepoints.client import Client
 from coxless.tracking.loops.engine import Tree
 from coxless.tracking.parts.part import Draft, LoopStart, Part, Resume
 
 _YEAR = 366 * 24 * 3600
 """No deadline lies further ahead."""
+_FLAG_IS_RENEWED = "`%s` is %s again, since a time limit has set it."
+_FLAG_STAYS = "`%s` keeps its saved value. If it only says that the last launch ran out of time, add --reset %s."
+_TIMER_STAYS = "The timer `%s` goes on from its saved time. If it limits the time of each launch, add --reset %s."
 
 
 class _Timer(NamedTuple):
@@ -29,6 +36,30 @@ class _Timer(NamedTuple):
 
 _shifted: dict[float, _Timer] = {}
 """By the seconds of each reading that a resume has put back, so that a later training knows it again."""
+
+
+class _Source:
+    """Asks `TimeLimits` about the places of a running script."""
+
+    def __init__(self, trees: list[ast.AST], readings: list[Place], others: list[Place]) -> None:
+        self.trees, self._bindings, self._times = trees, Bindings(trees), [*readings, *others]
+        self._limits = TimeLimits(self._bindings, set(map(self._symbol, readings)))
+
+    def _symbol(self, place: Place) -> Symbol:
+        return self._bindings.symbol_at(place.name, place.home)
+
+    def holds_instant(self, place: Place) -> bool:
+        return self._limits.holds_instant(self._symbol(place))
+
+    def is_limited(self, place: Place) -> bool:
+        """The source does not tell two instances of one class apart."""
+        symbol = self._symbol(place)
+        is_alone = all(each.value == place.value for each in self._times if self._symbol(each) == symbol)
+        return is_alone and self._limits.is_limited(symbol)
+
+    def is_stop_flag(self, place: Place, fresh: Any, renewed: list[Place]) -> bool:
+        initial = fresh.item() if type(fresh) is Tensor else fresh
+        return self._limits.is_stop_flag(self._symbol(place), initial, set(map(self._symbol, renewed)))
 
 
 class Timers(Part):
@@ -88,22 +119,41 @@ class Timers(Part):
         others = list(self._others(saved, {each.path for each in of_set_up}))
         owners = {each.owner for each in (*of_set_up, *others)}.intersection(self._scope.baseline.watched)
         needs_code = others or (is_new_launch and of_set_up)
-        code = timers.parsed(timers.sources(self._scope.baseline, owners)) if needs_code else []
+        trees = timers.parsed(timers.sources(self._scope.baseline, owners)) if needs_code else []
+        code = _Source(trees, of_set_up, others)
         limits = [*self._continue(of_set_up, saved, code), *self._move(others, saved, code)]
         for place, value in limits:  # or the job would stop at once, in each launch
             resume.amendments[place.path] = value
-            if place.path in self._timers or seconds_of(place.value) != seconds_of(value):
-                self._warn("The timer `%s` begins anew in this launch, since it is compared with a limit.", place.name)
-        flags = timers.flags_of((each.name for each, _ in limits), code) if limits else ()
-        for place in (each for each in self._scope.changed() if each.name in flags) if flags else ():
-            fresh = self._scope.fresh.get(place.path, place.value)
-            if plain(place.value) != plain(fresh) and _is_flag(place.value) and _is_flag(fresh):
-                resume.amendments[place.path] = fresh
-                self._warn(
-                    "`%s` is %s again, since a time limit has set it.", place.label, printable(str(plain(fresh)))
-                )
+            resume.context.amended.append(f"`{place.label}`")
+            self._warn("The timer `%s` begins anew in this launch, since it is compared with a limit.", place.name)
+        if is_new_launch:
+            renewed = [each for each, _ in limits]
+            found = [*of_set_up, *(each for each in others if code.holds_instant(each))]
+            suspects = [each for each in found if timers.is_compared([each.name], trees)]
+            for place in suspects:
+                if all(place.value != each.value for each in renewed):
+                    self._suggest_reset(_TIMER_STAYS, place)
+            self._renew_flags(resume, code, renewed, suspects)
 
-    def _continue(self, found: list[Place], saved: Tree, code: list[ast.AST]) -> Iterator[tuple[Place, Any]]:
+    def _renew_flags(self, resume: Resume, code: _Source, renewed: list[Place], suspects: list[Place]) -> None:
+        """Take back the stop flags of the renewed timers, and name the other flags that a timer may have set."""
+        names = timers.flags_of((each.name for each in (*renewed, *suspects)), code.trees)
+        for place in (each for each in self._scope.changed() if each.name in names) if names else ():
+            fresh = self._scope.fresh.get(place.path, place.value)
+            if plain(place.value) == plain(fresh) or not (_is_flag(place.value) and _is_flag(fresh)):
+                continue
+            if code.is_stop_flag(place, fresh, renewed):
+                resume.amendments[place.path] = fresh
+                resume.context.amended.append(f"`{place.label}`")
+                self._warn(_FLAG_IS_RENEWED, printable(place.label), printable(str(plain(fresh))))
+            elif place.owner != id(place.value):  # a tensor is a place beside its variable
+                self._suggest_reset(_FLAG_STAYS, place)
+
+    def _suggest_reset(self, text: str, place: Place) -> None:
+        if place.path in self._scope.fresh and place.label not in Settings().reset():
+            self._warn(text, printable(place.label), printable(shlex.quote(place.label)))
+
+    def _continue(self, found: list[Place], saved: Tree, code: _Source) -> Iterator[tuple[Place, Any]]:
         """Shift the readings of the set-up, and yield those that begin anew. Only a restart includes the pause."""
         is_new_launch, now = self._client.is_new_launch, clocks.read_clocks()
         pause = 0.0 if is_new_launch else max(now[WALL] - saved["saved at"][WALL], 0.0)
@@ -111,8 +161,8 @@ class Timers(Part):
             timer, (age, first) = self._timers[place.path], saved["ages"][place.path]
             if (fresh := seconds_of(timer.fresh)) is None or fresh == first:  # a constant after all
                 continue
-            aliases = (each.name for each in found if self._timers[each.path] == timer)
-            if is_new_launch and timers.is_compared(aliases, code):
+            aliases = (each for each in found if self._timers[each.path] == timer)
+            if is_new_launch and any(map(code.is_limited, aliases)):
                 yield place, timer.fresh
             else:
                 place.assign(reading := clocks.shifted(timer.fresh, now[timer.clock] - age - pause - fresh))
@@ -132,14 +182,14 @@ class Timers(Part):
             if is_a_time or saved["ahead"].get(place.path) not in (None, seconds):
                 yield place
 
-    def _move(self, found: list[Place], saved: Tree, code: list[ast.AST]) -> Iterator[tuple[Place, Any]]:
+    def _move(self, found: list[Place], saved: Tree, code: _Source) -> Iterator[tuple[Place, Any]]:
         """Move these times to this machine's clocks, and yield the limits of a new launch with their new values."""
-        assigned, now, fresh = timers.assigned_clocks(code), clocks.read_clocks(), self._scope.fresh
-        for place in (each for each in found if each.name in assigned):
+        assigned, now, fresh = timers.assigned_clocks(code.trees), clocks.read_clocks(), self._scope.fresh
+        for place in (each for each in found if each.name in assigned and code.holds_instant(each)):
             (clock, is_deadline), seconds = assigned[place.name], seconds_of(place.value) or 0.0
             if not _is_of_job(then := saved["ahead"].get(place.path) or seconds, clock, saved):
                 continue
-            if self._client.is_new_launch and timers.is_compared([place.name], code):
+            if self._client.is_new_launch and code.is_limited(place):
                 if not is_deadline:
                     yield place, clocks.shifted(place.value, now[clock] - seconds)
                 elif place.path in fresh:

@@ -3,10 +3,11 @@
 import re
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
+from types import CodeType
 from typing import Any, NamedTuple
 
 from coxless._internal.introspection import frames
-from coxless._internal.introspection.kinds import Global, Kind, fields, kind_of, may_be_address, set_field
+from coxless._internal.introspection.kinds import Global, Globals, Kind, fields, kind_of, may_be_address, set_field
 from coxless._internal.introspection.libraries import is_framework, script_frames
 from coxless.inference.script import frame_variables
 from coxless.inference.script.flow import is_module, variables_of
@@ -32,6 +33,8 @@ class Place(NamedTuple):
     assign: Callable[[Any], None]
     owner: int = 0
     """The id of the object that changes with it; 0 for a variable."""
+    home: CodeType | type | None = None
+    """The function of a local variable, or the class of an attribute's owner."""
 
 
 def variables() -> Iterator[Place]:
@@ -42,7 +45,7 @@ def variables() -> Iterator[Place]:
         for name, value in list(namespace.items()):
             yield Place(f"{namespace.get('__name__')}.{name}", name, name, value, partial(namespace.__setitem__, name))
         for name, value in () if is_module(code) else frame_variables.read(frame, variables_of(code)).items():
-            yield Place(f"{code.co_name}:{name}", name, name, value, partial(_assign, frame, name))
+            yield Place(f"{code.co_name}:{name}", name, name, value, partial(_assign, frame, name), home=code)
 
 
 def _assign(frame: Any, name: str, value: object) -> None:
@@ -70,10 +73,11 @@ def _fill(target: Any, source: Any) -> None:
 def fields_of(path: str, label: str, owner: Any, ignored: frozenset[str] = frozenset()) -> Iterator[Place]:
     """Yield the attributes of an object, or the entries of a small dictionary."""
     held, is_mapping = fields(owner), kind_of(type(owner)) is Kind.MAPPING
+    home = None if type(owner) in (Global, Globals) else type(owner)
     for key, value in list(held.items()) if len(held) <= _FIELDS else ():
         if type(key) in (str, int) and not (may_be_address(key) or (ignored and is_among(key, ignored))):
             shown = f"{label}[{key!r}]" if is_mapping else key if type(owner) is Global else f"{label}.{key}"
-            yield Place(f"{path}.{key}", shown, str(key), value, partial(set_field, owner, key), id(owner))
+            yield Place(f"{path}.{key}", shown, str(key), value, partial(set_field, owner, key), id(owner), home)
 
 
 def within_new(places: Iterable[Place], baseline: Baseline, depth: int = _DEPTH) -> Iterator[Place]:

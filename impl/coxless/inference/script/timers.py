@@ -12,7 +12,7 @@ from coxless._internal.introspection.libraries import is_script, script_frames
 from coxless._internal.state.clocks import MONOTONIC, WALL
 from coxless.inference.variables.baseline import Baseline
 
-_FUNCTIONS = dict.fromkeys(("time", "time_ns", "now"), WALL) | dict.fromkeys(
+CLOCK_FUNCTIONS = dict.fromkeys(("time", "time_ns", "now"), WALL) | dict.fromkeys(
     ("monotonic", "monotonic_ns", "perf_counter", "perf_counter_ns", "default_timer"), MONOTONIC
 )
 
@@ -65,8 +65,8 @@ def _assignments(node: ast.AST) -> Iterator[tuple[ast.expr, ast.expr]]:
 
 def _clock_in(value: ast.AST, known: Mapping[str, Assigned]) -> Assigned | None:
     match value:
-        case ast.Call(ast.Name(name) | ast.Attribute(_, name)) if name in _FUNCTIONS:
-            return Assigned(_FUNCTIONS[name], is_deadline=False)
+        case ast.Call(ast.Name(name) | ast.Attribute(_, name)) if name in CLOCK_FUNCTIONS:
+            return Assigned(CLOCK_FUNCTIONS[name], is_deadline=False)
         case ast.Name(name) | ast.Attribute(_, name):
             return known.get(name)
         case ast.BinOp(left, ast.Add(), right) if found := _clock_in(left, known) or _clock_in(right, known):

@@ -63,7 +63,7 @@ def test_a_timer_includes_the_pause_of_a_restart_and_not_that_between_launches(c
     assert not any("began" in each or "origin" in each for each in warned())
 
 
-def test_each_launch_gets_its_own_time_limit_and_a_restart_does_not(clocks, tmp_path, warned):
+def test_each_launch_gets_its_own_time_limit_and_a_restart_does_not(clocks, tmp_path, warned, verdicts):
     def script(track, fault):
         launched = clocks.wall
         for step in track().count():
@@ -75,6 +75,7 @@ def test_each_launch_gets_its_own_time_limit_and_a_restart_does_not(clocks, tmp_
 
     assert [disturbed(script, checkpoint=tmp_path) for _ in range(2)] == [3, 6]
     assert warned()[0].startswith("The timer `launched` begins anew")
+    assert verdicts == ["exact", "amended"]
 
 
 def flagged(track, fault, clocks):
