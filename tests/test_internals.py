@@ -26,6 +26,7 @@ OF_OTHER_LIBRARIES = {
     "pytest": "_pytest",
     "torchdata": "_initial_iter_for_state_dict _steps_since_snapshot _worker_snapshots _snapshot",
     "torchmetrics": "_defaults _update_count _computed _reductions",
+    "wandb": "_sanitize",
 }
 NO_ATTRIBUTES = {"_total", "_incarnation", "_deprecated", "_GLOBAL", "_DEREF", "_StridedShard", "_initialized"}
 """Parts of other names, a word of the savepoint format, and a flag that the standby asks any module for."""
