@@ -87,6 +87,7 @@ class Edits(Part):
             self._built[kind] = {
                 key: each for key, each in self._built[kind].items() if not clock_of(each, client.began)
             }
+        self._keywords = list(built.objects["own"]["values"])
         self._then: Tree = {}
         """The same record from the savepoint. That of an older version lacks some keys."""
         self._is_fresh = self._is_edit = self._applies = self._had_moments = False
@@ -131,6 +132,16 @@ class Edits(Part):
             moment["objects"]["own"] = assigned(moment["objects"]["own"], new, ())
         resume.shared["objects"] = assigned(resume.shared["objects"], new, ("others",))
         resume.context.changes += [*values.values(), *objects.values()]
+        if self._is_edit and config.Settings().explicit_state():  # else the inference does, after the epoch's head
+            self._reset_values(resume)
+
+    def _reset_values(self, resume: Resume) -> None:
+        """Drop the named values of `--reset` from the savepoint, so that they get their initial ones."""
+        wanted, context = config.Settings().reset(), resume.context
+        for name in (each for each in self._keywords if f"state.{each}" in wanted):
+            saved = [each["objects"]["own"]["values"].pop(name, UNKNOWN) for each in moments(resume.own)]
+            was, now = (each["values"].get(name, UNKNOWN) for each in (self._then, self._built))
+            context.note(Change(f"`state.{name}`", was, now, True, saved[0]))
 
     def _leaves_of_objects(self, states: Mapping[str, Any]) -> dict[Path, Any]:
         """The numbers, strings and Nones in each `state_dict`, by path. Tensors count as weights."""

@@ -74,13 +74,17 @@ def test_a_flag_that_ends_each_launch_is_named_with_a_way_out_that_works(launch,
     assert [each[:26] for each in warned() if "no effect" in each] == ["--reset stpo has no effect"]
 
 
-def test_the_row_of_a_named_value_that_is_reset_shows_what_the_first_launch_has_built(launch, warned, monkeypatch):
+@pytest.mark.parametrize("mode", ["inferred", "explicit"])
+def test_the_row_of_a_named_value_that_is_reset_shows_what_the_first_launch_has_built(
+    launch, warned, monkeypatch, mode
+):
     def script(track, fault, steps, noise):
         state = track(noise=noise)
         for _ in state.range(steps):
             state.noise /= 2
         return state.noise
 
+    monkeypatch.setenv("COXLESS_STATE", mode)
     launch(script, steps=2, noise=1.0)
     monkeypatch.setenv("COXLESS_RESET", "state.noise")
     assert launch(script, steps=3, noise=8.0) == 4.0
