@@ -24,6 +24,8 @@ class InferredHandlerWrites(HandlerWrites):
         """By an object's path and a key: the object, the value before the signals, and the handler's."""
         self._filled: dict[int, tuple[Watched, Watched]] = {}
         """Lists and tensors, before the signals and after."""
+        self.left_out: list[str] = []
+        """Within `undone`: the names of what is taken back."""
 
     @override
     @contextmanager
@@ -54,14 +56,17 @@ class InferredHandlerWrites(HandlerWrites):
     @contextmanager
     def undone(self) -> Iterator[None]:
         with ExitStack() as redo:
-            for (_, key), (value, before, now) in list(self._assigned.items()):
+            self.left_out = []
+            for (path, key), (value, before, now) in list(self._assigned.items()):
                 if fields(value).get(key, MISSING) is now:
+                    self.left_out.append(path if key == "cell_contents" else str(key))
                     _put(value, key, before)
                     redo.callback(_put, value, key, now)
             for identity, (first, last) in list(self._filled.items()):
                 if last.has_changed():  # the script has gone on with it
                     del self._filled[identity]
                 else:
+                    self.left_out.append(first.path)
                     first.rewind()
                     redo.callback(self._refill, first, last)
             yield

@@ -9,7 +9,9 @@ from typing_extensions import override
 
 from coxless._internal.observers import observing
 from coxless._internal.pytorch.switches import switches
+from coxless.inference.handlers import InferredHandlerWrites
 from coxless.inference.parts.conflicts import Conflicts
+from coxless.inference.parts.dropped import Dropped
 from coxless.inference.parts.heads import Heads
 from coxless.inference.parts.inputs import Inputs
 from coxless.inference.parts.own_checkpoints import OwnCheckpoints
@@ -81,6 +83,8 @@ class Inference(Search):
         self.heads, self._conflicts = Heads(self._scope), Conflicts(self._scope, client.rank, warn)
         self._variables = VariablesPart(reenters=training.reenters)
         uncarried = Uncarried("The training", set(map(id, things.given)), warn)
+        assert isinstance(training.signals.writes, InferredHandlerWrites)
+        self._dropped = Dropped(uncarried, training.signals.writes)
         self._in_place = InPlacePart(tensors, uncarried, training.signals, client, warn)
 
     @override
@@ -91,6 +95,7 @@ class Inference(Search):
             edits,
             OwnCheckpoints(client, tensors, warn, self.training.installed),
             self.heads,
+            self._dropped,
             self._conflicts,
             Paths(client, warn),
             Inputs(tensors),

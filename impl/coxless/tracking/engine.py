@@ -31,8 +31,10 @@ from coxless.tracking.resizing.old_ranks import OldRanks
 from coxless.tracking.resizing.resized import Resized
 from coxless.tracking.resizing.streams import Streams
 from coxless.tracking.resumes.check import Check, Context
+from coxless.tracking.resumes.copies import Copies
 from coxless.tracking.resumes.edits import Edits
 from coxless.tracking.resumes.names import Names
+from coxless.tracking.resumes.unplaced import Unplaced
 from coxless.tracking.signals import Signals
 from coxless.tracking.state import settings
 from coxless.tracking.state.ddp import Wrappers
@@ -110,6 +112,8 @@ class SlotEngine:
         edits = Edits(client, things, tensors, self._settings, built, warn, layer.bound_numbers)
         objects = ObjectsPart(things, self._objects, self._settings, built)
         self._parts: list[Part] = [  # in the order of each phase
+            Copies(client, built),
+            Unplaced(client, things, built, warn),
             *layer.parts(edits, [ModelPart(things, tensors, self._settings, warn), objects]),
             GradientsPart(tensors, wrappers),
             self._loaders,

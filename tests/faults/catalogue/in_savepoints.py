@@ -2,6 +2,7 @@
 
 from tests.faults.fault import Fault
 
+DEPARTURES = "impl/savepoints/resumes/test_departures.py::"
 MODEL = "traces/training/test_savepoints.py::"
 DECISIONS = "impl/savepoints/test_decisions.py::"
 FOLDER = "impl/savepoints/checkpoints/test_folder.py::"
@@ -32,6 +33,18 @@ LIGHTNING = "impl/savepoints/front_ends/test_lightning.py::"
 # The formatter would need twice as many lines.
 # fmt: off
 FAULTS: tuple[Fault, ...] = (
+    Fault("inference.script.time_limits:TimeLimits._only_limits_set",
+        "all", "any",
+        "a new launch takes back an early stop, since a time limit sets the same flag",
+        ("impl/savepoints/resumes/test_time_limits.py::test_a_flag_with_another_cause_or_another_use_stays",)),
+    Fault("tracking.resumes.check:verdict",
+        "Result.AMENDED", "Result.EXACT",
+        "a resume that has dropped a value is called exact",
+        (f"{DEPARTURES}test_reset_gives_up_renamed_state",)),
+    Fault("tracking.resumes.copies:Copies.load",
+        "each.drop()", "pass",
+        "despite --reset, the copy of a run deletes the original's files",
+        (f"{DEPARTURES}test_a_copied_run_is_refused_until_it_drops_the_originals_paths",)),
     Fault("savepoints.checkpoints.catalogue:Step.prunable",
         "not each.kept", "True",
         "a job prunes the checkpoints that its rollback has set aside",

@@ -72,9 +72,8 @@ class Conflicts(Part):
                     self._restored[place.label] = place.name, value
         self._sources = timers.sources(scope.baseline) if self._restored else []
         known = [each.label for each in found if each.path in scope.fresh]
-        for name in set(wanted).difference(
-            known, (each.name.strip("`") for each in resume.context.changes if each.applies)
-        ):
+        known += [*resume.context.unplaced, *(each.strip("`") for each in resume.context.amendments)]
+        for name in set(wanted).difference(known):
             self._warn(_NO_SUCH_VALUE, printable(name))
         self._name_time_budgets()
 

@@ -24,6 +24,9 @@ from coxless.inference.variables.watched import MISSING
 
 logger = logging.getLogger("coxless.training.elastic.variables.carried")  # as released
 
+_TEMPORARY = "temporary"
+"""The key of the saved variables that no later iteration reads."""
+
 
 @dataclass
 class _Scope:
@@ -98,6 +101,9 @@ class Carried(CarriedVariables):
                 for scope, frame in self._running():
                     scope.last = self._variables(scope, frame)
                 self._last = self.carrier.tree({key: each for one in self._scopes for key, each in one.last.items()})
+            live = {scope.prefix + name for scope in self._scopes for name in scope.head.live}
+            if temporary := sorted(self._last["variables"].keys() - live):
+                self._last[_TEMPORARY] = temporary
         return self._last
 
     def load_state_dict(self, tree: Mapping[str, Any], *, only_carried: bool = False) -> None:
@@ -113,6 +119,10 @@ class Carried(CarriedVariables):
             raise RuntimeError(f"the loop at {self._where} is not running, so its variables cannot be restored")
         has_run = self._loaded or running[-1][1].f_lasti != running[-1][0].offset
         decoder = self.carrier.load(tree, reuse=has_run, exactly=has_run and not only_carried)
+        if not self._loaded:  # A later tree is from the middle of the body, and has its temporaries too.
+            known = {scope.prefix + name for scope in self._scopes for name in variables_of(scope.code)}
+            known.update(tree.get(_TEMPORARY, ()))
+            self.carrier.uncarried.unnamed |= {key: each for key, each in tree["variables"].items() if key not in known}
         self._loaded = True
         for scope, frame in running:
             names = variables_of(scope.code)
@@ -123,7 +133,7 @@ class Carried(CarriedVariables):
                     try:
                         values[name] = decoder.value(tree["variables"][key], present.get(name))
                     except NotCarriedError as error:
-                        self.carrier.uncarried.add(name, error)
+                        self.carrier.uncarried.add_unrestored(name, error)
                 elif key in assigned and name in scope.before and name in scope.head.live:
                     values[name] = scope.before[name]  # Code that ran again on later weights has assigned it.
             scope.changed.update(values)

@@ -15,7 +15,7 @@ from coxless._internal.garbage import Reference
 from coxless._internal.introspection.kinds import NotCarriedError, fields
 from coxless._internal.pytorch.dtensors import local
 from coxless.inference.variables.baseline import Baseline
-from coxless.inference.variables.changes import apply, change_of, undo
+from coxless.inference.variables.changes import apply, change_of, declared, undeclared, undo
 from coxless.inference.variables.decoding import Decoder
 from coxless.inference.variables.encoding import Encoder
 from coxless.inference.variables.in_place import InPlace, shows_position
@@ -23,7 +23,7 @@ from coxless.inference.variables.uncarried import Uncarried, has_position
 from coxless.inference.variables.watched import Watched
 from coxless.tracking.extensions.variables import Variables
 
-_IN_PLACE = "in place"
+_IN_PLACE, _DECLARED = "in place", "declared"
 
 
 class Carrier:
@@ -86,7 +86,10 @@ class Carrier:
 
     def tree(self, variables: dict[str, Any]) -> dict[str, Any]:
         """These variables and all changes, as a tree that shares nothing with the objects."""
-        tree: dict[str, Any] = {"variables": variables, "changes": self._changes(), _IN_PLACE: None}
+        changes, names = self._changes()
+        tree: dict[str, Any] = {"variables": variables, "changes": changes, _IN_PLACE: None}
+        if names:
+            tree[_DECLARED] = names
         tree["rare"] = self._encoder.finish()
         for path, what in self.baseline.lost_changes().items():
             self.uncarried.add(path, what)
@@ -96,14 +99,17 @@ class Carrier:
         self.uncarried.tell()
         return tree
 
-    def _changes(self) -> dict[str, Any]:
-        changes = {}
+    def _changes(self) -> tuple[dict[str, Any], dict[str, list[str]]]:
+        """Returns the changes, and their `declared` fields, by path."""
+        changes, names = {}, {}
         for watched in self.baseline.changes():
             try:
                 changes[watched.path] = change_of(watched, self._encoder, self.uncarried)
+                if keys := declared(changes[watched.path], watched):
+                    names[watched.path] = keys
             except NotCarriedError as error:
                 self.uncarried.add(watched.path, error)
-        return changes
+        return changes, names
 
     def load(self, tree: Mapping[str, Any], *, reuse: bool, exactly: bool) -> Decoder:
         """Makes the changes of a tree, and returns the decoder for its variables.
@@ -111,7 +117,7 @@ class Carrier:
         exactly: takes back the other changes, unless an older release has written the tree, which left out some.
         """
         baseline = self.baseline
-        for path, change in self._changes().items() if exactly and is_complete(tree) else ():
+        for path, change in self._changes()[0].items() if exactly and is_complete(tree) else ():
             if watched := baseline.mark(path):
                 undo(change, tree["changes"].get(path), watched)
         decoder = Decoder(baseline, tree["rare"], reuse=reuse)
@@ -119,10 +125,11 @@ class Carrier:
             try:
                 if watched := baseline.mark(path):
                     apply(change, watched, decoder, self.uncarried)
+                    self.uncarried.unnamed |= undeclared(change, watched, tree.get(_DECLARED, {}).get(path, []))
                 elif id(baseline.find(path)) not in baseline.left_alone:
                     decoder.overwrite(path, change)
             except NotCarriedError as error:
-                self.uncarried.add(path, error)
+                self.uncarried.add_unrestored(path, error)
         if self._in_place is not None and tree.get(_IN_PLACE):
             self._in_place.load(*tree[_IN_PLACE], strict=True)
         return decoder

@@ -77,6 +77,26 @@ def _says_that_hooks_are_there(owner: object, flag: str) -> bool:
     return registers or flag.endswith("hooks_installed")
 
 
+def declared(change: list[Any], watched: Watched) -> list[str]:
+    """Returns the changed fields that the object had before the loop, or that its class defines or assigns."""
+    keys = change[1][::2] if change[0] == "fields" else ()
+    return [key for key in keys if type(key) is str and _has_field(watched, key)]
+
+
+def undeclared(change: list[Any], watched: Watched, declared_then: list[str]) -> dict[str, Any]:
+    """Returns the trees of the fields that were `declared` at the savepoint and are not now, by path."""
+    gone = [key for key in declared_then if not _has_field(watched, key)]
+    entries = zip(change[1][::2], change[1][1::2], strict=True) if gone else ()
+    return {_path_of(watched, key): tree for key, tree in entries if key in gone}
+
+
+def _has_field(watched: Watched, key: str) -> bool:
+    if key in watched.fields_before or type(watched.value) is Global:
+        return True
+    has_class = watched.kind in (Kind.OBJECT, Kind.MODULE)
+    return has_class and (hasattr(type(watched.value), key) or bool(_assigned_with(watched.value, key)))
+
+
 def undo(change: list[Any], kept: list[Any] | None, watched: Watched) -> None:
     """Takes back a change, except for what `kept`, another change of the same object, is going to set."""
     if change[0] != "fields":
@@ -112,7 +132,7 @@ def apply(change: list[Any], watched: Watched, decoder: Decoder, uncarried: Unca
                 try:
                     set_field(value, key, decoder.value(tree, fields(value).get(key)))
                 except NotCarriedError as error:
-                    uncarried.add(_path_of(watched, key), error)
+                    uncarried.add_unrestored(_path_of(watched, key), error)
         case _:
             raise NotCarriedError("of another type this time")
 

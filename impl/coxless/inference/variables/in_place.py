@@ -226,7 +226,7 @@ class InPlace:
                 elif strict:
                     raise NotCarriedError(_GONE)
             except NotCarriedError as error:
-                self._uncarried.add(key[2], error)
+                self._uncarried.add_unrestored(key[2], error)
         self._uncarried.tell()
 
     def _load_numbers(self, each: _Seen, value: Any, saved: Tensor, fits: Callable[[Tensor, Tensor], bool]) -> None:

@@ -55,6 +55,10 @@ class Uncarried:
         self._who, self._tracked, self._warn = who, tracked, warn
         self._reasons: dict[str, str] = {}
         self._told = 0
+        self.unrestored: dict[str, object] = {}
+        """The paths of the saved values that could not be restored."""
+        self.unnamed: dict[str, object] = {}
+        """The saved variables and attributes that the script no longer has, with their trees."""
 
     def resumes(self, value: Any) -> bool:
         """Whether it is an iterator whose position another entry finds again."""
@@ -64,6 +68,11 @@ class Uncarried:
         """Notes a path, unless its value resumes."""
         if path not in self._reasons and not self.resumes(value):
             self._reasons[path] = describe(value) if has_position(value) else str(reason)
+
+    def add_unrestored(self, path: str, reason: object) -> None:
+        """Notes a saved value that cannot be restored."""
+        self.unrestored[path] = None
+        self.add(path, reason)
 
     def tell(self) -> None:
         """Warns of the paths that were added since the last call."""

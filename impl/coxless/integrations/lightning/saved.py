@@ -6,6 +6,7 @@ from typing import Any
 from coxless._internal.trees.mapping import mapped
 from coxless.tracking.marked import POSITION
 from coxless.tracking.resizing.old_ranks import OldRanks, Unread
+from coxless.tracking.resumes.copies import refuse_copied_trainer
 from coxless.tracking.session import Session
 
 Tree = dict[str, Any]
@@ -16,8 +17,11 @@ class Saved:
     """The state of each old rank, read on demand."""
 
     def __init__(self, session: Session) -> None:
+        """Raises StateMismatchError for the copy of a run, whose set-up would already change the original's files."""
         client, released = session.client, session.released
         self._old = OldRanks(client.resume, client.rank, client.size) if client.resume else None
+        if self._old is not None:
+            refuse_copied_trainer(client, self._old[0]["own"])
         self.released = released if self._old is None and released is not None and released.size else None
         """The checkpoint of an earlier release, if there is nothing newer."""
         self.size: int = self._old.size if self._old else self.released.size if self.released else 0

@@ -62,3 +62,8 @@ def _rekey(table: dict[Any, Any], keys: Iterable[Any]) -> None:
     renamed = dict(zip(keys, table.values(), strict=True))
     table.clear()
     table.update(renamed)
+
+
+def shown_name(path: str) -> str:
+    """Return the path of a variable or an attribute as the log shows it, and as `--reset` takes it."""
+    return path.removeprefix("global ").removeprefix("__main__.")
