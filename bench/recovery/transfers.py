@@ -21,13 +21,13 @@ import torch
 from bench import command_line, provenance
 from bench.recovery.mirrors.fetch import LOOPBACK, SAVED, slot_of
 from bench.recovery.savepoints.__main__ import table
+from coxless.launcher.drivers.cluster import striping
+from coxless.launcher.drivers.cluster.transfer import Transfers
+from coxless.launcher.drivers.memory import Memory
+from coxless.launcher.wire import Wire
 from coxless.savepoints.checkpoints import files
-from coxless.savepoints.cluster import striping
-from coxless.savepoints.cluster.records import Machine
-from coxless.savepoints.cluster.transfer import Transfers
-from coxless.savepoints.cluster.wire import Wire
 from coxless.savepoints.images import Held
-from coxless.savepoints.launcher.memory import Memory
+from coxless.savepoints.records import Machine
 from coxless.stores import transfers
 from coxless.stores.objects import locate
 

@@ -23,6 +23,8 @@ _REMOVED = "coxless_deprecated.removed"
 _DISTRIBUTED = "coxless.distributed"
 _ELASTIC = "coxless.training.elastic"
 _INFERENCE = "coxless.inference"
+_LIFECYCLE = "coxless.launcher.lifecycle"
+_STATUS = ("coxless.status", "coxless.launcher.status")
 _SUPERVISOR = "coxless.launcher.supervisor"
 
 MOVED_MODULES: Mapping[str, tuple[str, ...]] = {
@@ -35,9 +37,17 @@ MOVED_MODULES: Mapping[str, tuple[str, ...]] = {
     "coxless.output": ("coxless.launcher.output",),
     "coxless.records": ("coxless.protocol.values",),
     "coxless.server": ("coxless.stores.server",),
-    "coxless.status": ("coxless.launcher.status",),
+    "coxless.savepoints.cluster": (),
+    "coxless.savepoints.cluster.planning": (f"{_LIFECYCLE}.planning",),
+    "coxless.savepoints.lifecycle": (_LIFECYCLE,),
     **{
-        f"coxless.status.{name}": (f"coxless.launcher.status.{name}",)
+        f"coxless.savepoints.lifecycle.{name}": (f"{_LIFECYCLE}.{name}",)
+        for name in ("effects", "events", "state", "transition")
+    },
+    **dict.fromkeys(_STATUS, ("coxless.cli.crew_status",)),
+    **{
+        f"{old}.{name}": (f"coxless.cli.crew_status.{name}",)
+        for old in _STATUS
         for name in ("command", "diagnosis", "look", "observation", "report", "screen", "source")
     },
     "coxless.store": ("coxless.stores.connect",),

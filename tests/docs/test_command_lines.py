@@ -41,7 +41,7 @@ WORK = {
     "run": ["coxless.launcher.supervisor.Supervisor.run", MEET, "coxless.metrics.serving.served_run"],
     "doctor": ["coxless.cli.doctor.examination.Examination", MEET],
     "serve": ["coxless.stores.server.serve"],
-    "status": ["coxless.launcher.status.command.status"],
+    "status": ["coxless.cli.crew_status.command.status"],
     "checkpoints": ["coxless.stores.objects.locate"],
     "check": ["coxless_model.cli.commands.explore", "coxless_model.cli.commands.simulate"],
     "mutants": ["coxless_model.cli.commands.check_mutant"],

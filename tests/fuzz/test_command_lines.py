@@ -13,11 +13,11 @@ from hypothesis import strategies as st
 
 from coxless import cli
 from coxless.cli import main
+from coxless.cli.crew_status import command as status
 from coxless.errors import StoreUnreachableError
 from coxless.launcher import rendezvous, supervisor
 from coxless.launcher.placement import torchrun_flags
 from coxless.launcher.placement.translation import place
-from coxless.launcher.status import command as status
 from coxless.stores import server
 from coxless.stores.address import kind_at
 from coxless.stores.listening import bind

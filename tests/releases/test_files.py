@@ -12,9 +12,9 @@ from torch.distributed import HashStore
 import coxless
 from coxless.cli import main
 from coxless.events import EVENTS
+from coxless.launcher.failover.witness import Witness
 from coxless.protocol import keys, values
 from coxless.savepoints.checkpoints import Folder, listing, ownership
-from coxless.savepoints.failover.witness import Witness
 from coxless.training import DataParallel
 from coxless_model.checker.system import violations
 from coxless_model.runs import itf

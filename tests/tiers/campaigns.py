@@ -34,14 +34,14 @@ class Campaign(NamedTuple):
 
 
 CAMPAIGNS = {
-    "savepoints": Campaign("impl/savepoints/"),
+    "savepoints": Campaign("impl/savepoints/ impl/launcher/lifecycle/ impl/launcher/machines/ impl/launcher/health/"),
     "storage": Campaign("impl/savepoints/checkpoints/storage/"),
     "trainers": Campaign("impl/savepoints/front_ends/"),
     "stacks": Campaign("impl/stacks/ impl/adapters/"),
     "tracking": Campaign("impl/tracking/"),
     "decorator": Campaign("impl/savepoints/front_ends/reentry/ impl/tracking/guard/ impl/tracking/ddp/"),
-    "launcher": Campaign("impl/launcher/ impl/status/"),
-    "clusters": Campaign("impl/launcher/cluster/ impl/status/doctor/test_several_hosts.py"),
+    "launcher": Campaign("impl/launcher/ impl/cli/"),
+    "clusters": Campaign("impl/launcher/cluster/ impl/cli/doctor/test_several_hosts.py"),
     "protocol": Campaign("impl/protocol/ impl/runtime/ impl/failures/ impl/stores/"),
     "training": Campaign("impl/training/ impl/hosts/ releases/distributed/ traces/training/"),
     "releases": Campaign("releases/"),

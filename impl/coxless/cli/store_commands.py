@@ -58,7 +58,7 @@ def status(address: str, watch: bool, as_json: bool) -> None:
     store cannot be reached, or if no crew has used it.
     """
     from coxless import errors
-    from coxless.launcher.status import command
+    from coxless.cli.crew_status import command
     from coxless.protocol.text import printable
 
     try:

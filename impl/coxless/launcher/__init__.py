@@ -1,4 +1,13 @@
 """The part behind `coxless run`. It starts the store and the ranks, restarts failed ranks, and marks dead processes.
 
-Start with `supervisor.py`.
+supervisor.py  runs the ranks of a machine. Start here
+placement/     which ranks those are, and rendezvous.py how the launchers meet
+lifecycle/     the state machine of a job with savepoints
+drivers/       performs its effects
+failover/      moves the store to another launcher
+wire.py        calls between launchers, and peers.py their addresses
+watch/         what the supervisor finds out about its ranks
+standby/       the fork server for warm restarts
+pinning/       keeps a launch to the sources that it began with
+terminal/      shares the terminal among the ranks
 """

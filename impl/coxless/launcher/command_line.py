@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from coxless.runtime.config import Settings
-from coxless.savepoints.cluster import identity
+from coxless.savepoints import identity
 
 
 def _script_at(command: Sequence[str]) -> int:

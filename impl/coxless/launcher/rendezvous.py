@@ -1,7 +1,7 @@
 """What the launchers of a torchrun line do before and after their ranks run.
 
 One of them runs the store, and the others wait for it. Each takes a node rank, or waits as a spare until one is vacant.
-With savepoints they follow the store when it moves: see `savepoints.failover`.
+With savepoints they follow the store when it moves: see `launcher.failover`.
 At the end they wait for each other, so that the store stays while a rank needs it, and the next job of a script does
 not meet this one's store.
 """
@@ -22,7 +22,10 @@ from coxless.events import happened
 from coxless.launcher import supervisor
 from coxless.launcher.command_line import line_of
 from coxless.launcher.dead_marks import present_run
+from coxless.launcher.drivers.cluster import bulletin
+from coxless.launcher.drivers.cluster.mandate import StoreMovedError
 from coxless.launcher.events import Event, Kind
+from coxless.launcher.failover.service import Failover, Options
 from coxless.launcher.placement import Placement, Rendezvous, nodes, spares
 from coxless.launcher.placement.addresses import address_for_peers, address_for_store
 from coxless.launcher.replica import Replica, ReplicaSupervisor
@@ -33,10 +36,8 @@ from coxless.protocol.operations import ConnectionBroken
 from coxless.protocol.variables import variable
 from coxless.runtime.config import Settings
 from coxless.runtime.run_identity import prefix_of, wanted_run
-from coxless.savepoints.cluster import bulletin, identity
-from coxless.savepoints.cluster.mandate import StoreMovedError
-from coxless.savepoints.cluster.records import decoded
-from coxless.savepoints.failover.service import Failover, Options
+from coxless.savepoints import identity
+from coxless.savepoints.records import decoded
 from coxless.stores.address import redacted
 from coxless.stores.blocking_calls import start_in_torch
 from coxless.stores.connect import connect

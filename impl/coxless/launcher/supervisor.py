@@ -25,7 +25,11 @@ from coxless.errors import CoxlessError
 from coxless.events import happened
 from coxless.launcher.command_line import arguments_of, line_of, project_of, script_of, wrappers_of
 from coxless.launcher.dead_marks import DeadMarker, expect_ranks, mark_dead
+from coxless.launcher.drivers.job import Job
+from coxless.launcher.drivers.keeper import Keeper as SavepointKeeper
 from coxless.launcher.events import Event, Exited, Kind, RestartPolicy, backoff
+from coxless.launcher.failover.service import Failover
+from coxless.launcher.lifecycle.events import Fatal
 from coxless.launcher.output import OnLine, OutputForwarder, print_line, without_colors
 from coxless.launcher.pinning.keeper import LedgerKeeper
 from coxless.launcher.pinning.manifest import LedgerManifest
@@ -48,10 +52,6 @@ from coxless.runtime.recording import Recorder, recorder_from_env
 from coxless.runtime.run_identity import wanted_run, without_run
 from coxless.savepoints import messages
 from coxless.savepoints.entropy import rank_seed
-from coxless.savepoints.failover.service import Failover
-from coxless.savepoints.launcher.job import Job
-from coxless.savepoints.launcher.keeper import Keeper as SavepointKeeper
-from coxless.savepoints.lifecycle.events import Fatal
 from coxless.savepoints.seeding import SEED
 from coxless.stores.address import normalized, parse
 from coxless_deprecated.signatures import with_max_restarts

@@ -23,7 +23,7 @@ from coxless.reentry.options import Options
 from coxless.runtime.config import Settings
 from coxless.runtime.crew.launchers import refuse_member
 from coxless.savepoints import messages, trackers
-from coxless.savepoints.client import NotProtectedError
+from coxless.tracking.client.client import NotProtectedError
 from coxless.tracking.session import current, is_attached, warn_once
 
 P = ParamSpec("P")

@@ -24,7 +24,7 @@ from coxless.reentry.unwinding import Reenter
 from coxless.runtime.config import JOIN_TIMEOUT, duration_from_env
 from coxless.runtime.fault_injection import COLLECTIVE, VOTE, EventObserver
 from coxless.savepoints.calls import Failed
-from coxless.savepoints.launcher.faults import Raised
+from coxless.savepoints.faults import Raised
 from coxless.tracking.loops.hooks import warning_of_use
 from coxless.tracking.process import described
 from coxless.tracking.session import Session, current, warn_once

@@ -15,6 +15,8 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from coxless.events import happened
+from coxless.launcher.drivers.job import Job
+from coxless.launcher.drivers.keeper import Keeper
 from coxless.launcher.events import backoff
 from coxless.launcher.rank import Rank
 from coxless.launcher.watch.external import ExternalProcess
@@ -24,8 +26,6 @@ from coxless.runtime.config import RESCUE, Settings, world_from
 from coxless.runtime.crew.launchers import JOB_RUN_ID, JOB_STORE, meet_launcher
 from coxless.runtime.run_identity import wanted_run
 from coxless.savepoints.calls import Unparked
-from coxless.savepoints.launcher.job import Job
-from coxless.savepoints.launcher.keeper import Keeper
 from coxless.savepoints.messages import SIGNALLED
 from coxless.stores.connect import address_from_env, store_from_env
 from coxless.stores.listening import bind, listen

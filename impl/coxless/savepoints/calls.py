@@ -3,11 +3,11 @@
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from coxless.savepoints.codec import Decoder, message
-from coxless.savepoints.health.records import Replica
-from coxless.savepoints.launcher.faults import Raised
+from coxless.savepoints.faults import Raised
 from coxless.savepoints.machine import Saved
 from coxless.savepoints.messages import Elastic, Result
 from coxless.savepoints.slots import Base
+from coxless.savepoints.vitals import Replica
 
 R = TypeVar("R")
 

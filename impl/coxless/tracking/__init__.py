@@ -7,6 +7,7 @@ engine.py       counts the boundaries, and leads the parts through their phases
 checks.py       warnings of datasets that differ between the ranks, and of NaN weights
 signals.py      SIGTERM, and the script's own handlers
 process.py      tells the launcher how the script ends
+client/         the calls to the launcher, and the copies into its slots
 parts/          what a savepoint holds, and in which phase each part is restored
 state/          the tracked objects by kind
 loops/          the tracked loops of a plain script

@@ -14,9 +14,9 @@ from coxless.errors import StateMismatchError
 from coxless.runtime.config import COLLECTIVE_TIMEOUT, Settings
 from coxless.savepoints import trees
 from coxless.savepoints.calls import GetExpected, Loaded, Timeout
-from coxless.savepoints.client import SHARED, Client
 from coxless.savepoints.messages import PAST_SET_UP
 from coxless.tracking import checks
+from coxless.tracking.client.client import SHARED, Client
 from coxless.tracking.extensions import extended
 from coxless.tracking.extensions.layer import Layer, Training
 from coxless.tracking.extensions.variables import Variables

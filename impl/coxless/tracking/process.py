@@ -17,9 +17,9 @@ from coxless._internal.introspection.libraries import place_in_script
 from coxless._internal.pytorch.error_texts import is_of_gloo, is_own_error
 from coxless.errors import CoxlessError
 from coxless.savepoints.calls import Failed, Finished
-from coxless.savepoints.client import Client
-from coxless.savepoints.launcher.faults import Raised
+from coxless.savepoints.faults import Raised
 from coxless.savepoints.messages import RELEASED
+from coxless.tracking.client.client import Client
 from coxless.tracking.extensions import extended
 from coxless.tracking.extensions.callers import Callers
 

@@ -8,8 +8,8 @@ from torch import Tensor
 
 from coxless._internal.trees import generators
 from coxless.savepoints import trees
-from coxless.savepoints.client import SHARED
 from coxless.savepoints.slots import Index, Reader, Readers
+from coxless.tracking.client.client import SHARED
 
 Tree = dict[str, Any]
 _PLACE = "coxless_place"

@@ -284,5 +284,5 @@ FAULTS: tuple[Fault, ...] = (
     Fault("metrics.pace:Pace.look",
         "sum(waits) + collectives[-1] - self._counted", "sum(waits) + collectives[-1]",
         "the time in collectives is counted as waiting again at each look",
-        ("impl/status/test_metrics.py::test_a_step_is_measured_from_decision_to_decision",)),
+        ("impl/cli/test_metrics.py::test_a_step_is_measured_from_decision_to_decision",)),
 )

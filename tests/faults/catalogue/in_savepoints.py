@@ -11,8 +11,8 @@ BASES = "impl/savepoints/checkpoints/test_bases.py::"
 FROZEN = "impl/savepoints/test_frozen.py::"
 ROLLBACKS = "impl/savepoints/checkpoints/test_rollbacks.py::"
 ENTROPY = "impl/savepoints/resumes/test_entropy.py::"
-BLAME = "impl/savepoints/machines/test_blame.py::"
-IDENTITY = "impl/savepoints/machines/test_identity.py::"
+BLAME = "impl/launcher/machines/test_blame.py::"
+IDENTITY = "impl/launcher/machines/test_identity.py::"
 SHAPES = "impl/tracking/tracked/test_shapes.py::"
 PARTS = "impl/tracking/tracked/test_parts.py::"
 CHECK = "impl/savepoints/resumes/test_check.py::"
@@ -53,7 +53,7 @@ FAULTS: tuple[Fault, ...] = (
         "each.request == request", "False",
         "each requeue rolls back again",
         (f"{ROLLBACKS}test_a_requeue_does_not_roll_back_again_and_a_new_label_does",)),
-    Fault("savepoints.cluster.planning:_fall_back",
+    Fault("launcher.lifecycle.planning:_fall_back",
         "fallback.entropy or draft.past.entropy", "draft.past.entropy",
         "a resubmitted job draws another split of its data",
         (f"{ENTROPY}test_running_ranks_start_again_only_if_the_checkpoint_has_another_entropy",)),
@@ -77,7 +77,7 @@ FAULTS: tuple[Fault, ...] = (
         "MOST if failures else BUDGET", "MOST",
         "savepoints take a tenth of the time of a job that never fails",
         (f"{DECISIONS}test_without_failures_savepoints_take_less_than_one_percent",)),
-    Fault("savepoints.writer:Layout.__init__",
+    Fault("tracking.client.writer:Layout.__init__",
         "(each.name, frozen[each.name])", "each.name",
         "frozen weights with other values are taken for the saved ones",
         (f"{BASES}test_the_bases_of_checkpoints_that_a_rollback_keeps_stay",)),
@@ -101,11 +101,11 @@ FAULTS: tuple[Fault, ...] = (
         "(magic, found) != (_MAGIC, self.number)", "magic != _MAGIC",
         "a slot is read as a savepoint that it no longer holds",
         (f"{FOLDER}test_a_slot_that_is_reused_during_the_write_makes_no_checkpoint",)),
-    Fault("savepoints.launcher.sharing:differing",
+    Fault("launcher.drivers.sharing:differing",
         "shared[entry[0]].get(name) != entry", "False",
         "a rank resumes with another rank's tensor after the two have parted",
         (f"{DECISIONS}test_a_tensor_that_its_owner_has_not_copied_with_the_same_bits_is_noticed",)),
-    Fault("savepoints.launcher.faults:first_cause",
+    Fault("savepoints.faults:first_cause",
         "min(own, key=_lateness)", "max(own, key=_lateness)",
         "the rank that was only waiting is named as the cause of a failure",
         (f"{DECISIONS}test_the_culprit_is_the_first_cause_and_not_the_first_to_be_seen",)),
@@ -121,19 +121,19 @@ FAULTS: tuple[Fault, ...] = (
         'content.pop("xxh3_64") != _hash_of(content)', "False",
         "a damaged manifest is believed",
         (f"{FOLDER}test_a_damaged_manifest_is_written_anew_from_whole_parts",)),
-    Fault("savepoints.cluster.blame:judge",
+    Fault("launcher.lifecycle.blame:judge",
         "set(suspects) <= set(trial.suspects)", "True",
         "a bug of the script has one sound machine after the other left out",
         (f"{BLAME}test_a_bug_of_some_ranks_or_of_all_ends_the_job_and_leaves_out_no_machine",)),
-    Fault("savepoints.cluster.blame:judge",
+    Fault("launcher.lifecycle.blame:judge",
         "cause.identity in past.errors", "False",
         "an error of the script is tried until the restarts are used up",
         (f"{BLAME}test_an_error_of_all_ranks_ends_the_job_at_its_second_time_whatever_restarts_are_left",)),
-    Fault("savepoints.cluster.planning:_departures",
+    Fault("launcher.lifecycle.planning:_departures",
         "verdict.past.identity", "None",
         "a launcher of another experiment joins",
         (f"{IDENTITY}test_a_foreign_launcher_gets_no_state_and_leaves_its_place_to_the_next",)),
-    Fault("savepoints.cluster.identity:refusal",
+    Fault("savepoints.identity:refusal",
         "set(identity.varying)", "set()",
         "a replacement is refused for an argument that differs by machine",
         (f"{IDENTITY}test_a_line_may_differ_only_where_the_first_machines_did",)),

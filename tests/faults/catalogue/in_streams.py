@@ -3,7 +3,7 @@
 from tests.faults.fault import Fault
 
 STORAGE = "impl/savepoints/checkpoints/test_transfers.py::"
-MIRRORS = "impl/savepoints/machines/test_transfer.py::"
+MIRRORS = "impl/launcher/machines/test_transfer.py::"
 STREAMS = "impl/tracking/loading/test_streams.py::"
 READ_AGAIN = f"{STREAMS}test_a_stream_with_more_state_than_its_position_says_so_once_and_is_read_again"
 
@@ -21,7 +21,7 @@ FAULTS = (
         "raise OSError(code, os.strerror(code))", "pass",
         "a checkpoint counts although the disk has refused a part of it",
         (f"{STORAGE}test_the_error_of_a_range_is_raised_although_the_last_flush_would_succeed",)),
-    Fault("savepoints.cluster.striping:run",
+    Fault("launcher.drivers.cluster.striping:run",
         "thread.join()", "pass",
         "a stream of a cancelled mirror writes into the next savepoint",
         (f"{MIRRORS}test_no_stream_outlives_a_copy_that_is_given_up_while_the_peer_hangs",)),

@@ -10,8 +10,8 @@ from torch.testing._internal.two_tensor import TwoTensor
 
 from coxless._internal.pytorch.dtensors import flat_shard
 from coxless.savepoints.checkpoints.shards import blocks_of
-from coxless.savepoints.client import SHARED
 from coxless.savepoints.trees import described
+from coxless.tracking.client.client import SHARED
 from coxless.tracking.state.tensors import Saved
 from tests.impl.tracking.tracked.kit import calm, disturbed, seed, untracked
 from tests.tiers.older_torch.marks import needs_elastic

@@ -19,7 +19,7 @@ IMPL = Path(coxless.__file__).parent
 
 ALLOWED = {
     ("savepoints/messages.py", "new_name"): "a part of a job's name, for people",
-    ("savepoints/launcher/server.py", ""): "with the next: whether to warn of a file that the set-up has cut",
+    ("launcher/drivers/server.py", ""): "with the next: whether to warn of a file that the set-up has cut",
     ("inference/parts/paths.py", "_size"): "decides only that warning",
     ("_internal/state/clocks.py", ""): "the type of a script's timer",
     ("_internal/state/plain.py", ""): "the same",
@@ -44,8 +44,8 @@ ALLOWED = {
     ("_internal/trees/numbers.py", "constant_tree"): "the same",
     ("launcher/standby/files.py", "stamp"): "whether a file is another one than at its import",
     ("launcher/run_folder.py", "clean_up"): "which rescued state is the newest, for a hint",
-    ("launcher/status/report.py", "_process"): "`coxless status` passes the label on",
-    ("launcher/status/screen.py", "_heartbeat"): "`coxless status` shows how old the label is",
+    ("cli/crew_status/report.py", "_process"): "`coxless status` passes the label on",
+    ("cli/crew_status/screen.py", "_heartbeat"): "`coxless status` shows how old the label is",
 }
 OF_DAY = {
     *(

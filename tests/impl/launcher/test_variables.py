@@ -11,7 +11,7 @@ from click.testing import CliRunner
 
 import coxless
 from coxless.cli import main
-from coxless.launcher.status.source import Reading, Source
+from coxless.cli.crew_status.source import Reading, Source
 from coxless.launcher.supervisor import Supervisor
 from coxless.protocol.variables import path_variable, set_default, size_variable, variable
 from coxless.runtime.config import Settings, World, world_from

@@ -9,7 +9,7 @@ import torch
 from coxless.savepoints import trees
 from coxless.savepoints.messages import memory_file
 from coxless.savepoints.slots import Sealed
-from coxless.savepoints.writer import Layout, Mapped
+from coxless.tracking.client.writer import Layout, Mapped
 from coxless.tracking.state.tensors import Saved
 
 TENSORS = {

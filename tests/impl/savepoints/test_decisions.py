@@ -7,10 +7,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from coxless.launcher.drivers import memory, sharing
 from coxless.runtime.config import Settings
+from coxless.savepoints.faults import Evidence, Raised, first_cause, raised_in
 from coxless.savepoints.interval import interval, mirror_cost
-from coxless.savepoints.launcher import memory, sharing
-from coxless.savepoints.launcher.faults import Evidence, Raised, first_cause, raised_in
 from coxless.savepoints.messages import PRIVATE
 
 

@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader
 
-from coxless.savepoints.launcher.faults import raised_in
+from coxless.savepoints.faults import raised_in
 from tests.impl.savepoints.jobs import unmodified
 from tests.impl.tracking.loading import scripts
 from tests.impl.tracking.loading.test_resuming import check

@@ -6,7 +6,7 @@ from contextlib import ExitStack, suppress
 import pytest
 
 from coxless._internal.garbage import no_garbage_collection
-from coxless.savepoints import client
+from coxless.tracking.client import client
 from tests.impl.tracking.tracked.kit import calm, disturbed, parts, update
 from tests.tiers.older_torch.marks import needs_elastic
 

@@ -6,9 +6,9 @@ import signal
 
 import pytest
 
+from coxless.launcher.lifecycle import hangs
 from coxless.launcher.rank_process import RankProcess
 from coxless.savepoints.checkpoints.parts import PartWriter
-from coxless.savepoints.lifecycle import hangs
 from tests.impl.savepoints.jobs import Job
 from tests.tiers.polling import until
 

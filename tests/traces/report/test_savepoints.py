@@ -12,7 +12,7 @@ from coxless_traces.cli.report_command import report
 from coxless_traces.recordings.files import read_folder
 from coxless_traces.report.notebook import show
 from coxless_traces.validate.verdict import validate
-from tests.impl.status.savepoint_job import savepoint_job
+from tests.impl.cli.savepoint_job import savepoint_job
 from tests.traces.report.test_real_jobs import assert_fit_the_schema
 
 MARKUP = "<script>document.title = 'stolen'</script>"

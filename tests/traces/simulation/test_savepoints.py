@@ -6,9 +6,8 @@ from itertools import count, islice
 import pytest
 from click.testing import CliRunner
 
-from coxless.savepoints.cluster import blame, planning
-from coxless.savepoints.cluster.transfer import Transfers
-from coxless.savepoints.lifecycle import commits, control
+from coxless.launcher.drivers.cluster.transfer import Transfers
+from coxless.launcher.lifecycle import blame, commits, control, planning
 from coxless_traces.cli.simulate_command import simulate
 from coxless_traces.simulation.faults import Fault
 from coxless_traces.simulation.loops.savepoints.cluster import Flags

@@ -8,8 +8,8 @@ from functools import partial
 import pytest
 from hypothesis import settings
 
+from coxless.launcher.lifecycle import commits, ending
 from coxless.savepoints import machine
-from coxless.savepoints.lifecycle import commits, ending
 from coxless_model import CounterexampleError, JobScenario, hypothesis_machine
 from coxless_model.savepoints.mirrors.state import FINISH, SET_UP, Budgets
 from coxless_model.savepoints.mirrors.system import Mirrors

@@ -8,7 +8,7 @@ from unittest.mock import patch
 import pytest
 from click.testing import CliRunner
 
-from coxless.savepoints.cluster import planning as library
+from coxless.launcher.lifecycle import planning as library
 from coxless_model.checker.liveness import check_liveness
 from coxless_model.checker.results import Verdict
 from coxless_model.checker.search import DEADLOCK, explore, goal_of

@@ -15,13 +15,13 @@ from click.testing import CliRunner
 from hypothesis import settings
 from hypothesis.internal.conjecture import providers
 
+from coxless.launcher.drivers import memory
+from coxless.launcher.drivers.archiver import Archiver
+from coxless.launcher.drivers.driver import Driver
+from coxless.launcher.failover import paxos
+from coxless.launcher.lifecycle import commits
+from coxless.launcher.wire import Wire
 from coxless.savepoints import machine
-from coxless.savepoints.cluster.wire import Wire
-from coxless.savepoints.failover import paxos
-from coxless.savepoints.launcher import memory
-from coxless.savepoints.launcher.archiver import Archiver
-from coxless.savepoints.launcher.driver import Driver
-from coxless.savepoints.lifecycle import commits
 from coxless_model import JobScenario, hypothesis_machine
 from coxless_model.savepoints.failover.system import Failover
 from coxless_model.savepoints.system import Savepoints

@@ -233,7 +233,9 @@ def _logged(scheduler: Scheduler, log: list[str]) -> Iterator[None]:
             who = "" if scheduler.current is None else scheduler.current.process.name
             if not scheduler.over:
                 log.append(f"{scheduler.now:9.3f} {who}: {record.getMessage()}")
-                if record.exc_info and record.name.startswith(("coxless.savepoints", "coxless.launcher.supervisor")):
+                if record.exc_info and record.name.startswith(
+                    ("coxless.savepoints", "coxless.launcher", "coxless.tracking.client")
+                ):
                     scheduler.running().error += "".join(traceback.format_exception(record.exc_info[1]))
 
     logger, handler = logging.getLogger("coxless"), Keep(logging.INFO)

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from coxless import Iteration, StoreUnreachableError
 from coxless._internal.processes import pid_namespace
 from coxless._internal.stacks import STACK_SIGNAL
+from coxless.launcher.drivers.keeper import Keeper
 from coxless.launcher.events import RestartPolicy
 from coxless.launcher.output import OutputForwarder
 from coxless.launcher.rank_process import RankProcess, state_of
@@ -23,7 +24,6 @@ from coxless.protocol import keys
 from coxless.protocol.notes import ENDED, HUNG, Eviction, parse_as
 from coxless.runtime.config import REJOIN_TIMEOUT
 from coxless.runtime.crew.launchers import meet_launcher
-from coxless.savepoints.launcher.keeper import Keeper
 from coxless.stores.connect import connect
 from coxless_traces.simulation.disk import Disk
 from coxless_traces.simulation.machine.scheduler import Process, Scheduler

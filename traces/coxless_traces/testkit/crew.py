@@ -18,11 +18,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from coxless.cli.crew_status.diagnosis import STILL, report_on
+from coxless.cli.crew_status.look import look_at
+from coxless.cli.crew_status.observation import observe
+from coxless.cli.crew_status.source import Source
 from coxless.errors import CoxlessError
-from coxless.launcher.status.diagnosis import STILL, report_on
-from coxless.launcher.status.look import look_at
-from coxless.launcher.status.observation import observe
-from coxless.launcher.status.source import Source
 from coxless.runtime import fault_injection
 from coxless_traces.testkit import collectives
 from coxless_traces.testkit.faults import CrewFailed, Ended, EveryCollective, Fault

@@ -6,6 +6,8 @@ from datetime import timedelta
 from functools import partial
 from pathlib import Path
 
+from coxless.launcher.drivers.job import Job
+from coxless.launcher.drivers.keeper import Keeper
 from coxless.launcher.events import backoff
 from coxless.launcher.rank import Rank
 from coxless.launcher.watch.external import ExternalProcess
@@ -13,8 +15,6 @@ from coxless.launcher.watch.rank_group import RankGroup
 from coxless.runtime.config import SAVEPOINT_EVERY, Settings
 from coxless.runtime.crew.launchers import JOB_STORE
 from coxless.savepoints import messages
-from coxless.savepoints.launcher.job import Job
-from coxless.savepoints.launcher.keeper import Keeper
 from coxless_traces.testkit.faults import Told
 from coxless_traces.testkit.machines import RUN
 

@@ -16,7 +16,7 @@ from coxless._internal.pytorch.private import without_wrappers, wrapping_torch_s
 from coxless._internal.trees.bits import storage_of
 from coxless._internal.trees.checksum import checksum
 from coxless.errors import StateMismatchError
-from coxless.savepoints.client import Client
+from coxless.tracking.client.client import Client
 from coxless.tracking.parts.part import Draft, LoopStart, Part, Resume
 from coxless.tracking.state.tensors import Tensors
 

@@ -11,7 +11,7 @@ from typing import Any
 from coxless._internal.introspection.kinds import Kind, fields, kind_of
 from coxless.inference.script.frame_variables import script_variables
 from coxless.inference.variables.carrier import carrier_of
-from coxless.savepoints.client import Client
+from coxless.tracking.client.client import Client
 from coxless.tracking.parts.part import Draft, LoopStart, Part, Resume
 
 _PATHS, _FILES, _FIELDS, _LONGEST = 64, 16, 512, 1024

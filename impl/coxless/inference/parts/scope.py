@@ -21,7 +21,7 @@ from coxless.inference.variables.baseline import Baseline
 from coxless.inference.variables.carrier import Carrier, carrier_of
 from coxless.inference.variables.watched import overwrite
 from coxless.protocol.variables import path_variable
-from coxless.savepoints.client import Client
+from coxless.tracking.client.client import Client
 from coxless.tracking.parts.part import Draft, LoopStart, Part, Resume
 from coxless.tracking.state.settings import Settings
 from coxless.tracking.state.tensors import Tensors

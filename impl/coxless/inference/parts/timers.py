@@ -17,7 +17,7 @@ from coxless.inference.script.places import Place
 from coxless.inference.script.time_limits import TimeLimits
 from coxless.protocol.text import printable
 from coxless.runtime.config import Settings
-from coxless.savepoints.client import Client
+from coxless.tracking.client.client import Client
 from coxless.tracking.loops.engine import Tree
 from coxless.tracking.parts.part import Draft, LoopStart, Part, Resume
 

@@ -9,7 +9,7 @@ from coxless.inference.variables.carrier import Carrier, carrier_of
 from coxless.inference.variables.in_place import InPlace
 from coxless.inference.variables.uncarried import Uncarried
 from coxless.savepoints import trees
-from coxless.savepoints.client import Client
+from coxless.tracking.client.client import Client
 from coxless.tracking.parts.part import Draft, LoopStart, Part, Resume
 from coxless.tracking.resizing.resized import lists_by_rank
 from coxless.tracking.signals import Signals

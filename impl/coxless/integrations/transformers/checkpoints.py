@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from coxless.integrations.rollback import is_same
-from coxless.savepoints.client import Client
+from coxless.tracking.client.client import Client
 
 logger = logging.getLogger(__name__)
 

@@ -6,10 +6,10 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
+from coxless.launcher.drivers.cluster.gossip import Note
 from coxless.launcher.pinning.inputs import digest_of, is_written, sample_of
 from coxless.launcher.pinning.ledger import Fact, Ledger
 from coxless.launcher.pinning.sources import text_of
-from coxless.savepoints.cluster.gossip import Note
 
 _MARKS = (Fact.VOLATILE, Fact.WRITTEN)
 _NOT_THE_SAME = "{} is not the same on all machines of the job"

@@ -4,7 +4,7 @@ import contextlib
 import socket
 
 from coxless.errors import CoxlessError
-from coxless.savepoints.cluster import peers
+from coxless.launcher import peers
 from coxless.stores.address import TcpAddress, is_loopback
 from coxless.stores.listening import resolve, wildcard
 

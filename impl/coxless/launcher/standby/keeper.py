@@ -15,6 +15,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
+from coxless.launcher.drivers.memory import room
 from coxless.launcher.events import Kind
 from coxless.launcher.standby.decisions import LEAST_ROOM, Facts, Phase, why_cold, why_not_started
 from coxless.launcher.standby.files import first_changed
@@ -23,7 +24,6 @@ from coxless.launcher.standby.process import Fork, StandbyProcess
 from coxless.launcher.standby.server import COMPLAINT, JOURNALS, STAMPS
 from coxless.protocol.variables import variable
 from coxless.runtime.config import STATE
-from coxless.savepoints.launcher.memory import room
 from coxless.stores.blocking_calls import Attempt
 
 _LOOK_EVERY = 0.1

@@ -6,17 +6,16 @@ from collections.abc import Callable, Sequence
 
 from coxless._internal.stacks import STACK_SIGNAL
 from coxless.errors import CoxlessError
+from coxless.launcher.drivers.keeper import Keeper
 from coxless.launcher.events import Kind
+from coxless.launcher.lifecycle import effects as do
+from coxless.launcher.lifecycle import events as on
+from coxless.launcher.lifecycle.state import GroupPhase
 from coxless.launcher.rank import Rank
 from coxless.launcher.rank_process import state_of
 from coxless.launcher.terminal.console import Console
+from coxless.savepoints import faults, vitals
 from coxless.savepoints.calls import Unparked
-from coxless.savepoints.health import records
-from coxless.savepoints.launcher import faults
-from coxless.savepoints.launcher.keeper import Keeper
-from coxless.savepoints.lifecycle import effects as do
-from coxless.savepoints.lifecycle import events as on
-from coxless.savepoints.lifecycle.state import GroupPhase
 from coxless.savepoints.messages import IN_CALL, TICK, WAITED
 from coxless.stores.address import TcpAddress
 
@@ -76,7 +75,7 @@ class RankGroup:
         with driver.lock:
             start, processes = driver.start, tuple(map(self._process, range(len(self._ranks))))
             told = tuple(start.raised.items()), start.refusal, start.drilled, start.timeout, start.timeout_is_ours
-            stall = driver.board.get(0, records.Kind.HUNG)
+            stall = driver.board.get(0, vitals.Kind.HUNG)
             stalled = stall.ranks if stall else ()
             effects = driver.dispatch(on.Polled(processes, *told, standby_pending, stalled, self.was_suspended))
             self.was_suspended = False

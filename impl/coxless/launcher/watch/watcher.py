@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable
 
 from coxless.errors import CorruptStoreError, CoxlessError, StoreUnreachableError
 from coxless.launcher.dead_marks import connection_to, present_run
+from coxless.launcher.drivers.cluster.membership import SCRIPT
 from coxless.launcher.rank import Rank
 from coxless.launcher.watch.claims import Claims
 from coxless.launcher.watch.hangs import Hangs
@@ -15,7 +16,6 @@ from coxless.launcher.watch.process_groups import ProcessGroups
 from coxless.protocol.operations import ConnectionBroken
 from coxless.protocol.values import published_text
 from coxless.runtime.run_identity import prefix_of
-from coxless.savepoints.cluster.membership import SCRIPT
 from coxless.stores.address import redacted
 from coxless.stores.connection import Connection
 from coxless.stores.outage import Outage

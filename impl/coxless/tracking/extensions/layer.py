@@ -7,7 +7,7 @@ from types import FrameType
 from typing import Any, NamedTuple
 
 from coxless._internal.state.values import Values
-from coxless.savepoints.client import Client
+from coxless.tracking.client.client import Client
 from coxless.tracking.extensions.variables import Variables
 from coxless.tracking.loops.engine import HeadEdits
 from coxless.tracking.loops.feeds import Feed

@@ -6,7 +6,7 @@ from types import FrameType
 from typing import Any, NamedTuple, Protocol
 
 from coxless._internal.state.changes import Change
-from coxless.savepoints.client import SHARED
+from coxless.tracking.client.client import SHARED
 from coxless.tracking.extensions.variables import Variables
 from coxless.tracking.loops.engine import Moment, Tree
 from coxless.tracking.loops.feeds import Feed, Opened

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 from coxless._internal.garbage import Reference
 from coxless._internal.pytorch.private import mark_stepped
-from coxless.savepoints.client import Client
+from coxless.tracking.client.client import Client
 from coxless.tracking.loops.engine import OTHER_HOOKS, Moment
 from coxless.tracking.parts.part import Draft, LoopStart, Part, Resume
 from coxless.tracking.resizing.streams import Streams

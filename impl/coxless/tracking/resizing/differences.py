@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
 from coxless.errors import StateMismatchError
-from coxless.savepoints.client import SHARED
+from coxless.tracking.client.client import SHARED
 from coxless.tracking.loops.engine import Tree
 from coxless.tracking.resizing.old_ranks import OldRanks, Unread, variables
 

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 
 from coxless.errors import StateMismatchError
-from coxless.savepoints.client import Client
+from coxless.tracking.client.client import Client
 from coxless.tracking.extensions import extended
 from coxless.tracking.extensions.variables import Lengths
 from coxless.tracking.loading.anatomy import Anatomy

@@ -11,8 +11,8 @@ from coxless._internal.pytorch.dtensors import is_dtensor, local
 from coxless._internal.trees.mapping import mapped
 from coxless.errors import StateMismatchError
 from coxless.savepoints import trees
-from coxless.savepoints.client import SHARED
 from coxless.savepoints.slots import Stored
+from coxless.tracking.client.client import SHARED
 from coxless.tracking.loops.engine import Tree
 from coxless.tracking.resizing import differences
 from coxless.tracking.resizing.differences import changes

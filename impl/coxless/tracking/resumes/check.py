@@ -21,8 +21,8 @@ from coxless._internal.pytorch.compiled import uncompiled_hook
 from coxless._internal.pytorch.state_dicts import is_reading_state
 from coxless._internal.state.changes import UNKNOWN, Change, same
 from coxless.savepoints.calls import Checked, Fingerprint
-from coxless.savepoints.client import Client
 from coxless.savepoints.messages import STEP, Result
+from coxless.tracking.client.client import Client
 from coxless.tracking.loading.cursor import Cursor
 from coxless.tracking.loading.kept_iterators import NOT_RESUMED
 from coxless.tracking.resumes import fingerprint

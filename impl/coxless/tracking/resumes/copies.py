@@ -18,7 +18,7 @@ from coxless._internal.trees.bits import memory_of
 from coxless.errors import StateMismatchError
 from coxless.protocol.text import printable
 from coxless.runtime.config import Settings
-from coxless.savepoints.client import Client
+from coxless.tracking.client.client import Client
 from coxless.tracking.loops.engine import Moment, Tree
 from coxless.tracking.parts.part import Draft, Part, Resume
 from coxless.tracking.resizing.old_ranks import moments, variables

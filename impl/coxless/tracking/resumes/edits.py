@@ -23,7 +23,7 @@ from coxless._internal.trees.pieces import content_key
 from coxless.errors import StateMismatchError
 from coxless.protocol.text import printable
 from coxless.runtime import config
-from coxless.savepoints.client import Client
+from coxless.tracking.client.client import Client
 from coxless.tracking.loops.engine import Moment, Tree
 from coxless.tracking.parts.part import Draft, LoopStart, Part, Resume
 from coxless.tracking.resizing.old_ranks import moments

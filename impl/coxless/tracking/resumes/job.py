@@ -7,8 +7,8 @@ from typing import NamedTuple
 
 from coxless.protocol.variables import variable
 from coxless.runtime.run_identity import wanted_run
-from coxless.savepoints.client import Client, NotProtectedError
 from coxless.savepoints.messages import new_name
+from coxless.tracking.client.client import Client, NotProtectedError
 from coxless.tracking.session import current_session
 
 

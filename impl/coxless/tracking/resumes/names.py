@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from coxless._internal.pytorch.private import without_wrappers
-from coxless.savepoints.client import SHARED
+from coxless.tracking.client.client import SHARED
 from coxless.tracking.loops.engine import Tree
 from coxless.tracking.resizing.old_ranks import moments
 

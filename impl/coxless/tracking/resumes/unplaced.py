@@ -7,7 +7,7 @@ from coxless._internal.pytorch.private import buffers_of
 from coxless._internal.state.changes import UNKNOWN
 from coxless.protocol.text import printable
 from coxless.runtime.config import Settings
-from coxless.savepoints.client import Client
+from coxless.tracking.client.client import Client
 from coxless.tracking.loops.engine import Moment, Tree
 from coxless.tracking.parts.part import Draft, Part, Resume
 from coxless.tracking.state.things import Things

@@ -11,7 +11,7 @@ from torch.optim import Optimizer
 from coxless._internal.pytorch.c10d import has_run_forward
 from coxless._internal.pytorch.private import allows_uneven_inputs, communication_hooks_of
 from coxless.runtime.config import Settings
-from coxless.savepoints.writer import Replicated
+from coxless.tracking.client.writer import Replicated
 from coxless.tracking.state.parameters import parameters_of
 
 _HOOKS = "torch.distributed.algorithms.ddp_comm_hooks"

@@ -17,8 +17,8 @@ from coxless._internal.trees.mapping import mapped, mapped_with_paths
 from coxless._internal.trees.pieces import same_bits
 from coxless.errors import StateMismatchError
 from coxless.savepoints import trees
-from coxless.savepoints.client import SHARED
 from coxless.savepoints.slots import Reader, Stored, tensor_of
+from coxless.tracking.client.client import SHARED
 from coxless.tracking.state.parameters import Parameters, parameters_of
 from coxless.tracking.state.subclasses import lacks_inner, put_together, taken_apart
 from coxless.tracking.state.things import Things, is_a

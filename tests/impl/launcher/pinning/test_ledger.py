@@ -6,11 +6,11 @@ from types import SimpleNamespace
 
 import pytest
 
+from coxless.launcher.drivers.cluster.gossip import Gossip, listeners
 from coxless.launcher.pinning.inputs import Verdict, digest_of, judge
 from coxless.launcher.pinning.keeper import LedgerKeeper
 from coxless.launcher.pinning.ledger import Fact, Ledger
 from coxless.launcher.pinning.manifest import LedgerManifest
-from coxless.savepoints.cluster.gossip import Gossip, listeners
 
 
 def test_the_first_value_wins_also_after_a_torn_line(tmp_path):

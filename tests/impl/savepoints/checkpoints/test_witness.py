@@ -7,14 +7,14 @@ from unittest.mock import Mock
 import pytest
 
 from coxless.errors import CheckpointError
+from coxless.launcher.failover.candidate import Candidate
+from coxless.launcher.failover.paxos import Ballot, Request
+from coxless.launcher.failover.terms import WITNESS
+from coxless.launcher.failover.voter import Standing, Voter
+from coxless.launcher.failover.witness import Witness
 from coxless.savepoints.checkpoints import files
 from coxless.savepoints.checkpoints.ownership import FolderTakenError, JobEndedError, Owner, write_owner
-from coxless.savepoints.failover.candidate import Candidate
-from coxless.savepoints.failover.paxos import Ballot, Request
-from coxless.savepoints.failover.terms import WITNESS
-from coxless.savepoints.failover.voter import Standing, Voter
-from coxless.savepoints.failover.witness import Witness
-from tests.impl.savepoints.machines.test_elections import crew, peers, survey, term
+from tests.impl.launcher.machines.test_elections import crew, peers, survey, term
 from tests.tiers.polling import until
 
 FIRST = term(folder=True)

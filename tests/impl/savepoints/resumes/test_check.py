@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 from coxless.errors import CoxlessError
 from coxless.inference.parts.inputs import differs, digest
-from coxless.savepoints.launcher.fingerprints import Fingerprints
+from coxless.launcher.drivers.fingerprints import Fingerprints
 from coxless.savepoints.messages import Result
 from coxless.tracking.resumes import fingerprint
 from coxless.tracking.resumes.check import Context, verdict

@@ -3,8 +3,8 @@
 import time
 from types import SimpleNamespace
 
-from coxless.savepoints.launcher.history import History
-from coxless.savepoints.launcher.verdicts import Drill, Verdicts
+from coxless.launcher.drivers.history import History
+from coxless.launcher.drivers.verdicts import Drill, Verdicts
 from coxless.savepoints.messages import Result
 
 

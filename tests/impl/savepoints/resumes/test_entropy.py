@@ -7,12 +7,12 @@ import sys
 import pytest
 import torch
 
+from coxless.launcher.lifecycle.planning import Fallback, Limits, plan
 from coxless.launcher.supervisor import Standby
-from coxless.savepoints.cluster.planning import Fallback, Limits, plan
-from coxless.savepoints.cluster.records import Copy, Machine, Part, Past, Report
 from coxless.savepoints.machine import Saved
+from coxless.savepoints.records import Copy, Machine, Part, Past, Report
+from tests.impl.launcher.machines.conftest import machines  # noqa: F401
 from tests.impl.savepoints.jobs import Job
-from tests.impl.savepoints.machines.conftest import machines  # noqa: F401
 from tests.tiers.older_torch.marks import needs_elastic
 
 LIMITS, SAVED = Limits(4, 4, 0, 0, 0), Saved(1, 1, 1, 4)

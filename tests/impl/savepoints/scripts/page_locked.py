@@ -9,7 +9,8 @@ from strike import strike, track
 from torch import nn
 
 from coxless._internal.trees.digests import weights_digest
-from coxless.savepoints import devices, frozen
+from coxless.savepoints import frozen
+from coxless.tracking.client import devices
 from coxless_traces.testkit.gpu.device import DeviceTensor, gpu, selected_device
 
 devices.PIECE, frozen.SMALLEST_BASE = 48 << 10, 1

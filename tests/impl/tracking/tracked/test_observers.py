@@ -17,8 +17,8 @@ OF_THE_CHECK = [
 ]
 OTHERS = [
     "inference.layer.constants",
-    "savepoints.health.sampler.NcclStatus",
-    "savepoints.writer.Layout.replicas",
+    "tracking.client.sampler.NcclStatus",
+    "tracking.client.writer.Layout.replicas",
     "tracking.checks._has_nan",
 ]
 

@@ -10,13 +10,13 @@ from functools import lru_cache
 from io import FileIO
 
 from coxless.errors import CheckpointError
+from coxless.launcher.failover import election, paxos
+from coxless.launcher.failover.election import Propose, Role, Survey
+from coxless.launcher.failover.paxos import Acceptor, Ballot, Phase, Proposal, Request
+from coxless.launcher.failover.terms import WITNESS, Peer, Replacement, Roster, Term, with_spare
+from coxless.launcher.failover.voter import Standing, Voter
+from coxless.launcher.failover.witness import FOLDER, Witness
 from coxless.savepoints.checkpoints.ownership import Owner, write_owner
-from coxless.savepoints.failover import election, paxos
-from coxless.savepoints.failover.election import Propose, Role, Survey
-from coxless.savepoints.failover.paxos import Acceptor, Ballot, Phase, Proposal, Request
-from coxless.savepoints.failover.terms import WITNESS, Peer, Replacement, Roster, Term, with_spare
-from coxless.savepoints.failover.voter import Standing, Voter
-from coxless.savepoints.failover.witness import FOLDER, Witness
 from coxless_model.checker.system import Action, State
 from coxless_model.narration.values import contrast
 from coxless_model.savepoints.failover import elections

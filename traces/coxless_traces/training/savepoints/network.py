@@ -4,7 +4,7 @@ import json
 import os
 from collections.abc import Callable
 
-from coxless.savepoints.cluster.wire import Answer, Callee, Check, Sink, Wire
+from coxless.launcher.wire import Answer, Callee, Check, Sink, Wire
 from coxless.savepoints.messages import Message
 
 

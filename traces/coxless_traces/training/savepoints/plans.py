@@ -2,9 +2,9 @@
 
 from collections.abc import Callable, Iterable, Iterator
 
+from coxless.launcher.lifecycle import planning
 from coxless.savepoints.checkpoints import Saved
-from coxless.savepoints.cluster import planning
-from coxless.savepoints.cluster.records import (
+from coxless.savepoints.records import (
     Absence,
     Candidate,
     Copy,

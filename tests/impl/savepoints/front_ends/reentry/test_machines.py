@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.impl.launcher.machines.conftest import machines  # noqa: F401
 from tests.impl.savepoints.front_ends.reentry.counter import TOTAL
 from tests.impl.savepoints.jobs import real_jobs
-from tests.impl.savepoints.machines.conftest import machines  # noqa: F401
 
 pytestmark = [*real_jobs]
 SCRIPT = Path(__file__).with_name("counter.py")

@@ -16,12 +16,12 @@ from unittest.mock import patch
 
 from coxless.errors import CoxlessError, StoreUnreachableError
 from coxless.launcher import supervisor as supervising
+from coxless.launcher.drivers.job import Job
+from coxless.launcher.drivers.keeper import Keeper
 from coxless.launcher.events import Event, RestartPolicy
 from coxless.launcher.rank_process import RankProcess
 from coxless.runtime import config
-from coxless.savepoints.cluster.records import Outcome
-from coxless.savepoints.launcher.job import Job
-from coxless.savepoints.launcher.keeper import Keeper
+from coxless.savepoints.records import Outcome
 from coxless_traces.recordings.files import RecordedLines
 from coxless_traces.simulation.loops.savepoints import system
 from coxless_traces.simulation.loops.savepoints.promises import Host, Promises

@@ -5,7 +5,7 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from coxless.savepoints.lifecycle.state import Launcher
+from coxless.launcher.lifecycle.state import Launcher
 from coxless_traces.simulation.machine.scheduler import Process, Scheduler
 
 _HARMLESS = {"slow disk", "cut", "finish"}

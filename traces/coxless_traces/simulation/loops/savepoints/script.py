@@ -11,9 +11,9 @@ from torch import Tensor
 
 from coxless.errors import CoxlessError
 from coxless.savepoints import calls, slots, trees
-from coxless.savepoints.client import SHARED, Client
-from coxless.savepoints.launcher.faults import Raised
+from coxless.savepoints.faults import Raised
 from coxless.savepoints.messages import RELEASED
+from coxless.tracking.client.client import SHARED, Client
 from coxless_traces.simulation.loops.savepoints.promises import Group, Host, Promises
 from coxless_traces.simulation.loops.savepoints.sizes import STRETCH, Size
 from coxless_traces.simulation.machine.scheduler import Process

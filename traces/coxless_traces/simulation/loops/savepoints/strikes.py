@@ -6,8 +6,8 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
-from coxless.savepoints.lifecycle.effects import Pull, Send, Vote
-from coxless.savepoints.lifecycle.state import Phase
+from coxless.launcher.lifecycle.effects import Pull, Send, Vote
+from coxless.launcher.lifecycle.state import Phase
 from coxless_traces.simulation.faults import Fault
 from coxless_traces.simulation.loops.savepoints.cluster import Cluster
 from coxless_traces.simulation.loops.savepoints.promises import Host

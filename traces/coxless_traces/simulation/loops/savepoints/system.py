@@ -6,9 +6,9 @@ import time
 from functools import partial
 from typing import Any
 
+from coxless.launcher import peers
+from coxless.launcher.drivers import memory
 from coxless.savepoints import messages
-from coxless.savepoints.cluster import peers
-from coxless.savepoints.launcher import memory
 from coxless.stores.listening import bind, listen
 from coxless_traces.simulation.loops.savepoints.sizes import PIECE, Size
 from coxless_traces.simulation.loops.savepoints.sockets import End, Sockets

@@ -6,11 +6,11 @@ from itertools import count
 from typing import Any, NamedTuple, TypeVar
 
 from coxless import protocol
+from coxless.launcher.lifecycle.effects import Vote
+from coxless.launcher.lifecycle.events import Decision, View
 from coxless.protocol import operations
 from coxless.protocol.values import Flag
-from coxless.savepoints.cluster.records import Ending, Machine, decoded
-from coxless.savepoints.lifecycle.effects import Vote
-from coxless.savepoints.lifecycle.events import Decision, View
+from coxless.savepoints.records import Ending, Machine, decoded
 from coxless_traces.replay.targets import Torch
 from coxless_traces.training.savepoints.network import Network
 

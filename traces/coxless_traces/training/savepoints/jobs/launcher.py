@@ -9,20 +9,20 @@ from typing import Any, TypeVar
 
 import torch
 
+from coxless.launcher.drivers.archiver import Progress
+from coxless.launcher.drivers.cluster.node import LOOPBACK, Node
+from coxless.launcher.drivers.driver import Driver
+from coxless.launcher.drivers.job import Job
+from coxless.launcher.lifecycle import checkpoints
+from coxless.launcher.lifecycle import effects as do
+from coxless.launcher.lifecycle import events as on
+from coxless.launcher.lifecycle.state import QUICK, GroupPhase, Launcher
 from coxless.runtime import config
 from coxless.savepoints import messages
-from coxless.savepoints.cluster.node import LOOPBACK, Node
-from coxless.savepoints.cluster.records import Machine
-from coxless.savepoints.launcher.archiver import Progress
-from coxless.savepoints.launcher.driver import Driver
-from coxless.savepoints.launcher.job import Job
-from coxless.savepoints.lifecycle import checkpoints
-from coxless.savepoints.lifecycle import effects as do
-from coxless.savepoints.lifecycle import events as on
-from coxless.savepoints.lifecycle.state import QUICK, GroupPhase, Launcher
+from coxless.savepoints.records import Machine
 from coxless.savepoints.slots import Reader
 from coxless.savepoints.trees import Flattened
-from coxless.savepoints.writer import Layout, Mapped
+from coxless.tracking.client.writer import Layout, Mapped
 from coxless_traces.training.savepoints.jobs.crew import SteppedCrew, SteppedMember
 from coxless_traces.training.savepoints.lockstep import Mismatch
 

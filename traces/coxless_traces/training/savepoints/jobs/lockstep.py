@@ -14,16 +14,15 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
+from coxless.launcher.lifecycle import checkpoints, notices, tasks
+from coxless.launcher.lifecycle import effects as do
+from coxless.launcher.lifecycle import events as on
+from coxless.launcher.lifecycle.planning import Fallback
+from coxless.launcher.lifecycle.state import GroupPhase, Phase, Stage
 from coxless.savepoints.checkpoints import Saved, files
 from coxless.savepoints.checkpoints.catalogue import Step, slots_of
 from coxless.savepoints.checkpoints.files import StoredSlot
-from coxless.savepoints.cluster import notices
-from coxless.savepoints.cluster.planning import Fallback
-from coxless.savepoints.cluster.records import Failure, Outcome, Report
-from coxless.savepoints.lifecycle import checkpoints, tasks
-from coxless.savepoints.lifecycle import effects as do
-from coxless.savepoints.lifecycle import events as on
-from coxless.savepoints.lifecycle.state import GroupPhase, Phase, Stage
+from coxless.savepoints.records import Failure, Outcome, Report
 from coxless.stores import disks
 from coxless_model.checker.system import Action, State
 from coxless_model.savepoints.mirrors import evidence, rescue
@@ -56,7 +55,7 @@ class JobLockstep:
     def __init__(self, machines: int, target: Torch, recorder: Callable[[], Record] | None = None) -> None:
         """recorder: returns what takes the journal of a new launcher."""
         self._opened, self._size, self._recorder, self._made = ExitStack(), machines, recorder, 0
-        log = logging.getLogger("coxless.savepoints")
+        log = logging.getLogger("coxless")
         self._opened.callback(log.setLevel, log.level)
         log.setLevel(logging.CRITICAL)
         self._folder = self._opened.enter_context(scratch_folder())

@@ -1,0 +1,15 @@
+"""The drivers of `launcher.lifecycle`.
+
+keeper.py       what the supervisor uses: the starts of the job, and its end. Start here
+driver.py       holds the state and the slots, dispatches events, and performs effects
+job.py          the state machine's configuration
+server.py       the socket, with a thread for each rank, and answers.py their calls
+journal.py      records what the launcher does, for `coxless validate`
+history.py      the figures and words for the log, the events and `coxless status`
+fingerprints.py keeps what the ranks have seen after a savepoint, and verdicts.py tells how a resume compares
+memory.py       makes the slots, in memory or as files
+sharing.py      which rank copies a tensor that several have
+archiver.py     writes checkpoints in the background
+cluster/        the crew, and the other launchers
+health/         names the rank that hangs, is slow, or drifts
+"""

@@ -1,0 +1,10 @@
+"""The launchers of a job are a crew, and each mirrors the slots of the one before. One machine is a ring of one.
+
+gossip.py       which files the ranks of all machines have read and written
+node.py         the thread for the state machine's blocking tasks. Start here
+messenger.py    the thread for its notices
+membership.py   the launcher's place in the crew, and alone.py in a crew of one
+mandate.py      keeps that crew to its term, where the store can move
+transfer.py     copying slots from another machine
+news.py         the log and the events, and bulletin.py what `coxless status` reads
+"""

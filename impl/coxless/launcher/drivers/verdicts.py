@@ -1,0 +1,97 @@
+"""Tells what the ranks have found when they checked a resume, and how a drill has gone."""
+
+import logging
+from collections.abc import Mapping
+from enum import Enum, auto
+
+from coxless.launcher.drivers.history import History, Report
+from coxless.launcher.drivers.server import Start
+from coxless.protocol.text import printable
+from coxless.savepoints.messages import Result
+
+logger = logging.getLogger(__name__)
+
+_SHOWN = 3
+"""So many differences are told again at the end."""
+_WORDS = {
+    Result.EXACT: "is exact",
+    Result.CLOSE: "is equal within rounding",
+    Result.UNCHECKED: "is not checked",
+    Result.AMENDED: "is amended",
+    Result.DIFFERS: "differs",
+}
+
+
+class Drill(Enum):
+    """How far `--drill` has come. Only the launcher of rank 0 has one."""
+
+    NONE = auto()
+    DUE = auto()
+    KILLED = auto()
+    DONE = auto()
+
+
+class Verdicts:
+    """The caller holds a lock."""
+
+    def __init__(self, history: History, report: Report, drill: Drill) -> None:
+        self._history, self._report, self.drill = history, report, drill
+        self._differences: list[str] = []
+        self._untracked: dict[str, str] = {}
+        self._drilled, self._earlier_outages = "", 0
+
+    def begin_drill(self) -> None:
+        """A rank is about to be killed, so the next outage is the drill's."""
+        self.drill, self._earlier_outages = Drill.KILLED, len(self._history.costs)
+
+    def add(self, start: Start, rank: int, result: Result, reason: str) -> str:
+        """A rank of this machine has compared its step. Returns the sentence for a start's first difference, or ""."""
+        step, text = self._history.resumed_at, ""
+        if result is Result.DIFFERS and all(each is not result for each, _ in start.verdicts.values()):
+            text = printable(
+                f"the resume at step {step} differs from the first run on rank {start.ranks[rank]}: {reason}"
+            )
+            self._differences.append(text)
+            self._report("resume_differs", start.ranks[rank], text, position=step, reason=reason)
+            logger.warning("%s", text)
+        start.verdicts[rank] = result, reason
+        if len(start.verdicts) == len(start.ranks):
+            self._conclude(step, *max(start.verdicts.values(), key=lambda each: list(Result).index(each[0])))
+        return text
+
+    def add_untracked(self, findings: Mapping[str, str]) -> None:
+        """Log what the linter of a rank has found, unless another rank or start has named it."""
+        for name, text in findings.items():
+            if name not in self._untracked:
+                self._untracked[name] = text
+                logger.warning("drill: %s", printable(text))
+
+    def _conclude(self, step: int, result: Result, reason: str) -> None:
+        if result is not Result.DIFFERS:
+            text = printable(f"the resume at step {step} {_WORDS[result]}: {reason}")
+            self._report("resume_checked", None, text, position=step, result=str(result))
+        if self.drill is Drill.KILLED and (costs := self._history.costs[self._earlier_outages :]):
+            self.drill, (seconds, repeated) = Drill.DONE, costs[0]
+            steps = "1 repeated step" if repeated == 1 else f"{repeated} repeated steps"
+            scope = " of the tracked state" if self._untracked else ""
+            self._drilled = f"drill: the resume{scope} {_WORDS[result]}. The kill has cost {seconds:.1f} s and {steps}"
+            facts = {"result": str(result), "seconds": seconds, "repeated": repeated}
+            self._report("drill", None, self._drilled, position=step, **facts)
+
+    def last_words(self) -> list[str]:
+        """What belongs in the job's last lines."""
+        lines = self._differences[:_SHOWN]
+        if more := len(self._differences[_SHOWN:]):
+            lines.append(f"{more} more resumes have differed")
+        if self.drill is Drill.DUE:
+            lines.append(
+                "drill: no rank was killed, since no step has followed a savepoint of coxless.track or a Trainer"
+            )
+        elif self.drill is Drill.KILLED:
+            lines.append("drill: failed, since the job has not repeated the step after the kill. See the errors above")
+        if self._drilled:
+            lines.append(self._drilled)
+        if self._untracked:
+            names = printable(", ".join(f"`{name}`" for name in self._untracked))
+            lines.append(f"drill: not tracked, and lost at a resume: {names}. The lines above say what to add")
+        return lines

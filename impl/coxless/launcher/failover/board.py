@@ -1,0 +1,90 @@
+"""The keys of the failover in a store. They belong to no run, since a newcomer has to find them first."""
+
+import json
+import logging
+from contextlib import suppress
+from datetime import timedelta
+from typing import NamedTuple, TypeVar
+
+from coxless.errors import CoxlessError
+from coxless.launcher.failover.terms import Peer, Roster
+from coxless.protocol.operations import ConnectionBroken
+from coxless.savepoints.codec import typed
+from coxless.stores.connect import connect
+from coxless.stores.connection import Connection, LazyConnection
+from coxless.stores.outage import Outage
+
+T = TypeVar("T")
+
+TERM = "coxless_failover:term"
+"""The latest `Term` that the launcher of this store knows. It may name another store."""
+BEAT = "coxless_failover:beat"
+CREW = "coxless_failover:crew"
+PEER = "coxless_failover:peer:{}"
+"""The `Peer` of each member of the crew, by the nonce in its name."""
+SPARE = "coxless_failover:spare"
+CALLER = "coxless_failover:caller"
+"""At the job's first address: a `Peer` that looks for a replacement there."""
+STORE_ERRORS = (CoxlessError, ConnectionBroken, RuntimeError)
+_CONNECT = timedelta(seconds=1)
+
+
+class Beat(NamedTuple):
+    """The heartbeat of the launcher that runs this store."""
+
+    member: str
+    job: str
+    position: tuple[int, int]
+    """Of the term in `TERM`."""
+    resigned: bool
+    obstacle: str
+    """Why it cannot choose the term that its crew waits for."""
+    serial: int
+
+
+class Application(NamedTuple):
+    """A crew's request for a term, in `CREW`."""
+
+    job: str
+    roster: Roster
+    nonces: tuple[str, ...]
+
+
+class Offer(NamedTuple):
+    """The heartbeat of a spare that would vote, in `SPARE`. A job with a checkpoint folder needs none."""
+
+    peer: Peer
+    serial: int
+
+
+def parsed(kind: type[T], text: str | bytes | None) -> T | None:
+    """A record; None for anything else."""
+    with suppress(ValueError, RecursionError):
+        record: T = typed(kind, json.loads(text or ""))
+        return record
+    return None
+
+
+class Board:
+    """A connection for one thread, made at its first use. Its methods raise one of `STORE_ERRORS`."""
+
+    def __init__(self, address: str) -> None:
+        self.address = address
+        self._connection = LazyConnection(self._connect, _CONNECT.total_seconds())
+
+    def _connect(self) -> Connection:
+        return Connection(connect(self.address, timeout=_CONNECT), limit=_CONNECT, outage=Outage(logging.DEBUG))
+
+    def get(self, kind: type[T], key: str) -> T | None:
+        """Read a record."""
+        return parsed(kind, self._connection.get().read(key))
+
+    def put(self, key: str, record: tuple[object, ...] | None) -> None:
+        """Write a record, and wait until it has arrived."""
+        connection = self._connection.get()
+        connection.set(key, json.dumps(record))
+        connection.ping()
+
+    def close(self) -> None:
+        """Close the connection."""
+        self._connection.close()

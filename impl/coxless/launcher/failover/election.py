@@ -1,0 +1,166 @@
+"""When a launcher proposes the next term, or why it has to wait. Times are in heartbeat timeouts.
+
+The host proposes a term for each new crew. Any voter proposes to move the store when the host is silent or resigns.
+Except in `may_force`, times only decide which side tries first, and safety does not depend on them.
+"""
+
+from collections.abc import Mapping
+from enum import StrEnum, auto
+from typing import NamedTuple
+
+from coxless.launcher.failover.terms import (
+    WITNESS,
+    Peer,
+    Replacement,
+    Roster,
+    Term,
+    can_train,
+    is_majority,
+    is_quorum,
+)
+
+_TURN = 0.25
+"""A candidate leaves so much time to each one before it."""
+_HALF_WAITS, _MINORITY_WAITS, _FORCE_WAITS = 0.5, 1.0, 1.5
+"""A larger side, if there is one, gets so much time to record its term in the checkpoint folder."""
+
+
+class Role(StrEnum):
+    """What an acceptor says of itself."""
+
+    FOLLOWER = auto()
+    """It hears the host."""
+    CANDIDATE = auto()
+    BYSTANDER = auto()
+    """It is not in the crew: a spare, a launcher that has left, or the checkpoint folder."""
+
+
+class Survey(NamedTuple):
+    """What a launcher knows when a new term is due."""
+
+    term: Term
+    me: str
+    answers: Mapping[str, Role]
+    """The acceptors that it reaches, itself included."""
+    overdue: float
+    """For how long the term has been due."""
+    crew: tuple[Roster, tuple[Peer, ...]] | None = None
+    """On the host: the new crew. None: the store has to move."""
+    replacement: Replacement = Replacement.NONE
+    has_state: bool = True
+    """False: the job may begin at step 0."""
+    refusing: frozenset[str] = frozenset()
+    """The voters whose hosts refuse the connection: their launchers have ended, or a firewall answers."""
+    has_thawed: bool = False
+    """This launcher has just stood still for longer than the timeout."""
+    nonce: int = 1
+    """A new random number above 0, by which a forced term raises `Term.forced`."""
+
+
+class Propose(NamedTuple):
+    """Propose this term. If the store moves, the proposer adds the new address."""
+
+    value: Term
+    forced_by: frozenset[str] = frozenset()
+
+
+class Wait(NamedTuple):
+    """Do nothing yet."""
+
+    obstacle: str = ""
+    """Why no term can be chosen, and what the user can do; "" if it is only a matter of time."""
+
+
+class GiveUp(NamedTuple):
+    """End this launcher, with its state saved."""
+
+    reason: str
+
+
+def decide(survey: Survey) -> Propose | Wait | GiveUp:
+    """The next step of a launcher."""
+    term, answers, delay = survey.term, survey.answers, 0.0
+    if survey.crew is not None:
+        roster, voters = survey.crew
+        value = term._replace(number=term.number + 1, voters=voters, roster=roster)
+        missing = set(term.members) - set(value.members)
+        if not term.roster.digest and any(answers.get(each) is not Role.BYSTANDER for each in missing):
+            delay = 1.0  # they are on their way to the new store
+    elif Role.FOLLOWER in answers.values():
+        cut = (
+            f"this machine cannot reach the store on {term.peer(term.host).host}, although others can. Check that link"
+        )
+        return Wait(cut * (survey.overdue >= _HALF_WAITS))
+    elif survey.me not in term.members:
+        return Wait("the job has gone on without this machine, and its store cannot be reached. Check the network")
+    else:
+        voters = tuple(each for each in term.voters if answers.get(each.member) is Role.CANDIDATE)
+        value = term._replace(
+            number=term.number + 1,
+            generation=term.generation + 1,
+            host=survey.me,
+            voters=voters,
+            roster=Roster(least=term.roster.least, owner=term.roster.owner),
+        )
+        delay = _TURN * value.members.index(survey.me)
+    if is_quorum(term, answers):
+        if not is_majority(term, answers):
+            delay += _HALF_WAITS if _is_half(survey) else _MINORITY_WAITS
+        return Propose(value) if survey.overdue >= delay else Wait()
+    if not may_force(survey):
+        if survey.has_thawed and not term.roster.owner and not is_quorum(term, set(term.members) - survey.refusing):
+            return GiveUp("this machine was frozen, and the other launchers have ended meanwhile: see their logs")
+        return Wait(_obstacle(survey))
+    if survey.overdue < delay + _FORCE_WAITS * bool(term.roster.owner):
+        return Wait()
+    return Propose(value._replace(forced=term.forced + survey.nonce), frozenset(answers))
+
+
+def may_force(survey: Survey) -> bool:
+    """Whether a side without a quorum goes on, since the others were replaced and nothing shows that they train.
+
+    With a checkpoint folder they would have recorded a term there. Without one, they have to be too few to train.
+    """
+    term, newcomers = survey.term, {survey.replacement} - {Replacement.NONE}
+    if survey.crew is not None:
+        roster, voters = survey.crew
+        are_enough = sum(each.ranks for each in voters) >= roster.least
+        newcomers = {each.replaces for each in voters if are_enough and each.ranks and each.member not in term.members}
+    if not newcomers or term.roster.owner:
+        return bool(newcomers) and WITNESS in survey.answers
+    others = set(term.members) - set(survey.answers)
+    if Replacement.SAME_HOST in newcomers:
+        others.discard(term.tiebreaker)
+    has_endpoint = newcomers != {Replacement.NONE}
+    return not survey.has_state or (has_endpoint and _is_half(survey) and not can_train(term, others))
+
+
+def _is_half(survey: Survey) -> bool:
+    return 2 * len(survey.answers.keys() & set(survey.term.members)) == len(survey.term.voters)
+
+
+def _obstacle(survey: Survey) -> str:
+    term = survey.term
+    absent = [each.host for each in term.voters if each.member not in survey.answers]
+    text = (
+        f"{len(absent)} of the job's {len(term.voters)} machines cannot be reached ({', '.join(absent[:8])}), and may "
+        "be going on without this one"
+    )
+    if survey.refusing:
+        text += ", or have ended, since connections are refused"
+    if term.roster.owner and WITNESS not in survey.answers:
+        return f"{text}. The checkpoint folder would decide, but it does not answer. Restore it or the network"
+    newcomer = Peer("", ranks=term.roster.least, replaces=Replacement.SAME_ADDRESS)
+    crew = survey.crew and (survey.crew[0], (newcomer,))
+    if may_force(survey._replace(crew=crew, replacement=Replacement.SAME_ADDRESS)):
+        where = "" if survey.crew and term.roster.owner else f", one of them at {term.endpoint}"
+        return f"{text}. Restore the network, or if they are gone, start their replacements{where}"
+    training = [each.member in survey.answers for each in term.voters if each.ranks]
+    if 2 * sum(training) < len(training):
+        return f"{text}. Restore the network: the job has no --checkpoint, and they hold a part of its state"
+    if term.tiebreaker in survey.refusing and term.peer(term.tiebreaker).replaces is not Replacement.NONE:
+        text += f". If the launcher at {term.endpoint} was killed, start it again on that host"
+    return (
+        f"{text}. Restore the network, or if they are gone, stop the job and resume it from the saved state. A job "
+        "with --checkpoint decides this by itself"
+    )

@@ -1,0 +1,53 @@
+"""How a newcomer comes to a job whose store is not at the address on its line."""
+
+from collections.abc import Iterable
+from contextlib import suppress
+
+from coxless.launcher.failover.discovery import ask_member
+from coxless.launcher.failover.election import Role
+from coxless.launcher.failover.terms import Peer, Term
+from coxless.launcher.failover.voter import Voter
+from coxless.launcher.peers import call_all
+from coxless.savepoints import identity
+from coxless.stores.address import TcpAddress
+
+_ASKED = 8
+"""So many voters of a term in the folder are called."""
+
+
+class Finder:
+    """Each method blocks, and returns the term of a running job that would admit this launcher, or None."""
+
+    def __init__(self, voter: Voter, endpoint: TcpAddress, run: str, line: identity.Line) -> None:
+        self.refusal = ""
+        """Why the last job that has answered is not this launcher's."""
+        self._voter, self._endpoint, self._run, self._line = voter, endpoint, run, line
+
+    def through_peers(self, peers: Iterable[Peer]) -> Term | None:
+        """Call these launchers."""
+        found: list[Term] = []
+
+        def ask(peer: Peer) -> None:
+            acceptor, standing = self._voter.ask(peer)
+            if standing.role is not Role.BYSTANDER:
+                why = "it has another --run-id" * (standing.run != self._run)
+                if why := why or identity.refusal(standing.identity, self._line):
+                    self.refusal = f"the job on {peer.host} does not admit this launcher: {why}"
+                else:
+                    found.append(acceptor.term)
+
+        with suppress(OSError):
+            call_all(list(peers), ask)
+        return max(found, key=lambda each: each.position, default=None)
+
+    def through_member(self) -> Term | None:
+        """Ask the machine at the endpoint, which may be any member of the job."""
+        directions = ask_member(self._endpoint)
+        return directions and self.through_peers([directions.peer])
+
+    def through_folder(self) -> Term | None:
+        """Call the voters that the checkpoint folder names. A job that began at another endpoint is another job."""
+        with suppress(OSError):
+            if self._voter.witness and (term := self._voter.witness.latest()) and term.endpoint == str(self._endpoint):
+                return self.through_peers(term.voters[:_ASKED])
+        return None

@@ -1,0 +1,375 @@
+"""A launcher's part in the failover: it watches the host of the store, or is that host."""
+
+import logging
+import math
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import NamedTuple
+
+from coxless.launcher.failover import board, discovery
+from coxless.launcher.failover.admissions import Admissions
+from coxless.launcher.failover.board import STORE_ERRORS, Application, Beat, Board, Offer
+from coxless.launcher.failover.candidate import Candidate
+from coxless.launcher.failover.election import Role, Survey
+from coxless.launcher.failover.finder import Finder
+from coxless.launcher.failover.terms import Peer, Replacement, Roster, Term
+from coxless.launcher.failover.voter import CALL_TIMEOUT, Standing, Voter
+from coxless.protocol.text import printable
+from coxless.savepoints.checkpoints.files import Place
+from coxless.savepoints.identity import Identity, Line
+from coxless.stores.address import TcpAddress
+from coxless.stores.blocking_calls import start_in_torch
+
+logger = logging.getLogger(__name__)
+
+_TICK, _QUICK_TICK = 0.25, 0.02
+"""Seconds between two rounds of a thread: usually, and while a term is due."""
+_LONGEST_GAP = 1.0
+"""No more (s) of the time between two rounds counts as the host's silence: this process may have been frozen."""
+_FOR_CALLERS = 1.5
+"""Seconds for which a launcher at the endpoint waits to hear of a job that has moved away from there."""
+_HAND_OVER = 10.0
+"""Seconds for which a launcher that leaves stays to vote on the next term."""
+_EARLY_VOTERS = 16
+"""In a large job only so many survey the others at first. Their number doubles four times in each timeout."""
+
+
+class Options(NamedTuple):
+    """What a launcher was started with."""
+
+    token: str
+    endpoint: TcpAddress
+    address: str
+    """The IP address at which the other launchers reach this one."""
+    timeout: float
+    """The heartbeat timeout, in seconds."""
+    folder: Place | None = None
+    run: str = ""
+    line: Line = ()
+
+
+class Seat(NamedTuple):
+    """What a member of the crew knows of the job."""
+
+    roster: Roster = Roster()
+    nonces: tuple[str, ...] = ()
+    """Those of all members, if this launcher is one of those that apply for the term."""
+    server: tuple[str, int] | None = None
+    """The store in which this crew meets."""
+    identity: Identity | None = None
+    has_state: bool = False
+
+
+class Failover:
+    """Its threads run from its construction until `close`."""
+
+    def __init__(self, options: Options, say: Callable[[str], None]) -> None:
+        """Raises OSError if it cannot listen."""
+        self.seat: Seat | None = None
+        """None while this launcher is not in the crew."""
+        self.has_arrived = False
+        """Whether this launcher has reached a store, and looks for no other job."""
+        self.is_spare = False
+        self.has_trained = False
+        """From then on it stays with its job, whoever comes to the endpoint."""
+        self.voter = Voter(options.token, options.address, options.folder, self._standing)
+        self._options, self._say = options, say
+        self._candidate = Candidate(self.voter)
+        self._admissions = Admissions(options.timeout)
+        self._finder = Finder(self.voter, options.endpoint, options.run, options.line)
+        self._first_store, self._own_store = str(options.endpoint), ""
+        self._founding: Term | None = None
+        """The first term of a new job, if this launcher runs the store at the endpoint."""
+        self._founded_at, self._searched = -math.inf, threading.Event()
+        self._is_leaving = self._has_ended = False
+        self._beat: tuple[tuple[str, int], Beat] | None = None
+        """The host's latest, with its store."""
+        self._silence, self._looks, self._thawed_at = 0.0, 0, -math.inf
+        self._crew: tuple[Term, Roster, tuple[Peer, ...]] | None = None
+        """On the host: a crew that has applied for the successor of this term."""
+        self._closed = threading.Event()
+        where = TcpAddress(options.address, options.endpoint.port)
+        answer = partial(discovery.answer_until, self._closed, where, self._directions)
+        for run in (self._watch_store, self._elect, self._watch_endpoint):
+            start_in_torch(partial(self._guarded, run), "coxless-failover")
+        for may_hang in (self._search, answer):
+            threading.Thread(target=may_hang, name="coxless-discovery", daemon=True).start()
+
+    def _guarded(self, run: Callable[[], None]) -> None:
+        """The crew waits for these threads, so none may end of a fault, such as a lack of descriptors."""
+        while not self._closed.is_set():
+            try:
+                run()
+            except Exception:
+                logger.exception("the store's failover has failed, and begins again")
+                self._looks += 1
+                self._closed.wait(self._options.timeout / 4)
+
+    def store_of(self, term: Term | None) -> str:
+        """The address of a term's store. Machines may know the first one by different names."""
+        return term.store if term is not None and term.generation else self._first_store
+
+    @property
+    def store(self) -> str:
+        """The address of the job's store."""
+        return self.store_of(self.voter.term)
+
+    @property
+    def is_host(self) -> bool:
+        """Whether this launcher runs that store."""
+        return (term := self.voter.term) is not None and term.host == self._options.token
+
+    @property
+    def obstacle(self) -> str:
+        """Why the job cannot choose the term that it waits for; "" if nothing is known to prevent it."""
+        beat = self._host_beat()
+        return printable(self._candidate.obstacle or (beat.obstacle if beat and self._hears_host() else ""))
+
+    def found(self, store: str, own: str) -> None:
+        """This launcher has started a store at the endpoint. It begins a new job, unless it hears of a running one.
+
+        Args:
+            store: The address for this machine's ranks.
+            own: One that leads to this machine even after the endpoint's name has gone to a replacement.
+        """
+        self._own_store = own
+        me, endpoint = self.voter.me, self._options.endpoint
+        public = str(TcpAddress(me.address, endpoint.port) if endpoint.is_local else endpoint)
+        self._first_store, self._founded_at = store, time.monotonic()
+        self._founding = Term(me.member, public, public, me.member, (me,))
+        with self.voter.changed:
+            self._adopt(self.voter.term or self._founding)
+
+    def finds_job(self) -> bool:
+        """Whether the endpoint or the checkpoint folder leads to a running job. It waits a moment for their answers."""
+        self._searched.wait(4 * _FOR_CALLERS)
+        return self.voter.term is not None
+
+    def arrive(self) -> str:
+        """Wait a moment for news of the job. Returns why `store` cannot be used yet; "" if it may be tried."""
+        self._closed.wait(max(0.0, self._founded_at + _FOR_CALLERS - time.monotonic()))
+        self._searched.wait(max(0.0, self._founded_at + 4 * _FOR_CALLERS - time.monotonic()))
+        looks = self._looks
+        while self._looks < looks + 2 and not self._closed.wait(_QUICK_TICK):
+            self.wake()
+        if self.voter.term is not None and not self.is_host and not (self._host_beat() and self._hears_host()):
+            return "the job has lost its store, and its machines have not chosen another one: see their logs"
+        return ""
+
+    @property
+    def refusal(self) -> str:
+        """See `Finder.refusal`."""
+        return self._finder.refusal
+
+    def wake(self) -> None:
+        """Let the threads act on a change at once."""
+        with self.voter.changed:
+            self.voter.changed.notify_all()
+
+    def pause(self, seconds: float) -> bool:
+        """Wait for a change, or so long. Returns whether to go on."""
+        with self.voter.changed:
+            if not self._closed.is_set():
+                self.voter.changed.wait(seconds)
+        return not self._closed.is_set()
+
+    def leave(self, *, job_goes_on: bool) -> None:
+        """This launcher has left the crew. If it is the host and the job goes on, the others move the store."""
+        self.seat, self._is_leaving, self._has_ended = None, job_goes_on, not job_goes_on
+        self.wake()
+
+    def hand_over(self, cancelled: Callable[[], bool]) -> None:
+        """Vote until there is a term without this launcher, or nobody is left to choose one."""
+        if self._has_ended:
+            return
+        self.leave(job_goes_on=True)
+        deadline = time.monotonic() + _HAND_OVER
+        while time.monotonic() < deadline and not cancelled():
+            term, poll = self.voter.term, self._candidate.poll
+            if term is None or self._options.token not in term.members or not term.voters[1:]:
+                return
+            if poll is not None and poll.is_deserted:
+                return
+            self.pause(_QUICK_TICK)
+
+    def close(self) -> None:
+        """End the threads, and a store that has moved here."""
+        self._closed.set()
+        self.wake()
+        self.voter.close()
+
+    def _host_beat(self) -> Beat | None:
+        term, latest = self.voter.term, self._beat
+        return latest[1] if term and latest and latest[0] == term.server else None
+
+    def _has_resigned(self) -> bool:
+        beat = self._host_beat()
+        return beat is not None and beat.resigned
+
+    def _hears_host(self) -> bool:
+        return self._silence < self._options.timeout / 2 and not self._has_resigned()
+
+    def _standing(self) -> Standing:
+        if (seat := self.seat) is None:
+            return Standing()
+        return Standing(Role.FOLLOWER if self._hears_host() else Role.CANDIDATE, self._options.run, seat.identity)
+
+    def _directions(self) -> discovery.Directions | None:
+        term = self.voter.term
+        if term is None or self.seat is None:
+            return None
+        return discovery.Directions(term.store, self.voter.me, self.obstacle[: discovery.LONGEST_OBSTACLE])
+
+    def _adopt(self, term: Term | None) -> None:
+        self.voter.adopt(term)
+        if term is not None and self._founding is not None:
+            has_ended = term.peer(term.tiebreaker).process.is_alive() is False
+            replaces = Replacement.SAME_HOST if has_ended else Replacement.SAME_ADDRESS
+            self.voter.me = self.voter.me._replace(replaces=replaces)
+
+    # --- The thread on the job's store
+
+    def _watch_store(self) -> None:
+        present = Board(self.store)
+        while self.pause(self._interval()):
+            term = self.voter.term
+            address = term.store if term and term.generation else self._own_store or self._first_store
+            if present.address != address:
+                present.close()
+                present = Board(address)
+            with suppress(*STORE_ERRORS):
+                if term is not None and term.host == self._options.token:
+                    self._publish(present, term)
+                self._read_beat(present, term)
+                if term is not None:
+                    self._apply(present, term)
+                    self._crew = self._admissions.due(present, term) if term.host == self._options.token else None
+            self._looks += 1
+        present.close()
+
+    def _interval(self) -> float:
+        """Seconds between two looks, so that a large job does not load its store."""
+        size = len(term.voters) if (term := self.voter.term) and not self.is_host else 0
+        return min(_TICK + size / 500, max(_TICK, self._options.timeout / 8))
+
+    def _publish(self, store: Board, term: Term) -> None:
+        last = store.get(Beat, board.BEAT)
+        if last is None or (last.job, last.position) != (term.job, term.position):
+            store.put(board.TERM, term)
+        state = self._is_leaving and bool(term.voters[1:]), self._candidate.obstacle, last.serial + 1 if last else 0
+        store.put(board.BEAT, Beat(self._options.token, term.job, term.position, *state))
+
+    def _read_beat(self, store: Board, term: Term | None) -> None:
+        if (beat := store.get(Beat, board.BEAT)) is None:
+            return
+        if term is None or beat.job != term.job:
+            is_free = term is None or self._options.token not in term.members or beat.member == term.host
+            is_news = is_free and not self.has_trained and beat.member != self._options.token
+        else:
+            is_news = beat.position > term.position
+        if is_news and (published := store.get(Term, board.TERM)) is not None:
+            self._adopt(term := published)
+        if term and (beat.job, beat.member) == (term.job, term.host) and (term.server, beat) != self._beat:
+            self._beat, self._silence = (term.server, beat), 0.0
+
+    def _apply(self, store: Board, term: Term) -> None:
+        seat, me = self.seat, self.voter.me
+        if seat and seat.nonces and seat.server == term.server and term.needs_successor(seat.roster):
+            store.put(board.CREW, Application(term.job, seat.roster, seat.nonces))
+        offers = self.is_spare and seat is None and self.voter.witness is None and me.member != term.host
+        if offers and (term.spare or me).member == me.member:
+            store.put(board.SPARE, None if self._is_leaving else Offer(me, self._looks))
+
+    # --- The thread of the elections
+
+    def _elect(self) -> None:
+        known: Term | None = None
+        before = time.monotonic()
+        while self.pause(_QUICK_TICK if self._candidate.poll else _TICK):
+            now, term = time.monotonic(), self.voter.term
+            self._silence += min(now - before, _LONGEST_GAP)
+            self._thawed_at = now if now - before > self._options.timeout else self._thawed_at
+            if (term and term.server) != (known and known.server):
+                self._silence = 0.0
+                if term is not None and term.generation and self.has_arrived:
+                    self._tell_move(term)
+            if term and known and term.job == known.job and term.forced > known.forced:
+                logger.warning("the job goes on without a quorum, since its missing machines were replaced")
+            known = term
+            self._candidate.stop_unused_stores(term)
+            if term is not None:
+                self._campaign(term)
+            before = time.monotonic()
+        self._candidate.stop_unused_stores(None)
+
+    def _tell_move(self, term: Term) -> None:
+        host = term.peer(term.host)
+        self._say(
+            f"the job's store has moved to {term.store} on {host.host}. New launchers and coxless status find it "
+            f"through {TcpAddress(host.address, self._options.endpoint.port)}"
+        )
+
+    def _campaign(self, term: Term) -> None:
+        me, timeout, candidate = self._options.token, self._options.timeout, self._candidate
+        seat, crew, overdue = self.seat, self._crew, self._silence / self._options.timeout - 1
+        has_thawed = time.monotonic() - self._thawed_at < 4 * timeout + CALL_TIMEOUT
+        due = Survey(term, me, {}, overdue, has_state=seat is None or seat.has_state, has_thawed=has_thawed)
+        place = term.members.index(me) if me in term.members else 0
+        is_late = overdue > -0.5 and math.log2(1 + place // _EARLY_VOTERS) <= 4 * max(overdue, 0.0)
+        if self._is_leaving:
+            candidate.survey(term)
+        elif crew is not None and crew[0] == term and self._hears_host():
+            age = (time.monotonic() - candidate.survey(term).began) / timeout
+            candidate.campaign(due._replace(overdue=age, crew=(crew[1], crew[2])))
+        elif is_late or (self._has_resigned() and place < _EARLY_VOTERS):
+            poll = candidate.survey(term)
+            if self._has_resigned():
+                due = due._replace(overdue=(time.monotonic() - poll.began) / timeout)
+            if seat is not None and due.overdue >= 0:
+                candidate.campaign(due)
+            elif not self.has_arrived and poll.is_deserted:  # the job that this newcomer has found has ended
+                self._adopt(self._founding)
+        else:
+            candidate.rest()
+
+    # --- The threads that bring a job and its newcomers together
+
+    def _watch_endpoint(self) -> None:
+        """A replacement at the endpoint starts an empty store there, and would begin a second job."""
+        endpoint = Board(self._first_store)
+        while self.pause(_TICK):
+            if endpoint.address != (address := self._own_store or self._first_store):
+                endpoint.close()
+                endpoint = Board(address)
+            if (term := self.voter.term) is None:
+                continue
+            misses_host = self._silence > self._interval() + 3 * _TICK
+            with suppress(*STORE_ERRORS):
+                if self._founding is not None:
+                    self._answer_callers(endpoint, term)
+                elif self.seat is not None and (self.is_host or misses_host):
+                    beat = endpoint.get(Beat, board.BEAT)
+                    if beat is not None and (beat.job != term.job or beat.position < term.position):
+                        endpoint.put(board.CALLER, self.voter.me)
+        endpoint.close()
+
+    def _answer_callers(self, endpoint: Board, term: Term) -> None:
+        if term.server != (self._options.token, 0):
+            self._publish(endpoint, term)
+        if (caller := endpoint.get(Peer, board.CALLER)) is not None:
+            endpoint.put(board.CALLER, None)
+            if (found := self._finder.through_peers([caller])) and (found.job == term.job or not self.has_trained):
+                self._adopt(found)
+
+    def _search(self) -> None:
+        while not (self.has_arrived or self.seat or self._closed.is_set()):
+            found = self._finder.through_member() or self._finder.through_folder()
+            with self.voter.changed:
+                if found is not None and self.voter.term in (None, self._founding):
+                    self._first_store = self._first_store if self._founding else found.endpoint
+                    self._adopt(found)
+            self._searched.set()
+            self._closed.wait(4 * _TICK)

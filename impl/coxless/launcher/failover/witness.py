@@ -1,0 +1,104 @@
+"""The checkpoint folder as an acceptor. Each request is a new file, so it needs no compare-and-swap.
+
+It needs a listing that shows all files that were written before it, as on POSIX file systems, S3 and GCS.
+"""
+
+import json
+import re
+from contextlib import suppress
+from pathlib import Path
+
+from coxless.launcher.failover import paxos
+from coxless.launcher.failover.paxos import Acceptor, Request
+from coxless.launcher.failover.terms import Term
+from coxless.savepoints.checkpoints import files
+from coxless.savepoints.checkpoints.files import Place
+from coxless.savepoints.checkpoints.ownership import read_owner
+from coxless.savepoints.codec import typed
+
+FOLDER = ".terms"
+_NAME = re.compile(r"(\w+)-(\d{1,24})-(\d{1,9})-\d+-\w*-(?:prepare|accept)\.json")
+_RESERVE, _RESERVED_BYTES = "reserve", 64 << 10
+"""This file is deleted when the disk is full, so that the job can still choose a term."""
+
+
+class Witness:
+    """Its methods block for as long as the storage does, and raise OSError."""
+
+    def __init__(self, folder: Place) -> None:
+        self._root, self._folder = folder, folder / FOLDER
+
+    def answer(self, request: Request) -> Acceptor:
+        """Store a request, and return the state after it.
+
+        Raises:
+            JobEndedError: The job has ended.
+            FolderTakenError: Another job has the folder.
+        """
+        self._check_owner(request.term)
+        self.write(request)
+        reply = self.read(request.term)
+        self._check_owner(request.term)  # the files are deleted after the owner has changed
+        return reply
+
+    def write(self, request: Request) -> None:
+        """Store a request, unless it says nothing new."""
+        term, (round_, proposer) = request.term, request.ballot
+        stored = self._list()
+        if not round_ and any(job == term.job and position >= term.position for job, position in stored.values()):
+            return
+        kind = "prepare" if request.value is None else "accept"
+        name, content = f"{term.job}-{term.forced}-{term.number}-{round_}-{proposer}-{kind}.json", json.dumps(request)
+        try:
+            files.put(self._folder, name, content.encode())
+        except OSError as error:
+            if error.errno not in files.FULL:
+                raise
+            files.remove(self._folder / _RESERVE)
+            files.put(self._folder, name, content.encode())
+        if not round_:
+            with suppress(OSError):
+                self._prune(term, stored)
+                if isinstance(self._folder, Path):
+                    files.put(self._folder, _RESERVE, bytes(_RESERVED_BYTES + 8 * len(content)))
+
+    def read(self, term: Term) -> Acceptor:
+        """The state for the job of this term."""
+        names = [
+            name for name, (job, position) in self._list().items() if job == term.job and position >= term.position
+        ]
+        return paxos.merged(term, self._requests(names))
+
+    def latest(self) -> Term | None:
+        """The latest term of the folder's owner, if that has not ended."""
+        owner = read_owner(self._root)
+        terms = [each.term for each in self._requests(list(self._list())) if each.term.roster.owner == owner.job]
+        return None if owner.ended else max(terms, key=lambda each: each.position, default=None)
+
+    def _check_owner(self, term: Term) -> None:
+        owner = read_owner(self._root)
+        if not owner.job:
+            raise OSError(f"the owner of {self._root} cannot be read")
+        owner.check_running(term.roster.owner, self._root)
+
+    def _list(self) -> dict[str, tuple[str, tuple[int, int]]]:
+        """The job and the position of each file."""
+        try:
+            found = map(_NAME.fullmatch, files.names_in(self._folder))
+        except FileNotFoundError:
+            return {}
+        return {each[0]: (each[1], (int(each[2]), int(each[3]))) for each in found if each}
+
+    def _requests(self, names: list[str]) -> list[Request]:
+        requests = []
+        for name in names:
+            with suppress(ValueError, RecursionError):  # half a file: its writer has not begun to read
+                requests.append(typed(Request, json.loads((self._folder / name).read_bytes())))
+        return requests
+
+    def _prune(self, term: Term, stored: dict[str, tuple[str, tuple[int, int]]]) -> None:
+        """Keep the term before this one too, since a listing that runs now may miss the new file."""
+        kept = max((position for job, position in stored.values() if job == term.job), default=term.position)
+        for name, (job, position) in stored.items():
+            if job == term.job and position < kept:
+                files.remove(self._folder / name)

@@ -1,0 +1,190 @@
+"""The end of a launcher: the newest whole state goes to the checkpoint folder, to a rescue folder, or to its peers."""
+
+from coxless.launcher.lifecycle import checkpoints, commits, control, evidence, tasks
+from coxless.launcher.lifecycle import effects as do
+from coxless.launcher.lifecycle import events as on
+from coxless.launcher.lifecycle.effects import CrewTask, Effects, Order, Target
+from coxless.launcher.lifecycle.notices import Halt
+from coxless.launcher.lifecycle.planning import is_whole
+from coxless.launcher.lifecycle.state import Launcher, Phase
+from coxless.savepoints.records import Ending, Machine, Outcome, Plan
+
+WITHOUT_STATE = 5.0
+"""Seconds that a launcher takes to leave if nothing depends on it."""
+
+
+def begin(state: Launcher, plan: Plan, me: Machine) -> Launcher:
+    """The plan ends the job. Each machine writes its parts, and then the first sees that they are all there."""
+    assert plan.ending is not None
+    if plan.ending.outcome is not Outcome.STOPPED:  # a machine that comes now can take that job over
+        state = state.with_ring(ending=plan.ending).with_final(plan.saved)
+    if state.config.checkpoints and plan.saved is not None and (parts := plan.written_by(me)):
+        state = state.with_checkpoints(order=Order(Target.CHECKPOINT, plan.saved, parts))
+    return state.with_ring(phase=Phase.WRITING, result=plan.ending, orders=())
+
+
+def depart(state: Launcher, reason: str) -> Launcher:
+    """The machines that stay have the savepoint. reason: why this one is left out; "" if it was stopped."""
+    result = Ending(Outcome.FAILED, f"this machine is left out: {reason}") if reason else Ending(Outcome.STOPPED)
+    return _leave(state.with_ring(result=result, vacates=True))
+
+
+def crew_lost(state: Launcher, event: on.CrewLost) -> Launcher:
+    """This launcher cannot take part any more. Whatever the cause, the savepoint must not go with it."""
+    ring = state.ring
+    state = control.halted(state, Halt(finished=event.finished)).with_ring(task=None)
+    if ring.phase in (Phase.RESCUING, Phase.LEAVING, Phase.LEFT):
+        return state.with_ring(phase=Phase.LEFT) if isinstance(ring.task, do.Leave) else state
+    result = ring.ending if ring.ending and not event.superseded else Ending(Outcome.FAILED, event.reason)
+    state = state.with_ring(result=result, vacates=event.superseded)
+    return _rescue_locally(state) if event.obsolete else _rescue(state)
+
+
+def save_meanwhile(state: Launcher, out: Effects) -> Launcher:
+    """Write the last commit to the rescue folder. The checkpoint folder may be in use by the other machines."""
+    order = next(reversed(held(state)), None)
+    if order is None or state.checkpoints.order is not None or _is_kept(state, order):
+        return state
+    out.append(do.TellRescue(order, interim=True))
+    return state.with_checkpoints(order=order)
+
+
+def next_task(state: Launcher, out: Effects) -> Launcher:
+    """Try the next way to keep the state, vote, or leave."""
+    ring = state.ring
+    if ring.phase is Phase.LEAVING:
+        # After a hand-over a spare waits for this place, and the others have these parts.
+        is_late = ring.vacates and state.now - ring.since >= WITHOUT_STATE
+        if (checkpoints.running(state) or state.checkpoints.order) and not is_late:
+            return state
+        return tasks.begin(evidence.checked_result(state), do.Leave(ring.result if ring.together else None), out)
+    if ring.phase is Phase.LEFT or state.checkpoints.order is not None:
+        return state
+    if orders := [each for each in ring.orders if not _is_kept(state, each)]:
+        return state.with_checkpoints(order=orders[0]).with_ring(orders=tuple(orders[1:]))
+    if ring.phase is Phase.WRITING:
+        return tasks.begin(state, do.Vote(ok=True), out)
+    wanted = _everything(state) if ring.phase is Phase.SECURING else _held(state)
+    out += [do.TellRescue(each) for each in wanted if _is_rescued(state, each)]
+    lost = [each for each in wanted if not _is_kept(state, each)]
+    if ring.phase is Phase.SECURING:
+        is_only_rescued = state.config.checkpoints and any(_is_rescued(state, each) for each in wanted)
+        return tasks.begin(state, do.Vote(ok=not (lost or is_only_rescued), runs=is_only_rescued), out)
+    if lost and ring.result is not None:
+        text = f"the state of step {lost[0].saved.step} is lost, since no folder has taken it"
+        out.append(do.Warn(text))
+        state = state.with_ring(result=Ending(Outcome.FAILED, ring.result.reason or text))
+    return _leave(state)
+
+
+def task_ended(state: Launcher, task: CrewTask | None, result: on.TaskResult, out: Effects) -> Launcher:
+    """Take the result of a task."""
+    ring = state.ring
+    if isinstance(task, do.Leave):
+        return state.with_ring(phase=Phase.LEFT)
+    if not isinstance(result, on.Decided) or ring.plan is None or ring.phase is Phase.LEFT:
+        return state
+    if not result.decision.same_members or (ring.phase is Phase.WRITING and not result.decision.committed):
+        state = commits.missed(state, out) if result.decision.missed else state
+        return state.with_ring(phase=Phase.REPORTING, result=None)
+    if ring.phase is Phase.WRITING:
+        may_hang = state.checkpoints.failed and (state.leaving or bool(state.checkpoints.writes))
+        completes = state.config.checkpoints and not may_hang
+        gather = _everything(state)
+        complete = [
+            Order(Target.CHECKPOINT, each.saved, (), read_only=state.checkpoints.failed) for each in gather if completes
+        ]
+        # Its own parts first: if the grace runs out meanwhile, the others' backups have the rest.
+        own = [
+            each._replace(parts=parts, remote=())
+            for each in gather
+            if each.remote and (parts := state.parts_of(each.saved))
+        ]
+        return state.with_ring(phase=Phase.SECURING, orders=(*complete, *own, *gather))
+    return _secured(state.with_ring(together=True), ring.plan, result.decision, out)
+
+
+def _secured(state: Launcher, plan: Plan, decision: on.Decision, out: Effects) -> Launcher:
+    """The first member has voted: yes if the state is where the user wants it, no with `runs` if it is only rescued."""
+    view, facts, saved = state.ring.view, state.rounds.facts, plan.saved
+    if not (decision.committed or decision.all_run):  # a ring of one has tried both folders
+        return _rescue(state) if view.members[1:] else state.with_ring(phase=Phase.RESCUING)
+    if saved is None:
+        return _leave(state)
+    if not is_whole(saved, [each.part for each in plan.parts]):  # a machine that is cut off may have rescued the rest
+        return _leave(state) if state.config.checkpoints and not state.checkpoints.failed else _rescue(state)
+    if facts.confirmed:
+        out += [do.Recount(facts.step, saved.step), do.Committed(saved, facts.at, facts.size, facts.pause)]
+    if view.members[0] == view.me.member:
+        return _leave(state)
+    if not decision.committed:
+        out.append(do.Warn(f"the log of {plan.machines[0]} says where the state of step {saved.step} is"))
+    elif not state.config.checkpoints:
+        state = state.with_checkpoints(gathered=saved if evidence.needs_state(state) else None)
+    elif not evidence.is_confirmed(state, saved):
+        state = state.with_checkpoints(complete=saved)
+    return _leave(state)
+
+
+def _is_checkpointed(state: Launcher, order: Order) -> bool:
+    """Whether the checkpoint folder has these parts. All the parts of a savepoint count only with their commit."""
+    if evidence.is_confirmed(state, order.saved):
+        return True
+    return not is_whole(order.saved, order.parts) and checkpoints.has(state, order._replace(target=Target.CHECKPOINT))
+
+
+def _is_rescued(state: Launcher, order: Order) -> bool:
+    return checkpoints.has(state, order) and not _is_checkpointed(state, order)
+
+
+def _is_kept(state: Launcher, order: Order) -> bool:
+    return checkpoints.has(state, order) or _is_checkpointed(state, order)
+
+
+def _everything(state: Launcher) -> list[Order]:
+    """On the first member: the rescue of all parts of the plan's savepoint, wherever they are."""
+    plan, view = state.ring.plan, state.ring.view
+    if plan is None or plan.saved is None or view.members[0] != view.me.member or not evidence.needs_state(state):
+        return []
+    parts, here = tuple(each.part for each in plan.parts), state.parts_of(plan.saved)
+    remote = tuple((part, plan.machines[sources[0]]) for part, sources, _ in plan.parts if part not in here)
+    return [Order(Target.RESCUE, plan.saved, parts, remote)] * is_whole(plan.saved, parts)
+
+
+def _held(state: Launcher) -> list[Order]:
+    return held(state) if evidence.needs_state(state) else []
+
+
+def held(state: Launcher) -> list[Order]:
+    """The rescue of what this machine has, the newest first: of a confirmed round, and of the last commit."""
+    facts, uploaded = state.rounds.facts, state.ring.uploaded
+    committed = sorted(
+        (each for each in state.copies if each.committed and each.parts), key=lambda each: each.saved.tick
+    )
+    orders = [Order(Target.RESCUE, each.saved, each.parts) for each in committed[-1:]]
+    if facts.saved is not None and (facts.confirmed or len(state.machines) == 1):
+        saved = (
+            uploaded if uploaded and uploaded.number == facts.saved.number else facts.saved
+        )  # it has the plan's step
+        orders.insert(0, Order(Target.RESCUE, saved, (state.ring.part,)))
+    return orders
+
+
+def _rescue(state: Launcher) -> Launcher:
+    targets = list(Target) if state.config.checkpoints else [Target.RESCUE]
+    orders = tuple(each._replace(target=target) for each in _held(state) for target in targets)
+    if (last := evidence.unconfirmed_result(state)) is not None:  # another machine may write the last part meanwhile
+        orders += (Order(Target.CHECKPOINT, last, (), read_only=True),)
+    return state.with_ring(phase=Phase.RESCUING, orders=orders)
+
+
+def _rescue_locally(state: Launcher) -> Launcher:
+    """Rescue the state unless the folder has a checkpoint as new: the successor may belong to another job."""
+    orders = _held(state)
+    if orders and state.config.checkpoints:
+        orders.insert(0, Order(Target.CHECKPOINT, orders[0].saved, (), read_only=True))
+    return state.with_ring(phase=Phase.RESCUING, orders=tuple(orders))
+
+
+def _leave(state: Launcher) -> Launcher:
+    return control.halted(state, Halt()).with_ring(phase=Phase.LEAVING, since=state.now)

@@ -1,0 +1,96 @@
+"""How a launcher reaches the others: its address, probes of the links, and calls to all machines of a start."""
+
+import socket
+import threading
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import TypeVar
+
+from coxless.launcher.wire import Check
+from coxless.runtime.peers.links import Address, address_of_interface, own_host, unreachable
+from coxless.savepoints.records import Machine
+from coxless.stores.address import TcpAddress, host_and_port, is_loopback, parse
+
+T = TypeVar("T")
+M = TypeVar("M")
+
+FAN_OUT = 8
+_PROBED = 32
+_PROBE_TIMEOUT = 1.5
+"""Seconds."""
+
+
+def own_address(store: str) -> str:
+    """Gloo's address, unless that is on the loopback and the store is not, as where only NCCL is used."""
+    address, where = own_host() or "127.0.0.1", parse(store)
+    ends = [where] if isinstance(where, TcpAddress) else map(host_and_port, getattr(where, "endpoints", ()))
+    remote = [each for each in ends if each is not None and not each.is_local]
+    if not remote or not is_loopback(address):
+        return address
+    found = [*map(source_of_route, remote), *(address_of_interface(name) for _, name in socket.if_nameindex())]
+    return next((each for each in found if each and not is_loopback(each)), address)
+
+
+def source_of_route(end: TcpAddress) -> str | None:
+    """This machine's address on the way to another one; None if there is no route."""
+    with suppress(OSError):
+        family, kind, _, _, address = socket.getaddrinfo(end.host, end.port, type=socket.SOCK_DGRAM)[0]
+        with socket.socket(family, kind) as route:
+            route.connect(address)  # it sends nothing
+            return str(route.getsockname()[0])
+    return None
+
+
+def near(machines: Sequence[Machine], member: str) -> list[Machine]:
+    """The other machines; in a large job the first, and those around this member."""
+    own = next((place for place, each in enumerate(machines) if each.member == member), 0)
+    places = {0, *((own + step) % len(machines) for step in range(-_PROBED // 2, _PROBED // 2))} if machines else set()
+    return [machines[place] for place in sorted(places) if machines[place].member != member]
+
+
+def probe(machines: Sequence[Machine]) -> dict[Machine, str]:
+    """Those whose host does not answer, each with the reason."""
+    addresses = {place: Address(each.address, each.probe_port) for place, each in enumerate(machines)}
+    return {machines[place]: how for place, how in unreachable(addresses, _PROBE_TIMEOUT).items()}
+
+
+def within(seconds: float) -> Check:
+    """A check that raises TimeoutError after this time."""
+    deadline = time.monotonic() + seconds
+
+    def check() -> None:
+        if time.monotonic() > deadline:
+            raise TimeoutError("a machine does not answer")
+
+    return check
+
+
+def children(machines: Sequence[Machine], place: int, root: int) -> list[Machine]:
+    """Those to which the machine at `place` passes a notice on, in a tree from its sender at `root`."""
+    count, first = len(machines), (place - root) % len(machines) * FAN_OUT + 1
+    return [machines[(root + each) % count] for each in range(first, min(first + FAN_OUT, count))]
+
+
+def call_all(machines: Sequence[M], call: Callable[[M], T]) -> list[T]:
+    """Call the machines at the same time. Raises OSError if one has not answered: the others may have."""
+    answers, errors = [], []
+
+    def attempt(machine: M) -> None:
+        try:
+            answers.append(call(machine))
+        except OSError as error:
+            errors.append(f"{machine}: {error}")
+
+    threads = [
+        threading.Thread(target=attempt, args=(each,), name="coxless-call", daemon=True) for each in machines[1:]
+    ]
+    for thread in threads:
+        thread.start()
+    if machines:
+        attempt(machines[0])
+    for thread in threads:
+        thread.join()
+    if errors:
+        raise ConnectionError(errors[0])
+    return answers

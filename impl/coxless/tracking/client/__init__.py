@@ -1,0 +1,7 @@
+"""A rank's side of the savepoints.
+
+client.py   the calls to the launcher. Start here
+writer.py   copies a tree into a slot, and devices.py from a device
+resumed.py  opens the slots of the savepoint to resume
+sampler.py  the thread that samples the training thread
+"""
