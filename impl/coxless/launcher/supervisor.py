@@ -524,7 +524,7 @@ class Supervisor:
     @property
     def _vacates(self) -> bool:
         """Whether the job goes on without this launcher."""
-        return self._savepoints is not None and self._savepoints.driver.state.ring.vacates
+        return self._savepoints is not None and self._savepoints.driver.state.end.vacates
 
     @property
     def _numbers(self) -> range:

@@ -260,7 +260,7 @@ class Answers:
         moved = self._messenger.wire.progress()
 
         def check() -> None:
-            if driver.state.ring.halt is not None or driver.start is not start:
+            if driver.state.training.halt is not None or driver.start is not start:
                 raise ConnectionError("the start is over")
             if driver.clock() - driver.state.group.read_at >= _TELL_EVERY and moved():
                 driver.dispatch(on.BytesRead())

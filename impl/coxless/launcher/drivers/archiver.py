@@ -99,7 +99,7 @@ class Archiver:
         elif effect.backup:
             text = "--grace may run out: the state of step %d is being written to %s. If this launcher is killed, %s"
             logger.warning(text, saved.step, folder, how)
-        elif self._driver.state.ring.vacates:
+        elif self._driver.state.end.vacates:
             text = "no checkpoint of step %d is known, so its copy stays in %s. Delete it if the job has gone on; or %s"
             logger.warning(text, saved.step, folder, how)
         elif ranks < saved.ranks:
@@ -165,12 +165,12 @@ class Archiver:
         if order.target is Target.RESCUE and not self._has_rescue:
             folder.take()
             self._has_rescue = True
-        ring = driver.state.ring  # a new machine may write before its first plan is committed
-        folder.entropy = ring.past.entropy or (ring.plan.past.entropy if ring.plan else ())
+        state = driver.state  # a new machine may write before its first plan is committed
+        folder.entropy = state.ring.past.entropy or (state.recovery.plan.past.entropy if state.recovery.plan else ())
         folder.drifted_at = driver.board.drifted_at
         parts = {range(*each): slots(each) for each in order.parts}
         what = f"writes the checkpoint of step {saved.step} to {self._name(order.target)}"
-        blocks = driver.state.ring.result is not None or driver.state.leaving
+        blocks = driver.state.end.result is not None or driver.state.leaving
         with driver.meter.transfer(what, blocks=blocks), activity.reported_to(moved):
             return folder.write_parts(
                 saved,

@@ -236,7 +236,7 @@ class Keeper:
         while driver.state.ring.phase is not Phase.LEFT:
             time.sleep(0.01)
             driver.dispatch(on.Cancelled() if cancelled() else on.Tick())
-        if self.protects and (result := driver.state.ring.result) is not None:
+        if self.protects and (result := driver.state.end.result) is not None:
             driver.journal("left", outcome=result.outcome, cancelled=cancelled())
         if self._node.archiver.folder is not None or not finished:
             self._warn_of_later_steps(finished=finished)

@@ -89,7 +89,7 @@ class Leaseholder:
         is_over = self._closing.is_set() or self.loss or (owner.ended and start == state.ring.name)
         if is_over or not (self._stage or is_holder):
             return None
-        stops = state.stop.since < math.inf or state.ring.result is not None
+        stops = state.stop.since < math.inf or state.end.result is not None
         return self._lease(Stage.STOPPING if stops else self._stage or Stage.RUNNING)
 
     def _renew(self, *, at_once: bool = False) -> None:
@@ -120,8 +120,9 @@ class Leaseholder:
 
     def _mark_the_end(self) -> None:
         """Tell a machine that wakes later that the job has ended."""
-        ring, path = self._driver.state.ring, self._folder.path
-        is_first = not self._driver.job.alone and ring.together and ring.view.members[0] == ring.view.me.member
+        state, path = self._driver.state, self._folder.path
+        view = state.ring.view
+        is_first = not self._driver.job.alone and state.end.together and view.members[0] == view.me.member
         if is_first and (owner := ownership.read_owner(path)).job == self._folder.job:
             ownership.write_owner(path, owner._replace(ended=True))
             leases = [name for name, each in ownership.read_leases(path).items() if each.job == owner.job]

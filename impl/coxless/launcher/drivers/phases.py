@@ -13,7 +13,7 @@ from coxless.savepoints.vitals import Finding
 def trains(state: Launcher) -> bool:
     """Whether all ranks here have resumed, and nothing holds or ends them."""
     runs = state.group.phase is GroupPhase.RUNNING and all(each.running for each in state.ranks)
-    return runs and state.ring.halt is None and not (state.rounds.held or state.leaving)
+    return runs and state.training.halt is None and not (state.rounds.held or state.leaving)
 
 
 class Phases:

@@ -19,20 +19,20 @@ _RETRY = 0.1
 def next_task(state: Launcher, out: Effects) -> Launcher:
     """Take the open round one stage further, or vote no."""
     ring, facts = state.ring, state.rounds.facts
-    if ring.halt is not None or ring.doomed:
-        if state.control.untold is not None and state.now - ring.halted_at < QUICK:
+    if state.training.halt is not None or ring.doomed:
+        if state.control.untold is not None and state.now - state.training.halted_at < QUICK:
             return state  # its notice says more than the vote
-        return tasks.begin(state, do.Vote(ok=False, runs=ring.halt is None), out)
+        return tasks.begin(state, do.Vote(ok=False, runs=state.training.halt is None), out)
     ledger, whole = machine.vote(state.rounds.ledger)
     if ledger.round is None or whole is None or state.now < ring.not_before:
         return state
     tick = ledger.round.savepoint.tick
     if not whole:
-        if tick <= ledger.aborted and not ring.abort_untold:
+        if tick <= ledger.aborted and not state.training.abort_untold:
             return rounds.drop(state, out)
         # Until all have answered: a machine that has missed it would vote for this savepoint again and again.
         abort = do.Send(ring.name, Abort(tick, facts.reason or rounds.PASSED))
-        return tasks.begin(state.with_ring(abort_untold=True), abort, out)
+        return tasks.begin(state.with_training(abort_untold=True), abort, out)
     if (pull := mirror_of(state)) is not None:
         return tasks.begin(
             state, do.Send(ring.name, Expect(tick), pull.peer) if facts.stage is Stage.WHOLE else pull, out
@@ -64,7 +64,7 @@ def task_ended(state: Launcher, task: CrewTask | None, result: on.TaskResult, ou
         case do.Vote(ok), on.Decided(decision):
             return _decided(state, decision, out, voted_yes=ok)
         case do.Send(notice=Abort()), on.TaskDone():
-            return rounds.drop(control.heard(state).with_ring(abort_untold=False, doomed=True), out)
+            return rounds.drop(control.heard(state).with_training(abort_untold=False).with_ring(doomed=True), out)
         case do.Send(notice=Abort()), on.TaskFailed():  # the vote shows whether that machine is gone
             return control.unheard(state).with_ring(doomed=True, not_before=state.now + _RETRY)
         case do.Send(notice=Expect(tick)), on.TaskDone(status) if status and status.whole and status.whole[0] == tick:
@@ -103,7 +103,7 @@ def _decided(state: Launcher, decision: on.Decision, out: Effects, *, voted_yes:
         return state
     if decision.missed:
         state = missed(state, out)
-    elif decision.joined and state.ring.halt is None:
+    elif decision.joined and state.training.halt is None:
         out.append(do.Warn("a machine has joined, so all ranks restart"))
     if not decision.same_members:  # nobody is blamed then
         state = state.with_group(others_silent=False)

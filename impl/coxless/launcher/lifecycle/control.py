@@ -25,7 +25,7 @@ _TELL_PROMPT = 1.0
 
 def halt(state: Launcher, why: Halt) -> Launcher:
     """End the start on all machines, unless it has ended."""
-    if state.ring.halt is None and state.ring.phase is Phase.TRAINING:
+    if state.training.halt is None and state.ring.phase is Phase.TRAINING:
         state = state.with_control(untold=why)
     return halted(state, why._replace(linger=0.0))
 
@@ -33,18 +33,18 @@ def halt(state: Launcher, why: Halt) -> Launcher:
 def halted(state: Launcher, why: Halt) -> Launcher:
     """The start has ended. The first reason counts."""
     if why.finished:
-        state = state.with_ring(ending=Ending(Outcome.FINISHED))
+        state = state.with_end(ending=Ending(Outcome.FINISHED))
     if (saved := state.rounds.facts.saved) is not None and saved.tick == why.whole:
         state = state.with_facts(confirmed=True).with_final(saved if why.finished else None)
-    return state if state.ring.halt is not None else state.with_ring(halt=why, halted_at=state.now)
+    return state if state.training.halt is not None else state.with_training(halt=why, halted_at=state.now)
 
 
 def link_probed(state: Launcher, event: LinkProbed) -> Launcher:
     """Halt if the link stays cut: collectives over a link that drops packets would wait for their whole timeout."""
     if event.start != state.ring.name or state.ring.phase is not Phase.TRAINING:
         return state
-    cut_for = 0.0 if event.failed_after is None else state.ring.cut_for + PROBE_EVERY + min(event.failed_after, 2.0)
-    return (halt(state, Halt()) if cut_for > state.config.silence else state).with_ring(cut_for=cut_for)
+    cut_for = 0.0 if event.failed_after is None else state.training.cut_for + PROBE_EVERY + min(event.failed_after, 2.0)
+    return (halt(state, Halt()) if cut_for > state.config.silence else state).with_training(cut_for=cut_for)
 
 
 def heard(state: Launcher) -> Launcher:
@@ -87,7 +87,7 @@ def _task(state: Launcher) -> ControlTask | None:
     if state.now < own.not_before:
         return None
     may_poll = state.now - own.polled_at >= 0.02 * len(state.machines)
-    if ring.phase is not Phase.TRAINING or ring.halt is not None:
+    if ring.phase is not Phase.TRAINING or state.training.halt is not None:
         blames = state.group.phase is GroupPhase.FAILED and state.group.silent and state.group.others_silent
         return do.Send(ring.name, notices.Poll()) if blames and may_poll and not state.leaving else None
     if state.machines[1:] and any(

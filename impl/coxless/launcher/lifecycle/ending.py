@@ -17,26 +17,26 @@ def begin(state: Launcher, plan: Plan, me: Machine) -> Launcher:
     """The plan ends the job. Each machine writes its parts, and then the first sees that they are all there."""
     assert plan.ending is not None
     if plan.ending.outcome is not Outcome.STOPPED:  # a machine that comes now can take that job over
-        state = state.with_ring(ending=plan.ending).with_final(plan.saved)
+        state = state.with_end(ending=plan.ending).with_final(plan.saved)
     if state.config.checkpoints and plan.saved is not None and (parts := plan.written_by(me)):
         state = state.with_checkpoints(order=Order(Target.CHECKPOINT, plan.saved, parts))
-    return state.with_ring(phase=Phase.WRITING, result=plan.ending, orders=())
+    return state.with_ring(phase=Phase.WRITING).with_end(result=plan.ending, orders=())
 
 
 def depart(state: Launcher, reason: str) -> Launcher:
     """The machines that stay have the savepoint. reason: why this one is left out; "" if it was stopped."""
     result = Ending(Outcome.FAILED, f"this machine is left out: {reason}") if reason else Ending(Outcome.STOPPED)
-    return _leave(state.with_ring(result=result, vacates=True))
+    return _leave(state.with_end(result=result, vacates=True))
 
 
 def crew_lost(state: Launcher, event: on.CrewLost) -> Launcher:
     """This launcher cannot take part any more. Whatever the cause, the savepoint must not go with it."""
-    ring = state.ring
+    ring, known = state.ring, state.end.ending
     state = control.halted(state, Halt(finished=event.finished)).with_ring(task=None)
     if ring.phase in (Phase.RESCUING, Phase.LEAVING, Phase.LEFT):
         return state.with_ring(phase=Phase.LEFT) if isinstance(ring.task, do.Leave) else state
-    result = ring.ending if ring.ending and not event.superseded else Ending(Outcome.FAILED, event.reason)
-    state = state.with_ring(result=result, vacates=event.superseded)
+    result = known if known and not event.superseded else Ending(Outcome.FAILED, event.reason)
+    state = state.with_end(result=result, vacates=event.superseded)
     return _rescue_locally(state) if event.obsolete else _rescue(state)
 
 
@@ -54,14 +54,16 @@ def next_task(state: Launcher, out: Effects) -> Launcher:
     ring = state.ring
     if ring.phase is Phase.LEAVING:
         # After a hand-over a spare waits for this place, and the others have these parts.
-        is_late = ring.vacates and state.now - ring.since >= WITHOUT_STATE
+        is_late = state.end.vacates and state.now - ring.since >= WITHOUT_STATE
         if (checkpoints.running(state) or state.checkpoints.order) and not is_late:
             return state
-        return tasks.begin(evidence.checked_result(state), do.Leave(ring.result if ring.together else None), out)
+        return tasks.begin(
+            evidence.checked_result(state), do.Leave(state.end.result if state.end.together else None), out
+        )
     if ring.phase is Phase.LEFT or state.checkpoints.order is not None:
         return state
-    if orders := [each for each in ring.orders if not _is_kept(state, each)]:
-        return state.with_checkpoints(order=orders[0]).with_ring(orders=tuple(orders[1:]))
+    if orders := [each for each in state.end.orders if not _is_kept(state, each)]:
+        return state.with_checkpoints(order=orders[0]).with_end(orders=tuple(orders[1:]))
     if ring.phase is Phase.WRITING:
         return tasks.begin(state, do.Vote(ok=True), out)
     wanted = _everything(state) if ring.phase is Phase.SECURING else _held(state)
@@ -70,23 +72,23 @@ def next_task(state: Launcher, out: Effects) -> Launcher:
     if ring.phase is Phase.SECURING:
         is_only_rescued = state.config.checkpoints and any(_is_rescued(state, each) for each in wanted)
         return tasks.begin(state, do.Vote(ok=not (lost or is_only_rescued), runs=is_only_rescued), out)
-    if lost and ring.result is not None:
+    if lost and state.end.result is not None:
         text = f"the state of step {lost[0].saved.step} is lost, since no folder has taken it"
         out.append(do.Warn(text))
-        state = state.with_ring(result=Ending(Outcome.FAILED, ring.result.reason or text))
+        state = state.with_end(result=Ending(Outcome.FAILED, state.end.result.reason or text))
     return _leave(state)
 
 
 def task_ended(state: Launcher, task: CrewTask | None, result: on.TaskResult, out: Effects) -> Launcher:
     """Take the result of a task."""
-    ring = state.ring
+    ring, plan = state.ring, state.recovery.plan
     if isinstance(task, do.Leave):
         return state.with_ring(phase=Phase.LEFT)
-    if not isinstance(result, on.Decided) or ring.plan is None or ring.phase is Phase.LEFT:
+    if not isinstance(result, on.Decided) or plan is None or ring.phase is Phase.LEFT:
         return state
     if not result.decision.same_members or (ring.phase is Phase.WRITING and not result.decision.committed):
         state = commits.missed(state, out) if result.decision.missed else state
-        return state.with_ring(phase=Phase.REPORTING, result=None)
+        return state.with_ring(phase=Phase.REPORTING).with_end(result=None)
     if ring.phase is Phase.WRITING:
         may_hang = state.checkpoints.failed and (state.leaving or bool(state.checkpoints.writes))
         completes = state.config.checkpoints and not may_hang
@@ -100,8 +102,8 @@ def task_ended(state: Launcher, task: CrewTask | None, result: on.TaskResult, ou
             for each in gather
             if each.remote and (parts := state.parts_of(each.saved))
         ]
-        return state.with_ring(phase=Phase.SECURING, orders=(*complete, *own, *gather))
-    return _secured(state.with_ring(together=True), ring.plan, result.decision, out)
+        return state.with_ring(phase=Phase.SECURING).with_end(orders=(*complete, *own, *gather))
+    return _secured(state.with_end(together=True), plan, result.decision, out)
 
 
 def _secured(state: Launcher, plan: Plan, decision: on.Decision, out: Effects) -> Launcher:
@@ -143,7 +145,7 @@ def _is_kept(state: Launcher, order: Order) -> bool:
 
 def _everything(state: Launcher) -> list[Order]:
     """On the first member: the rescue of all parts of the plan's savepoint, wherever they are."""
-    plan, view = state.ring.plan, state.ring.view
+    plan, view = state.recovery.plan, state.ring.view
     if plan is None or plan.saved is None or view.members[0] != view.me.member or not evidence.needs_state(state):
         return []
     parts, here = tuple(each.part for each in plan.parts), state.parts_of(plan.saved)
@@ -157,7 +159,7 @@ def _held(state: Launcher) -> list[Order]:
 
 def held(state: Launcher) -> list[Order]:
     """The rescue of what this machine has, the newest first: of a confirmed round, and of the last commit."""
-    facts, uploaded = state.rounds.facts, state.ring.uploaded
+    facts, uploaded = state.rounds.facts, state.recovery.uploaded
     committed = sorted(
         (each for each in state.copies if each.committed and each.parts), key=lambda each: each.saved.tick
     )
@@ -175,7 +177,7 @@ def _rescue(state: Launcher) -> Launcher:
     orders = tuple(each._replace(target=target) for each in _held(state) for target in targets)
     if (last := evidence.unconfirmed_result(state)) is not None:  # another machine may write the last part meanwhile
         orders += (Order(Target.CHECKPOINT, last, (), read_only=True),)
-    return state.with_ring(phase=Phase.RESCUING, orders=orders)
+    return state.with_ring(phase=Phase.RESCUING).with_end(orders=orders)
 
 
 def _rescue_locally(state: Launcher) -> Launcher:
@@ -183,7 +185,7 @@ def _rescue_locally(state: Launcher) -> Launcher:
     orders = _held(state)
     if orders and state.config.checkpoints:
         orders.insert(0, Order(Target.CHECKPOINT, orders[0].saved, (), read_only=True))
-    return state.with_ring(phase=Phase.RESCUING, orders=tuple(orders))
+    return state.with_ring(phase=Phase.RESCUING).with_end(orders=tuple(orders))
 
 
 def _leave(state: Launcher) -> Launcher:

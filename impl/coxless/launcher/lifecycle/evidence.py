@@ -14,7 +14,7 @@ from coxless.savepoints.records import Ending, Outcome
 
 def needs_state(state: Launcher) -> bool:
     """Whether the job's state has to outlive it."""
-    ending = state.ring.ending
+    ending = state.end.ending
     return state.config.checkpoints or ending is None or ending.outcome is not Outcome.FINISHED
 
 
@@ -47,7 +47,7 @@ def discard_redundant_copies(state: Launcher, out: Effects) -> Launcher:
 
 def unconfirmed_result(state: Launcher) -> Saved | None:
     """The last savepoint of a finished training, if the checkpoint folder is not known to have it."""
-    result = state.ring.result
+    result = state.end.result
     if not state.config.checkpoints or result is None or result.outcome is not Outcome.FINISHED:
         return None
     last = max(filter(None, (state.checkpoints.final, state.latest)), key=lambda each: each.tick, default=None)
@@ -62,4 +62,4 @@ def checked_result(state: Launcher) -> Launcher:
         f"the training has finished, but the checkpoint folder has not confirmed step {last.step}. Resume from the "
         "rescue folder if a log names one, or run the same command again to go on from the newest checkpoint"
     )
-    return state.with_ring(result=Ending(Outcome.FAILED, reason))
+    return state.with_end(result=Ending(Outcome.FAILED, reason))

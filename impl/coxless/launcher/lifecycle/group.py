@@ -45,7 +45,7 @@ def polled(state: Launcher, event: Polled, out: Effects) -> Launcher:
         return _end(state, event, out)
     if state.group.phase is GroupPhase.DUE:
         return _start(state, event, out)
-    if state.ring.phase is Phase.LEFT and (result := state.ring.result) is not None:
+    if state.ring.phase is Phase.LEFT and (result := state.end.result) is not None:
         if state.group.phase is GroupPhase.DOWN:
             fault = state.group.fault
             shown = state.starts.blamed and result.outcome is Outcome.FAILED
@@ -66,7 +66,7 @@ def _enter(state: Launcher, phase: GroupPhase) -> Launcher:
 
 
 def _watch(state: Launcher, event: Polled, out: Effects) -> Launcher:
-    seen, halt = hangs.evidence(state, event), state.ring.halt
+    seen, halt = hangs.evidence(state, event), state.training.halt
     failed = [each for each in seen if has_failed(each)]
     if (silent := any(each.code is None and not has_failed(each) for each in seen)) != state.group.silent:
         state = state.with_group(silent=silent)
@@ -90,7 +90,7 @@ def _watch(state: Launcher, event: Polled, out: Effects) -> Launcher:
     if fault is not None:
         return _begin_end(state, fault, event, out)
     if halt is not None:
-        lingers = silent and state.now - state.ring.halted_at < halt.linger
+        lingers = silent and state.now - state.training.halted_at < halt.linger
         return state if lingers else _begin_end(state, None, event, out)
     if not silent and state.group.planned and state.group.phase is not GroupPhase.FINISHED:
         return _enter(rounds.ranks_ended(state), GroupPhase.FINISHED)
@@ -125,7 +125,7 @@ def _blame(
 
 
 def _cause(state: Launcher, seen: Sequence[Evidence], failed: Sequence[Evidence], waited: float) -> Fault | None:
-    halt, first = state.ring.halt, state.ring.part.first
+    halt, first = state.training.halt, state.ring.part.first
     if state.config.alone or (len(state.machines) == 1 and failed):
         return first_cause(seen, waited)
     if halt is not None and halt.timeout is not None:
@@ -149,7 +149,7 @@ def _with_remedy(state: Launcher, fault: Fault) -> Fault:
 def _time_to_complete(state: Launcher, failed: set[int]) -> float:
     """Seconds that the other ranks and machines get for a savepoint which these ranks wrote before they failed."""
     current = state.rounds.ledger.round
-    if current is None or current.phase is machine.Phase.FAILED or not failed <= current.whole or state.ring.halt:
+    if current is None or current.phase is machine.Phase.FAILED or not failed <= current.whole or state.training.halt:
         return 0.0
     return min(len(state.machines), 2) + 20 * rounds.usual_pause(state.costs) + 2 * state.costs.mirror
 
@@ -328,7 +328,7 @@ def _start(state: Launcher, event: Polled, out: Effects) -> Launcher:
         if process.code is None and (process.parked is None or process.parked > tick):
             state = _kill(state, do.Kill(rank, "only a new process has its objects as they were"), out)
     state, gone = _reap(state, event, out)
-    if state.ring.halt is not None or state.fatal or state.starts.broken:
+    if state.training.halt is not None or state.fatal or state.starts.broken:
         return _enter(control.halt(state, Halt()), GroupPhase.DOWN)
     if not gone or event.standby_pending or state.now < state.group.since + plan.delay:
         return state

@@ -118,7 +118,7 @@ def set_up_limit(state: Launcher) -> float:
 
 def overdue(state: Launcher, event: Polled, out: Effects) -> tuple[Launcher, Fault | None]:
     """The fault of a rank whose set-up or resume has exceeded its deadline, here or on another machine."""
-    group, plan, halt, limit = state.group, state.ring.start, state.ring.halt, set_up_limit(state)
+    group, plan, halt, limit = state.group, state.ring.start, state.training.halt, set_up_limit(state)
     since = max(group.began, group.any_read_at, group.paused_at)
     waited, elsewhere = state.now - since, halt is not None and halt.overdue
     if plan is None or (waited <= limit and not elsewhere):

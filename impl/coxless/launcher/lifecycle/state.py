@@ -1,16 +1,19 @@
 """The state of a launcher. Times are seconds on the clock of its events, and local ranks count from 0."""
 
 import math
+from collections.abc import Callable
 from enum import Enum, auto
-from typing import Any, NamedTuple, Self
+from typing import Any, Concatenate, NamedTuple, ParamSpec, Self
 
-from coxless.launcher.lifecycle.effects import ControlTask, CrewTask, Order, Target
+from coxless.launcher.lifecycle.effects import ControlTask, CrewTask, Effect, Effects, Order, Target
 from coxless.launcher.lifecycle.events import Asked, Config, RankStatus, View
 from coxless.launcher.lifecycle.notices import Halt, Request
 from coxless.launcher.lifecycle.planning import Limits
 from coxless.savepoints.faults import Fault
 from coxless.savepoints.machine import NEVER, Ledger, Saved
 from coxless.savepoints.records import Absence, Copy, Ending, Failure, Machine, Part, Past, Plan, Report
+
+_Fields = ParamSpec("_Fields")
 
 QUICK = 1.0
 """Seconds that a mirror or a write gets to end by itself, before something more urgent takes its place."""
@@ -217,50 +220,83 @@ class Phase(Enum):
 
 
 class Ring(NamedTuple):
-    """The launcher as a member of the crew."""
+    """The launcher as a member of the crew, in any phase."""
 
     past: Past
+    """What the committed plans have decided so far."""
     phase: Phase = Phase.UNPROTECTED
+    since: float = 0.0
+    """When the last start has ended, or the leaving has begun."""
     view: View = View(Machine("", 0, 1), ())
+    """The members of the crew's present iteration."""
     task: CrewTask | None = None
-    """The one that runs."""
+    """The blocking task that runs. There is at most one."""
     moved_at: float = 0.0
-    agenda: tuple[CrewTask, ...] = ()
+    """When that task has begun, or last made progress."""
     not_before: float = 0.0
+    """The end of the backoff after a failed task."""
     doomed: bool = False
     """The present iteration cannot commit, and the others wait for this vote."""
     has_joiner: bool = False
+    """A launcher waits to join in the next iteration."""
     start: Plan | None = None
     """The last one, in which this machine has the `place` and runs the ranks of `part`."""
     name: str = ""
+    """Identifies that start in notices, so that those of an earlier one are ignored."""
     place: int = 0
     part: Part = Part(0, 0)
+
+
+class Training(NamedTuple):
+    """The record of the phase TRAINING. It stays until the next start, since the ranks end after the phase."""
+
     halt: Halt | None = None
+    """Why the start has ended. The first reason counts, and no yes vote of this phase follows it."""
     halted_at: float = 0.0
     abort_untold: bool = False
+    """Some machine has not yet answered the notice that the open round has failed."""
     cut_for: float = 0.0
-    ran: bool = False
-    absence: Absence = Absence.NONE
-    since: float = 0.0
-    """When the last start has ended, or the leaving has begun."""
+    """Seconds for which the machine before this one has been unreachable."""
+
+
+class Recovery(NamedTuple):
+    """The record of the phases REPORTING, PREPARING and WAITING, and what the next report needs."""
+
     report: Report | None = None
+    """This launcher's latest one. It is set in PREPARING and WAITING, and so is `plan`."""
     reports: tuple[Report, ...] = ()
+    """Those of all members, until a plan is made of them."""
     plan: Plan | None = None
     """The latest one, committed or not."""
+    agenda: tuple[CrewTask, ...] = ()
+    """The tasks that precede the vote."""
     wait_until: float = 0.0
+    """In WAITING: when the crew plans again."""
     failures: int = 0
+    """The plans in a row that this machine has failed to prepare."""
+    ran: bool = False
+    """Whether the last committed plan has started the ranks."""
+    absence: Absence = Absence.NONE
+    """Whether the job may have gone on without this launcher."""
     damaged: tuple[tuple[str, str], ...] = ()
+    """The checkpoints that have failed to load, with the reasons."""
     uploaded: Saved | None = None
     """A savepoint that has gone to the checkpoint folder without a commit."""
-    orders: tuple[Order, ...] = ()
-    """At the end: the ways to keep the state that are still to be tried."""
-    ending: Ending | None = None
-    """Of the job; `result`: of this launcher."""
-    result: Ending | None = None
-    vacates: bool = False
-    """The job goes on without this launcher."""
     folder_trouble: str = ""
     """Why this machine, which joins a running job, cannot write to its checkpoint folder."""
+
+
+class End(NamedTuple):
+    """The record of the phases from WRITING to LEFT."""
+
+    ending: Ending | None = None
+    """How the job ends. It stays if a change of members leads back to REPORTING."""
+    result: Ending | None = None
+    """How this launcher ends. It is set in all these phases."""
+    orders: tuple[Order, ...] = ()
+    """The ways to keep the state that are still to be tried."""
+    vacates: bool = False
+    """The job goes on without this launcher."""
     together: bool = False
     """All members end the job."""
 
@@ -338,6 +374,13 @@ class Stop(NamedTuple):
     """What was sent to the rescue folder, in case that the grace runs out."""
 
 
+def _typed_as(
+    replace: Callable[Concatenate[Any, _Fields], object],
+) -> Callable[[Callable[..., "Launcher"]], Callable[Concatenate["Launcher", _Fields], "Launcher"]]:
+    """Give a method the keywords of a record's `_replace`, so that mypy checks their names and types."""
+    return lambda method: method
+
+
 class Launcher(NamedTuple):
     """All that a launcher decides from."""
 
@@ -348,6 +391,9 @@ class Launcher(NamedTuple):
     group: Group
     costs: Costs
     config: Config = Config(Limits(1, 1, 0.0, 0.0, 0.0))
+    training: Training = Training()
+    recovery: Recovery = Recovery()
+    end: End = End()
     starts: Starts = Starts()
     control: Control = Control()
     checkpoints: Checkpoints = Checkpoints()
@@ -387,7 +433,7 @@ class Launcher(NamedTuple):
         period = self.config.keep_every
         return period is not None and self.config.checkpoints and step // period > self.saved_step // period
 
-    def with_final(self, saved: Saved | None) -> Self:
+    def with_final(self, saved: Saved | None) -> "Launcher":
         """Note a savepoint with which the job ends. The newest counts, even if a later plan has lost it."""
         known = filter(None, (saved, self.checkpoints.final))
         return self.with_checkpoints(final=max(known, key=lambda each: each.tick, default=None))
@@ -405,39 +451,62 @@ class Launcher(NamedTuple):
         copy = Copy(saved, (*self.parts_of(saved), *parts), committed)
         return self._replace(copies=(*self.without(saved).copies, copy))
 
-    def with_rounds(self, **fields: Any) -> Self:
+    @_typed_as(Rounds._replace)
+    def with_rounds(self, **fields: Any) -> "Launcher":
         """Replace fields of `rounds`."""
         return self._replace(rounds=self.rounds._replace(**fields))
 
-    def with_facts(self, **fields: Any) -> Self:
+    @_typed_as(RoundFacts._replace)
+    def with_facts(self, **fields: Any) -> "Launcher":
         """Replace fields of `rounds.facts`."""
         return self.with_rounds(facts=self.rounds.facts._replace(**fields))
 
-    def with_ring(self, **fields: Any) -> Self:
+    @_typed_as(Ring._replace)
+    def with_ring(self, **fields: Any) -> "Launcher":
         """Replace fields of `ring`."""
         return self._replace(ring=self.ring._replace(**fields))
 
-    def with_group(self, **fields: Any) -> Self:
+    @_typed_as(Training._replace)
+    def with_training(self, **fields: Any) -> "Launcher":
+        """Replace fields of `training`."""
+        return self._replace(training=self.training._replace(**fields))
+
+    @_typed_as(Recovery._replace)
+    def with_recovery(self, **fields: Any) -> "Launcher":
+        """Replace fields of `recovery`."""
+        return self._replace(recovery=self.recovery._replace(**fields))
+
+    @_typed_as(End._replace)
+    def with_end(self, **fields: Any) -> "Launcher":
+        """Replace fields of `end`."""
+        return self._replace(end=self.end._replace(**fields))
+
+    @_typed_as(Group._replace)
+    def with_group(self, **fields: Any) -> "Launcher":
         """Replace fields of `group`."""
         return self._replace(group=self.group._replace(**fields))
 
-    def with_starts(self, **fields: Any) -> Self:
+    @_typed_as(Starts._replace)
+    def with_starts(self, **fields: Any) -> "Launcher":
         """Replace fields of `starts`."""
         return self._replace(starts=self.starts._replace(**fields))
 
-    def with_control(self, **fields: Any) -> Self:
+    @_typed_as(Control._replace)
+    def with_control(self, **fields: Any) -> "Launcher":
         """Replace fields of `control`."""
         return self._replace(control=self.control._replace(**fields))
 
-    def with_checkpoints(self, **fields: Any) -> Self:
+    @_typed_as(Checkpoints._replace)
+    def with_checkpoints(self, **fields: Any) -> "Launcher":
         """Replace fields of `checkpoints`."""
         return self._replace(checkpoints=self.checkpoints._replace(**fields))
 
-    def with_costs(self, **fields: Any) -> Self:
+    @_typed_as(Costs._replace)
+    def with_costs(self, **fields: Any) -> "Launcher":
         """Replace fields of `costs`."""
         return self._replace(costs=self.costs._replace(**fields))
 
-    def once(self, key: object, out: list[Any], effect: object) -> Self:
+    def once(self, key: object, out: Effects, effect: Effect) -> Self:
         """Emit an effect, unless one with this key was emitted."""
         if key in self.said:
             return self

@@ -24,7 +24,7 @@ def requested(state: Launcher, grace: float) -> Launcher:
 def polled(state: Launcher, event: Polled, out: Effects) -> Launcher:
     """Leave once that savepoint is taken, or cannot come in time. The supervisor then ends the ranks."""
     run = state.group.phase is GroupPhase.RUNNING and all(each.code is None for each in event.processes)
-    if state.leaving or not run or event.raised or state.ring.halt is not None or rounds.last_is_over(state):
+    if state.leaving or not run or event.raised or state.training.halt is not None or rounds.last_is_over(state):
         return leave(state)
     if any(each.at_prompt for each in event.processes):
         out.append(do.Warn("a rank waits for input, so the last savepoint has to do"))
@@ -48,8 +48,8 @@ def give_up(state: Launcher, out: Effects) -> Launcher:
         state = checkpoints.cancel(state, write)
         if not (write.order.fingerprints or write.order.read_only):
             out.append(do.TellWrite(write.order, state.now - write.began, None, "the launcher was told to end at once"))
-    result = state.ring.result or Ending(Outcome.STOPPED)
-    state = state.with_checkpoints(order=None, bare=None).with_ring(phase=Phase.LEFT, result=result)
+    result = state.end.result or Ending(Outcome.STOPPED)
+    state = state.with_checkpoints(order=None, bare=None).with_ring(phase=Phase.LEFT).with_end(result=result)
     return evidence.checked_result(state)
 
 

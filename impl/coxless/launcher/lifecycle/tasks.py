@@ -59,9 +59,13 @@ def is_interrupted(state: Launcher) -> bool:
         mirrors = isinstance(ring.task, do.Pull) or (
             isinstance(ring.task, do.Send) and isinstance(ring.task.notice, Expect)
         )
-        return mirrors and (ring.halt is not None or current is None or current.phase is machine.Phase.FAILED)
+        return mirrors and (state.training.halt is not None or current is None or current.phase is machine.Phase.FAILED)
     # The plan takes this machine for one that stays.
-    return isinstance(ring.task, _TRANSFERS) and state.leaving and not (ring.report and ring.report.leaving)
+    return (
+        isinstance(ring.task, _TRANSFERS)
+        and state.leaving
+        and not (state.recovery.report and state.recovery.report.leaving)
+    )
 
 
 def settle(state: Launcher, out: Effects) -> Launcher:

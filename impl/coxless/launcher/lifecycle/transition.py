@@ -96,7 +96,9 @@ def _protected(state: Launcher, event: on.Protected) -> Launcher:
     if state.ring.phase is not Phase.UNPROTECTED:
         return state
     if config.alone:  # it has all its machines from the outset, so a fault before the first plan counts
-        state = state.with_ring(past=state.ring.past._replace(machines=1, size=config.limits.full), ran=True)
+        state = state.with_ring(past=state.ring.past._replace(machines=1, size=config.limits.full)).with_recovery(
+            ran=True
+        )
     if event.started:
         state = state.with_group(phase=GroupPhase.RUNNING).with_starts(begun=1)
     state = state.with_rounds(next_at=math.inf if config.every else 0.0).with_starts(idle_since=state.now)

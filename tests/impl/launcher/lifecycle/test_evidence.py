@@ -41,13 +41,13 @@ def test_a_last_write_that_fails_twice_ends_as_without_the_fault(machines):
 def test_a_job_that_loses_its_final_step_with_a_machine_does_not_exit_with_0_for_an_older_one():
     job = Job(2, every=4, steps=6, upload=5.0).to_step(5)
     job.mirror = 100.0
-    job.until(lambda: job[1].state.ring.result)[1].alive = False
+    job.until(lambda: job[1].state.end.result)[1].alive = False
     assert (job.to_the_end().checkpoints, outcomes(job)) == ([4], {Outcome.FAILED})
 
 
 def test_a_launcher_that_loses_the_store_at_the_end_does_not_count_on_the_parts_of_the_others():
     job = Job(3, every=100, steps=3, upload=2.0)
-    job.until(lambda: job[0].state.ring.result)[1].alive = job[2].alive = False
+    job.until(lambda: job[0].state.end.result)[1].alive = job[2].alive = False
     job[0].dispatch(on.CrewLost("the store is gone"))
     assert (job.to_the_end().checkpoints, outcomes(job)) == ([], {Outcome.FAILED})
 
@@ -85,7 +85,7 @@ def test_a_job_that_finishes_without_a_folder_needs_no_copy():
 def test_a_hand_over_to_the_memory_of_other_machines_deletes_no_backup():
     job = Job(2, every=100, mirror=8.0, backs_up=True).to_step(2)
     job[1].stop()
-    assert job.until(lambda: job[1].result)[1].state.ring.vacates
+    assert job.until(lambda: job[1].result)[1].state.end.vacates
     assert [each.step for each in job.folders[Target.RESCUE, job[1].name]] == [3]
 
 

@@ -59,7 +59,7 @@ def test_a_drill_uses_up_no_restart():
 def test_a_bug_ends_the_job_with_one_traceback_and_the_step_before_it_and_blames_no_machine(machines, ranks, starts):
     job = raise_at(Job(machines, every=3, least=1), 5, lambda _, rank: rank in ranks).to_the_end()
     assert (len(job[0].starts), job.rescued) == (starts, [5])
-    assert all("bad batch" in each.result.reason and not each.state.ring.vacates for each in job)
+    assert all("bad batch" in each.result.reason and not each.state.end.vacates for each in job)
     assert [shown for each in job if (shown := each.effects(do.Dismiss)[0].traceback)] == [(min(ranks), BUG.traceback)]
 
 

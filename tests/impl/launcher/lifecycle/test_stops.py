@@ -93,7 +93,7 @@ def test_a_hand_over_that_nothing_fits_falls_back_and_says_why():
 def test_a_machine_that_has_handed_over_leaves_without_waiting_for_its_upload():
     job = Job(2, every=100, upload=600.0).to_step(2)
     job[1].stop()
-    assert job.run(8)[1].result.outcome is Outcome.STOPPED and job[1].state.ring.vacates
+    assert job.run(8)[1].result.outcome is Outcome.STOPPED and job[1].state.end.vacates
 
 
 def test_a_second_notice_during_the_hand_over_ends_the_job_at_once():

@@ -5,6 +5,7 @@ import signal
 from collections import defaultdict
 from dataclasses import dataclass
 from functools import reduce
+from operator import attrgetter
 
 from coxless.launcher.lifecycle import checkpoints, control, hangs, rounds, tasks
 from coxless.launcher.lifecycle import effects as do
@@ -95,7 +96,7 @@ class Host:
 
     @property
     def result(self):
-        return self.state.ring.result if self.state.ring.phase is Phase.LEFT else None
+        return self.state.end.result if self.state.ring.phase is Phase.LEFT else None
 
     def stop(self):
         self.dispatch(on.StopRequested(self.job.config.grace))
@@ -184,7 +185,8 @@ class Host:
         return next((each for each in answers if isinstance(each, str)), None) or reduce(Status.reduced, answers)
 
     def take_part(self):
-        before, job = self.state.ring, self.job
+        place = attrgetter("ring.past", "ring.phase", "ring.view", "ring.task", "recovery.agenda")
+        before, job = place(self.state), self.job
         self.dispatch(on.CrewIdle())
         task = self.state.ring.task
         if isinstance(task, do.Vote | do.Join):
@@ -197,11 +199,7 @@ class Host:
             self.dispatch(result)
         if job.votes.keys() - set(job.members) and self not in job.votes:
             self.dispatch(on.JoinerSeen())
-        return (
-            self.state.ring[:4] != before[:4]
-            or self.state.ring.agenda != before.agenda
-            or (task and not isinstance(task, do.Send) and not self.state.ring.task)
-        )
+        return place(self.state) != before or (task and not isinstance(task, do.Send) and not self.state.ring.task)
 
     def _result(self, task):
         job = self.job

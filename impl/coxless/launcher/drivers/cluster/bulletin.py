@@ -50,7 +50,7 @@ class Bulletin:
     def publish(self, view: View, *, ended: bool) -> None:
         """On several machines: update the metrics, and publish the job's figures if that is up to this launcher."""
         launcher, state, status = self._launcher, self._launcher.state, self._launcher.status()
-        plan = state.ring.plan
+        plan = state.recovery.plan
         if view.me.member == (plan.publisher if plan and plan.publisher in view.members else view.members[0]):
             status |= {
                 "member": view.me.member,

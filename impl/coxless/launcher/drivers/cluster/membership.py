@@ -170,7 +170,7 @@ class Membership:
         try:
             return self.crew.advance(vote.ok, holds=vote.ok or vote.runs, timeout=_SLICE)
         except IterationTimeoutError:
-            if self._launcher.state.ring.plan is not None:  # another machine's transfer may take minutes
+            if self._launcher.state.recovery.plan is not None:  # another machine's transfer may take minutes
                 self._bulletin.publish(self.view, ended=False)
             raise
 
@@ -262,7 +262,7 @@ class Membership:
                 time.sleep(0.05)
 
     def _is_hurried(self) -> bool:
-        return self._launcher.state.leaving or self._launcher.state.ring.ending is not None
+        return self._launcher.state.leaving or self._launcher.state.end.ending is not None
 
     def _await_the_others(self) -> None:
         """Wait a moment for them to leave."""

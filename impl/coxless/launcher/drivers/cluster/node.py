@@ -225,13 +225,13 @@ class Node:
 
     def _compare_files(self, machines: Sequence[Machine]) -> None:
         """Before a start: tell what the ranks here have written. Raises OSError on a new machine with other files."""
-        ring, notes, members = self._driver.state.ring, self.messenger.gossip, [each.member for each in machines]
-        if notes is None or ring.plan is None:
+        state, notes, members = self._driver.state, self.messenger.gossip, [each.member for each in machines]
+        if notes is None or state.recovery.plan is None:
             return
-        if ring.start is not None:
+        if state.ring.start is not None:
             notes.spread(gossip.listeners(machines, members.index(self.member.view.me.member)))
-        elif ring.plan.publisher in members:
-            known = notes.fetch(machines[members.index(ring.plan.publisher)], self._check)
+        elif state.recovery.plan.publisher in members:
+            known = notes.fetch(machines[members.index(state.recovery.plan.publisher)], self._check)
             self._other_files = self._aside(lambda _: notes.manifest.join(known))
             if self._other_files:
                 raise OSError("its files are not those of the job")

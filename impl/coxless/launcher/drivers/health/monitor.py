@@ -117,4 +117,4 @@ class Monitor:
 
 def _runs(state: Launcher) -> bool:
     has_ranks = state.group.planned and state.group.phase in (GroupPhase.RUNNING, GroupPhase.FINISHED)
-    return has_ranks and state.ring.phase is Phase.TRAINING and state.ring.halt is None
+    return has_ranks and state.ring.phase is Phase.TRAINING and state.training.halt is None

@@ -177,9 +177,7 @@ class Cluster:
             logger.info("%s", event)
             state: Any = supervisor._savepoints and supervisor._savepoints.driver.state
             if event.name == "savepoint_committed":  # at the end of a job the round stays open
-                self.promises.committed(
-                    host, (state.rounds.facts.saved if state.ring.together else state.latest).number
-                )
+                self.promises.committed(host, (state.rounds.facts.saved if state.end.together else state.latest).number)
             elif event.name == "savepoint_failed":
                 self.promises.failed(host)
             elif event.name == "checkpoint_saved" and state.checkpoints.complete:
@@ -207,7 +205,7 @@ class Cluster:
             raise SystemExit(2) from None
         self.promises.rescued |= supervisor._savepoints is not None and supervisor._savepoints.rescued
         self.promises.ended(host, code, supervisor._group.reason if supervisor._group else "")
-        result = supervisor._savepoints.driver.state.ring.result if supervisor._savepoints else None
+        result = supervisor._savepoints.driver.state.end.result if supervisor._savepoints else None
         self.promises.is_over |= result is not None and result.outcome is Outcome.FINISHED  # despite a SIGTERM
         raise SystemExit(code)
 

@@ -149,7 +149,7 @@ class SteppedLauncher:
             self.result = None
             self.dispatch(
                 on.VoteNeeded()
-                if self.state.ring.halt is None or self.state.control.untold is None
+                if self.state.training.halt is None or self.state.control.untold is None
                 else on.Interrupted()
             )
         if self.state.control.untold is not None:  # its notice comes late, and the others learn it from the vote

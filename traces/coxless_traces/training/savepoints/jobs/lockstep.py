@@ -80,7 +80,7 @@ class JobLockstep:
             return
         if (actor := self._launchers.get(action.rank)) is not None:
             is_gone = job.machines[action.rank].at == model.ABSENT
-            compare(f"whether machine {action.rank} leaves", actor.state.ring.vacates, is_gone)
+            compare(f"whether machine {action.rank} leaves", actor.state.end.vacates, is_gone)
         for who, own in enumerate(job.machines):
             if own.at == model.ABSENT:
                 self._crash(who)
@@ -259,7 +259,7 @@ class JobLockstep:
 
     def _await_halt(self, who: int) -> None:
         launcher = self._launchers[who]
-        launcher.wait(lambda: launcher.poll() and launcher.state.ring.halt, "end the start")
+        launcher.wait(lambda: launcher.poll() and launcher.state.training.halt, "end the start")
         self._vote(who, ok=False)
 
     def _halt(self, who: int, *_: Any) -> None:
@@ -279,7 +279,7 @@ class JobLockstep:
         for each in map(self._launchers.__getitem__, job.ring):
             each.process = EXITED
             each.poll()
-        self._send_notices(who, lambda: self._launchers[who].state.ring.halt, "finish")
+        self._send_notices(who, lambda: self._launchers[who].state.training.halt, "finish")
         self._vote(who, ok=False)
 
     def _crash(self, who: int, *_: Any) -> None:
@@ -322,7 +322,7 @@ class JobLockstep:
         reported = leader.node.await_records()
         assert isinstance(reported, on.Reported)
         leader.dispatch(on.Reported(_in_mode(reported.reports, mode, self._size)))
-        if isinstance(leader.state.ring.agenda[-1], do.OpenFolder):
+        if isinstance(leader.state.recovery.agenda[-1], do.OpenFolder):
             fallback = leader.node.archiver.open(leader.task(do.OpenFolder).past, Fallback(), lambda: None)
             # The model has no error for a folder with parts alone.
             leader.dispatch(on.FolderOpened(fallback._replace(progress=1 if job.progress else None, error="")))
@@ -342,14 +342,14 @@ class JobLockstep:
     def _fetch(self, who: int, part: int, job: model.Job) -> None:
         launcher, task = self._launchers[who], self._launchers[who].task(do.Pull)
         compare("the part", task.part.first, part)
-        if launcher.state.ring.failures and task.slot is None and job.plan:  # the library tries the sources in turn
+        if launcher.state.recovery.failures and task.slot is None and job.plan:  # the library tries the sources in turn
             source = next(each.sources[0] for each in job.plan.parts if each.part == part)
             task = replace(task, peer=self._launchers[source].member.view.me)
         launcher.node.pull(task)()
 
     def _fail_fetch(self, who: int, *_: Any) -> None:
         self._launchers[who].task(do.Pull)
-        if not self._launchers[who].state.ring.failures:  # in the model a machine never gives up
+        if not self._launchers[who].state.recovery.failures:  # in the model a machine never gives up
             self._fail_pull(who)
         self._vote(who, ok=False)
 
@@ -383,7 +383,7 @@ class JobLockstep:
         state, plan = self._launchers[who].state, self._before.plan
         if plan is None or plan.saved is None:
             return
-        exits_with_0 = state.ring.result is not None and state.ring.result.outcome is Outcome.FINISHED
+        exits_with_0 = state.end.result is not None and state.end.result.outcome is Outcome.FINISHED
         # After a loss the library is stricter: it remembers a later final savepoint, or has no word of the commit.
         final = state.checkpoints.final
         if exits_with_0 or (len(plan.parts) == plan.saved.ranks and not (final and final.tick > plan.saved.tick)):
