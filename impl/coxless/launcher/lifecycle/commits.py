@@ -8,7 +8,7 @@ from coxless.launcher.lifecycle import control, rounds, tasks
 from coxless.launcher.lifecycle import effects as do
 from coxless.launcher.lifecycle import events as on
 from coxless.launcher.lifecycle.effects import CrewTask, Effects
-from coxless.launcher.lifecycle.notices import Abort, Announce, Expect, Halt
+from coxless.launcher.lifecycle.notices import Abort, Announce, Expect, Halt, Obstacle
 from coxless.launcher.lifecycle.planning import parts_of
 from coxless.launcher.lifecycle.state import QUICK, Launcher, Phase, Stage
 from coxless.savepoints import machine
@@ -74,20 +74,18 @@ def task_ended(state: Launcher, task: CrewTask | None, result: on.TaskResult, ou
             return control.heard(state).with_facts(stage=Stage.ANNOUNCED)
         case do.Pull() as pull, on.TaskDone() as done:
             return mirrored(state, pull, done).with_costs(mirror=state.now - facts.whole_at)
-        case _, on.TaskFailed(reason) if _is_irreplaceable(state, reason):
+        case _, on.TaskFailed(obstacle=obstacle) if _is_irreplaceable(state, obstacle):
             return state.with_ring(not_before=state.now + QUICK / 2)
         case _, on.TaskFailed(reason):
             return rounds.fail(state, reason)
     return state
 
 
-def _is_irreplaceable(state: Launcher, reason: str) -> bool:
+def _is_irreplaceable(state: Launcher, obstacle: Obstacle | None) -> bool:
     """Whether to keep a round whose mirror has failed. If the start ends first, the next plan takes the round over."""
     facts = state.rounds.facts
-    if reason == rounds.PASSED:
-        return False
-    if reason.endswith(rounds.ENDED):
-        return True
+    if obstacle is not None:
+        return obstacle is Obstacle.START_ENDED
     return (facts.final or facts.last) and state.now - facts.whole_at < tasks.NAMED_AFTER + state.costs.mirror
 
 

@@ -5,8 +5,8 @@ import math
 from coxless.launcher.lifecycle import checkpoints, hangs, notices, rounds
 from coxless.launcher.lifecycle import effects as do
 from coxless.launcher.lifecycle.effects import ControlTask, Effects
-from coxless.launcher.lifecycle.events import LinkProbed, Received
-from coxless.launcher.lifecycle.notices import Halt, Notice, Status
+from coxless.launcher.lifecycle.events import LinkProbed, Received, TaskDone, TaskFailed
+from coxless.launcher.lifecycle.notices import Halt, Notice, Obstacle, Refused, Status
 from coxless.launcher.lifecycle.state import QUICK, GroupPhase, Launcher, Phase
 from coxless.savepoints import machine
 from coxless.savepoints.machine import NEVER
@@ -224,16 +224,16 @@ def received(state: Launcher, event: Received, out: Effects) -> Launcher:
     return state
 
 
-def answer(state: Launcher, start: str, notice: Notice) -> Status | str:
+def answer(state: Launcher, start: str, notice: Notice) -> Status | Refused:
     """This machine's answer to a notice that it has applied, or why it refuses it."""
     own, group, current = state.rounds, state.group, state.rounds.ledger.round
     finished = group.phase is GroupPhase.FINISHED
     if _is_stale(state, start, notice):
-        return rounds.ENDED
+        return Refused(Obstacle.START_ENDED, rounds.ENDED)
     if isinstance(notice, notices.Expect) and (
         not rounds.can_write_at(state, notice.tick) or (finished and not current)
     ):
-        return rounds.PASSED
+        return Refused(Obstacle.TICK_PASSED, rounds.PASSED)
     is_whole = own.facts.saved is not None and current is not None and current.phase is not machine.Phase.FAILED
     return Status(
         fence=NEVER if own.fenced_at is None else max(each.tick for each in state.ranks) + 1,
@@ -245,3 +245,8 @@ def answer(state: Launcher, start: str, notice: Notice) -> Status | str:
         reading=state.now - group.read_at < _READING,
         loads=min(map(group.loads.count, range(len(state.ranks)))),
     )
+
+
+def result_of(answer: Status | Refused) -> TaskDone | TaskFailed:
+    """Return the result of the crew's task that has got this answer."""
+    return TaskFailed(answer.reason, obstacle=answer.obstacle) if isinstance(answer, Refused) else TaskDone(answer)

@@ -3,7 +3,7 @@
 from enum import Enum, auto
 from typing import NamedTuple
 
-from coxless.launcher.lifecycle.notices import Notice, Status
+from coxless.launcher.lifecycle.notices import Notice, Obstacle, Status
 from coxless.launcher.lifecycle.planning import Fallback, Limits
 from coxless.savepoints.codec import message
 from coxless.savepoints.entropy import Entropy
@@ -298,6 +298,8 @@ class TaskFailed:
 
     reason: str
     trouble: Trouble = Trouble.TRANSIENT
+    obstacle: Obstacle | None = None
+    """Why another machine has refused a notice."""
 
 
 @message

@@ -1,5 +1,6 @@
 """What the launchers of a start tell each other directly, and what they answer."""
 
+from enum import StrEnum, auto
 from typing import NamedTuple, get_args
 
 from coxless.savepoints.codec import Decoder, message
@@ -135,4 +136,19 @@ class Status:
         )
 
 
-decode = Decoder(*get_args(Notice), Status)
+class Obstacle(StrEnum):
+    """Why a machine does not apply a notice."""
+
+    START_ENDED = auto()
+    TICK_PASSED = auto()
+
+
+@message
+class Refused:
+    """The answer to a notice that comes too late. reason: for the log."""
+
+    obstacle: Obstacle
+    reason: str
+
+
+decode = Decoder(*get_args(Notice), Status, Refused)

@@ -1,13 +1,16 @@
 """When savepoints are taken, and what a slow mirror or write does to them."""
 
+import json
 from itertools import pairwise
 
 import pytest
 
+from coxless.launcher.lifecycle import commits, control, notices
 from coxless.launcher.lifecycle import effects as do
 from coxless.launcher.lifecycle import events as on
 from coxless.launcher.lifecycle.effects import Target
 from coxless.launcher.lifecycle.notices import Fence, Request
+from coxless.savepoints.codec import encode
 from coxless.savepoints.records import Outcome
 from tests.impl.launcher.lifecycle.world import STALLS, Job
 
@@ -164,6 +167,16 @@ def test_a_job_that_finishes_writes_its_last_step_however_slow_the_write_and_the
 
 def test_the_last_step_is_written_even_if_it_cannot_be_mirrored():
     assert Job(2, steps=3, every=100, upload=1.0, pulls_fail=True).to_the_end().checkpoints == [3]
+
+
+@pytest.mark.parametrize("reason", ["the ranks have ended", "any words"])
+@pytest.mark.parametrize("obstacle", notices.Obstacle)
+def test_a_refusal_keeps_a_whole_round_by_its_kind_and_not_by_its_words(obstacle, reason):
+    state = Job(2, every=2, mirror=STALLS).to_step(3)[0].state
+    answer = notices.decode(json.loads(json.dumps(encode(notices.Refused(obstacle, reason)))))
+    after = commits.task_ended(state, state.ring.task, control.result_of(answer), [])
+    assert state.rounds.facts.saved is not None
+    assert (after.rounds == state.rounds) == (obstacle is notices.Obstacle.START_ENDED)
 
 
 def test_a_job_has_not_finished_while_a_rank_of_another_machine_runs():

@@ -11,7 +11,7 @@ from coxless.launcher.lifecycle import checkpoints, control, hangs, rounds, task
 from coxless.launcher.lifecycle import effects as do
 from coxless.launcher.lifecycle import events as on
 from coxless.launcher.lifecycle.effects import Target
-from coxless.launcher.lifecycle.notices import Status
+from coxless.launcher.lifecycle.notices import Refused, Status
 from coxless.launcher.lifecycle.planning import Fallback, Limits
 from coxless.launcher.lifecycle.state import Launcher, Phase
 from coxless.launcher.lifecycle.transition import transition
@@ -178,11 +178,11 @@ class Host:
         answers = []
         for peer in (self.job.named(each.member) for each in ([task.peer] if task.peer else self.state.machines)):
             if peer is not self and (peer.deaf or not peer.alive):
-                answers.append("no answer")
+                answers.append(Refused(None, "no answer"))
                 continue
             peer.dispatch(on.Received(task.start, task.notice))
             answers.append(control.answer(peer.state, task.start, task.notice))
-        return next((each for each in answers if isinstance(each, str)), None) or reduce(Status.reduced, answers)
+        return next((each for each in answers if isinstance(each, Refused)), None) or reduce(Status.reduced, answers)
 
     def take_part(self):
         place = attrgetter("ring.past", "ring.phase", "ring.view", "ring.task", "recovery.agenda")
@@ -205,7 +205,7 @@ class Host:
         job = self.job
         match task:
             case do.Send():
-                return on.TaskFailed(status) if isinstance(status := self._send(task), str) else on.TaskDone(status)
+                return control.result_of(self._send(task))
             case do.Pull(saved, part, peer) if job.pulls_fail or part not in job.named(peer.member).state.parts_of(
                 saved
             ):

@@ -11,7 +11,7 @@ from coxless.launcher.drivers.health import network
 from coxless.launcher.lifecycle import control, notices
 from coxless.launcher.lifecycle import effects as do
 from coxless.launcher.lifecycle import events as on
-from coxless.launcher.lifecycle.notices import Expect, Notice, Status
+from coxless.launcher.lifecycle.notices import Expect, Notice, Refused, Status
 from coxless.launcher.lifecycle.state import Phase
 from coxless.launcher.wire import Answer, Check, Wire
 from coxless.savepoints.codec import Decoder, Json, encode, message
@@ -66,7 +66,7 @@ class Messenger:
                 with driver.lock:
                     encoded = driver.fingerprints.encoded(task.number, driver.start.ranks)
                 self.swap_fingerprints(task.peer, Fingerprints(task.number, encoded), peers.within(_ANSWER))
-        driver.dispatch(on.Answered(status))
+        driver.dispatch(on.Answered(status if isinstance(status, Status) else None))
 
     def watch_link(self) -> None:
         """Probe the link to the machine before this one, until the launcher has left."""
@@ -83,35 +83,39 @@ class Messenger:
                 self.gossip.spread(gossip.listeners(state.machines, state.ring.place))
             time.sleep(gossip.EVERY)
 
-    def send(self, task: do.Send, check: Check | None = None) -> Status:
+    def send(self, task: do.Send, check: Check | None = None) -> Status | Refused:
         """Send a notice. check: ends the wait for one machine; by default after some seconds."""
         if task.peer is None:
             return self._receive(task.start, task.notice, self._driver.state.ring.place)
         return self._call(task.peer, task.start, task.notice, None, check or peers.within(_ANSWER))
 
-    def _call(self, peer: Machine, start: str, notice: Notice, root: int | None, check: Check) -> Status:
-        status: Status = notices.decode(self.wire.call(peer, encode(notice) | {"start": start, "root": root}, check))
-        return status
+    def _call(self, peer: Machine, start: str, notice: Notice, root: int | None, check: Check) -> Status | Refused:
+        call = encode(notice) | {"start": start, "root": root}
+        answer: Status | Refused = notices.decode(self.wire.call(peer, call, check))
+        return answer
 
-    def _receive(self, start: str, notice: Notice, root: int | None) -> Status:
+    def _receive(self, start: str, notice: Notice, root: int | None) -> Status | Refused:
         """Apply a notice. root: the place of its sender, if it is for all machines."""
         driver, check = self._driver, peers.within(_ANSWER)
 
-        def answer() -> Status:
+        def answer() -> Status | Refused:
             # After the dispatch, which has set a fence: no rank can pass the ticks that are read now.
-            if isinstance(status := control.answer(driver.sample(), start, notice), str):
-                raise ConnectionError(status)
-            return status
+            return control.answer(driver.sample(), start, notice)
+
+        def is_settled(tick: int) -> bool:
+            return isinstance(now := answer(), Refused) or (now.whole is not None and now.whole[0] == tick)
 
         with driver.lock:
             driver.dispatch(on.Received(start, notice))
             if isinstance(notice, Expect):
-                driver.lock.wait_for(lambda: (whole := answer().whole) and whole[0] == notice.tick, POLL)
+                driver.lock.wait_for(lambda: is_settled(notice.tick), POLL)
             own, state = answer(), driver.state
-        if root is None:
+        if root is None or isinstance(own, Refused):
             return own
         children = peers.children(state.machines, state.ring.place, root)
         for status in peers.call_all(children, lambda peer: self._call(peer, start, notice, root, check)):
+            if isinstance(status, Refused):
+                return status
             own = own.reduced(status)
         return own
 

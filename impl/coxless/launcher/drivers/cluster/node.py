@@ -22,6 +22,7 @@ from coxless.launcher.drivers.cluster.messenger import POLL, Fingerprints, Messe
 from coxless.launcher.drivers.driver import Driver
 from coxless.launcher.drivers.leaseholder import Leaseholder
 from coxless.launcher.failover.witness import Witness
+from coxless.launcher.lifecycle import control
 from coxless.launcher.lifecycle import effects as do
 from coxless.launcher.lifecycle import events as on
 from coxless.launcher.lifecycle.planning import Fallback
@@ -192,7 +193,7 @@ class Node:
             case do.Send():
                 if task.peer is not None:  # it is asked again and again until it has written
                     self._check()
-                return on.TaskDone(self.messenger.send(task, self._check))
+                return control.result_of(self.messenger.send(task, self._check))
             case do.Pull():
                 self.pull(task)()
                 return None

@@ -17,6 +17,7 @@ from unittest.mock import patch
 from coxless.launcher.lifecycle import checkpoints, notices, tasks
 from coxless.launcher.lifecycle import effects as do
 from coxless.launcher.lifecycle import events as on
+from coxless.launcher.lifecycle.notices import Refused
 from coxless.launcher.lifecycle.planning import Fallback
 from coxless.launcher.lifecycle.state import GroupPhase, Phase, Stage
 from coxless.savepoints.checkpoints import Saved, files
@@ -195,7 +196,9 @@ class JobLockstep:
         compare("the notice", type((task := launcher.task(do.Send)).notice), kind)
         for each in job.ring:
             if job.machines[each].at == model.TRAINING and each not in deaf:
-                launcher.node.messenger.send(replace(task, peer=self._launchers[each].member.view.me))
+                answer = launcher.node.messenger.send(replace(task, peer=self._launchers[each].member.view.me))
+                if isinstance(answer, Refused):
+                    raise ConnectionError(answer.reason)
         launcher.dispatch(on.TaskFailed("a machine does not answer") if deaf else on.TaskDone())
 
     def _vote_yes(self, who: int, _: Any, job: model.Job) -> None:
