@@ -41,6 +41,10 @@ _NOT_APPLIED = (
     "Where a value is not applied, the saved one stays, %s. To change it, launch once with --reset and its name, "
     "assign it within the training loop, or begin with an empty checkpoint folder."
 )
+_NOTHING_RESET = (
+    "--reset %s changes nothing: no tracked value of that name differs from the script's. Write a named value as "
+    "state.NAME."
+)
 _OTHER_PARTITION = (
     "the ZeroRedundancyOptimizer %r has other parameters than in the checkpoint, so its moments lie on other ranks. "
     "Give it the same ones, or begin with an empty checkpoint folder"
@@ -316,6 +320,10 @@ class Edits(Part):
         if rows and not self._client.rank:
             advice = [_NOT_APPLIED % self._why(resume)] * any(not each.applies for each in rows)
             self._warn("%s", "\n".join([_HEADING, *(f"  {printable(each)}" for each in table(rows)), *advice]))
+        if self._is_edit and self._client.is_explicit and not self._client.rank:
+            changed = {each.strip("`") for each in (*resume.context.amendments, *resume.context.unplaced)}
+            for name in sorted(set(config.Settings().reset()) - changed):
+                self._warn(_NOTHING_RESET, printable(name))
 
     def _why(self, resume: Resume) -> str:
         if resume.resized:

@@ -223,6 +223,13 @@ def test_the_checkpoint_of_the_other_mode_is_refused_and_kept(then, now, monkeyp
     assert launch(then, lambda step: step < 2 and fail_once()) == script(untracked, calm)
 
 
+def test_a_reset_that_finds_no_value_is_named(monkeypatch, tmp_path, warned):
+    disturbed(single_pass_after_a_look, fault=calm, checkpoint=tmp_path)
+    monkeypatch.setenv("COXLESS_RESET", "step;state.step")
+    disturbed(single_pass_after_a_look, fault=calm, checkpoint=tmp_path)
+    assert [each.split()[1] for each in warned() if "changes nothing" in each] == ["step"]
+
+
 def test_the_decorator_is_refused():
     with pytest.raises(RuntimeError, match="Remove the decorator, or --state explicit"):
         coxless.elastic(calm)()
