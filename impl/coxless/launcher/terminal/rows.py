@@ -6,7 +6,7 @@ A terminal emulator would not do: its grid cuts long lines, and never says that 
 import math
 import re
 from dataclasses import dataclass, field
-from itertools import groupby
+from itertools import groupby, repeat
 from typing import NamedTuple
 
 from rich.cells import get_character_cell_size
@@ -189,7 +189,17 @@ class Rows:
                 row.cells.clear()
         self._note(self._style + text + RESET if self._on_terminal and self._style else text)
         row.cells += [BLANK] * (self._x - len(row.cells))
-        for each in " " * (8 - self._x % 8) if text == "\t" else text:
+        self._put(row, " " * (8 - self._x % 8) if text == "\t" else text)
+        self._has_moved = self._begins_frame = False
+        if self._x >= LONGEST_LINE:
+            self._new_line()
+
+    def _put(self, row: _Row, text: str) -> None:
+        if text.isascii():
+            row.cells[self._x : self._x + len(text)] = zip(repeat(self._style), text)
+            self._x += len(text)
+            return
+        for each in text:
             size = 1 if each < "\x7f" else get_character_cell_size(each)
             if size == 0 and self._x:
                 style, base = row.cells[self._x - 1]
@@ -198,9 +208,6 @@ class Rows:
                 cells = [(self._style, each), (self._style, "")][: max(size, 1)]
                 row.cells[self._x : self._x + len(cells)] = cells
                 self._x += len(cells)
-        self._has_moved = self._begins_frame = False
-        if self._x >= LONGEST_LINE:
-            self._new_line()
 
     def _move_to(self, x: int) -> None:
         self._x, self._has_moved = min(max(x, 0), LONGEST_LINE), True
