@@ -24,6 +24,7 @@ OF_OTHER_LIBRARIES = {
     "lightning": "_FabricDataLoader _dataloader _trainer _fabric _current_fx_name _metric_attributes "
     "_param_requires_grad_state _device",
     "pytest": "_pytest",
+    "rich": "_task_index",
     "torchdata": "_initial_iter_for_state_dict _steps_since_snapshot _worker_snapshots _snapshot",
     "torchmetrics": "_defaults _update_count _computed _reductions",
     "wandb": "_sanitize",

@@ -10,6 +10,7 @@ from typing_extensions import override
 from coxless._internal.observers import observing
 from coxless._internal.pytorch.switches import switches
 from coxless.inference.handlers import InferredHandlerWrites
+from coxless.inference.parts.bars import Bars, task_numbers
 from coxless.inference.parts.conflicts import Conflicts
 from coxless.inference.parts.dropped import Dropped
 from coxless.inference.parts.heads import Heads
@@ -43,7 +44,8 @@ class Search(Layer):
         self, frame: FrameType, place: tuple[int, str], left_alone: list[object], warn: Callable[..., None]
     ) -> LoopStart:
         others, undone = self._saved_otherwise(left_alone), self.training.signals.undone
-        carried = Carried(frame, left_alone=others, warn=warn, roots=self._roots(), alone=False, around=undone)
+        roots = self._roots() | (task_numbers() if self.restores_variables else {})
+        carried = Carried(frame, left_alone=others, warn=warn, roots=roots, alone=False, around=undone)
         read = partial(_constants, frame, carried.objects, others, self.training.client.began)
         return LoopStart(*place, carried, frame, read)
 
@@ -103,6 +105,7 @@ class Inference(Search):
             *tracked,
             RestoredPart(self.restored, warn),
             self._in_place,
+            Bars(),
             Timers(client, self._scope, warn),
         ]
 

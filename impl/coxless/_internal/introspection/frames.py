@@ -100,6 +100,11 @@ def site_of(frame: FrameType) -> str:
     return f"{frame.f_code.co_qualname}+{frame.f_lineno - frame.f_code.co_firstlineno}"
 
 
+def local_of(frame: FrameType, name: str) -> Any:
+    """The value of a local variable, or None. Before Python 3.13 the frame then keeps all its present values."""
+    return frame.f_locals.get(name)
+
+
 def frames_between() -> list[FrameType]:
     """The script's generators and iterators through which a loop is asking for its next item, from the innermost."""
     loop = loop_frame()

@@ -9,5 +9,6 @@ inputs.py           compares the data that the set-up has computed
 restored.py         compares the attributes that a `load_state_dict` should restore
 own_checkpoints.py  notices a rollback through the script's own files
 paths.py            warns of folders and files that the set-up treats differently
+bars.py             the counts of progress bars that the script advances by hand
 deletions.py        lets a repeated step delete a file again
 """

@@ -9,6 +9,7 @@ arguments.py    keeps a changed argument against a saved `state_dict`
 owners.py       which objects have state
 saved.py        reads the savepoint before the set-up
 progress.py     the loops' counters
+bars.py         the progress bar of a resumed epoch
 logged.py       what `self.log` has accumulated
 outputs.py      log folders and checkpoint files
 csv_rows.py     the file of a CSVLogger

@@ -20,11 +20,11 @@ from coxless.errors import StateMismatchError
 from coxless.integrations import rollback
 from coxless.integrations.lightning import owners
 from coxless.integrations.lightning.arguments import Arguments
+from coxless.integrations.lightning.bars import resume_bar
 from coxless.integrations.lightning.data import Loaders
 from coxless.integrations.lightning.explicit import ExplicitState, is_stock
 from coxless.integrations.lightning.logged import Logged
 from coxless.integrations.lightning.outputs import Outputs
-from coxless.integrations.lightning.packages import stock
 from coxless.integrations.lightning.progress import CLOCKS, Progress
 from coxless.integrations.lightning.saved import KEY, Saved, Tree, decoder
 from coxless.integrations.samplers import refuse
@@ -76,6 +76,8 @@ class Fit:
         self.has_begun = False
         """Whether the set-up is over. A Tuner's `fit` ends before that."""
         self._is_wanted = False
+        self._epoch_began: int | None = None
+        """The `global_step` at the start of this epoch. Savepoints of 0.5.0 lack it."""
         self._stage = ExitStack()
         self._prelude: Variables | None = None
 
@@ -177,6 +179,7 @@ class Fit:
         if not self.has_begun:
             self._begin()
         self._reached(in_epoch=False)
+        self._epoch_began = self._trainer.global_step
         begin_epoch()
 
     def _before_batch(self, advance: Callable[[Any], None], fetcher: Any) -> None:
@@ -222,7 +225,9 @@ class Fit:
         parts: Tree = {"training": self._training, "validation": self._validation, "outputs": self._outputs}
         parts |= {"progress": self._progress, "logged": self._logged}
         tree = {name: part.state_dict() for name, part in parts.items()}
-        return {KEY: tree | {"in epoch": in_epoch, "setup": self._setup, "states": states}}
+        return {
+            KEY: tree | {"in epoch": in_epoch, "epoch began": self._epoch_began, "setup": self._setup, "states": states}
+        }
 
     # --- Resuming
 
@@ -257,6 +262,7 @@ class Fit:
             own, context = self._marked.resumed[KEY], self._marked.engine.context
             is_edit = client.is_new_launch and not client.replays
             in_epoch, self._is_wanted = own["in epoch"], False
+            self._epoch_began = own.get("epoch began")
             inherited = [saved.part(rank, "logged") for rank in range(client.rank, saved.size, client.size)]
             self._carrier.load_state_dict(own["states"])
             for name, owner in owners.stateful(self._trainer).items():
@@ -306,9 +312,7 @@ class Fit:
                 start(fetcher)
             self._rest_of_batch()
 
-        for bar in trainer.callbacks:
-            if isinstance(bar, stock(trainer, "callbacks").ProgressBar):
-                bar.on_train_epoch_start(trainer, trainer.lightning_module)
+        resume_bar(trainer, None if self._epoch_began is None else trainer.global_step - self._epoch_began)
         with skipped(loop.epoch_loop, "reset"), wrapped(loop.epoch_loop, "on_run_start", go_on):
             loop.advance()
         loop.on_advance_end()

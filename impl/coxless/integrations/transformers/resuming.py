@@ -16,6 +16,7 @@ from accelerate.data_loader import BatchSamplerShard, DataLoaderDispatcher, Iter
 from torch import Tensor
 from transformers import EarlyStoppingCallback, TrainerState
 from transformers import trainer as stock_module
+from transformers.trainer_callback import ProgressCallback
 from transformers.trainer_utils import TrainOutput, has_length
 
 from coxless._internal.patching import replaced
@@ -30,6 +31,7 @@ from coxless.integrations.transformers.resizing import Weights, WithLength, is_d
 from coxless.integrations.transformers.streams import Redealt
 from coxless.integrations.transformers.training import Call, Training
 from coxless.tracking.loading.edited import ANY, may_change
+from coxless.tracking.loops.bars import following_bars, move_tqdm
 from coxless.tracking.loops.feeds import Feed
 from coxless.tracking.session import Session
 
@@ -338,6 +340,11 @@ class ResumedTraining(Training):
             type(trainer)._load_from_checkpoint(trainer, self._last_weights, model)
         self._progress.load_into(trainer, self._of_the_state)
         self._is_restored = True
+        for callback in trainer.callback_handler.callbacks:
+            if isinstance(callback, ProgressCallback):
+                with following_bars():
+                    move_tqdm(callback.training_bar, trainer.state.global_step)
+                    callback.current_step = trainer.state.global_step
 
     def _arrive(self) -> None:
         """Restore the savepoint, and do what the loop has done between it and the next batch."""

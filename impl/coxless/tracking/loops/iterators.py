@@ -21,6 +21,7 @@ from coxless._internal.introspection.wrappers import counting_wrapper, may_count
 from coxless._internal.patching import replaced
 from coxless.tracking.extensions import extended
 from coxless.tracking.extensions.callers import Callers
+from coxless.tracking.loops.bars import show_skipped
 from coxless.tracking.loops.feeds import Feed
 from coxless.tracking.loops.loops import RANGE, Loop, Loops
 from coxless.tracking.loops.position import Replay
@@ -173,6 +174,7 @@ class _Counting:
         else:
             next(itertools.islice(self._iterator, skipped, skipped), None)
         self._link.skipped_items = skipped
+        show_skipped(skipped, self._items)
         self._link.callers.resumed(self, skipped, loops.warn)
 
     def __del__(self) -> None:
@@ -284,6 +286,7 @@ class Pass:
         if loop.replay is Replay.RESUME:
             loops.resume(loop, (feed, opened))
             self._link.skipped_items = opened.before + opened.consumed
+            show_skipped(opened.consumed, feed.loader)
             if opened.counts:
                 callers.count_on(opened.counts, self)
             elif opened.before:  # an `enumerate` around a generator has counted its earlier passes, too

@@ -12,12 +12,12 @@ def at_fault():
     if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
         time.sleep(1)
         os.kill(os.getpid(), 9)
-    print("\\nresumed")
     while not os.path.exists("go"):
         time.sleep(0.02)
-""".replace('    print("\\nresumed")\n', '    open("resumed", "w").close()\n')
+"""
 LIGHTNING = """
-import lightning as L
+import lightning as L, logging
+logging.getLogger("lightning.pytorch.utilities.rank_zero").setLevel("ERROR")
 class Model(L.LightningModule):
     def __init__(self):
         super().__init__()
@@ -31,7 +31,7 @@ class Model(L.LightningModule):
     def configure_optimizers(self):
         return torch.optim.SGD(self.parameters(), lr=0.1)
 loader = lambda size: torch.utils.data.DataLoader(torch.ones(size, 2))
-trainer = L.Trainer(max_epochs=2, callbacks=L.pytorch.callbacks.%s(), logger=False, enable_model_summary=False)
+trainer = L.Trainer(max_steps=16, callbacks=L.pytorch.callbacks.%s(), logger=False, enable_model_summary=False)
 trainer.fit(Model(), loader(8), loader(3))
 """
 TRANSFORMERS = """
@@ -77,7 +77,7 @@ CASES = {
     "Lightning, rich": (LIGHTNING % "RichProgressBar", "--savepoints", ["5/8"], ["8/8"]),
     "transformers": (TRANSFORMERS, "--savepoints", ["5/8"], ["8/8"]),
     "tqdm": (PLAIN + NESTED, "", ["13/24", "1/3", "5/8"], ["3/3", "24/24"]),
-    "tqdm, explicit": (PLAIN + NESTED, "--state explicit", ["13/24", "1/3", "5/8"], ["3/3", "24/24"]),
+    "tqdm, explicit": (PLAIN + re.sub(".*by_hand.*", "", NESTED), "--state explicit", ["1/3", "5/8"], ["3/3"]),
     "rich": (PLAIN + RICH, "", ["5/8"], ["8/8"]),
 }
 
@@ -90,6 +90,6 @@ def test_a_resumed_bar_shows_the_true_position(terminal, case):
         return re.findall(r"(?<!Epoch) (\d+/\d+)\b", terminal.screen.text.partition("rank 0 restarted")[2])
 
     terminal.run(COMMON + script, f"PYTHONWARNINGS=ignore coxless run --savepoint-every 1 {flags} train.py")
-    terminal.idle(0); terminal.until((terminal.folder/"resumed").exists); terminal.idle(1); print("AT", positions()) #TMP
+    terminal.until(lambda: positions() == resumed)
     (terminal.folder / "go").touch()
     assert terminal.exit_code() == 0 and positions() == last
