@@ -5,6 +5,7 @@ from tests.faults.fault import Fault
 CLI = "impl/launcher/test_cli.py::"
 ENDS = "impl/runtime/test_crew_begins_and_ends.py::"
 LAUNCHING = "impl/launcher/test_launching.py::"
+RENDERING = "impl/launcher/terminal/test_rendering.py::"
 OUTPUT = "impl/launcher/test_output.py::"
 SMALL_PARTS = "impl/runtime/test_small_parts.py::"
 WATCH = "impl/launcher/watch/"
@@ -83,6 +84,15 @@ FAULTS: tuple[Fault, ...] = (
         "(BrokenPipeError, ValueError)", "ValueError",
         "`coxless run | head` prints a traceback",
         (f"{OUTPUT}test_a_reader_that_has_gone_is_no_error_and_one_that_fails_ends_nothing",)),
+    # --- launcher.terminal
+    Fault("launcher.terminal.rows:Rows.settle",
+        "not self._draws_frames", "True",
+        "the bars of rich leave stale lines after a slow step",
+        (f"{RENDERING}test_after_each_slow_step_the_screen_is_that_of_the_program_alone",)),
+    Fault("launcher.terminal.seat:Output._bars_to_log",
+        "now < self._log_at", "False",
+        "a progress bar floods a log",
+        (f"{RENDERING}test_a_log_gets_a_long_bar_soon_and_then_every_five_minutes",)),
     # --- launcher.rank_process
     Fault("launcher.rank_process:RankProcess.poll",
         "os.killpg(self.pid, signal.SIGKILL)", "pass",

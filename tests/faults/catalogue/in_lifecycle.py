@@ -4,6 +4,7 @@ from tests.faults.fault import Fault
 
 SAVEPOINTS = "impl/launcher/lifecycle/test_savepoints.py::"
 STOPS = "impl/launcher/lifecycle/test_stops.py::"
+PROMPTS = "impl/launcher/lifecycle/test_prompts.py::"
 RANKS = "impl/launcher/lifecycle/test_faults.py::"
 
 # The formatter would need twice as many lines.
@@ -312,6 +313,14 @@ FAULTS: tuple[Fault, ...] = (
         "plan.set_up", "0.0",
         "a hang in the set-up is never noticed",
         (f"{RANKS}test_a_restart_whose_set_up_hangs_fails_after_five_times_the_first_and_then_after_ten",)),
+    Fault("launcher.lifecycle.hangs:observed",
+        "is_paused(state)", "False",
+        "a rank in the debugger is killed as hung",
+        (f"{PROMPTS}test_the_stall_timeout_of_all_machines_runs_only_after_the_prompt",)),
+    Fault("launcher.lifecycle.group:_watch",
+        "hangs.is_paused(state)", "False",
+        "the timeout of a rank that waits for the debugger ends the debugger",
+        (f"{PROMPTS}test_a_timeout_of_a_waiting_rank_restarts_the_job_after_the_prompt_and_for_free",)),
     Fault("launcher.lifecycle.hangs:overdue",
         "limit + plan.uptime", "limit",
         "a resume that skips much data is killed each time",

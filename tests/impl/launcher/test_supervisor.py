@@ -338,7 +338,7 @@ def test_what_a_dead_rank_started_dies_with_it(server: StoreServer) -> None:
         until(lambda: gone(worker))
 
 
-@pytest.mark.long_after_first
+@pytest.mark.long
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 143)])
 def test_the_command_ends_everything_on_a_signal(number: signal.Signals, code: int, tmp_path: Path) -> None:
     program = tmp_path / "train.py"

@@ -10,6 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tqdm import tqdm
 
+from coxless.launcher.output import OutputForwarder
 from coxless.launcher.terminal.display import Display, layout
 from coxless.launcher.terminal.rows import Rows
 from coxless.launcher.terminal.seat import Output
@@ -137,6 +138,20 @@ def logged(chunks, seconds=0):
 def test_a_log_gets_the_messages_and_the_last_state_of_a_short_bar():
     lines = logged(map(str.encode, bursts(nested_tqdm)))
     assert [each[:11] for each in lines] == ["epoch 0", "epoch 1", "outer: 100%"]
+
+
+def test_a_finished_bar_comes_before_the_next_line_of_the_other_stream():
+    lines, (reading, writing), (quiet, kept_open) = [], os.pipe(), os.pipe()
+    forwarder = OutputForwarder(lambda rank, stream, line: lines.append(line))
+    bar = Output(0, "stderr", os.fdopen(quiet, "rb"), on_terminal=False, clock=lambda: 0)
+    assert bar.lines(b"\r100%\n") == []
+    forwarder._add(bar)
+    forwarder.follow(0, "stdout", os.fdopen(reading, "rb"))
+    os.write(writing, b"done\n")
+    os.close(writing)
+    forwarder.close(patience=60)
+    os.close(kept_open)
+    assert lines == ["100%", "done"]
 
 
 def test_a_log_gets_a_long_bar_soon_and_then_every_five_minutes():

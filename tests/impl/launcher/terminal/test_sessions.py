@@ -256,3 +256,25 @@ def test_a_rank_that_listens_for_keys_while_it_trains_can_still_hang(terminal, l
     script = training("wait_for('never')", f"import threading, tty\n{listens}\ntime.sleep(2)")
     terminal.run(script, "coxless run --stall-timeout 2 --restarts 0 train.py")
     assert terminal.exit_code() == 1 and terminal.find("has made no step")
+
+
+@long
+def test_a_crew_goes_on_without_a_rank_at_a_prompt_and_takes_it_back(terminal):
+    script = """
+import coxless
+with coxless.join_from_env() as crew:
+    for iteration in crew.iterations():
+        if rank and is_first:
+            is_first = input("go? ") != "yes"
+        elif rank:
+            open("back", "w").close()
+        if os.path.exists("back"):
+            break
+        time.sleep(0.1)
+"""
+    flags = "--stall-timeout 1 --collective-timeout 3 --heartbeat-timeout 2 --heartbeat-interval 0.3 --min-ranks 1"
+    terminal.run(PLAIN + script, f"coxless run --ranks 2 {flags} train.py")
+    terminal.see(r"go\?")
+    terminal.idle(30)
+    terminal.type("yes\r")
+    assert terminal.exit_code() == 0 and not terminal.find("killed")
