@@ -6,6 +6,7 @@ lifecycle/     the state machine of a job with savepoints
 drivers/       performs its effects
 failover/      moves the store to another launcher
 wire.py        calls between launchers, and peers.py their addresses
+auth_token.py  the token that they share, and contacts.py how a newcomer checks its own
 watch/         what the supervisor finds out about its ranks
 standby/       the fork server for warm restarts
 pinning/       keeps a launch to the sources that it began with

@@ -7,7 +7,8 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import TypeVar
 
-from coxless.launcher.wire import Check
+from coxless.launcher.auth_token import AuthToken, TokenMismatchError
+from coxless.launcher.wire import Check, greet
 from coxless.runtime.peers.links import Address, address_of_interface, own_host, unreachable
 from coxless.savepoints.records import Machine
 from coxless.stores.address import TcpAddress, host_and_port, is_loopback, parse
@@ -55,11 +56,25 @@ def probe(machines: Sequence[Machine]) -> dict[Machine, str]:
     return {machines[place]: how for place, how in unreachable(addresses, _PROBE_TIMEOUT).items()}
 
 
-def within(seconds: float) -> Check:
-    """A check that raises TimeoutError after this time."""
+def challenge(machines: Sequence[Machine], token: AuthToken, seconds: float, check: Check) -> dict[Machine, str]:
+    """Those that do not prove that they have the token within this time, each with the reason."""
+    failed = {}
+    for machine in machines:
+        try:
+            greet(machine, token, within(seconds, check))
+        except TokenMismatchError:
+            failed[machine] = "their tokens differ"
+        except OSError as error:
+            failed[machine] = f"the challenge for the token has failed: {error}"
+    return failed
+
+
+def within(seconds: float, also: Check = lambda: None) -> Check:
+    """A check that raises TimeoutError after this time, and whatever `also` raises."""
     deadline = time.monotonic() + seconds
 
     def check() -> None:
+        also()
         if time.monotonic() > deadline:
             raise TimeoutError("a machine does not answer")
 

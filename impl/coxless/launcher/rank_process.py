@@ -21,7 +21,7 @@ from coxless.launcher.standby.hook import with_seeding
 from coxless.launcher.torch_environment import MALLOC, QUIET, quiet_torch
 from coxless.launcher.watch.exits import is_exiting
 from coxless.protocol.values import parse_member
-from coxless.protocol.variables import set_default, variable
+from coxless.protocol.variables import set_default, variable, without_token
 from coxless.runtime.config import REJOIN_TIMEOUT
 from coxless.runtime.crew.launchers import JOB_STORE, MEMBER_FILE
 from coxless.runtime.run_identity import without_run
@@ -107,7 +107,7 @@ def with_parent_death_signal(command: Sequence[str]) -> list[str]:
 
 def whole_environment(environment: Mapping[str, str]) -> dict[str, str]:
     """The variables of a rank that gets these in addition to those of this process."""
-    full = {**os.environ, "PYTHONUNBUFFERED": "1", **environment}
+    full = without_token({**os.environ, "PYTHONUNBUFFERED": "1", **environment})
     quiet_torch(full, QUIET | MALLOC)
     store = variable(JOB_STORE, full) or variable("COXLESS_STORE", full)
     if sys.platform.startswith("linux") and is_local(store or ""):

@@ -20,7 +20,9 @@ from typing import Any
 from coxless.errors import AddressError, CorruptStoreError, CoxlessError, StoreUnreachableError
 from coxless.events import happened
 from coxless.launcher import supervisor
+from coxless.launcher.auth_token import AuthToken, NotAdmittedError, read_token
 from coxless.launcher.command_line import line_of
+from coxless.launcher.contacts import check_token
 from coxless.launcher.dead_marks import present_run
 from coxless.launcher.drivers.cluster import bulletin
 from coxless.launcher.drivers.cluster.mandate import StoreMovedError
@@ -79,6 +81,7 @@ class Place:
     supervisors: list[supervisor.Supervisor] = field(default_factory=list)
     """Those that `supervisor` has made."""
     failover: Failover | None = None
+    auth_token: AuthToken | None = None
 
     @property
     def world_size(self) -> int:
@@ -98,7 +101,7 @@ class Place:
             run_id=self.run_id,
             **options,
         )
-        made._failover = self.failover
+        made._failover, made._auth_token = self.failover, self.auth_token
         self.supervisors.append(made)
         return made
 
@@ -129,19 +132,20 @@ def met(
         command: that of the ranks. A spare compares it with that of a job with savepoints.
 
     Raises:
-        CoxlessError: the store cannot be started, or did not come in time.
+        CoxlessError: the store cannot be started or did not come in time, or the job has another token.
         ValueError: the other launchers disagree with this one, or need no further one.
         SystemExit: a signal came before the ranks were started, or the job has ended without this spare.
     """
     asked = placement
     place = Place(asked.ranks, asked.first_rank, asked.world_size, asked.store, asked.host, asked.port, asked.run_id)
+    place = replace(place, auth_token=read_token(environ))
     meeting = placement.rendezvous
     if meeting is not None and meeting.fixed and not with_spares and (meeting.node or 0) >= meeting.nodes:
         raise ValueError(f"machine {meeting.node} is a spare with --nnodes {meeting.nodes}: count it in --nnodes here")
     if meeting is None or (meeting.fixed and meeting.endpoint is None and not with_spares):
         yield place
         return
-    with contextlib.closing(_Node(placement, meeting, environ, say, place.supervisors, with_spares, command)) as node:
+    with contextlib.closing(_Node(placement, meeting, environ, say, place, with_spares, command)) as node:
         try:
             # Not the default action: the first process of a container has none.
             with handling(sys.exit, lambda number: None):
@@ -167,11 +171,12 @@ class _Node:
         rendezvous: Rendezvous,
         environ: Mapping[str, str],
         say: Say,
-        supervisors: Sequence[supervisor.Supervisor],
+        place: Place,
         with_spares: bool,
         command: Sequence[str],
     ) -> None:
-        self._supervisors, self._with_spares = supervisors, with_spares
+        self._supervisors, self._with_spares = place.supervisors, with_spares
+        self._auth_token = place.auth_token
         self._first_store = str(rendezvous.endpoint) if placement.store is None else placement.store
         self._rendezvous = rendezvous
         self._say = say
@@ -198,7 +203,7 @@ class _Node:
         if rendezvous.endpoint is not None and self._line and sys.platform.startswith("linux"):
             timeout = max(silence.total_seconds() if silence else _SILENCE_WITH_SAVEPOINTS, _SHORTEST_FAILOVER)
             address = address_for_peers(rendezvous.endpoint, rendezvous.listen)
-            job = settings.checkpoint(), self._prefix, self._line
+            job = settings.checkpoint(), self._prefix, self._line, self._auth_token
             self.failover = Failover(Options(self._me.token, rendezvous.endpoint, address, timeout, *job), say)
 
     @property
@@ -222,6 +227,7 @@ class _Node:
                     raise StoreUnreachableError(reason)
                 self._connected_to = self.store
                 connection = self._connect(timedelta(seconds=2) if self._rendezvous.endpoint else CONNECT_TIMEOUT)
+                check_token(connection, self._auth_token)
                 if self.failover is not None:
                     self.failover.has_arrived = True
                 node = self._take(connection)
@@ -381,6 +387,7 @@ class _Node:
 
     def _wait_as_a_spare(self, connection: Connection, watch: nodes.Watch, sight: spares.Sight) -> int:
         began = read_at = time.monotonic()
+        shares_token = False
         beat, quiet, patience = -1, 0.0, max(self._patience, self._join_timeout)
         while (code := spares.outcome(sight)) is None:
             time.sleep(watch.pause)
@@ -393,6 +400,7 @@ class _Node:
                 read_at, quiet = time.monotonic(), quiet + watch.pause
                 spares.check_size(self._me, sight)
                 self._check_identity(connection)
+                shares_token = shares_token or check_token(connection, self._auth_token)
                 vacant = []
                 # Only a beat after the loss shows that the job goes on.
                 if spares.Sight(before.now, sight.now).live and spares.outcome(sight) is None:
@@ -405,6 +413,8 @@ class _Node:
                     quiet, patience = 0.0, self._silence + _SILENCE
                 if beat != (beat := int((read_at - began) / nodes.BEAT)):
                     nodes.write_spare(connection, self._me.nodes, self._me._replace(beat=beat))
+            except NotAdmittedError:
+                raise
             except _STORE_ERRORS as error:
                 if time.monotonic() - read_at > self._longest_outage:
                     logger.error("this spare ends after %g s without the store: %s", self._longest_outage, error)

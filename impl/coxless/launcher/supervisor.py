@@ -23,7 +23,9 @@ from typing import Self
 
 from coxless.errors import CoxlessError
 from coxless.events import happened
+from coxless.launcher.auth_token import AuthToken, read_token
 from coxless.launcher.command_line import arguments_of, line_of, project_of, script_of, wrappers_of
+from coxless.launcher.contacts import Listing
 from coxless.launcher.dead_marks import DeadMarker, expect_ranks, mark_dead
 from coxless.launcher.drivers.job import Job
 from coxless.launcher.drivers.keeper import Keeper as SavepointKeeper
@@ -49,7 +51,7 @@ from coxless.protocol.variables import variable
 from coxless.runtime.config import JOIN_TIMEOUT, RESCUE, Settings
 from coxless.runtime.crew.launchers import END_FILE, MEMBER_FILE
 from coxless.runtime.recording import Recorder, recorder_from_env
-from coxless.runtime.run_identity import wanted_run, without_run
+from coxless.runtime.run_identity import prefix_of, wanted_run, without_run
 from coxless.savepoints import messages
 from coxless.savepoints.entropy import rank_seed
 from coxless.savepoints.seeding import SEED
@@ -176,6 +178,7 @@ class Supervisor:
         self._group: RankGroup | None = None
         """From when the script is known to keep savepoints."""
         self._failover: Failover | None = None
+        self._auth_token: AuthToken | None = None
         self._console: Console | None = None
         """`coxless run` sets it. Without one the ranks have pipes, and no input."""
         self._stops = 0
@@ -195,11 +198,13 @@ class Supervisor:
         """Start the store server, unless a store was given, and every rank. After an error, nothing is left running.
 
         Raises:
-            CoxlessError: the store cannot be started or reached, another launcher runs one of these ranks, or the
-                folder in COXLESS_TRACE cannot be written to.
+            CoxlessError: the store cannot be started or reached, another launcher runs one of these ranks, the job
+                has another token, or the folder in COXLESS_TRACE cannot be written to.
             OSError: the command cannot be executed.
+            ValueError: COXLESS_AUTH_TOKEN or COXLESS_AUTH_TOKEN_PATH gives no token.
         """
         try:
+            token = self._auth_token or read_token({**os.environ, **self._environment})
             # Recorded like the operations of the ranks: only the supervisor sees when a process has ended.
             self._recorder = recorder_from_env("supervisor", {**os.environ, **self._environment})
             if self._given_store is None:
@@ -213,6 +218,8 @@ class Supervisor:
             )
             is_told = _USES_SAVEPOINTS in self._environment or bool(self._settings.resume_from())
             self._watcher.keeps_savepoints = on_linux and is_told
+            if on_linux and not alone:
+                self._watcher.listing = Listing(self.store_address, prefix_of(self.run_id), self._first_rank, token)
             self._watcher.start(cancelled=lambda: self._stop_code is not None)
             if self._given_store is not None:
                 expect_ranks(self._given_store, self.run_id, self._ranks)
@@ -230,6 +237,7 @@ class Supervisor:
                     record=record,
                     line=line_of(self.command, settings),
                     failover=self._failover,
+                    auth_token=token,
                     entropy=first_entropy(None if is_told else settings.checkpoint()),
                     manifest=LedgerManifest(self._pins.ledger, project_of(self.command)),
                 )

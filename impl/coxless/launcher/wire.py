@@ -1,6 +1,9 @@
 """Calls between launchers, over TCP. A message is JSON, and raw bytes of slots may follow an answer.
 
 A connection begins with the secret that its launcher has left in the store. Nothing is parsed before that.
+With a token a challenge follows: each side sends a nonce, and then an HMAC of both nonces. The caller's comes first,
+so that calling yields nothing to test guesses with. The HMAC also covers the sender's role and the callee's address,
+so it can be neither reflected nor relayed to another launcher.
 """
 
 import hmac
@@ -16,6 +19,7 @@ from functools import partial
 from typing import Protocol
 
 from coxless.errors import CoxlessError
+from coxless.launcher.auth_token import AuthToken, Mismatch, TokenMismatchError
 from coxless.savepoints.images import Extent
 from coxless.savepoints.messages import Message
 
@@ -26,6 +30,15 @@ Sink = Callable[[memoryview], None]
 Check = Callable[[], None]
 """Called several times a second during a wait. What it raises ends the wait."""
 
+ANY_LAUNCHER = "*" * 32
+"""A wire with a token takes this in place of its secret."""
+
+_NONCE, _PROOF = "auth nonce", "auth proof"
+_REFUSED, _OPEN = "auth refused", "auth none"
+"""In the answer to a caller without the token, and in that of a callee without any. Both hold the callee's run."""
+_NO_CHALLENGE = "it is no launcher that answers, or one of an older version"
+_LONGEST_GREETING = 512
+"""Bytes of a message before the challenge is passed."""
 _LENGTHS = struct.Struct("<IQ")
 """Of the JSON, and of the raw bytes."""
 _BUFFER = 512 << 10
@@ -57,16 +70,26 @@ class Callee(Protocol):
 class Wire:
     """Listens from its construction until `close`. Any thread may call."""
 
-    def __init__(self, address: str, answer: Callable[[Message], Answer], silence: float) -> None:
+    def __init__(
+        self,
+        address: str,
+        answer: Callable[[Message], Answer],
+        silence: float,
+        token: AuthToken | None = None,
+        run: str = "",
+    ) -> None:
         """Raises OSError.
 
         Args:
             address: An IP address of this machine.
             answer: Called in the thread of a connection. The caller gets its OSError.
             silence: A connection breaks when the other host has acknowledged nothing for so many seconds.
+            token: Both ends of each connection have to prove that they have it.
+            run: Told to a caller with another token, which may be looking for another job.
         """
         self.secret = os.urandom(16).hex()
         self._answer, self._silence = answer, silence
+        self._address, self._token, self._run = address, token, run
         self._idle: dict[str, list[socket.socket]] = {}
         self._served: set[socket.socket] = set()
         self._lock, self._received = threading.Lock(), 0
@@ -87,10 +110,12 @@ class Wire:
             connection.settimeout(self._silence)
             if kept is None:
                 self._configure(connection)
-                connection.sendall(peer.secret.encode(), socket.MSG_NOSIGNAL)
+                _introduce(connection, peer, self._token, check)
+                connection.settimeout(self._silence)
             _send(connection, message, ())
             connection.settimeout(_SLICE)
             answer = _receive(connection, check, partial(self._count, sink))
+            _check_refusal(answer, peer)
         except BaseException:
             with self._lock:  # if the link has broken the others too, each would fail one more call
                 others = self._idle.pop(peer.member, [])
@@ -161,19 +186,95 @@ class Wire:
     def _serve(self, connection: socket.socket) -> None:
         with connection, suppress(OSError):
             connection.settimeout(self._silence)
-            if hmac.compare_digest(_bytes(connection, len(self.secret), None), self.secret.encode()):
+            if self._admits(connection):
                 connection.settimeout(None)
                 self._configure(connection)
                 while True:
                     _send(connection, *self._answered(_receive(connection, None, None)))
         self._served.discard(connection)
 
+    def _admits(self, connection: socket.socket) -> bool:
+        secret = _bytes(connection, len(self.secret), None)
+        is_meant = hmac.compare_digest(secret, self.secret.encode())
+        if self._token is None:
+            return is_meant
+        if not is_meant and secret != ANY_LAUNCHER.encode():
+            return False
+        if isinstance(theirs := _greeting(connection, None).get(_NONCE), str):
+            ours = _nonce()
+            _send(connection, {_NONCE: ours}, ())
+            challenge = self._address, self.port, theirs, ours
+            if self._token.accepts(_greeting(connection, None).get(_PROOF), "caller", *challenge):
+                _send(connection, {_PROOF: self._token.proof("callee", *challenge)}, ())
+                return True
+        _send(connection, {_REFUSED: self._run, "error": "that job needs its token"}, ())
+        return False
+
     def _answered(self, message: Message) -> Answer:
+        if _NONCE in message:  # this wire has no token
+            return {_OPEN: self._run}, ()
         try:
             return self._answer(message)
         except (OSError, CoxlessError, LookupError, TypeError, ValueError) as error:
             logger.debug("a call of another launcher has failed", exc_info=True)
             return {"error": str(error)}, ()
+
+
+def greet(peer: Callee, token: AuthToken | None, check: Check) -> None:
+    """Make sure that a launcher has this token, or like the caller none. Raises TokenMismatchError, or OSError."""
+    try:
+        with socket.create_connection((peer.address, peer.port), _HANDSHAKE) as connection:
+            _introduce(connection, peer, token, check)
+            if token is None:
+                _send(connection, {_NONCE: None}, ())
+                _check_refusal(answer := _greeting(connection, check), peer)
+                if _OPEN not in answer:
+                    raise ConnectionError(_NO_CHALLENGE)
+    except (UnicodeError, OverflowError):  # anyone can write a record to the store
+        raise ConnectionError("that is not the address of a launcher") from None
+
+
+def _introduce(connection: socket.socket, peer: Callee, token: AuthToken | None, check: Check) -> None:
+    """The caller's side of `Wire._admits`."""
+    connection.sendall(peer.secret.encode(), socket.MSG_NOSIGNAL)
+    connection.settimeout(_SLICE)
+    if token is None:
+        return
+    ours = _nonce()
+    _send(connection, {_NONCE: ours}, ())
+    answer = _greeting(connection, check)
+    if _OPEN in answer:
+        raise TokenMismatchError(peer.address, Mismatch.UNEXPECTED, str(answer[_OPEN]))
+    if not isinstance(theirs := answer.get(_NONCE), str):
+        raise ConnectionError(_NO_CHALLENGE)
+    challenge = peer.address, peer.port, ours, theirs
+    _send(connection, {_PROOF: token.proof("caller", *challenge)}, ())
+    answer = _greeting(connection, check)
+    if not token.accepts(answer.get(_PROOF), "callee", *challenge):
+        raise TokenMismatchError(peer.address, Mismatch.WRONG, str(answer.get(_REFUSED, "")))
+
+
+def _check_refusal(answer: Message, peer: Callee) -> None:
+    """A caller without a token learns only from its first answer that it needs one."""
+    if _REFUSED in answer:
+        raise TokenMismatchError(peer.address, Mismatch.MISSING, str(answer[_REFUSED]))
+
+
+def _nonce() -> str:
+    return os.urandom(32).hex()
+
+
+def _greeting(connection: socket.socket, check: Check | None) -> Message:
+    """A message of a peer that has proved nothing yet. A long one is not read, and counts as empty."""
+    length, raw = _LENGTHS.unpack(_bytes(connection, _LENGTHS.size, check))
+    return {} if raw or length > _LONGEST_GREETING else _parsed(_bytes(connection, length, check))
+
+
+def _parsed(text: bytearray) -> Message:
+    try:
+        return dict(json.loads(text))
+    except (ValueError, TypeError, RecursionError):
+        raise ConnectionError("it is no launcher that answers") from None
 
 
 def _send(connection: socket.socket, message: Message, extents: Sequence[Extent]) -> None:
@@ -189,10 +290,7 @@ def _send(connection: socket.socket, message: Message, extents: Sequence[Extent]
 
 def _receive(connection: socket.socket, check: Check | None, sink: Sink | None) -> Message:
     length, raw = _LENGTHS.unpack(_bytes(connection, _LENGTHS.size, check))
-    try:
-        message = dict(json.loads(_bytes(connection, length, check)))
-    except (ValueError, TypeError, RecursionError):
-        raise ConnectionError("it is no launcher that answers") from None
+    message = _parsed(_bytes(connection, length, check))
     _stream(connection, raw, check, sink or (lambda piece: None))
     return message
 

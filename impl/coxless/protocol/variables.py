@@ -13,6 +13,7 @@ _SIZE = re.compile(r"([0-9]{1,18}(?:\.[0-9]{1,9})?) *(?:([kmgt])(?:i?b|i)?|b)?",
 
 SHORT_DNS_TIMEOUT = {"RES_OPTIONS": "timeout:1 attempts:1"}
 """For the processes that coxless starts: the reverse lookups of TCPStore then take one second at most."""
+AUTH_TOKEN, AUTH_TOKEN_PATH = "COXLESS_AUTH_TOKEN", "COXLESS_AUTH_TOKEN_PATH"
 
 
 def variable(name: str, environ: Mapping[str, str]) -> str | None:
@@ -39,6 +40,11 @@ def size_variable(name: str, default: int, environ: Mapping[str, str]) -> int:
     if size < 1:
         raise bad_value(name, text, "a number of bytes", "give a size of at least 1, such as 500000, 64M or 1GiB")
     return int(size)
+
+
+def without_token(environ: Mapping[str, str]) -> dict[str, str]:
+    """The variables for a child of the launcher. It needs no token, and a script may log or save its environment."""
+    return {name: value for name, value in environ.items() if name not in (AUTH_TOKEN, AUTH_TOKEN_PATH)}
 
 
 def set_default(environ: MutableMapping[str, str], name: str, value: str) -> None:

@@ -18,7 +18,7 @@ from types import TracebackType
 from typing import Self
 
 from coxless.errors import AddressError, CoxlessError, StoreUnreachableError
-from coxless.protocol.variables import SHORT_DNS_TIMEOUT
+from coxless.protocol.variables import SHORT_DNS_TIMEOUT, without_token
 from coxless.stores.address import TcpAddress
 from coxless.stores.listening import bind, listen, reachable
 
@@ -221,7 +221,7 @@ class StoreServer:
         # would already act when the starting *thread* ends.
         process = subprocess.Popen(
             command,
-            env={**SHORT_DNS_TIMEOUT, **os.environ},
+            env=SHORT_DNS_TIMEOUT | without_token(os.environ),
             start_new_session=True,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,

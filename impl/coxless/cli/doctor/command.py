@@ -121,6 +121,7 @@ def doctor(
     Those ranks need torch 2.8, and with a GPU backend room on the GPUs.
     """
     from coxless.cli.doctor.examination import Examination, Job
+    from coxless.launcher.auth_token import read_token
     from coxless.runtime.run_identity import digest_of, wanted_run
     from coxless.stores.address import parse
 
@@ -132,6 +133,7 @@ def doctor(
         if folder := checkpoint or path_variable(CHECKPOINT, os.environ):
             locate(folder)
         run = wanted_run(placement.run_id).run or ""
+        read_token(os.environ)
     except ValueError as error:
         raise click.UsageError(printable(str(error))) from None
     if placement.first_rank + placement.ranks > placement.all_ranks:

@@ -5,6 +5,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import NamedTuple
 
+from coxless.launcher.auth_token import AuthToken
 from coxless.launcher.drivers.cluster.gossip import Manifest
 from coxless.launcher.drivers.history import Report
 from coxless.launcher.drivers.memory import is_other_disk
@@ -55,6 +56,7 @@ class Job(NamedTuple):
     """See `Report.entropy`."""
     manifest: Manifest | None = None
     """None: this launcher does not start its ranks itself."""
+    auth_token: AuthToken | None = None
 
     @property
     def present_store(self) -> str:

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from coxless.launcher.failover.board import parsed
 from coxless.launcher.failover.terms import Peer
+from coxless.launcher.wire import ANY_LAUNCHER
 from coxless.stores.address import TcpAddress
 
 _QUESTION = b"coxless: where is the store?".ljust(1200)
@@ -28,6 +29,11 @@ class Directions(NamedTuple):
     peer: Peer
     obstacle: str
     """Why the job has no quorum; "" if it has one."""
+
+
+def without_secret(peer: Peer) -> Peer:
+    """What a launcher with a token tells of itself: only where a caller can take the challenge."""
+    return Peer(peer.member, peer.host, peer.address, peer.port, ANY_LAUNCHER)
 
 
 def ask_member(where: TcpAddress) -> Directions | None:

@@ -1,8 +1,9 @@
 """How a newcomer comes to a job whose store is not at the address on its line."""
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 
+from coxless.launcher.auth_token import TokenMismatchError
 from coxless.launcher.failover.discovery import ask_member
 from coxless.launcher.failover.election import Role
 from coxless.launcher.failover.terms import Peer, Term
@@ -18,7 +19,16 @@ _ASKED = 8
 class Finder:
     """Each method blocks, and returns the term of a running job that would admit this launcher, or None."""
 
-    def __init__(self, voter: Voter, endpoint: TcpAddress, run: str, line: identity.Line) -> None:
+    def __init__(
+        self,
+        voter: Voter,
+        endpoint: TcpAddress,
+        run: str,
+        line: identity.Line,
+        refused: Callable[[TokenMismatchError], None],
+    ) -> None:
+        """refused: called when a job of this run has another token."""
+        self._refused = refused
         self.refusal = ""
         """Why the last job that has answered is not this launcher's."""
         self._voter, self._endpoint, self._run, self._line = voter, endpoint, run, line
@@ -28,7 +38,13 @@ class Finder:
         found: list[Term] = []
 
         def ask(peer: Peer) -> None:
-            acceptor, standing = self._voter.ask(peer)
+            try:
+                acceptor, standing = self._voter.ask(peer)
+            except TokenMismatchError as error:
+                self.refusal = str(error)
+                if error.run == self._run:
+                    self._refused(error)
+                return
             if standing.role is not Role.BYSTANDER:
                 why = "it has another --run-id" * (standing.run != self._run)
                 if why := why or identity.refusal(standing.identity, self._line):

@@ -9,6 +9,7 @@ from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
+from coxless.launcher.auth_token import AuthToken, NotAdmittedError, TokenMismatchError
 from coxless.launcher.failover import board, discovery
 from coxless.launcher.failover.admissions import Admissions
 from coxless.launcher.failover.board import STORE_ERRORS, Application, Beat, Board, Offer
@@ -17,6 +18,8 @@ from coxless.launcher.failover.election import Role, Survey
 from coxless.launcher.failover.finder import Finder
 from coxless.launcher.failover.terms import Peer, Replacement, Roster, Term
 from coxless.launcher.failover.voter import CALL_TIMEOUT, Standing, Voter
+from coxless.launcher.peers import within
+from coxless.launcher.wire import Wire, greet
 from coxless.protocol.text import printable
 from coxless.savepoints.checkpoints.files import Place
 from coxless.savepoints.identity import Identity, Line
@@ -49,6 +52,7 @@ class Options(NamedTuple):
     folder: Place | None = None
     run: str = ""
     line: Line = ()
+    auth_token: AuthToken | None = None
 
 
 class Seat(NamedTuple):
@@ -75,11 +79,12 @@ class Failover:
         self.is_spare = False
         self.has_trained = False
         """From then on it stays with its job, whoever comes to the endpoint."""
-        self.voter = Voter(options.token, options.address, options.folder, self._standing)
+        listen = partial(Wire, token=options.auth_token, run=options.run)
+        self.voter = Voter(options.token, options.address, options.folder, self._standing, listen)
         self._options, self._say = options, say
         self._candidate = Candidate(self.voter)
         self._admissions = Admissions(options.timeout)
-        self._finder = Finder(self.voter, options.endpoint, options.run, options.line)
+        self._finder = Finder(self.voter, options.endpoint, options.run, options.line, self._refused)
         self._first_store, self._own_store = str(options.endpoint), ""
         self._founding: Term | None = None
         """The first term of a new job, if this launcher runs the store at the endpoint."""
@@ -146,6 +151,7 @@ class Failover:
     def finds_job(self) -> bool:
         """Whether the endpoint or the checkpoint folder leads to a running job. It waits a moment for their answers."""
         self._searched.wait(4 * _FOR_CALLERS)
+        self._check_admitted()
         return self.voter.term is not None
 
     def arrive(self) -> str:
@@ -155,9 +161,30 @@ class Failover:
         looks = self._looks
         while self._looks < looks + 2 and not self._closed.wait(_QUICK_TICK):
             self.wake()
+        self._check_admitted()
         if self.voter.term is not None and not self.is_host and not (self._host_beat() and self._hears_host()):
             return "the job has lost its store, and its machines have not chosen another one: see their logs"
         return ""
+
+    def _check_admitted(self) -> None:
+        if isinstance(self.voter.dismissal, NotAdmittedError):
+            raise self.voter.dismissal
+
+    def _refused(self, error: TokenMismatchError) -> None:
+        """A job has another token. That ends a newcomer, and never a member or a spare."""
+        if self.voter.term in (None, self._founding) and not self.has_trained:
+            self.voter.dismissal = NotAdmittedError(error)
+
+    def _has_other_token(self, term: Term) -> bool:
+        """Challenge the host of a job that a store names. If that is lost, calls to the other voters will tell."""
+        try:
+            greet(term.peer(term.host), self._options.auth_token, within(CALL_TIMEOUT))
+        except TokenMismatchError as error:
+            self._refused(error)
+            return True
+        except OSError as error:
+            logger.debug("the host of the store does not answer a challenge: %s", error)
+        return False
 
     @property
     def refusal(self) -> str:
@@ -221,7 +248,8 @@ class Failover:
         term = self.voter.term
         if term is None or self.seat is None:
             return None
-        return discovery.Directions(term.store, self.voter.me, self.obstacle[: discovery.LONGEST_OBSTACLE])
+        me = self.voter.me if self._options.auth_token is None else discovery.without_secret(self.voter.me)
+        return discovery.Directions(term.store, me, self.obstacle[: discovery.LONGEST_OBSTACLE])
 
     def _adopt(self, term: Term | None) -> None:
         self.voter.adopt(term)
@@ -271,6 +299,8 @@ class Failover:
         else:
             is_news = beat.position > term.position
         if is_news and (published := store.get(Term, board.TERM)) is not None:
+            if (term is None or term.job != published.job) and self._has_other_token(published):
+                return
             self._adopt(term := published)
         if term and (beat.job, beat.member) == (term.job, term.host) and (term.server, beat) != self._beat:
             self._beat, self._silence = (term.server, beat), 0.0

@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Iterable
 
 from coxless.errors import CorruptStoreError, CoxlessError, StoreUnreachableError
+from coxless.launcher.contacts import Listing
 from coxless.launcher.dead_marks import connection_to, present_run
 from coxless.launcher.drivers.cluster.membership import SCRIPT
 from coxless.launcher.rank import Rank
@@ -39,6 +40,8 @@ class Watcher:
         """Nothing is read yet. run_id "": the ranks will agree on one. `join_timeout` is in seconds."""
         self.keeps_savepoints = False
         """A finding: other launchers of the run keep savepoints of the `script`. Set it if that is known before."""
+        self.listing: Listing | None = None
+        """Set it before `start` in a job of several machines."""
         self._script, self._prefix = script, prefix_of(run_id) if run_id else ""
         self._ranks = list(ranks)
         self.address = address
@@ -56,7 +59,7 @@ class Watcher:
         """Return when the ranks may be started, or soon after `cancelled` says so.
 
         Raises:
-            CoxlessError: A rank runs elsewhere, or the store cannot be reached.
+            CoxlessError: A rank runs elsewhere, the job has another token, or the store cannot be reached.
         """
         try:
             # The ranks log an outage.
@@ -79,6 +82,8 @@ class Watcher:
             ) from None
 
     def _prepare(self, connection: Connection, cancelled: Callable[[], bool]) -> None:
+        if self.listing is not None:
+            self.listing.enter(connection)
         self.claims.take(connection, cancelled)
         if cancelled():
             self._farewell = self.claims.release
@@ -117,6 +122,8 @@ class Watcher:
                 self.groups.end(connection, stopped=stopped)
                 self.claims.release(connection)
 
+        if self.listing is not None:
+            self.listing.close()
         self._farewell = self._farewell or farewell
         self._wake.set()
         if self._thread is not None:
@@ -143,6 +150,8 @@ class Watcher:
                 # Time in which the store or this process stood still is nobody's silence.
                 before, looked = looked, time.monotonic()
                 self._hangs.look(connection, min(looked - before, 2 * self._interval))
+                if self.listing is not None:
+                    self.listing.renew(connection)
             except _STORE_ERRORS as error:
                 logger.debug("the store cannot be watched: %s", error)
         with contextlib.closing(connection), contextlib.suppress(*_STORE_ERRORS):

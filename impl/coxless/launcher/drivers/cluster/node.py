@@ -216,13 +216,21 @@ class Node:
                 return on.TaskDone(
                     size=max((sum(slot.total for slot in each) for each in held.parts.values()), default=0)
                 )
-            case do.Probe(machines) if cut := peers.probe(peers.near(machines, me.member)):
+            case do.Probe(machines) if cut := self._probe(peers.near(machines, me.member)):
                 raise ConnectionError(f"{next(iter(cut))} cannot be reached")
             case do.Probe(machines) if len(machines) > 1:
                 self._compare_files(machines)
             case do.Listen() if (bound := self._bound) is not None:
                 self._bound, self._rendezvous = None, listen(bound, me.address)
         return on.TaskDone()
+
+    def _probe(self, machines: Sequence[Machine]) -> dict[Machine, str]:
+        """The machines with which this one must not start, each with the reason."""
+        cut, token = peers.probe(machines), self._driver.job.auth_token
+        if token is None:
+            return cut
+        silence = max(self._driver.state.config.silence, _SHORTEST_SILENCE)
+        return cut | peers.challenge([each for each in machines if each not in cut], token, silence, self._look)
 
     def _compare_files(self, machines: Sequence[Machine]) -> None:
         """Before a start: tell what the ranks here have written. Raises OSError on a new machine with other files."""
@@ -250,7 +258,8 @@ class Node:
         """Answer calls and probes from now on. Returns the machine with its ports."""
         job, silence = self._driver.job, max(self._driver.state.config.silence, _SHORTEST_SILENCE)
         address, arguments = me.address, xxhash.xxh3_64_hexdigest(ascii(job.arguments).encode())
-        wire = self.messenger.wire = self._opened.enter_context(closing(Wire(address, self.messenger.answer, silence)))
+        wire = Wire(address, self.messenger.answer, silence, job.auth_token)
+        self.messenger.wire = self._opened.enter_context(closing(wire))
         probes = self._opened.enter_context(closing(Listener(address))).address.port
         return me._replace(port=wire.port, probe_port=probes, secret=wire.secret, arguments=arguments)
 
@@ -298,12 +307,12 @@ class Node:
             self.messenger.wire.forget()
         deadline, cut = (
             time.monotonic() + driver.state.config.silence / 2,
-            peers.probe(peers.near(task.peers, me.member)),
+            self._probe(peers.near(task.peers, me.member)),
         )
         while cut and time.monotonic() < deadline:
             self._look()
             time.sleep(0.2)
-            cut = peers.probe(list(cut))
+            cut = self._probe(list(cut))
         with driver.lock:
             state = driver.state
             pause = state.ring.start and Pause(*driver.history.standstill(state.starts.step, state.starts.idle_since))

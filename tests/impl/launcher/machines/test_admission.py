@@ -1,0 +1,98 @@
+"""Real jobs with a token, and launchers that come with another one."""
+
+import base64
+import json
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from coxless.cli.store_commands import status
+from coxless.launcher.auth_token import Mismatch
+from coxless.stores.connect import connect
+from tests.impl.savepoints.jobs import real_jobs, unmodified
+
+pytestmark = real_jobs
+
+KEY = "5f0c1d7e9a3b48c6a2e4d8b7f1c09e35"
+RIGHT, WRONG = {"COXLESS_AUTH_TOKEN": KEY}, {"COXLESS_AUTH_TOKEN": f"{KEY}0"}
+FORMS = KEY.encode(), KEY.encode().hex().encode(), bytes.fromhex(KEY), base64.b64encode(KEY.encode())[:40]
+
+
+def assert_refused(launcher, mismatch):
+    assert launcher.wait() == 2
+    assert mismatch in launcher.output.splitlines()[-1] and "Traceback" not in launcher.output
+    assert "this is node" not in launcher.output and not launcher.told("rank_started", "rank")
+
+
+def leaks(contents):
+    assert contents
+    return [name for name, content in contents.items() if any(form in content for form in FORMS)]
+
+
+def in_store(address):
+    store = connect(address)
+    return {key: key.encode() + store.compare_set(key, "?", "?") for key in store.list_keys() if ":count" not in key}
+
+
+def in_children(launcher):
+    pid = launcher.process.pid
+    children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
+    files = [Path("/proc", child, name) for child in children for name in ("environ", "cmdline")]
+    return {file: file.read_bytes() for file in files}
+
+
+def in_files(folder):
+    return {file: file.read_bytes() for file in folder.rglob("*") if file.is_file()}
+
+
+def test_a_job_refuses_a_wrong_token_resumes_from_its_mirror_and_leaves_the_token_nowhere(machines, tmp_path_factory):
+    (file := tmp_path_factory.mktemp("secrets") / "token").write_text(f"{KEY}\n")
+    flags = f"--nnodes 2 --savepoint-every 2 --checkpoint {machines.folder}/checkpoints"
+    start = machines.job("paced.py", flags, COXLESS_TRACE=str(machines.folder / "trace"))
+    survivor, gone = start(0, **RIGHT), start(1, **RIGHT)
+    survivor.commits()
+    gone.kill()
+    assert_refused(start(1, **WRONG), Mismatch.WRONG)
+    assert not leaks(in_store(machines.store))
+    assert machines.finish(survivor, start(1, COXLESS_AUTH_TOKEN_PATH=str(file))) == unmodified("paced.py", 2)
+    assert len(survivor.told("job_starting", "position")) == 2
+    assert not leaks(files := in_files(machines.folder))
+    assert {"checkpoints", "trace"} < {each.relative_to(machines.folder).parts[0] for each in files}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("jobs", "own", "mismatch"),
+    [(RIGHT, {}, Mismatch.MISSING), ({}, RIGHT, Mismatch.UNEXPECTED)],
+    ids=["missing", "unexpected"],
+)
+def test_no_line_with_another_token_disturbs_a_running_job(machines, jobs, own, mismatch):
+    endpoint = machines.use_endpoint()
+    start = machines.job("paced.py", "--savepoint-every 2 --no-standby", BATCH="2")
+    members = [start(node, "--nnodes 2", **jobs) for node in range(2)]
+    members[0].commits()
+    assert not leaks(in_children(members[0]))
+    spare = start(2, "--nnodes 2", **own)
+    machines.meeting = f"--store {endpoint}"
+    for each in (spare, start(None, "--ranks 1 --first-rank 1 --world-size 2", **own)):
+        assert_refused(each, mismatch)
+    assert machines.finish(*members) == unmodified("paced.py", 2, BATCH="2")
+    assert machines.steps() == list(range(1, 451))
+
+
+@pytest.mark.long
+def test_the_store_moves_with_a_spares_vote_although_its_replacement_has_a_wrong_token(machines):
+    endpoint = machines.use_endpoint()
+    start = machines.job("paced.py", "--nnodes 2 --savepoint-every 2 --heartbeat-timeout 15", **RIGHT)
+    gone, survivor, spare = map(start, range(3))
+    spare.until("is a spare")
+    for _ in range(3):
+        survivor.commits()
+    gone.kill()
+    assert_refused(start(0, **WRONG), Mismatch.WRONG)
+    moved = survivor.until(r"store has moved to (\S+)")[1]
+    spare.commits()
+    assert json.loads(CliRunner().invoke(status, ["--json", endpoint]).stdout)["store"] == moved
+    assert not leaks(in_store(moved))
+    assert machines.finish(survivor, spare) == unmodified("paced.py", 2)
