@@ -1,6 +1,7 @@
 """All faults."""
 
 from tests.faults.catalogue import (
+    in_authentication,
     in_distributed,
     in_failover,
     in_health,
@@ -27,6 +28,7 @@ FAULTS: tuple[Fault, ...] = (
     *in_stores.FAULTS,
     *in_launcher.FAULTS,
     *in_failover.FAULTS,
+    *in_authentication.FAULTS,
     *in_training.FAULTS,
     *in_training_group.FAULTS,
     *in_training_state.FAULTS,

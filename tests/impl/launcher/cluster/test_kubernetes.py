@@ -6,6 +6,7 @@ from click.testing import CliRunner
 from coxless.cli import main, placement_options
 from coxless.launcher import rendezvous
 from coxless.launcher.supervisor import Supervisor
+from coxless.protocol.variables import AUTH_TOKEN
 from tests.docs.test_code_blocks import blocks
 
 schema = pytest.importorskip("kubernetes_validate", reason="kubernetes-validate is not installed")
@@ -47,6 +48,11 @@ def test_the_pods_run_all_ranks_and_each_once(monkeypatch: pytest.MonkeyPatch, t
         assert done.exit_code == 0, done.output
     assert (program, spec["parallelism"]) == ("coxless", spec["completions"])
     assert ranks == [(rank, 16) for rank in range(16)]
+
+
+def test_the_pods_take_their_token_from_a_secret() -> None:
+    (container,) = yaml.safe_load(MANIFEST)["spec"]["template"]["spec"]["containers"]
+    assert AUTH_TOKEN in [each["name"] for each in container["env"] if "secretKeyRef" in each.get("valueFrom", {})]
 
 
 def test_a_stopped_pod_has_the_time_to_write_a_checkpoint_that_outlives_it() -> None:

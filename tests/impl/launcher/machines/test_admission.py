@@ -2,6 +2,7 @@
 
 import base64
 import json
+import signal
 from pathlib import Path
 
 import pytest
@@ -49,14 +50,16 @@ def in_files(folder):
 def test_a_job_refuses_a_wrong_token_resumes_from_its_mirror_and_leaves_the_token_nowhere(machines, tmp_path_factory):
     (file := tmp_path_factory.mktemp("secrets") / "token").write_text(f"{KEY}\n")
     flags = f"--nnodes 2 --savepoint-every 2 --checkpoint {machines.folder}/checkpoints"
-    start = machines.job("paced.py", flags, COXLESS_TRACE=str(machines.folder / "trace"))
+    trace = str(machines.folder / "trace")
+    start = machines.job("layouts.py", flags, LAYOUT="zero", FAULTS="lose:1:7,kill:1:11", COXLESS_TRACE=trace)
     survivor, gone = start(0, **RIGHT), start(1, **RIGHT)
-    survivor.commits()
-    gone.kill()
+    assert gone.wait() == -signal.SIGKILL
     assert_refused(start(1, **WRONG), Mismatch.WRONG)
     assert not leaks(in_store(machines.store))
-    assert machines.finish(survivor, start(1, COXLESS_AUTH_TOKEN_PATH=str(file))) == unmodified("paced.py", 2)
-    assert len(survivor.told("job_starting", "position")) == 2
+    replacement = start(1, COXLESS_AUTH_TOKEN_PATH=str(file))
+    assert machines.finish(survivor, replacement) == unmodified("layouts.py", 2, LAYOUT="zero")
+    first, after_loss, after_kill = survivor.told("job_starting", "position")
+    assert (first, after_loss in (4, 6), after_kill in (8, 10)) == (0, True, True)
     assert not leaks(files := in_files(machines.folder))
     assert {"checkpoints", "trace"} < {each.relative_to(machines.folder).parts[0] for each in files}
 

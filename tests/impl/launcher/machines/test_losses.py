@@ -24,9 +24,8 @@ def undisturbed_loss(layout):
 @pytest.mark.parametrize(
     ("layout", "each", "lost"),
     [
-        ("zero", 1, 1),
         pytest.param("hsdp", 2, 0, marks=[long, needs_fsdp2_on_cpu]),
-        *(pytest.param(*case, marks=long) for case in [("ddp", 2, 1), ("pipeline", 1, 0)]),
+        *(pytest.param(*case, marks=long) for case in [("zero", 1, 1), ("ddp", 2, 1), ("pipeline", 1, 0)]),
     ],
 )
 def test_a_replacement_resumes_from_the_mirror_bit_for_bit(machines, layout, each, lost):
