@@ -1,4 +1,7 @@
-"""For each model of the registry, how the library takes its steps beside it."""
+"""For each model of the registry, how the library takes its steps beside it.
+
+Each driver imports the library when it starts: torch takes seconds, and a run of the model alone needs none.
+"""
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -8,9 +11,6 @@ from typing import Any, NamedTuple
 from coxless_model.savepoints.failover.state import DUTIES as FAILOVER_DUTIES
 from coxless_model.savepoints.ledger import DUTIES
 from coxless_model.testing.run import Run
-from coxless_traces.fuzz.run import LockstepRun
-from coxless_traces.training.savepoints import runs as jobs
-from coxless_traces.training.savepoints.lockstep import Voter
 
 NewRun = Callable[[], Run]
 
@@ -29,15 +29,22 @@ class Driver(NamedTuple):
 
 
 def _of_the_protocol(system: Any, store: Any) -> AbstractContextManager[NewRun]:
+    from coxless_traces.fuzz.run import LockstepRun
+
     return nullcontext(partial(LockstepRun, system, store))
 
 
 def _of_a_job(system: Any, store: Any) -> AbstractContextManager[NewRun]:
+    from coxless_traces.training.savepoints import runs as jobs
+
     return nullcontext(partial(jobs.LockstepRun, system, store))
 
 
 @contextmanager
 def _of_one_machine(system: Any, store: Any) -> Iterator[NewRun]:
+    from coxless_traces.training.savepoints import runs as jobs
+    from coxless_traces.training.savepoints.lockstep import Voter
+
     with Voter(store) as voter:
         yield partial(jobs.LockstepRun, system, voter)
 

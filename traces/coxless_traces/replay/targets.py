@@ -7,7 +7,7 @@ exists, because the replay, not a clock, decides when the patience runs out.
 import contextlib
 from collections.abc import Callable, Iterator
 from datetime import timedelta
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 from unittest import mock
 
 from coxless.errors import CoxlessError
@@ -15,10 +15,10 @@ from coxless.protocol import Operation
 from coxless.protocol.keys import OPENED, without_ending
 from coxless.protocol.operations import Add, Append, Barrier, CompareSet, Delete, Read, ReadHeartbeat, Set, Wait
 from coxless.stores.address import redacted
-from coxless.stores.connect import connect
-from coxless.stores.connection import Connection
 from coxless.stores.server import start_server
-from coxless.stores.torch_stores import close_store
+
+if TYPE_CHECKING:  # torch takes seconds to import, and the commands need only the names of the targets at first
+    from coxless.stores.connection import Connection
 
 Perform = Callable[[Operation], object]
 
@@ -109,7 +109,7 @@ class Wire:
     them. Otherwise the replay, which reads the contents over another connection, could be faster.
     """
 
-    def __init__(self, connection: Connection) -> None:
+    def __init__(self, connection: "Connection") -> None:
         self._connection = connection
 
     def perform(self, operation: Operation) -> object:
@@ -161,6 +161,8 @@ class Torch:
         self.address = address
 
     def open(self) -> Wire:
+        from coxless.stores.connection import Connection
+
         connection = Connection(self.store, limit=PATIENCE)
         connection.store.set_timeout(PATIENCE)
         connection.reply_limit = PATIENCE.total_seconds()
@@ -200,6 +202,9 @@ def target(name: str, address: str | None = None) -> Iterator[Target]:
         _require_list_keys(name, HashStore)
         yield Torch(name, HashStore())
     elif name in ("tcp", "etcd"):
+        from coxless.stores.connect import connect
+        from coxless.stores.torch_stores import close_store
+
         with contextlib.ExitStack() as stack:
             if address is None:
                 address = stack.enter_context(_tcp() if name == "tcp" else _etcd())
