@@ -1,6 +1,8 @@
 """Each command takes the models that the registry names, alike, and refuses the others with a way out."""
 
 import re
+import subprocess
+import sys
 from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
@@ -146,3 +148,30 @@ def test_each_mutant_of_a_job_fails_within_its_bounds_and_is_drawn_and_replayed_
     output = coxless("replay run.json")
     assert f"lacks the guard {guard}" in output and "sound model" in output
     assert not RAW.search(output), output
+
+
+@pytest.mark.parametrize(
+    ("line", "way_out"),
+    [
+        ("mirrors --kind cut --machines 1", "give 2 or more"),
+        ("failover --kind link_fault --ranks 1", "give 2 or more"),
+        ("mirrors --losses 1", "give --kind loss for each"),
+        ("--lost-replies=2", "give --kind lost_reply for each"),
+    ],
+)
+def test_trace_refuses_a_fault_that_it_cannot_make_with_the_way_out(line, way_out):
+    assert way_out in coxless(f"trace {line}", 2)
+
+
+@pytest.mark.long_after_first
+@pytest.mark.parametrize(("guard", "effect"), MODELS["hardened"].hidden_effects.items(), ids=lambda each: each[:17])
+def test_the_picture_says_what_a_guard_changes_where_the_step_does_not_show_it(guard, effect):
+    coxless(f"picture without_{guard} -o run.mmd")
+    assert effect in Path("run.mmd").read_text(encoding="utf-8")
+
+
+@long
+@pytest.mark.parametrize("command", ["hypothesis", "fuzz"])
+def test_a_search_of_the_model_alone_does_not_import_torch(command):
+    line = [sys.executable, "-X", "importtime", "-m", "coxless", command, "mirrors", "--seconds", "0.1"]
+    assert not re.search(r"\| +torch$", subprocess.run(line, capture_output=True, text=True, check=True).stderr, re.M)

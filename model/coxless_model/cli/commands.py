@@ -21,6 +21,8 @@ from coxless_model.checker.symmetry import NotSymmetric
 from coxless_model.checker.system import System
 from coxless_model.cli import report
 from coxless_model.cli.bounds import (
+    FAULTS,
+    JOB_HELP,
     bounds,
     bounds_given,
     job_bounds,
@@ -42,6 +44,7 @@ from coxless_model.cli.trace_files import (
     save_counterexamples,
 )
 from coxless_model.cli.values import POSITIVE, Name
+from coxless_model.narration.values import singular
 from coxless_model.registry.entry import Entry
 from coxless_model.registry.lookup import PROTOCOL, Subject, taken_by
 from coxless_model.runs import claims, corpus, itf
@@ -303,7 +306,23 @@ def _list_mutants(subjects: Sequence[Subject]) -> None:
         click.echo()
 
 
-@click.command()
+class _TraceCommand(click.Command):
+    """Answers a fault budget of the other commands, such as --losses, with the option that serves here."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        try:
+            return super().parse_args(ctx, args)
+        except click.NoSuchOption as error:
+            budget = error.option_name.removeprefix("--").replace("-", "_")
+            if budget not in (*FAULTS, *JOB_HELP):
+                raise
+            kind = find(singular(budget), KINDS) or "FAULT"
+            raise click.UsageError(
+                f"trace has no {error.option_name}: give --kind {kind} for each fault", ctx
+            ) from None
+
+
+@click.command(cls=_TraceCommand)
 @model_argument("trace")
 @click.option(
     "--corpus",
@@ -408,7 +427,11 @@ def _write_random_runs(model: Entry, kinds: Sequence[str], options: dict[str, An
     if "length" not in given and (length := model.trace_length(bounds["ranks"], bounds["iterations"])):
         bounds["length"] = min(length, MOST_STEPS)
     ranks, iterations = model.term("ranks"), model.term("iterations")
-    made = _write_runs(model.fault_traces([model.fault_kinds()[each] for each in kinds], **bounds), options["output"])
+    try:
+        runs = model.fault_traces([model.fault_kinds()[each] for each in kinds], **bounds)
+    except ValueError as error:
+        raise click.UsageError(str(error)) from None
+    made = _write_runs(runs, options["output"])
     if cut_short := sum(prose.endswith(NO_RECOVERY) for prose in made):
         advice = f"raise --length, --{iterations} or --{ranks}"
         click.echo(f"Warning: {cut_short} of {len(made)} runs end before the job has recovered: {advice}", err=True)

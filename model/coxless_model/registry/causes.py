@@ -59,6 +59,8 @@ def cause(system: System, run: Trace) -> Cause | None:
     shadow = _followed(sound, run)
     taken, followed, count = model.narrate(run), model.narrate(shadow), len(shadow.actions)
 
+    hidden = " ".join(filter(None, map(model.hidden_effects.get, model.missing(system)))) or _UNSEEN
+
     def after(steps: int, action: Action, state: State) -> Narration:
         return model.narrate(Trace((*shadow.states[: steps + 1], state), (*shadow.actions[:steps], action)))
 
@@ -70,7 +72,7 @@ def cause(system: System, run: Trace) -> Cause | None:
             return at_fault(at + 1, instead)
     if count < len(run.actions):
         step = _alternative(sound, shadow.states[-1], run.actions[count], enabled(system, run.states[count]))
-        instead = (_contrast(taken, after(count, *step), count) or _UNSEEN) if step else "The guard forbids it here."
+        instead = (_contrast(taken, after(count, *step), count) or hidden) if step else "The guard forbids it here."
         return at_fault(count + 1, instead)
     for at in range(count, 0, -1):
         offered = enabled(system, run.states[at])
@@ -80,7 +82,7 @@ def cause(system: System, run: Trace) -> Cause | None:
                     at, f"After step {at} a step is missing.", f"In the sound model: {after(at, *step).line(at)}."
                 )
     unseen = first_difference(system, run)
-    return None if unseen is None else at_fault(unseen, _UNSEEN)
+    return None if unseen is None else at_fault(unseen, hidden)
 
 
 def _followed(sound: System, run: Trace) -> Trace:

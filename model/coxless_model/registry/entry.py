@@ -1,6 +1,6 @@
 """The interface between a model and the commands. Its actions and properties are those of its `System`."""
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, ClassVar, NamedTuple
 
 from coxless_model.checker.results import Trace
@@ -38,16 +38,24 @@ class Entry:
     """Its own word for a bound, in flags and output: "losses" for "crashes"."""
     random_bounds: ClassVar[Mapping[str, Bounds]] = {}
     """The defaults of `hypothesis` and `fuzz`, where they are not those of `check`."""
+    rare: ClassVar[Mapping[str, Bounds]] = {}
+    """By guard, the defaults of `hypothesis` for a mutant that seldom fails within the usual ones."""
     examples: ClassVar[int] = 25
     """How many `hypothesis` tries by default."""
     lockstep_examples: ClassVar[int] = 25
     """The same with the library in lockstep."""
+    screened_examples: ClassVar[int] = 0
+    """So many more it then tries on the model alone. The library follows only their rare runs."""
     flaws: ClassVar[tuple[str, ...]] = ()
     """Properties that are known to fail. `check` finds a counterexample of each."""
+    hidden_effects: ClassVar[Mapping[str, str]] = {}
+    """By guard, what it changes in a step that has the same words without it."""
     has_store: ClassVar[bool] = False
     """Its steps are store operations."""
-    slow_actions: ClassVar[tuple[str, ...]] = ()
-    """Some random runs take these only when nothing else can happen."""
+    slow_actions: ClassVar[Mapping[str, float]] = {}
+    """For each of these, the share of the random runs that take it only when nothing else can happen."""
+    windows: ClassVar[Mapping[str, tuple[Callable[[Any], object], ...]]] = {}
+    """By kind of fault, tests of the shared state. Some random runs save the fault for a state that passes one."""
     counted: ClassVar[tuple[str, ...]] = ("iterations", "faults")
     """Which of these and "rejoins" its random runs count."""
     decides: ClassVar[str] = "iterations"
@@ -63,7 +71,12 @@ class Entry:
 
     def system_for(self, command: str, guard: str, given: Bounds) -> System:
         """The same with the defaults of any command."""
-        return self.system(guard, given.over(self.random_bounds.get(command, Bounds())))
+        if command == "hypothesis" and guard in self.rare:
+            given = given.over(self.rare[guard])
+        return self.system(guard, given.over(self._usual_bounds(command, guard)))
+
+    def _usual_bounds(self, command: str, guard: str) -> Bounds:
+        return self.random_bounds.get(command, Bounds())
 
     def guards(self) -> Mapping[str, str]:
         """For each guard, what the model does without it."""
@@ -118,7 +131,10 @@ class Entry:
         return {}
 
     def fault_traces(self, kinds: Sequence[str], **bounds: int) -> Iterator[tuple[str, itf.TraceFile]]:
-        """Named random runs with these faults. The bounds are ranks, iterations, length, seed and count."""
+        """Named random runs with these faults. The bounds are ranks, iterations, length, seed and count.
+
+        Raises ValueError if they rule a fault out.
+        """
         return iter(())
 
     def trace_length(self, ranks: int, iterations: int) -> int | None:

@@ -1,7 +1,7 @@
 """The entries of the three models of a job with savepoints."""
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import product
 from typing import Any, ClassVar
 
@@ -33,13 +33,6 @@ def _random(ranks: int, iterations: int, **faults: int) -> Mapping[str, Bounds]:
 class _Job(Guarded):
     commands = EVERY_USE
     course: ClassVar[Course]
-    rare: ClassVar[Mapping[str, Bounds]] = {}
-    """By guard, the defaults of `hypothesis` for a mutant that seldom fails within the model's."""
-
-    def system_for(self, command: str, guard: str, given: Bounds) -> System:
-        if command == "hypothesis" and guard in self.rare:
-            given = given.over(self.rare[guard])
-        return super().system_for(command, guard, given)
 
     def fault_kinds(self) -> Mapping[str, str]:
         return {
@@ -47,6 +40,8 @@ class _Job(Guarded):
         }
 
     def fault_traces(self, kinds: Sequence[str], **bounds: int) -> Iterator[tuple[str, itf.TraceFile]]:
+        if "cut" in kinds and bounds["ranks"] == 1:
+            raise ValueError("a cut separates machines, and --machines is 1: give 2 or more")
         faults = Counter(self._budgets()[kind] for kind in kinds)
         faults |= Counter({_FOLLOWS[name]: most for name, most in faults.items() if name in _FOLLOWS})
         sizes = {name: bounds.pop(name) for name in ("ranks", "iterations")}
@@ -70,7 +65,10 @@ class SavepointsEntry(_Job):
     rare: ClassVar[Mapping[str, Bounds]] = {
         "await_unpin": Bounds({"ranks": 1}, {"crashes": 0}),
         "read_first": Bounds({"ranks": 1}, {"crashes": 10}),
+        "skip_if_closed": Bounds({"ranks": 2}, {"failed_votes": 8}),
+        "await_final": Bounds({"ranks": 1, "iterations": 3}, {"stalls": 1}),
     }
+    slow_actions: ClassVar[Mapping[str, float]] = {"pass_by": 0.5, "unpin": 0.3}
     course = Course(
         committed=lambda state: state.shared.last_commit.tick if state.shared.last_commit else 0,
         has_recovered=lambda state: state.shared.ledger.round is None,
@@ -101,6 +99,26 @@ class _OfMachines(_Job):
 _MACHINES = {"ranks": "machines", "crashes": "losses", "restarts": "replacements", "leaves": "stops"}
 
 
+def _has_committed(job: mirrors_state.Job) -> bool:
+    return job.ghost.last is not None
+
+
+def _is_writing(job: mirrors_state.Job) -> bool:
+    return any(own.writes for own in job.machines)
+
+
+def _has_failed_to_write(job: mirrors_state.Job) -> bool:
+    return job.unwritten and job.plan is not None
+
+
+def _has_absentee(job: mirrors_state.Job) -> bool:
+    return any(own.at == mirrors_state.AWAY and own.copies for own in job.machines)
+
+
+def _has_checkpoint_and_absentee(job: mirrors_state.Job) -> bool:
+    return job.checkpoint is not None and _has_absentee(job)
+
+
 class MirrorsEntry(_OfMachines):
     name = "mirrors"
     edition = mirrors_state.EDITION
@@ -114,13 +132,20 @@ class MirrorsEntry(_OfMachines):
         3, 4, crashes=2, restarts=3, suspicions=1, hangs=1, failed_votes=2, lost_replies=1, leaves=3, stalls=2
     )
     killers, mutations = mirrors_state.GUARDS, guards.MIRRORS
-    examples, lockstep_examples = 20, 4
+    examples, lockstep_examples, screened_examples = 20, 1, 24
     rare: ClassVar[Mapping[str, Bounds]] = {
-        "look_in_folder": Bounds({"ranks": 2, "iterations": 6}, {"leaves": 6, "crashes": 6, "restarts": 6})
+        "look_in_folder": Bounds({"ranks": 2, "iterations": 6}, {"leaves": 6, "crashes": 6, "restarts": 6}),
+        "rescue_held": Bounds({"ranks": 2, "iterations": 2}, {"stalls": 3, "crashes": 1}),
+        **dict.fromkeys(("doubt_memory", "keep_rescued"), Bounds({"ranks": 2}, {"suspicions": 2, "crashes": 1})),
     }
     frequent = ("restarts", "lost_replies", UNBUDGETED)
     counted = (*Guarded.counted, "rejoins")
-    slow_actions = ("upload",)
+    slow_actions: ClassVar[Mapping[str, float]] = {"upload": 0.5, "admit": 0.3}
+    windows: ClassVar[Mapping[str, tuple[Callable[[Any], object], ...]]] = {
+        "crashes": (_has_failed_to_write, _has_absentee, _has_checkpoint_and_absentee),
+        "suspicions": (_has_committed,),
+        "stalls": (_is_writing,),
+    }
     course = Course(
         committed=lambda state: state.shared.ghost.last.tick if state.shared.ghost.last else 0,
         has_recovered=lambda state: state.shared.outcome in (mirrors_state.FINISH, mirrors_state.STOP),

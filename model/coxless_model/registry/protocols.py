@@ -43,6 +43,19 @@ class HardenedEntry(_OnAStore):
         "hypothesis": Bounds({"ranks": 3, "iterations": 3}, EVERY_FAULT),
         "fuzz": Bounds({"ranks": 4, "iterations": 6}, {name: 2 for name in EVERY_FAULT if name not in (*STALE, *GRAY)}),
     }
+    rare: ClassVar[Mapping[str, Bounds]] = {
+        "outnumber": Bounds({"iterations": 4}, {"store_losses": 2, "crashes": 4, "restarts": 4}),
+        "void_eviction": Bounds({"iterations": 4}, {"hangs": 3}),
+        "clean_up_late": Bounds({"iterations": 5}, {"suspicions": 3}),
+    }
+    hidden_effects: ClassVar[Mapping[str, str]] = {
+        "clean_up_restored": "With the guard the rank would remember this list, and delete it if it stays unused.",
+        "content_addressed": "With the guard the key would name the members too, so no other list could replace it.",
+        "finish_step": "With the guard the rank would now finish its training step, before it is counted in.",
+        "nonce": "With the guard the rank would add a random nonce, since an earlier process may have this number.",
+        "somebody_voted": "With the guard the new record would say that the last iteration is not committed.",
+        "train_listed": "With the guard the rank, which is not on the list, would now ask to join and not train.",
+    }
 
     def system(self, guard: str, given: Bounds) -> System:
         if guard:
@@ -53,8 +66,8 @@ class HardenedEntry(_OnAStore):
         founders = sizes["ranks"] + faults.get("restarts", 0) + faults.get("second_processes", 0)
         return configured({"protocol": self.name, **sizes, "budgets": {"join_timeouts": founders, **faults}})
 
-    def system_for(self, command: str, guard: str, given: Bounds) -> System:
-        return self.system(guard, given) if guard else super().system_for(command, guard, given)
+    def _usual_bounds(self, command: str, guard: str) -> Bounds:
+        return Bounds() if guard else super()._usual_bounds(command, guard)
 
     def guards(self) -> Mapping[str, str]:
         return {guard: each.removed for guard, each in self.mutants().items()}

@@ -21,8 +21,8 @@ CALM_STARTS = 0.25
 LONGEST_BURST = 40
 PREEMPTIONS = ((0.0, 0.3), (0.2, 0.5), (0.4, 0.8))
 """Each burst has one of these pairs: the chance that it ends after a step, and after an operation on the register."""
-SLOW_RUNS = 0.5
-"""The share of the runs in which the model's slow actions wait until nothing else can happen."""
+AIMED, AIMED_URGENCY = 0.4, 0.2
+"""The share of the runs that save a kind of fault for one of the model's windows, and its chance in each step there."""
 PATIENT, EAGER_CLEAN_UP, LATE_CLEAN_UP = 0.3, 0.5, 0.3
 """The shares of the bursts in which timeouts come last, deletions come first, and deletions come last."""
 
@@ -55,7 +55,8 @@ class Walk:
         self._pending: set[str] = set()
         model = entry_of(run.system)
         self._urgency = {kind: chance.choice(model.urgencies(kind)) for kind in fault_kinds(run.system)}
-        self._slow = model.slow_actions if model.slow_actions and chance.random() < SLOW_RUNS else ()
+        self._slow = {name for name, share in model.slow_actions.items() if chance.random() < share}
+        self._windows = {kind: chance.choice(some) for kind, some in model.windows.items() if chance.random() < AIMED}
         if isinstance(run.system, Hardened) and chance.random() < CALM_STARTS:
             self._start_calmly(chance.randrange(run.system.setting.iterations))
 
@@ -90,7 +91,7 @@ class Walk:
         preferences = self._preferences(chance)
         anywhere, at_register = chance.choice(PREEMPTIONS)
         for _ in range(LONGEST_BURST):
-            offered = self._options([kind for kind in sorted(self._pending) if chance.random() < self._urgency[kind]])
+            offered = self._options([kind for kind in sorted(self._pending) if chance.random() < self._risk(kind)])
             options = [each for each in offered if _process(each.action) in processes]
             for preferred in preferences:
                 options = [each for each in options if preferred(each.action)] or options
@@ -100,6 +101,12 @@ class Walk:
             op = self._take(options, chance).op
             if chance.random() < (at_register if op and op[1] == REGISTER else anywhere):
                 return
+
+    def _risk(self, kind: str) -> float:
+        """The chance that a pending fault of this kind strikes in the next step."""
+        if kind not in self._windows:
+            return self._urgency[kind]
+        return AIMED_URGENCY if self._windows[kind](self.run.state.shared) else 0.0
 
     def _start_calmly(self, iterations: int) -> None:
         """Run without faults, and without needless timeouts, until so many iterations are decided."""

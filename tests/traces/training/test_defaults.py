@@ -7,12 +7,26 @@ import pytest
 from click.testing import CliRunner
 
 from coxless_model import hypothesis_machine
-from coxless_model.registry.jobs import FailoverEntry, MirrorsEntry, SavepointsEntry
+from coxless_model.registry.lookup import MODELS
+from coxless_model.savepoints.mirrors.state import Budgets
+from coxless_model.savepoints.mirrors.system import Mirrors
+from coxless_model.spec.mutants import EQUIVALENT
+from coxless_model.testing.rare_runs import follow_rare_runs
+from coxless_model.testing.reach import nothing_yet
+from coxless_model.testing.run import Failure, Run
 from coxless_traces.cli.hypothesis_command import hypothesis
+from coxless_traces.fuzz.drivers import DRIVERS
 from tests.faults.catalogue.in_failover import FAULTS
 from tests.traces.simulation.mutants import Mutant
 
-RARE = [f"{model.name}:{guard}" for model in (SavepointsEntry, MirrorsEntry, FailoverEntry) for guard in model.rare]
+SAFETY_MUTANTS = [
+    model.mutant_name(guard)
+    for model in map(MODELS.get, DRIVERS)
+    for guard, mutant in model.mutants().items()
+    if mutant not in EQUIVALENT
+    and not mutant.liveness
+    and mutant.killed_by in {each.id for each in mutant.system.invariants}
+]
 # The replay does not run the thread that asks whether a term needs a successor. A forced ballot seldom adopts a value.
 UNREACHED = ("Term.needs_successor", "Proposal.value")
 OF_VOTERS = [each for each in FAULTS if ".failover." in each.place and not each.place.endswith(UNREACHED)]
@@ -33,9 +47,30 @@ def test_a_mutant_that_only_hangs_gets_no_more_examples_than_its_model(monkeypat
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("mutant", RARE)
-def test_a_mutant_that_seldom_fails_does_so_within_its_own_bounds(mutant, tmp_path):
-    assert "is violated" in search(tmp_path, mutant, "--max-examples", "200")
+@pytest.mark.parametrize("mutant", SAFETY_MUTANTS)
+def test_the_defaults_kill_each_safety_mutant(mutant, monkeypatch, tmp_path):
+    # Shrinking takes longer than most of the searches.
+    monkeypatch.setattr(hypothesis_machine.Watch, "is_over", lambda _, shrinking=None: shrinking is not None)
+    assert "is violated" in search(tmp_path, mutant)
+
+
+def test_the_library_follows_only_the_rare_runs_and_a_difference_in_one_is_reported(tmp_path):
+    system = Mirrors(1, 1, Budgets())  # its only situation is a commit
+
+    class Differs(Run):
+        def take(self, option):
+            super().take(option)
+            if self.state.shared.ghost.commits:
+                self.failure = Failure(self.trace, "the library differs from the model", "no commit", store="tcp")
+
+    def followed(kind):
+        reach, profile, watch = nothing_yet(system), hypothesis_machine.own_profile(4), hypothesis_machine.Watch()
+        follow_rare_runs(system, profile, tmp_path, seed=1, new_run=lambda: kind(system), reach=reach, watch=watch)
+        return reach
+
+    assert (reach := followed(Run)).runs == reach.iterations[1] == 3
+    with pytest.raises(hypothesis_machine.Broken, match="the library differs"):
+        followed(Differs)
 
 
 @pytest.mark.long

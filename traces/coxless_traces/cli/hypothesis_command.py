@@ -10,11 +10,13 @@ from coxless_model import hypothesis_machine
 from coxless_model.cli.bounds import model_argument, seconds_option
 from coxless_model.cli.progress import progress
 from coxless_model.testing.counterexamples import CounterexampleError
+from coxless_model.testing.rare_runs import follow_rare_runs
 from coxless_model.testing.reach import nothing_yet
 from coxless_model.testing.run import Failure
 from coxless_traces.cli.random_runs import RandomRuns, random_options
 
 _OF_A_MUTANT = 1000
+_OTHER_SEEDS = 1 << 32
 
 
 @click.command()
@@ -59,6 +61,17 @@ def hypothesis(context: click.Context, /, what: str, seconds: float | None, **op
             hypothesis_machine.check(
                 runs.system, profile, options["output"], seed=runs.seed, new_run=new_run, reach=reach, watch=watch
             )
+            if runs.in_lockstep and model.screened_examples and not options["max_examples"]:
+                more = settings(profile, max_examples=model.screened_examples)
+                follow_rare_runs(
+                    runs.system,
+                    more,
+                    options["output"],
+                    seed=runs.seed + _OTHER_SEEDS,
+                    new_run=new_run,
+                    reach=reach,
+                    watch=watch,
+                )
             if watch.is_over():
                 verdict = f"came to the limit of {seconds:g} s; {verdict}"
     except CounterexampleError as error:

@@ -1,0 +1,69 @@
+"""Lets the library follow the rare runs among many of the model, whose steps alone cost far less."""
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing
+from functools import partial
+
+from hypothesis import settings
+
+from coxless_model import hypothesis_machine
+from coxless_model.checker.results import Trace
+from coxless_model.checker.system import Situation, System
+from coxless_model.hypothesis_machine import Watch
+from coxless_model.testing.counterexamples import Folder, counterexample
+from coxless_model.testing.reach import Reach, count
+from coxless_model.testing.run import Run, option
+from coxless_model.testing.shrink import shrunk
+
+_RUNS_EACH = 3
+"""A situation is rare until so many runs have met it."""
+
+
+def follow_rare_runs(
+    system: System,
+    profile: settings,
+    folder: Folder,
+    *,
+    seed: int,
+    new_run: Callable[[], Run],
+    reach: Reach,
+    watch: Watch,
+) -> None:
+    """Try the examples on the model alone, and repeat with `new_run` those runs that meet a rare situation.
+
+    The arguments are those of `hypothesis_machine.check`. Only the repeated runs count in `reach`.
+
+    Raises:
+        CounterexampleError: A run has failed. It is shrunk and saved.
+    """
+    drawn: list[Run] = []
+
+    def of_the_model() -> Run:
+        drawn.append(Run(system))
+        return drawn[-1]
+
+    hypothesis_machine.check(system, profile, folder, seed=seed, new_run=of_the_model, watch=watch)
+    for trace in rare((each.trace for each in drawn), system.situations):
+        if watch.is_over():
+            return
+        with closing(new_run()) as run:
+            for step in trace.steps:
+                if run.failure is None:
+                    run.take(option(system, *step))
+        count(reach, run)
+        if run.failure is not None:
+            watch.restart()
+            shorter = shrunk(run.failure, new_run, partial(watch.is_over, run.failure))
+            raise counterexample(system, shorter, folder, hypothesis_machine.ORIGIN)
+
+
+def rare(traces: Iterable[Trace], situations: Iterable[Situation]) -> Iterator[Trace]:
+    """The first few traces that meet each situation."""
+    wanted = dict.fromkeys(situations, _RUNS_EACH)
+    for trace in traces:
+        steps = trace.steps
+        met = [each for each, left in wanted.items() if left and any(each.holds(*step) for step in steps)]
+        for each in met:
+            wanted[each] -= 1
+        if met:
+            yield trace
