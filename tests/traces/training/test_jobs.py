@@ -11,6 +11,7 @@ from hypothesis import settings
 from coxless.launcher.lifecycle import commits, ending
 from coxless.savepoints import machine
 from coxless_model import CounterexampleError, JobScenario, hypothesis_machine
+from coxless_model.savepoints.mirrors import rescue
 from coxless_model.savepoints.mirrors.state import FINISH, SET_UP, Budgets
 from coxless_model.savepoints.mirrors.system import Mirrors
 from coxless_model.testing.run import Run
@@ -67,10 +68,10 @@ def test_they_follow_the_runs_of_hypothesis_which_reach_each_kind_of_fault(libra
 
 
 @pytest.mark.long
-def test_hypothesis_reaches_each_situation_but_two_that_need_the_search(tmp_path):
+def test_hypothesis_reaches_each_situation_but_one_that_needs_the_search(tmp_path):
     reach = hypothesis_machine.check(MANY_FAULTS, hypothesis_machine.own_profile(60), tmp_path, seed=1)
     missed = {each.name for each in MANY_FAULTS.situations if not reach.situations[each.name]}
-    assert missed <= {"a yes for a torn mirror", "a dismissal"}  # the next test steers to the latter
+    assert missed <= {"a yes for a torn mirror"}
 
 
 @pytest.mark.long
@@ -201,3 +202,22 @@ def test_so_is_one_that_gives_a_savepoint_another_step(recorded, what):
 def test_without_the_journal_of_one_machine_nothing_is_claimed(recorded):
     assert check_journals(recorded).flaws == []
     assert {each.open_end for each in check_journals(recorded[1:]).flaws} == {True}
+
+
+def test_a_second_try_of_the_last_write_completes_a_checkpoint_whose_other_part_only_the_folder_has(library):
+    # Each step is action:machine/variant.
+    steps = """
+        plan:0 read_plan:0 vote_ready:0 read_plan:1 read_plan:2 vote_ready:2 vote_ready:1 decide learn:2 write:2
+        learn:0 write:0 begin_pull:0 end_pull:0 vote_yes:0 learn:1 write:1 begin_pull:1 end_pull:1 vote_yes:1
+        begin_pull:2 end_pull:2 vote_yes:2 decide leave:0 crash:1 suspect:0 learn:2 vote_no:2 decide/1 learn:2
+        plan:0/1 read_plan:0 read_plan:2 upload:2 crash:2 vote_ready:0 decide/3 learn:0 plan:0 read_plan:0
+        vote_ready:0 read_plan:1 fetch:1 fetch:1 vote_ready:1 read_plan:2 fetch:2 fetch:2 vote_ready:2 decide learn:1
+        learn:2 learn:0 vote_no:2 vote_no:1 decide learn:2 learn:1 plan:1 read_plan:1 read_plan:2 stall:1 deadline:1
+        vote_ready:1 upload:2 vote_ready:2 decide
+    """
+    run = Run(Mirrors(3, 1, Budgets(crashes=2, restarts=2, suspicions=1, leaves=1, stalls=1)))
+    for name, who, variant in re.findall(r"(\w+):?(\d?)/?(\d?)", steps):
+        run.take([each for each in run.options() if each.action[:2] == (int(who or -1), name)][int(variant or 0)])
+    before, job = (each.shared for each in run.states[-2:])
+    assert job.checkpoint is None and rescue.with_retries(job, before.plan).checkpoint.saved.tick == 1
+    assert replayed(JobLockstep(3, library._opened()), run.trace.steps) == ""

@@ -1,7 +1,7 @@
 """The end of a job whose last checkpoint has failed. The rescue and the vote on it are part of the last decision."""
 
 from coxless_model.savepoints.mirrors.state import ENDINGS, Copy, Job, Plan, Saved
-from coxless_model.savepoints.mirrors.writes import is_stored
+from coxless_model.savepoints.mirrors.writes import is_stored, stored
 
 
 def is_needed(job: Job) -> bool:
@@ -9,6 +9,21 @@ def is_needed(job: Job) -> bool:
     if not (job.unwritten and job.plan and job.plan.action in ENDINGS and (saved := job.plan.saved)):
         return False
     return not is_stored(job, Copy(saved, frozenset(range(saved.ranks))))
+
+
+def with_retries(job: Job, plan: Plan) -> Job:
+    """The ended job after its machines have left. No property relies on these writes, so they are no step.
+
+    If the members lack a part, nobody gathers the savepoint. A machine whose last write has failed then tries the
+    folder again, which may have the missing part from a hand-over.
+    """
+    if plan.saved is None or len(plan.parts) == plan.saved.ranks:
+        return job
+    failed = [who for who in job.present if not is_stored(job, Copy(plan.saved, plan.written_by(who)))]
+    for who in failed:
+        if (copy := job.machines[who].copy(plan.saved)) and copy.committed:
+            job = stored(job, copy, "")
+    return job
 
 
 def rescued(job: Job, plan: Plan, missing: str) -> Saved | None:

@@ -358,6 +358,8 @@ class JobLockstep:
 
     def _end(self, job: model.Job) -> None:
         """The first member sees that the state is in a folder, and all leave."""
+        if (plan := self._before.plan) and (retried := rescue.with_retries(job, plan)).checkpoint != job.checkpoint:
+            job = retried._replace(success=evidence.success(retried, plan, ""))
         for who in job.present:
             self._end_pull(who)
         if job.present != job.members:
