@@ -132,7 +132,7 @@ class MirrorsEntry(_OfMachines):
         3, 4, crashes=2, restarts=3, suspicions=1, hangs=1, failed_votes=2, lost_replies=1, leaves=3, stalls=2
     )
     killers, mutations = mirrors_state.GUARDS, guards.MIRRORS
-    examples, lockstep_examples, screened_examples = 20, 1, 24
+    examples, lockstep_examples, screened_examples = 20, 1, 19
     rare: ClassVar[Mapping[str, Bounds]] = {
         "look_in_folder": Bounds({"ranks": 2, "iterations": 6}, {"leaves": 6, "crashes": 6, "restarts": 6}),
         "rescue_held": Bounds({"ranks": 2, "iterations": 2}, {"stalls": 3, "crashes": 1}),

@@ -11,11 +11,11 @@ from coxless_model.checker.results import Trace
 from coxless_model.checker.system import Situation, System
 from coxless_model.hypothesis_machine import Watch
 from coxless_model.testing.counterexamples import Folder, counterexample
-from coxless_model.testing.reach import Reach, count
+from coxless_model.testing.reach import Reach, count, nothing_yet
 from coxless_model.testing.run import Run, option
 from coxless_model.testing.shrink import shrunk
 
-_RUNS_EACH = 3
+_RUNS_EACH = 2
 """A situation is rare until so many runs have met it."""
 
 
@@ -31,18 +31,20 @@ def follow_rare_runs(
 ) -> None:
     """Try the examples on the model alone, and repeat with `new_run` those runs that meet a rare situation.
 
-    The arguments are those of `hypothesis_machine.check`. Only the repeated runs count in `reach`.
+    The arguments are those of `hypothesis_machine.check`. `reach` gets all examples, but only the repeated runs.
 
     Raises:
         CounterexampleError: A run has failed. It is shrunk and saved.
     """
     drawn: list[Run] = []
+    before, alone = reach.examples, nothing_yet(system)
 
     def of_the_model() -> Run:
+        reach.examples = before + alone.examples + 1
         drawn.append(Run(system))
         return drawn[-1]
 
-    hypothesis_machine.check(system, profile, folder, seed=seed, new_run=of_the_model, watch=watch)
+    hypothesis_machine.check(system, profile, folder, seed=seed, new_run=of_the_model, reach=alone, watch=watch)
     for trace in rare((each.trace for each in drawn), system.situations):
         if watch.is_over():
             return

@@ -68,7 +68,7 @@ def test_the_library_follows_only_the_rare_runs_and_a_difference_in_one_is_repor
         follow_rare_runs(system, profile, tmp_path, seed=1, new_run=lambda: kind(system), reach=reach, watch=watch)
         return reach
 
-    assert (reach := followed(Run)).runs == reach.iterations[1] == 3
+    assert (reach := followed(Run)).runs == reach.iterations[1] == 2
     with pytest.raises(hypothesis_machine.Broken, match="the library differs"):
         followed(Differs)
 

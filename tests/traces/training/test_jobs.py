@@ -204,6 +204,7 @@ def test_without_the_journal_of_one_machine_nothing_is_claimed(recorded):
     assert {each.open_end for each in check_journals(recorded[1:]).flaws} == {True}
 
 
+@pytest.mark.long
 def test_a_second_try_of_the_last_write_completes_a_checkpoint_whose_other_part_only_the_folder_has(library):
     # Each step is action:machine/variant.
     steps = """

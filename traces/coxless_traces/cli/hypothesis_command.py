@@ -47,11 +47,12 @@ def hypothesis(context: click.Context, /, what: str, seconds: float | None, **op
     if runs.subject.guard and not runs.only_hangs:
         usual = _OF_A_MUTANT
     profile = settings(hypothesis_machine.CI, max_examples=options["max_examples"] or usual)
+    screened = model.screened_examples if runs.in_lockstep and not options["max_examples"] else 0
 
     def so_far(shrinking: Failure | None) -> str:
         if shrinking:
             return f"a run failed after {len(shrinking.trace.actions)} steps: looking for a shorter one"
-        return f"{reach.examples} of {profile.max_examples} examples, {reach.runs} runs, {reach.steps} steps"
+        return f"{reach.examples} of {profile.max_examples + screened} examples, {reach.runs} runs, {reach.steps} steps"
 
     code, verdict = 0, runs.nothing_found()
     try:
@@ -61,8 +62,8 @@ def hypothesis(context: click.Context, /, what: str, seconds: float | None, **op
             hypothesis_machine.check(
                 runs.system, profile, options["output"], seed=runs.seed, new_run=new_run, reach=reach, watch=watch
             )
-            if runs.in_lockstep and model.screened_examples and not options["max_examples"]:
-                more = settings(profile, max_examples=model.screened_examples)
+            if screened:
+                more = settings(profile, max_examples=screened)
                 follow_rare_runs(
                     runs.system,
                     more,
