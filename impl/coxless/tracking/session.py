@@ -73,7 +73,7 @@ class Session:
         """The savepoint's trainings that the script has come to."""
         self._has_begun = self._has_engine = False
         self._switches = {each: each.value for each in switches().values()}
-        pinning().stage = partial(_stage_of, client)
+        pinning().stage = partial(_stage_of, weakref.ref(client))
         self._installed = ExitStack()
         self._files = extended(Files)(client)
         self._installed.enter_context(atomic_saves(self._files.wrote))
@@ -182,7 +182,10 @@ class Session:
         return engine
 
 
-def _stage_of(client: Client) -> Stage:
+def _stage_of(reference: weakref.ref[Client]) -> Stage:
+    """The reference is weak, or the models of an elastic function would outlive its call."""
+    if (client := reference()) is None:
+        return Stage(replays=False)
     if client.is_running:
         return Stage(replays=False, in_loop=bool(client.row[IN_LOOP]))
     return Stage(replays=client.restarted, in_loop=bool(client.row[PAST_SET_UP]))

@@ -3,6 +3,7 @@
 import time
 from contextlib import suppress
 
+from coxless._internal.observers import observing
 from coxless.launcher import peers
 from coxless.launcher.drivers.cluster import gossip
 from coxless.launcher.drivers.cluster.transfer import Transfers
@@ -80,7 +81,8 @@ class Messenger:
         """Tell other machines about the ranks' files, until the launcher has left."""
         while self.gossip is not None and (state := self._driver.state).ring.phase is not Phase.LEFT:
             if len(state.machines) > 1:
-                self.gossip.spread(gossip.listeners(state.machines, state.ring.place))
+                with observing("tell the other machines about the job's files"):
+                    self.gossip.spread(gossip.listeners(state.machines, state.ring.place))
             time.sleep(gossip.EVERY)
 
     def send(self, task: do.Send, check: Check | None = None) -> Status | Refused:
