@@ -9,6 +9,7 @@ from typing import TypeVar
 
 from coxless.launcher.auth_token import AuthToken, TokenMismatchError
 from coxless.launcher.wire import Check, greet
+from coxless.protocol.variables import AUTH_TOKEN
 from coxless.runtime.peers.links import Address, address_of_interface, own_host, unreachable
 from coxless.savepoints.records import Machine
 from coxless.stores.address import TcpAddress, host_and_port, is_loopback, parse
@@ -63,7 +64,7 @@ def challenge(machines: Sequence[Machine], token: AuthToken, seconds: float, che
         try:
             greet(machine, token, within(seconds, check))
         except TokenMismatchError:
-            failed[machine] = "their tokens differ"
+            failed[machine] = f"their tokens differ ({AUTH_TOKEN})"
         except OSError as error:
             failed[machine] = f"the challenge for the token has failed: {error}"
     return failed

@@ -3,13 +3,14 @@
 import base64
 import json
 import signal
-from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
 
 from coxless.cli.store_commands import status
+from coxless.launcher import contacts
 from coxless.launcher.auth_token import Mismatch
+from coxless.runtime.run_identity import prefix_of
 from coxless.stores.connect import connect
 from tests.impl.savepoints.jobs import real_jobs, unmodified
 
@@ -34,13 +35,6 @@ def leaks(contents):
 def in_store(address):
     store = connect(address)
     return {key: key.encode() + store.compare_set(key, "?", "?") for key in store.list_keys() if ":count" not in key}
-
-
-def in_children(launcher):
-    pid = launcher.process.pid
-    children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
-    files = [Path("/proc", child, name) for child in children for name in ("environ", "cmdline")]
-    return {file: file.read_bytes() for file in files}
 
 
 def in_files(folder):
@@ -75,7 +69,6 @@ def test_no_line_with_another_token_disturbs_a_running_job(machines, jobs, own, 
     start = machines.job("paced.py", "--savepoint-every 2 --no-standby", BATCH="2")
     members = [start(node, "--nnodes 2", **jobs) for node in range(2)]
     members[0].commits()
-    assert not leaks(in_children(members[0]))
     spare = start(2, "--nnodes 2", **own)
     machines.meeting = f"--store {endpoint}"
     for each in (spare, start(None, "--ranks 1 --first-rank 1 --world-size 2", **own)):
@@ -99,3 +92,30 @@ def test_the_store_moves_with_a_spares_vote_although_its_replacement_has_a_wrong
     assert json.loads(CliRunner().invoke(status, ["--json", endpoint]).stdout)["store"] == moved
     assert not leaks(in_store(moved))
     assert machines.finish(survivor, spare) == unmodified("paced.py", 2)
+
+
+@pytest.mark.long
+def test_a_first_machine_that_returns_without_the_token_founds_no_second_job(machines):
+    machines.use_endpoint()
+    flags = f"--nnodes 2 --savepoint-every 2 --heartbeat-timeout 6 --checkpoint {machines.folder}/checkpoints"
+    start = machines.job("paced.py", flags)
+    gone, survivor = start(0, **RIGHT), start(1, **RIGHT)
+    survivor.until(lambda: gone.told("checkpoint_saved", "position") + survivor.told("checkpoint_saved", "position"))
+    gone.kill()
+    survivor.until("store has moved")
+    assert_refused(start(0), Mismatch.MISSING)
+    assert machines.finish(survivor, start(0, **RIGHT)) == unmodified("paced.py", 2)
+
+
+@pytest.mark.long
+def test_a_wrong_token_that_meets_no_contact_is_left_out_by_the_crew(machines):
+    start = machines.job("paced.py", "--nnodes 2 --savepoint-every 2", **RIGHT)
+    survivor, gone = start(0), start(1)
+    survivor.commits()
+    gone.kill()
+    store = connect(machines.store)
+    store.set(key := prefix_of("job") + contacts.KEY, json.dumps([["lost", "127.0.0.1", 0, "", True]] * 16))
+    wrong = start(1, **WRONG)
+    assert wrong.wait() == 1 and "their tokens differ" in wrong.output and not wrong.told("rank_started", "rank")
+    store.delete_key(key)
+    assert machines.finish(survivor, start(1)) == unmodified("paced.py", 2)

@@ -5,8 +5,10 @@ import json
 import os
 import socket
 import struct
+import subprocess
 import threading
 from contextlib import ExitStack, closing
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -21,6 +23,7 @@ from coxless.launcher.drivers.cluster.node import Node
 from coxless.launcher.failover.discovery import ask_member
 from coxless.launcher.failover.service import Failover, Options, Seat
 from coxless.launcher.rank_process import whole_environment
+from coxless.launcher.supervisor import Supervisor
 from coxless.launcher.wire import ANY_LAUNCHER, Wire, greet
 from coxless.savepoints.records import Machine
 from coxless.stores.address import TcpAddress
@@ -90,6 +93,20 @@ def test_a_bad_token_is_one_error_that_does_not_show_it(files, command, environ,
     done = CliRunner().invoke(main, command.split(), env=environ)
     assert (done.exit_code, done.output.count("Error")) == (2, 1)
     assert error in done.output and KEY not in done.output
+
+
+@pytest.mark.processes
+@pytest.mark.long
+def test_the_token_is_in_no_environment_or_command_line_of_a_rank_or_the_store(monkeypatch):
+    monkeypatch.setattr("coxless.stores.server.subprocess", subprocess)  # not a fork of the tests' server
+    monkeypatch.setenv(TEXT, KEY)
+    monkeypatch.setenv("INHERITED", "1")
+    lines = []
+    with Supervisor(["sh", "-c", "echo up; sleep 600"], ranks=1, on_line=lambda *line: lines.append(line)) as run:
+        until(lambda: lines, "the rank runs")
+        for pid in (run.pid(0), run.store_pid):
+            seen = b"".join(Path(f"/proc/{pid}/{name}").read_bytes() for name in ("environ", "cmdline"))
+            assert (b"INHERITED=1" in seen, KEY.encode() in seen) == (True, False)
 
 
 # --- The challenge
