@@ -40,7 +40,7 @@ class Linter(Layer, Part):
 
     @override
     def parts(self, edits: Part, tracked: list[Part]) -> list[Part]:
-        return [edits, *tracked, self]
+        return [*super().parts(edits, tracked), self]
 
     @override
     def attach(self, resume: Resume | None) -> None:
@@ -55,14 +55,15 @@ class Linter(Layer, Part):
     def watch_loop(
         self, frame: FrameType, place: tuple[int, str], left_alone: list[object], warn: Callable[..., None]
     ) -> LoopStart:
+        explicit = super().watch_loop(frame, place, left_alone, warn)
         with observing(_LINTING):
             loop = self._search.watch_loop(frame, place, [*left_alone, *self._saved([])], self._note_losses)
-            watch = LoopWatch(self.training, loop, self._ended)
+            watch = LoopWatch(self.training, loop, explicit.variables, self._ended)
             for outer in self._open:
                 outer.temporaries |= watch.temporaries
             self._open.append(watch)
             return LoopStart(*place, watch, frame)
-        return super().watch_loop(frame, place, left_alone, warn)
+        return explicit
 
     @override
     def watch_roots(self, roots: Mapping[str, object], left_alone: list[object]) -> LoopStart:

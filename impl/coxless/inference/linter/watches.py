@@ -1,6 +1,7 @@
 """What one loop has changed outside of the explicit state."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
 
 from torch import Tensor
 from torch.optim.lr_scheduler import LRScheduler
@@ -21,8 +22,8 @@ from coxless.tracking.loops.loops import RANGE
 from coxless.tracking.parts.part import LoopStart
 
 
-class Watch(Variables):
-    """The objects that a training reaches. To the engine it has no state."""
+class Watch:
+    """The objects that a training reaches."""
 
     who = "the training"
 
@@ -60,11 +61,13 @@ class Watch(Variables):
                 yield for_change(path, baseline.objects, self._tracked)
 
 
-class LoopWatch(Watch):
+class LoopWatch(Watch, Variables):
     """Also the variables of a script's loop."""
 
-    def __init__(self, training: Training, loop: LoopStart, ended: Callable[..., None]) -> None:
+    def __init__(self, training: Training, loop: LoopStart, explicit: Variables, ended: Callable[..., None]) -> None:
+        """explicit: what the engine saves of this loop without the linter."""
         super().__init__(training, loop, [])
+        self._explicit = explicit
         frame = loop.frame
         assert frame is not None
         self.who, self._ended, self._depth = f"the loop at {frames.line_of(frame)}", ended, loop.depth
@@ -94,6 +97,14 @@ class LoopWatch(Watch):
                     yield advice
                 elif not self._depth and name in head.live_after:
                     yield advice._replace(remedy=f"a resume at the loop's end would miss it, so {advice.remedy}")
+
+    @override
+    def state_dict(self) -> dict[str, Any]:
+        return self._explicit.state_dict()
+
+    @override
+    def load_state_dict(self, tree: Mapping[str, Any], *, only_carried: bool = False) -> None:
+        self._explicit.load_state_dict(tree)
 
     @override
     def close(self) -> None:

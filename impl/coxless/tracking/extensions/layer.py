@@ -8,10 +8,11 @@ from typing import Any, NamedTuple
 
 from coxless._internal.state.values import Values
 from coxless.tracking.client.client import Client
-from coxless.tracking.extensions.variables import Variables
+from coxless.tracking.extensions.variables import NamedNumbers, Variables
 from coxless.tracking.loops.engine import HeadEdits
 from coxless.tracking.loops.feeds import Feed
-from coxless.tracking.parts.part import LoopStart, Part
+from coxless.tracking.loops.loops import RANGE
+from coxless.tracking.parts.part import LoopStart, Part, Resume
 from coxless.tracking.signals import Signals
 from coxless.tracking.state.settings import Settings
 from coxless.tracking.state.tensors import Tensors
@@ -46,13 +47,14 @@ class Layer:
 
     def parts(self, edits: Part, tracked: list[Part]) -> list[Part]:
         """Return these parts of the engine with the layer's own, in the order in which they pass each phase."""
-        return [edits, *tracked]
+        return [edits, *tracked, _InitialNumbers(self.training.values)]
 
     def watch_loop(
         self, frame: FrameType, place: tuple[int, str], left_alone: list[object], warn: Callable[..., None]
     ) -> LoopStart:
         """Watch a loop that begins in this frame. place: its depth and its name."""
-        return LoopStart(*place, Variables({}, warn=warn), frame)
+        variables = Variables({}, warn=warn) if place[0] else NamedNumbers(self.training.values)
+        return LoopStart(*place, variables, frame)
 
     def watch_roots(self, roots: Mapping[str, object], left_alone: list[object]) -> LoopStart:
         """Watch the objects of a framework whose loop begins."""
@@ -77,6 +79,22 @@ class Layer:
     def stale(self) -> list[Callable[[], object]]:
         """Return weak references to what a loop has changed and what cannot be put back."""
         return []
+
+
+class _InitialNumbers(Part):
+    """Keeps the named numbers at their initial values until the loops begin, if the outermost loop is a pass.
+
+    No tracked loop counts the epochs then, and `while state.step < n` has to lead back to that pass.
+    """
+
+    def __init__(self, values: Values) -> None:
+        self._numbers = NamedNumbers(values)
+        self._initial = self._numbers.state_dict()
+
+    def load(self, resume: Resume) -> None:
+        """Take back what `track` has just restored."""
+        if any(RANGE not in loop["address"] for loop in resume.own["loops"][:1]):
+            self._numbers.load_state_dict(self._initial)
 
 
 class Files(Part):

@@ -6,6 +6,8 @@ from typing import Any
 
 from torch import nn
 
+from coxless._internal.state.values import Values
+
 
 class Findings(list[Any]):
     """The last argument of a warning, of which `warn_once` logs each item once."""
@@ -39,6 +41,25 @@ class Variables:
 
     def rewind(self) -> None:
         """Undo the changes of the objects that outlive an elastic function."""
+
+
+class NamedNumbers(Variables):
+    """The numbers among the named values, as a loop leaves them.
+
+    A resume that skips the loop loads them, so `while state.step < n` around it decides as it did the first time.
+    """
+
+    def __init__(self, values: Values) -> None:
+        self._values = values
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return a tree with the numbers."""
+        numbers = {name: each for name, each in vars(self._values).items() if isinstance(each, int | float)}
+        return super().state_dict() | {"numbers": numbers}
+
+    def load_state_dict(self, tree: Mapping[str, Any], *, only_carried: bool = False) -> None:
+        """Undo `state_dict`."""
+        vars(self._values).update(tree["numbers"])
 
 
 class HandlerWrites:

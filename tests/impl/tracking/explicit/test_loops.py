@@ -145,6 +145,23 @@ def test_a_fault_at_each_place_changes_no_bit(script, every, warned, caplog):
     assert warned() == []
 
 
+def test_a_while_statement_on_named_numbers_leads_back_to_its_pass():
+    def script(track, fault):
+        model, optimizer, loader = parts()
+        state = track(model, optimizer, loader, step=0, epoch=0)
+        while state.step < 4:
+            for batch in loader:
+                update(model, optimizer, batch)
+                state.step += 1
+                if state.step == 6:
+                    fault()
+            state.epoch += 1
+        fault("end")
+        return outcome(model, epochs=state.epoch)
+
+    assert disturbed(script) == script(untracked, calm)
+
+
 def updates_with_a_fault_at(place, *arguments):
     made = []
     with register_optimizer_step_post_hook(lambda *_: made.append(1)):
