@@ -11,6 +11,7 @@ from coxless._internal.observers import observing
 from coxless._internal.pytorch.timeouts import Timeouts
 from coxless._internal.state.values import Values
 from coxless.errors import StateMismatchError
+from coxless.launcher.pinning.process import pinning
 from coxless.runtime.config import COLLECTIVE_TIMEOUT, Settings
 from coxless.savepoints import trees
 from coxless.savepoints.calls import GetExpected, Loaded, Timeout
@@ -321,6 +322,7 @@ class SlotEngine:
             ).entries
         self._phase(lambda part: part.verify(resume), observes="verify the restored state")
         self._phase(lambda part: part.amend(resume))
+        resume.context.amended += [f"the file {path!r}" for path in pinning().changed_inputs()]
         self._resume, self._resumes_checkpoint = None, client.is_new_launch and not client.replays
         self.count, self._steps, self.gradients.pending = 1, self.gradients.steps, False
         self.gradients.has_stepped |= client.step > 0

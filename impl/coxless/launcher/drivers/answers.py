@@ -29,8 +29,9 @@ from coxless.savepoints.vitals import Finding
 logger = logging.getLogger(__name__)
 
 _NOT_EXACT = (
-    "the resume at step %d is not exact, and --exact forbids that. If the first run of that step was the faulty one, "
-    "as after a drift, delete the files */fingerprints.* in its checkpoint, and launch again"
+    "the resume at step %d is not exact, and --exact forbids that. Mend the difference that the log names. Only if "
+    "the first run of that step was the faulty one, as after a drift, delete the files */fingerprints.* in its "
+    "checkpoint, and launch again"
 )
 
 _FOR_A_LATE_RANK = 60.0

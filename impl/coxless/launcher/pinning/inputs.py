@@ -195,13 +195,10 @@ class Inputs:
         if path in ledger[Fact.SOURCE]:  # the script logs its own code
             return
         is_rank = os.getpid() == self._pid  # a fork does not learn when the replay is over
-        if path in ledger[Fact.INPUT]:
-            if stage.replays and is_rank:
-                if self._checked.get(path) != (now := stamp(path)) and self._is_read_by_script(path):
-                    self._check(path)
-                    self._checked[path] = now
-            elif stage.in_loop and path not in ledger[Fact.VOLATILE] and self._is_read_by_script(path):
-                ledger.add(Fact.VOLATILE, path)
+        is_due = path in ledger[Fact.INPUT] and stage.replays and is_rank
+        if is_due and self._checked.get(path) != (now := stamp(path)) and self._is_read_by_script(path):
+            self._check(path)
+            self._checked[path] = now
         if is_rank and not stage.in_loop:
             alike = self._alike[os.path.splitext(path)[1], path.count(os.sep)]
             if len(alike) < _MOST_ALIKE and path not in alike and self._is_read_by_script(path):

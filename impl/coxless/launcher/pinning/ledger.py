@@ -27,7 +27,7 @@ class Fact(StrEnum):
     INPUT = auto()
     """The set-up has read it. The value is its digest."""
     VOLATILE = auto()
-    """It may change without an edit, or the job expects edits."""
+    """It may change without an edit."""
     WRITTEN = auto()
     """The job has written, replaced or deleted it, with all below it."""
     WARNING = auto()

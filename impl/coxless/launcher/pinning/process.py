@@ -12,7 +12,7 @@ from typing import Any
 from coxless._internal.import_hook import ImportHook
 from coxless.launcher.pinning import PINNING
 from coxless.launcher.pinning.inputs import Inputs, Stage
-from coxless.launcher.pinning.ledger import Launch, Ledger
+from coxless.launcher.pinning.ledger import Fact, Launch, Ledger
 from coxless.launcher.pinning.script import PinnedScript, pin_script
 from coxless.launcher.pinning.sources import Sources
 from coxless.launcher.standby.files import OURS, installed_in
@@ -51,7 +51,7 @@ class Pinning:
 
     def begin_worker(self, launch: Launch, preparation: dict[str, Any]) -> None:
         """Do in a spawned process what its rank has done, before `multiprocessing` imports the script there."""
-        # Only its writes count: it reads the config again with the script, which makes that no file of the loop.
+        # Only its writes count: its rank has compared the config already.
         Inputs(launch, self._pin_sources(launch), self._installed, self.stage).install(reads=False)
         if (file := preparation.get(_MAIN)) and (pinned := self.edited_script(file)):
             from multiprocessing import spawn
@@ -61,6 +61,13 @@ class Pinning:
             sys.modules["__main__"] = sys.modules["__mp_main__"] = main = ModuleType("__mp_main__")
             main.__file__ = file
             exec(compile(pinned[0], file, "exec", dont_inherit=True), vars(main))
+
+    def changed_inputs(self) -> list[str]:
+        """The files that a restart of this launch has read with other contents than the first start."""
+        if self._sources is None:
+            return []
+        ledger = self._sources.ledger
+        return [path for path in ledger[Fact.WARNING] if path in ledger[Fact.VOLATILE]]
 
     def edited_script(self, file: str) -> tuple[bytes, str] | None:
         """As `pin_script`; None in a process without a launcher."""

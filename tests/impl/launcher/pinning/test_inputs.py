@@ -12,6 +12,7 @@ import pytest
 from coxless.launcher.pinning.inputs import Verdict, judge
 from coxless.launcher.pinning.ledger import Fact
 from coxless.launcher.supervisor import Supervisor, backoff
+from tests.impl.savepoints.jobs import Job
 
 pytestmark = pytest.mark.processes
 
@@ -47,7 +48,7 @@ CASES = {
     "after a dataset": (f"for each in Path('d').iterdir(): each.read_text()\n{READ}", "", EDIT, STOP),
     "large": (READ, "", "echo more >> c", STOP),
     ".hidden": (READ, "", EDIT, STOP),
-    "read in the loop too": (READ, READ, EDIT, WARN),
+    "read in the loop too": (READ, READ, EDIT, STOP),
     "binary": (READ, "", EDIT, WARN),
     "made by a program": ("os.system('echo $$ > n'); open('n').read()", "", "", WARN),
     "touched": (READ, "", "touch c; cp c n; mv n c", GO_ON),
@@ -84,7 +85,7 @@ def test_a_restart_stops_for_an_edit_and_for_nothing_that_the_job_has_done(start
 
 
 @pytest.mark.long
-def test_a_spawned_worker_makes_no_config_a_file_of_the_loop_and_its_writes_are_the_jobs(starts):
+def test_the_writes_of_a_spawned_worker_are_the_jobs(starts):
     script = """
         import multiprocessing, pathlib
         open("config").read(), open("cache").read()
@@ -127,3 +128,18 @@ def test_the_launcher_ends_the_job_before_the_restart_has_used_the_file(starts, 
     )
     assert (supervisor.run(), lines) == (1, ["first"])
     assert f"the job ends: {starts.folder / 'config'} has changed" in caplog.text
+
+
+@pytest.mark.long
+def test_a_restart_that_goes_on_with_a_changed_file_is_not_called_exact(starts):
+    script = """
+        import os, coxless
+        open("table", "rb").read()
+        for step in coxless.track().range(3):
+            if step == 2 and not coxless.job_info().restarted:
+                os.system("echo more >> table")
+                os.kill(os.getpid(), 9)
+        """
+    starts.write({"train.py": script, "table": "\0"})
+    job = Job(starts.folder / "train.py", 1, starts.folder, every=1).run()
+    assert (job.code, job.told("resume_checked", "result")) == (0, ["amended"]), job.errors
