@@ -107,7 +107,7 @@ def configured(configuration: Configuration) -> System:
     given = dict(configuration)
     protocol = given.pop("protocol", None)
     budgets = given.pop("budgets", {})
-    if not isinstance(protocol, str) or protocol not in BUDGETS:
+    if not isinstance(protocol, str) or protocol not in (*BUDGETS, *_OF_SAVEPOINTS):
         protocol = names.named(str(protocol), protocols(), "protocol")
     if not isinstance(budgets, Mapping):
         raise ValueError(f"the budgets have to be named, not {budgets!r:.60}")
