@@ -68,7 +68,7 @@ class SavepointsEntry(_Job):
         "skip_if_closed": Bounds({"ranks": 2}, {"failed_votes": 8}),
         "await_final": Bounds({"ranks": 1, "iterations": 3}, {"stalls": 1}),
     }
-    slow_actions: ClassVar[Mapping[str, float]] = {"pass_by": 0.5, "unpin": 0.3}
+    slow_actions: ClassVar[Mapping[str, float]] = {"pass_by": 0.5, "unpin": 0.3, "read": 0.3}
     course = Course(
         committed=lambda state: state.shared.last_commit.tick if state.shared.last_commit else 0,
         has_recovered=lambda state: state.shared.ledger.round is None,
