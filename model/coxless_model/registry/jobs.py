@@ -111,6 +111,10 @@ def _has_failed_to_write(job: mirrors_state.Job) -> bool:
     return job.unwritten and job.plan is not None
 
 
+def _folder_is_ahead(job: mirrors_state.Job) -> bool:
+    return bool(job.checkpoint and job.ghost.last and job.checkpoint.saved > job.ghost.last)
+
+
 def _has_absentee(job: mirrors_state.Job) -> bool:
     return any(own.at == mirrors_state.AWAY and own.copies for own in job.machines)
 
@@ -140,9 +144,10 @@ class MirrorsEntry(_OfMachines):
     }
     frequent = ("restarts", "lost_replies", UNBUDGETED)
     counted = (*Guarded.counted, "rejoins")
-    slow_actions: ClassVar[Mapping[str, float]] = {"upload": 0.5, "admit": 0.3}
+    slow_actions: ClassVar[Mapping[str, float]] = {"upload": 0.5, "admit": 0.3, "fetch": 0.3}
     windows: ClassVar[Mapping[str, tuple[Callable[[Any], object], ...]]] = {
-        "crashes": (_has_failed_to_write, _has_absentee, _has_checkpoint_and_absentee),
+        "crashes": (_has_failed_to_write, _has_absentee, _has_checkpoint_and_absentee, _folder_is_ahead),
+        "leaves": (_has_committed,),
         "suspicions": (_has_committed,),
         "stalls": (_is_writing,),
     }
