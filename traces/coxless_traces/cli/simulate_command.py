@@ -25,7 +25,7 @@ from coxless_traces.simulation.coverage import Line, Point
 from coxless_traces.simulation.loops import BATCH, LOOPS
 from coxless_traces.simulation.run import Outcome
 from coxless_traces.simulation.sweep import Guide, Task, shrink, sweep
-from coxless_traces.simulation.world import SAVEPOINTS, Setup
+from coxless_traces.simulation.world import LAUNCHERS, SAVEPOINTS, Setup
 
 MOST_RANKS = 64
 EVERY = 10.0
@@ -46,7 +46,7 @@ def _list_faults(context: click.Context, _: click.Parameter, asked: bool) -> Non
     "--minutes",
     type=click.FloatRange(min=0, min_open=True),
     default=60.0,
-    help="How long each run lasts, on the simulated clock.  [default: 60, or 0.5 with --loop savepoints]",
+    help="How long each run lasts, on the simulated clock.  [default: 60, or 0.5 with --loop savepoints or launchers]",
 )
 @click.option(
     "--ranks",
@@ -57,11 +57,11 @@ def _list_faults(context: click.Context, _: click.Parameter, asked: bool) -> Non
 @click.option("--store", type=Name("store", ("tcp", "etcd")), default="tcp", show_default=True, help="The job's store.")
 @click.option(
     "--loop",
-    type=Name("loop", (*LOOPS, SAVEPOINTS)),
+    type=Name("loop", (*LOOPS, SAVEPOINTS, LAUNCHERS)),
     default="numbers",
     show_default=True,
     help="What the ranks run: the bare crew, DataParallel with a small model, a whole script with checkpoints, or "
-    "one with savepoints on several machines.",
+    "one with savepoints on several machines. 'launchers' adds the rendezvous and the failover of a torchrun line.",
 )
 @click.option(
     "--hosts",
@@ -124,10 +124,12 @@ def simulate(
             ranks = even
         if ranks % hosts:
             raise click.UsageError(f"{ranks} ranks cannot be shared evenly among {hosts} hosts: take --ranks {even}.")
-    if loop == SAVEPOINTS:
+    if loop == LAUNCHERS and (hosts or store != "tcp"):
+        raise click.UsageError("--loop launchers has a machine for each rank, and its own store: give only --ranks.")
+    if loop in (SAVEPOINTS, LAUNCHERS):
         if validated:
             raise click.UsageError(
-                "--loop savepoints always validates its launchers, and never their crew: leave out --validate."
+                f"--loop {loop} always validates its launchers, and never their crew: leave out --validate."
             )
         if context.get_parameter_source("minutes") is click.core.ParameterSource.DEFAULT:
             minutes = 0.5
@@ -220,7 +222,7 @@ def _reported(failed: Task, out: Path) -> Iterator[str]:
     judged = " --validate" if small.validated else ""
     recorded = argument(str(recording))
     yield f"again:      coxless simulate {again}{judged} --faults {quoted(str(folder / 'faults.json'))}"
-    if small.setup.loop != SAVEPOINTS:
+    if small.setup.loop in LOOPS:
         yield f"the model:  {command_line(['validate', recorded])}  # writes a trace, if the model sees the fault"
         yield f"a picture:  {command_line(['report', recorded, '-o', str(folder / 'report.html')])}"
     yield f"the log:    {quoted(str(folder / 'log.txt'))}"

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from coxless_model.runs import files
 from coxless_traces.simulation.network.links import RARE
-from coxless_traces.simulation.world import SAVEPOINTS, Setup
+from coxless_traces.simulation.world import LAUNCHERS, SAVEPOINTS, Setup
 
 KINDS = {
     "kill": "a rank is killed, marked dead by its supervisor, and started again",
@@ -56,12 +56,27 @@ KINDS = {
     "bug": "with savepoints: the next step always fails, on one rank or, if it lasts 3 s or more, on all",
     "lose calls": "with savepoints: some calls between a launcher and the others are reset",
     "finish": "with savepoints: the script ends after this epoch, so that later faults strike the end of the job",
+    "reuse address": "with launchers: a machine vanishes, and its replacement gets its address",
+    "cut one way": "with launchers: the packets to a machine are dropped, and its own arrive",
+    "split": "with launchers: half of the machines cannot reach the others",
+    "slow dns": "with launchers: each lookup takes 0.4 s, also those that torch makes for a connection",
+    "stale dns": "with launchers: names keep their old addresses; with rank 0 also on their own machines",
+    "lose dns": "with launchers: no name of another machine is found",
+    "lose folder": "with launchers: one machine gets I/O errors from the checkpoint folder",
+    "next job": "with launchers: a machine is cut off, the others are killed, and another job gets the endpoint",
+    "requeue": "with launchers: the same, but the new job has the same line",
+    "second job": "with launchers: another job is started on the same checkpoint folder",
 }
 """The kinds of faults, and what they do."""
 _ONLY_SAVEPOINTS = tuple(kind for kind, what in KINDS.items() if what.startswith("with savepoints"))
 _ALSO_SAVEPOINTS = (
     *("kill", "hang", "kill supervisor", "kill all", "preempt", "cut pair", "cut host"),
     *("slow network", "hang store", "lose store", "lose leader", "partition", "cut", "slow disk"),
+)
+_ONLY_LAUNCHERS = tuple(kind for kind, what in KINDS.items() if what.startswith("with launchers"))
+_ALSO_LAUNCHERS = (
+    *("kill", "kill supervisor", "lose host", "notice", "preempt", "freeze host", "cut host", "cut pair"),
+    *("slow network", "lose store", "slow disk", "full disk", "hang disk"),
 )
 GRAY = ("hang", "drop peers", "refuse peers", "cut pair", "cut host")
 """Those after which every rank is alive, and reaches the store."""
@@ -99,7 +114,9 @@ def kinds_in(setup: Setup) -> list[str]:
     lacks: tuple[str, ...] = () if setup.store == "etcd" else ("lose leader", "stale member")
     if setup.loop == SAVEPOINTS:
         return [kind for kind in (*_ALSO_SAVEPOINTS, *_ONLY_SAVEPOINTS) if kind not in lacks]
-    lacks += _ONLY_SAVEPOINTS
+    if setup.loop == LAUNCHERS:
+        return [*_ALSO_LAUNCHERS, *_ONLY_LAUNCHERS]
+    lacks += _ONLY_SAVEPOINTS + _ONLY_LAUNCHERS
     lacks += () if setup.loop == "job" else OF_A_JOB
     lacks += () if setup.evicts else GRAY
     return [kind for kind in KINDS if kind not in lacks and (setup.hosts or kind != "lose local store")]
@@ -109,6 +126,8 @@ def plan(seed: int, setup: Setup, seconds: float) -> tuple[Fault, ...]:
     """The faults of a run. Gray ones are drawn apart, so that the others are the same in a world that has none."""
     if setup.loop == SAVEPOINTS:
         return tuple(_of_savepoints(random.Random(f"faults {seed}"), setup, seconds))
+    if setup.loop == LAUNCHERS:
+        return tuple(_of_launchers(random.Random(f"faults {seed}"), setup, seconds))
     gray = _gray(random.Random(f"gray {seed}"), setup, seconds) if setup.evicts else ()
     return tuple(sorted((*_others(random.Random(f"faults {seed}"), setup, seconds), *gray), key=lambda each: each.at))
 
@@ -121,6 +140,17 @@ def _of_savepoints(chance: random.Random, setup: Setup, seconds: float) -> Itera
         message = chance.choice((0, chance.randrange(1, 30), chance.randrange(1, 100), RARE))
         yield Fault(round(at, 3), chance.choice(kinds), chance.randrange(setup.ranks), lasts, message)
         at += chance.uniform(*chance.choice(((0.0, 0.1), (0.0, 3.0), (3.0, 15.0), (lasts, lasts + 15.0))))
+
+
+def _of_launchers(chance: random.Random, setup: Setup, seconds: float) -> Iterator[Fault]:
+    """Many strike the first machine, which has the endpoint, or come a heartbeat timeout after the last one."""
+    at = chance.uniform(4.0, 16.0)
+    while at < seconds:
+        lasts = round(chance.choice((3.0, 20.0, 40.0)) * chance.uniform(0.3, 1.0), 3)
+        rank = 0 if chance.random() < 0.3 else chance.randrange(setup.ranks)
+        message = chance.choice((0, chance.randrange(1, 12)))
+        yield Fault(round(at, 3), chance.choice(kinds_in(setup)), rank, lasts, message)
+        at += chance.uniform(*chance.choice(((0.0, 0.1), (0.0, 3.0), (0.0, 8.0), (9.0, 16.0))))
 
 
 def _gray(chance: random.Random, setup: Setup, seconds: float) -> Iterator[Fault]:

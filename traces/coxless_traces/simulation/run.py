@@ -21,6 +21,9 @@ from coxless_traces.simulation.coverage import Line, Point, lines_of_this_thread
 from coxless_traces.simulation.director import Director
 from coxless_traces.simulation.faults import Fault
 from coxless_traces.simulation.loops import LOOPS
+from coxless_traces.simulation.loops.launchers.site import Line as CommandLine
+from coxless_traces.simulation.loops.launchers.site import Site
+from coxless_traces.simulation.loops.launchers.strikes import SiteStrikes
 from coxless_traces.simulation.loops.savepoints.cluster import Cluster, Flags
 from coxless_traces.simulation.loops.savepoints.sizes import Size
 from coxless_traces.simulation.loops.savepoints.strikes import Strikes
@@ -28,7 +31,7 @@ from coxless_traces.simulation.machine.generators import OwnGenerators
 from coxless_traces.simulation.machine.scheduler import Killed, Scheduler
 from coxless_traces.simulation.machine.standins import simulated
 from coxless_traces.simulation.rank import main
-from coxless_traces.simulation.world import SAVEPOINTS, Pace, Setup, World
+from coxless_traces.simulation.world import LAUNCHERS, SAVEPOINTS, Pace, Setup, World
 
 PACES = (
     Pace(step=0.2, heartbeat_interval=1.0, heartbeat_timeout=5.0, timeout=8.0),
@@ -88,12 +91,20 @@ def run(
     scheduler, outcome = Scheduler(seed), Outcome(seed)
     pace = scheduler.random.choice(PACES)
     world = World(scheduler, lambda *at: main(LOOPS[setup.loop], *at), setup, pace=pace, ends=seconds, folder=folder)
-    cluster = Cluster(world, Flags.of(seed), Size.of(seed)) if setup.loop == SAVEPOINTS else None
 
     def tell(what: str, fault: Fault) -> None:
         outcome.log.append(f"{scheduler.now:9.3f} {what}: {fault}")
 
-    director = Strikes(cluster, faults, tell) if cluster else Director(world, faults, tell)
+    cluster: Cluster | Site | None = None
+    director: Strikes | SiteStrikes | Director
+    if setup.loop == SAVEPOINTS:
+        cluster = Cluster(world, Flags.of(seed), Size.of(seed))
+        director = Strikes(cluster, faults, tell)
+    elif setup.loop == LAUNCHERS:
+        cluster = Site(world, CommandLine.of(seed))
+        director = SiteStrikes(cluster, faults, tell)
+    else:
+        director = Director(world, faults, tell)
 
     def cover(step: str, broken: bool) -> None:
         if (point := (step, broken, director.situation())) not in outcome.covered:
@@ -136,8 +147,8 @@ def run(
     outcome.iterations, outcome.committed, outcome.rejoined = observer.last, observer.committed, observer.rejoined
     outcome.void = observer.void
     if cluster:
-        outcome.reached = dict(cluster.promises.reached)
-        outcome.iterations = outcome.committed = cluster.promises.reached["commit"]
+        outcome.reached = dict(cluster.reached)
+        outcome.iterations = outcome.committed = cluster.reached["commit"]
     return outcome
 
 

@@ -36,6 +36,8 @@ from coxless_traces.simulation.observer import Observer
 RUN = "simulated"
 SAVEPOINTS = "savepoints"
 """The loop of the package with that name. Its hosts are machines, and without any each rank has one."""
+LAUNCHERS = "launchers"
+"""Likewise. Each rank has a machine, and the launchers run the store."""
 REJOINS = 3600
 """How long (s) a job waits for a rank. Each one comes back, so a wait in vain is a fault, and breaks L1."""
 

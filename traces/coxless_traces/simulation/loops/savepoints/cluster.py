@@ -7,7 +7,7 @@ import random
 import resource
 import signal
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -28,6 +28,7 @@ from coxless_traces.simulation.loops.savepoints.promises import Host, Promises
 from coxless_traces.simulation.loops.savepoints.script import Script
 from coxless_traces.simulation.loops.savepoints.sizes import STRETCH, Size, slow_storage
 from coxless_traces.simulation.loops.savepoints.sockets import Sockets
+from coxless_traces.simulation.machine.scheduler import Scheduler
 from coxless_traces.simulation.world import RUN, SimulatedRank, World
 from coxless_traces.validate.jobs.lines import record_to
 from coxless_traces.validate.jobs.together import check_journals
@@ -75,39 +76,33 @@ class Cluster:
     def __init__(self, world: World, flags: Flags, size: Size | None = None) -> None:
         self.world, self.flags, self.scheduler = world, flags, world.scheduler
         self.size, self.stretch = size, STRETCH if size else 1
-        self._journals: list[RecordedLines] = []
+        self._journals = Journals(self.scheduler)
         self.places = world.setup.hosts or world.setup.ranks
         self.ranks = world.setup.ranks // self.places
         """Of each machine."""
         self.hosts: list[Host] = []
         self.promises = Promises(self.scheduler, self.hosts, checkpoints=flags.checkpoints)
+        self.reached = self.promises.reached
         self.script = Script(world.network, self.promises, flags.step, flags.short, size)
         self.files = system.Files(self.scheduler, size.seconds_per_byte(self.ranks) if size else 0.0)
         self.sockets = Sockets(world.network, self.files.dup)
         self.standins = [
             *system.standins(self.files, self.sockets, size),
-            (RankProcess, partial(_Rank, self)),
-            (Keeper, self._keeper),
+            (RankProcess, self._start_rank),
+            (Keeper, self._journals.keeper),
         ]
 
-    def _keeper(self, job: Job) -> Keeper:
-        self._journals.append(file := RecordedLines(self.scheduler.running().name, "supervisor", -1, 0, []))
-        return Keeper(job._replace(record=partial(record_to, file)))
+    def _start_rank(self, rank: int, command: object, environment: Mapping[str, str], *_: object) -> "ScriptRank":
+        numbers = self.world.network.ranks
+        host = self.hosts[numbers[self.scheduler.running()]]
+        started = ScriptRank(self.scheduler, rank, partial(self.script.main, host), environment)
+        host.ranks[rank % self.ranks], numbers[started.process] = started.process, numbers[host.launcher]
+        return started
 
     @contextlib.contextmanager
     def resources(self) -> Iterator[None]:
-        """One real process has the files of all."""
-        limits = resource.getrlimit(resource.RLIMIT_NOFILE)
-        with contextlib.ExitStack() as stack:
-            resource.setrlimit(resource.RLIMIT_NOFILE, (limits[1], limits[1]))
-            stack.callback(resource.setrlimit, resource.RLIMIT_NOFILE, limits)
-            folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="coxless-simulate-"))
-            stack.enter_context(patch.object(tempfile, "tempdir", folder))
-            stack.enter_context(patch.object(supervising, "_TICK", _TICK))
-            stack.enter_context(patch.object(supervising, "first_entropy", lambda _: ()))  # these ranks draw nothing
-            if self.size is not None:
-                stack.enter_context(slow_storage(self.size, self.ranks, self.scheduler))
-            stack.callback(self.files.close_all)
+        storage = slow_storage(self.size, self.ranks, self.scheduler) if self.size else contextlib.nullcontext()
+        with resources(self.files), storage:
             yield
 
     @property
@@ -140,10 +135,7 @@ class Cluster:
             for each in late:
                 if each.runs or each in set(promises.group.hosts) - set(group.hosts):
                     promises.say(f"{each.launcher.name} has missed the end of the job, and goes on")
-        promises.wrong += [
-            f"{each.file}, line {each.line} of its journal: {each.what}"
-            for each in check_journals(self._journals).flaws
-        ]
+        promises.wrong += self._journals.flaws()
         return self.world.errors() + promises.wrong
 
     def start(self, place: int) -> None:
@@ -210,20 +202,48 @@ class Cluster:
         raise SystemExit(code)
 
 
-class _Rank(SimulatedRank):
-    """It is no member of the crew."""
+@contextlib.contextmanager
+def resources(files: system.Files) -> Iterator[None]:
+    """One real process has the files of all."""
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with contextlib.ExitStack() as stack:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (limits[1], limits[1]))
+        stack.callback(resource.setrlimit, resource.RLIMIT_NOFILE, limits)
+        folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="coxless-simulate-"))
+        stack.enter_context(patch.object(tempfile, "tempdir", folder))
+        stack.enter_context(patch.object(supervising, "_TICK", _TICK))
+        stack.enter_context(patch.object(supervising, "first_entropy", lambda _: ()))  # these ranks draw nothing
+        stack.callback(files.close_all)
+        yield
+
+
+class Journals:
+    """Keeps the journal of each launcher, and checks them as `coxless validate` does."""
+
+    def __init__(self, scheduler: Scheduler) -> None:
+        self._scheduler = scheduler
+        self._files: list[RecordedLines] = []
+
+    def keeper(self, job: Job) -> Keeper:
+        self._files.append(file := RecordedLines(self._scheduler.running().name, "supervisor", -1, 0, []))
+        return Keeper(job._replace(record=partial(record_to, file)))
+
+    def flaws(self) -> list[str]:
+        flaws = check_journals(self._files).flaws
+        return [f"{each.file}, line {each.line} of its journal: {each.what}" for each in flaws]
+
+
+class ScriptRank(SimulatedRank):
+    """A rank of the calling launcher. It is no member of the crew."""
 
     def __init__(
-        self, cluster: Cluster, rank: int, command: object, environment: Mapping[str, str], *_: object
+        self, scheduler: Scheduler, rank: int, main: Callable[[], None], environment: Mapping[str, str]
     ) -> None:
-        scheduler, numbers = cluster.scheduler, cluster.world.network.ranks
-        host = cluster.hosts[numbers[scheduler.running()]]
+        launcher = scheduler.running()
         self.rank, self.origin, self.started, self.returncode = rank, "", scheduler.now, None
         self._send_signal = scheduler.send_signal
-        name = f"rank{rank} on {host.launcher.name}"
-        self._process = scheduler.process(name, partial(cluster.script.main, host), dict(environment))
-        host.ranks[rank % cluster.ranks], numbers[self._process] = self._process, numbers[host.launcher]
-        host.launcher.at_end.append(partial(scheduler.kill, self._process))
+        self.process = self._process = scheduler.process(f"rank{rank} on {launcher.name}", main, dict(environment))
+        launcher.at_end.append(partial(scheduler.kill, self.process))
 
     def signal_main_thread(self, number: int) -> None:
         """It has no stack to print."""

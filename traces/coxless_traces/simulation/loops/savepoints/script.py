@@ -74,9 +74,9 @@ class Script:
         group = self._groups.setdefault(me.environment["COXLESS_STORE"], new)
         scheduler.sleep(scheduler.random.uniform(0.05, 0.5))
         group.members[me] = host
-        me.at_end.append(partial(self._wake, group))
+        me.at_end.append(partial(wake, self._network, group.arrived))
         try:
-            self._collective(group, math.inf)
+            collective(self._network, group.arrived, group.size, math.inf)
             client = _SizedClient()
             client.bytes = self._size.gigabytes * 10**9 // len(host.ranks) if self._size else 0
             try:
@@ -112,7 +112,7 @@ class Script:
                 raise _PlantedError("AcceleratorError: CUDA has an uncorrectable ECC error")
             if self.bug in ((position, None), (position, client.rank)):
                 raise _PlantedError("ValueError: a bug")
-            self._collective(group, COLLECTIVE_TIMEOUT)
+            collective(self._network, group.arrived, group.size, COLLECTIVE_TIMEOUT)
             position += 1
             group.position, self._furthest = max(group.position, position), max(self._furthest, position)
             scheduler.sleep(chance.uniform(0.0, 0.2) * self._step)
@@ -144,27 +144,30 @@ class Script:
                 self._promises.say(f"the slot of rank {rank} has other bytes than those of position {position}")
         return position
 
-    def _wake(self, group: Group) -> None:
-        for each in group.members:
-            self._scheduler.wake(each.tasks[0])
 
-    def _collective(self, group: Group, timeout: float) -> None:
-        """Without a timeout it is the rendezvous, which notices no death."""
-        network, scheduler, me = self._network, self._scheduler, self._scheduler.running()
-        number = group.arrived[me] = group.arrived.get(me, 0) + 1
-        deadline = scheduler.now + timeout
-        if len(group.arrived) == group.size and min(group.arrived.values()) == number:
-            self._wake(group)
-        while scheduler.now < deadline:
-            cut = [each for each in group.members if network.passes_at(me, each) > scheduler.now]
-            late = [each for each, at in group.arrived.items() if at < number and each not in cut]
-            if len(group.arrived) == group.size and not cut and not late:
-                return
-            closed = any(each.code is not None for each in late) or any(network.refuses(me, each) for each in cut)
-            if closed and timeout < math.inf:
-                raise CollectiveError("Connection closed by peer")
-            scheduler.block(min(deadline - scheduler.now, 1.0))
-        raise CollectiveError("Timed out waiting for recv operation to complete")
+def wake(network: Network, arrived: dict[Process, int]) -> None:
+    """Let the ranks in a collective look at it again."""
+    for each in arrived:
+        network.scheduler.wake(each.tasks[0])
+
+
+def collective(network: Network, arrived: dict[Process, int], size: int, timeout: float) -> None:
+    """arrived: the number of each rank's latest. Without a timeout it is the rendezvous, which notices no death."""
+    scheduler, me = network.scheduler, network.scheduler.running()
+    number = arrived[me] = arrived.get(me, 0) + 1
+    deadline = scheduler.now + timeout
+    if len(arrived) == size and min(arrived.values()) == number:
+        wake(network, arrived)
+    while scheduler.now < deadline:
+        cut = [each for each in arrived if network.passes_at(me, each) > scheduler.now]
+        late = [each for each, at in arrived.items() if at < number and each not in cut]
+        if len(arrived) == size and not cut and not late:
+            return
+        closed = any(each.code is not None for each in late) or any(network.refuses(me, each) for each in cut)
+        if closed and timeout < math.inf:
+            raise CollectiveError("Connection closed by peer")
+        scheduler.block(min(deadline - scheduler.now, 1.0))
+    raise CollectiveError("Timed out waiting for recv operation to complete")
 
 
 class _PlantedError(Exception):

@@ -1,0 +1,173 @@
+"""What the launchers promise, checked from outside: by their events, their ranks, the stores and the disks."""
+
+import math
+from collections import Counter
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import NamedTuple
+
+from coxless_traces.simulation.loops.launchers.lan import Machine
+from coxless_traces.simulation.machine.scheduler import Process, Scheduler
+
+
+@dataclass(eq=False)
+class Job:
+    """One command line. A requeue has the same."""
+
+    name: str
+    endpoint: str
+    folder: Path | None
+    losses: int = 0
+    """Of launchers that could hand nothing over."""
+    archived: int = 0
+    """The highest step that was seen whole in the folder."""
+    latest: "Start | None" = None
+    """The latest start that has committed."""
+    committed_at: float = -math.inf
+
+
+@dataclass(eq=False)
+class Launcher:
+    """One `coxless run`."""
+
+    job: Job
+    place: int
+    machine: Machine
+    process: Process
+    began: float
+    rank: Process | None = None
+    rescue: Path | None = None
+    launch: "Start | None" = None
+    """The first start of the launchers with which it has trained, and of those before them."""
+    position: int = 0
+    """Of the last savepoint that it has committed or resumed."""
+    is_stopped: bool = False
+    is_replaced: bool = False
+    """Whoever has ended it starts its successor."""
+
+
+@dataclass(eq=False)
+class Start:
+    """The ranks that train together."""
+
+    size: int
+    began: float
+    launchers: list[Launcher] = field(default_factory=list)
+    arrived: dict[Process, int] = field(default_factory=dict)
+    position: int | None = None
+    committed_at: float = math.inf
+    """When it has first committed, and `archived_at` written a checkpoint."""
+    archived_at: float = math.inf
+
+    def __str__(self) -> str:
+        return ", ".join(sorted(each.process.name for each in self.launchers))
+
+
+class _Savepoint(NamedTuple):
+    start: Start
+    position: int
+    at: float
+
+
+def _newest(folder: Path | None, pattern: str) -> int:
+    steps = folder.glob("savepoint-*") if folder else ()
+    return max((int(each.name.split("-")[1]) for each in steps if any(each.rglob(pattern))), default=0)
+
+
+class Observer:
+    """It reads no decision of a launcher."""
+
+    def __init__(self, scheduler: Scheduler) -> None:
+        self.launchers: dict[Process, Launcher] = {}
+        self.wrong: list[str] = []
+        self.reached: Counter[str] = Counter()
+        self.silenced_until = -math.inf
+        """Until when a fault may have let a running machine pass for lost."""
+        self.without_folder_until = -math.inf
+        """Until when one may have kept a running machine from renewing its lease."""
+        self._scheduler = scheduler
+        self._savepoints: dict[int, _Savepoint] = {}
+        self._writers: dict[Path | None, Start] = {}
+
+    def say(self, text: str) -> None:
+        self.wrong.append(f"at {self._scheduler.now:.3f} s: {text}")
+
+    def written(self, writer: Process, host: Process, key: str) -> None:
+        """A key of a store is written. A launcher that has not trained yet may try any store."""
+        one, other = self.launchers[writer], self.launchers[host]
+        if one.launch and (one.job is not other.job or other.launch not in (None, one.launch)):
+            self.say(f"{writer.name} writes {key} in the store of another job, that of {host.name}")
+
+    def resumed(self, launcher: Launcher, start: Start, position: int) -> None:
+        job, known = launcher.job, max(each.position for each in start.launchers)
+        if start.position is None:
+            launches = {each.launch for each in start.launchers if each.position}
+            if len(launches) > 1 or (launches and any(each.job is not job for each in start.launchers)):
+                self.say(f"launchers of two jobs train together: {start}")
+            if position < known and (not position or self._is_simple(job)):
+                self.say(f"{start} fall back from step {known} to {position}")
+            launch = launches.pop() if launches else next((e.launch for e in start.launchers if e.launch), start)
+            for each in start.launchers:
+                each.launch, each.position = launch, position
+            start.position = position
+            self.reached.update(["resume"] if position else [])
+        elif position != start.position:
+            self.say(f"the ranks of {start} resume the steps {start.position} and {position}")
+
+    def _is_simple(self, job: Job) -> bool:
+        """Whether the mirrors have to cover all that has happened."""
+        return job.losses <= 1 and self.silenced_until < 0
+
+    def saved(self, number: int, start: Start, position: int) -> None:
+        self._savepoints.setdefault(number, _Savepoint(start, position, self._scheduler.now))
+
+    def committed(self, launcher: Launcher, number: int) -> None:
+        (start, launcher.position, at), job = self._savepoints[number], launcher.job
+        start.committed_at = min(start.committed_at, self._scheduler.now)
+        if job.latest is None or job.latest.began <= start.began:
+            self.reached["commit"] += at > job.committed_at
+            job.latest, job.committed_at = start, max(at, job.committed_at)
+        elif at > job.latest.committed_at:
+            if self._was_replaced(job, start, job.latest):
+                self.reached["replacement clause"] = 1
+            else:
+                self.say(f"two parts commit: {start} after {job.latest}")
+
+    def _was_replaced(self, job: Job, old: Start, new: Start) -> bool:
+        """The clause of F1: new launchers were started, and nothing could show them that the old ones train."""
+        if job.folder is not None:
+            return self.without_folder_until > old.began and any(e.began > 0 for e in self.launchers.values())
+        if old.launchers[0].launch is not new.launchers[0].launch:
+            return True
+        return all(any(each.began > 0 or each.place >= side.size for each in side.launchers) for side in (old, new))
+
+    def archived(self, launcher: Launcher, number: int) -> None:
+        start, _, at = self._savepoints[number]
+        start.archived_at = min(start.archived_at, self._scheduler.now)
+        last = self._writers.setdefault(launcher.job.folder, start)
+        if last.archived_at <= start.archived_at:
+            self._writers[launcher.job.folder] = start
+        elif at > last.archived_at:
+            self.say(f"two parts write checkpoints: {start} after {last}")
+        self.check_folder(launcher.job)
+
+    def check_folder(self, job: Job) -> None:
+        if (newest := _newest(job.folder, "manifest.json")) < job.archived:
+            self.say(f"the last copy is deleted: the folder had step {job.archived}, and has {newest}")
+        job.archived = newest
+
+    def ended(self, launcher: Launcher, reason: str) -> None:
+        """A launcher ends by itself."""
+        job, name = launcher.job, launcher.process.name
+        peers = [each for each in self.launchers.values() if each.job is job]
+        is_handed_over = launcher.is_stopped or "is left out" in reason
+        stays = any(each.process.code in (None, -9) for each in peers if each is not launcher)
+        stored = max(_newest(folder, "part.json") for folder in (job.folder, *(each.rescue for each in peers)))
+        if stored < launcher.position and not (is_handed_over and stays):
+            self.say(f"the last copy is deleted: {name} ends with step {launcher.position}, and no disk has it")
+        is_refused = job.latest is None and "is using" in reason
+        self.reached.update(["second job refused"] if is_refused else [])
+        is_alone = len({each.job for each in self.launchers.values()}) == 1
+        is_calm = self._is_simple(job) and self.without_folder_until < 0 and (is_alone or job.latest is not None)
+        if is_calm and not launcher.is_stopped and sum(each.is_stopped for each in peers) + job.losses <= 1:
+            self.say(f"{name} ends for no good cause: {reason}")
