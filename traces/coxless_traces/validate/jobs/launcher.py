@@ -47,6 +47,8 @@ class Journal:
         """The line and the vote of each, with the members of its start."""
         self.named: list[tuple[int, Saved]] = []
         """The lines that name a savepoint with its final step, which is that of the first machine."""
+        self.terms: list[tuple[int, Line]] = []
+        """Those under which it has voted, each with its line."""
         self.plans: list[Followed] = []
         self.kept: dict[int, frozenset[int]] = {}
         """By the line of a plan that counts: the ranks of its savepoint that were here at the vote."""
@@ -84,6 +86,13 @@ class Journal:
         is_final = line.what in ("commit", "load", "start", "resume") or (line.what == "whole" and 0 in self._own)
         if is_final and line.saved is not None:
             self.named.append((number, line.saved))
+
+    def _on_term(self, line: Line) -> None:
+        if self.terms and (last := self.terms[-1][1]).job == line.job:
+            require(line.position >= last.position, "F3", "the launcher returns to an earlier term")
+        elif self.terms:
+            require(not self.counts["start"], "F1", "a launcher that has trained joins another job")
+        self.terms.append((self.line, line))
 
     def _on_launcher(self, line: Line) -> None:
         self.job = line
@@ -146,6 +155,7 @@ class Journal:
         self._held[line.number] |= ranks_in(line.part)
 
     def _on_vote(self, line: Line) -> None:
+        line.term = self.terms[-1][1] if self.terms else None
         self.votes.append(line)
         joins = self._read is not None and self._ledger.round is None  # it has had no part in the candidate
         if line.ok and (self._read is None or line.number is not None) and not joins and not self._ends:

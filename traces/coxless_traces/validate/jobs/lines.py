@@ -23,6 +23,7 @@ FIELDS: Mapping[str, Mapping[str, Any]] = {
     "pull": {"number": int, "part": Part, "slot": int | None},
     "pulled": {"number": int, "part": Part},
     "vote": {"iteration": str, "me": str, "ok": bool, "number": int | None},
+    "term": {"job": str, "position": tuple[int, int], "host": str, "crew": tuple[str, ...]},
     "decision": {"committed": bool, "same": bool, "missed": bool},
     "commit": {"saved": Saved},
     "drop": {},

@@ -38,9 +38,10 @@ def check_journals(files: Sequence[RecordedLines]) -> Checked:
     if not flaws:
         crews = [[each] for each in journals if each.job.alone] + [[each for each in journals if not each.job.alone]]
         flaws += [flaw for crew in crews for flaw in (*_votes(crew), *_plans(crew))]
-        flaws += _names(journals)
+        flaws += [*_names(journals), *_terms(journals)]
     counts = sum((each.counts for each in journals), Counter[str]())
     steps = ", ".join(f"{counts[what]} {name}" for what, name in _COUNTED.items())
+    steps += f", {counts['term']} terms" if counts["term"] else ""
     return Checked(flaws, f"{len(journals)} launcher{'s' * (len(journals) > 1)}: {steps}" if journals else "")
 
 
@@ -72,6 +73,23 @@ def _names(journals: Sequence[Journal]) -> Iterator[Flaw]:
             if saved != known:
                 here, there = (f"step {each.step} (tick {each.tick}, {each.ranks} ranks)" for each in (saved, known))
                 yield Flaw(journal.file, line, f"the model cannot do this: P1: {here} is {there} in {where}")
+                return
+
+
+def _terms(journals: Sequence[Journal]) -> Iterator[Flaw]:
+    """Each position has one term, and the machines of a commit are those of the term in which they have voted."""
+    first: dict[object, tuple[object, str]] = {}
+    voters = {vote.me for each in journals if each.terms for vote in each.votes}  # one with --store is none
+    for journal in journals:
+        for line, term in journal.terms:
+            known, where = first.setdefault((term.job, term.position), (term, f"line {line} of {journal.file}"))
+            if term != known:
+                yield Flaw(journal.file, line, f"the model cannot do this: F3: this is another term than in {where}")
+                return
+        for line, vote, ring in journal.commits:
+            outside = (each for each in ring if vote.term and each.rpartition("-")[2] not in vote.term.crew)
+            if other := next(filter(voters.__contains__, outside), None):
+                yield Flaw(journal.file, line, f"the model cannot do this: F1: the term has not admitted {other}")
                 return
 
 
