@@ -27,6 +27,7 @@ from coxless.protocol.variables import variable
 if TYPE_CHECKING:
     from coxless.launcher import supervisor
     from coxless.launcher.placement import Placement
+    from coxless.launcher.rendezvous import Place
 
 
 _STABLE = timedelta(seconds=5)
@@ -312,25 +313,29 @@ def run(
                 flag = "--" + needy[0].replace("_", "-")
                 environment |= served.enter_context(watched_children(instead=WITHOUT_THE_FLAG % flag))
             place = served.enter_context(placed(placement, chosen, quiet=quiet, spares=True, command=command, log=log))
-            console = served.enter_context(Console(log.stamp))
-            crew = (place.replica_supervisor if as_host else place.supervisor)(
-                command,
-                restart=supervisor.backoff(restarts, first=backoff, window=restart_window, stable=stable),
-                standby=warm,
-                environment=environment | defaults | chosen,
-                on_line=served.enter_context(FoldedTracebacks(console.print_line)),
-                on_event=None if quiet else _Log(log),
-                grace=grace if placement.grace is None else placement.grace,
-            )
-            crew._console = console
-            if crew.run_id and not as_host:  # else the ranks will tell
-                COUNTS.tell(RUN, None, label=crew.run_id)
-            code = crew.run(handle_signals=True)
+
+            def supervise(place: "Place") -> int:
+                with Console(log.stamp) as console, FoldedTracebacks(console.print_line) as on_line:
+                    crew = (place.replica_supervisor if as_host else place.supervisor)(
+                        command,
+                        restart=supervisor.backoff(restarts, first=backoff, window=restart_window, stable=stable),
+                        standby=warm,
+                        environment=environment | defaults | chosen,
+                        on_line=on_line,
+                        on_event=None if quiet else _Log(log),
+                        grace=grace if placement.grace is None else placement.grace,
+                    )
+                    crew._console = console
+                    if crew.run_id and not as_host:  # else the ranks will tell
+                        COUNTS.tell(RUN, None, label=crew.run_id)
+                    return crew.run(handle_signals=True)
+
+            code = place.run(supervise)
     except (errors.CoxlessError, ValueError, OSError) as error:
         click.echo(printable(f"Error: {error}", lines=True), err=True)
         sys.exit(2)
-    if crew.rescued is not None:
-        folder = shlex.quote(str(crew.rescued))
+    if (rescued := place.supervisors[-1].rescued) is not None:
+        folder = shlex.quote(str(rescued))
         log.say(f"the training state is saved in {folder}: to go on from it, add --checkpoint {folder}")
     sys.exit(code)
 

@@ -12,6 +12,8 @@ from datetime import timedelta
 from functools import partial
 from typing import NamedTuple, Protocol
 
+from torch.distributed import Store
+
 from coxless.errors import CorruptStoreError, CoxlessError, StoreUnreachableError
 from coxless.protocol import keys
 from coxless.protocol.operations import ConnectionBroken
@@ -33,6 +35,8 @@ RETRY_AFTER = 0.2
 """Seconds from a failed write to the next attempt."""
 GIVE_UP_AFTER = 60.0
 """Seconds. By then the heartbeat timeout has told the crew."""
+Opener = Callable[..., Store]
+"""Takes the place of `connect`."""
 
 
 class _Marks(Protocol):
@@ -60,13 +64,13 @@ def mark_dead(store: _Marks, tokens: Iterable[str], *, again: bool = False) -> t
     return tuple(token for token in named if _mark(store, _heartbeat(token, prefix), again=again))
 
 
-def expect_ranks(address: str, run_id: str, ranks: Iterable[int]) -> None:
+def expect_ranks(address: str, run_id: str, ranks: Iterable[int], opener: Opener | None = None) -> None:
     """Take back the marks that an earlier supervisor has left for these ranks. run_id "": of the store's present run.
 
     Raises:
         StoreUnreachableError: So there is one clear error, instead of one from each rank.
     """
-    store = connect(address)
+    store = (opener or connect)(address)
     try:
         unmark_abandoned(store, prefix_of(run_id) if run_id else present_run(store), ranks)
     except CoxlessError:
@@ -80,9 +84,12 @@ def expect_ranks(address: str, run_id: str, ranks: Iterable[int]) -> None:
         close_store(store)
 
 
-def connection_to(address: str, timeout: timedelta | None = None, outage: Outage | None = None) -> Connection:
+def connection_to(
+    address: str, timeout: timedelta | None = None, outage: Outage | None = None, opener: Opener | None = None
+) -> Connection:
     """A new connection to the store. Raises what `connect` raises."""
-    store = connect(address) if timeout is None else connect(address, timeout=timeout)
+    opener = opener or connect
+    store = opener(address) if timeout is None else opener(address, timeout=timeout)
     try:
         return Connection(store, outage=outage)  # it makes a client of its own
     finally:
@@ -136,7 +143,14 @@ class DeadMarker:
     the store answers again.
     """
 
-    def __init__(self, address: str, on_marked: Callable[[int, tuple[str, ...]], None], *, run_id: str = "") -> None:
+    def __init__(
+        self,
+        address: str,
+        on_marked: Callable[[int, tuple[str, ...]], None],
+        *,
+        run_id: str = "",
+        opener: Opener | None = None,
+    ) -> None:
         """Start the thread.
 
         Args:
@@ -144,7 +158,9 @@ class DeadMarker:
             on_marked: called in the thread after the first mark of a process, with its rank and the members that were
                 marked. Members that had left are not among them.
             run_id: the run of these ranks; "": the run that uses the store.
+            opener: connects to the store.
         """
+        self._opener = opener
         self.address = self._address = address
         """Of the store. Set it when that moves."""
         self._on_marked = on_marked
@@ -254,7 +270,7 @@ class DeadMarker:
         return bool(prefix)
 
     def _connect_later(self) -> LazyConnection:
-        return LazyConnection(partial(connection_to, self._address, timedelta(seconds=5)), 1.0)
+        return LazyConnection(partial(connection_to, self._address, timedelta(seconds=5), opener=self._opener), 1.0)
 
     def _connected(self) -> Connection | None:
         if self.address != self._address:

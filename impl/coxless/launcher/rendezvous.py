@@ -29,7 +29,7 @@ from coxless.launcher.drivers.cluster.mandate import StoreMovedError
 from coxless.launcher.events import Event, Kind
 from coxless.launcher.failover.service import Failover, Options
 from coxless.launcher.placement import Placement, Rendezvous, nodes, spares
-from coxless.launcher.placement.addresses import address_for_peers, address_for_store
+from coxless.launcher.placement.addresses import address_for_peers, address_for_store, is_ip_address
 from coxless.launcher.replica import Replica, ReplicaSupervisor
 from coxless.launcher.signals import STOPPING, handling
 from coxless.launcher.watch.store_server import SupervisedServer
@@ -60,6 +60,8 @@ _SHORTEST_FAILOVER = 2.0
 _JOIN_TIMEOUT = timedelta(minutes=5)  # as that of `join`
 _SETTLE = 3 * nodes.BEAT
 """For so long (s) a newcomer only reads: in a store that was restarted, the keys of live launchers are missing."""
+_FOR_AN_ADDRESS = 10.0
+"""Seconds for which node 0 waits for an IP address to become its own. For a name it waits as for a store."""
 _STORE_ERRORS = (CoxlessError, ConnectionBroken, RuntimeError)
 _OTHER_MACHINE = "To join a job with savepoints that has lost that machine, name any other of its machines instead"
 _STOPPED = (*STOPPING.values(), supervisor.KILLED)
@@ -82,11 +84,23 @@ class Place:
     """Those that `supervisor` has made."""
     failover: Failover | None = None
     auth_token: AuthToken | None = None
+    meet_again: "Callable[[], Place | None]" = lambda: None
+    """Waits for another place if this one has turned out to be void: see `Failover.is_displaced`."""
 
     @property
     def world_size(self) -> int:
         """The number of ranks on all machines."""
         return self.given_world_size or self.first_rank + self.ranks
+
+    def run(self, supervise: "Callable[[Place], int]") -> int:
+        """Call `supervise` with this place, and again with each that replaces it. Returns the last exit code."""
+        try:
+            code = supervise(self)
+        except StoreUnreachableError:
+            if (other := self.meet_again()) is None:
+                raise
+            return other.run(supervise)
+        return code if (other := self.meet_again()) is None else other.run(supervise)
 
     def supervisor(self, command: Sequence[str], **options: Any) -> supervisor.Supervisor:
         """A Supervisor for these ranks. `options` are its other arguments."""
@@ -146,20 +160,31 @@ def met(
         yield place
         return
     with contextlib.closing(_Node(placement, meeting, environ, say, place, with_spares, command)) as node:
-        try:
+
+        def arrive() -> Place:
             # Not the default action: the first process of a container has none.
             with handling(sys.exit, lambda number: None):
-                number = node.arrive()
+                first = node.arrive() * place.ranks
+            return replace(place, first_rank=first, store=node.store, failover=node.failover, meet_again=meet_again)
+
+        def meet_again() -> Place | None:
+            return arrive() if node.gives_up_its_place() else None
+
+        try:
+            yield arrive()
         except _JobEnded as ended:
             node.wait_for_the_others(ended.args[0])
             raise
-        yield replace(place, first_rank=number * place.ranks, store=node.store, failover=node.failover)
         if place.supervisors and (code := place.supervisors[-1].exit_code) is not None:
             node.wait_for_the_others(code)
 
 
 class _JobEnded(SystemExit):
     """The job has not needed this spare."""
+
+
+class _NotThisMachineError(AddressError):
+    """The endpoint does not lead to node 0. A name may still have the address of its predecessor."""
 
 
 class _Node:
@@ -199,6 +224,7 @@ class _Node:
         self._ranks_ended, self._left = threading.Event(), threading.Event()
         self._left.set()
         self._connected_to = ""
+        self._address_due: float | None = None
         self.failover: Failover | None = None
         if rendezvous.endpoint is not None and self._line and sys.platform.startswith("linux"):
             timeout = max(silence.total_seconds() if silence else _SILENCE_WITH_SAVEPOINTS, _SHORTEST_FAILOVER)
@@ -236,6 +262,9 @@ class _Node:
             except StoreMovedError:
                 self._deadline = time.monotonic() + self._patience
                 continue
+            except _NotThisMachineError as error:
+                self._await_address(error)
+                continue
             except (StoreUnreachableError, ConnectionBroken) as error:
                 reason = str(error) or f"the store at {redacted(self.store)} has stopped answering"
             if self._rendezvous.endpoint is None:
@@ -261,8 +290,32 @@ class _Node:
         start_in_torch(lambda: self._beat(connection, node), "coxless-node")
         return node
 
+    def _await_address(self, error: AddressError) -> None:
+        """Sleep a moment, or raise the error when the time is over."""
+        if self._address_due is None:
+            assert self._rendezvous.endpoint is not None
+            is_name = not is_ip_address(self._rendezvous.endpoint.host)
+            patience = self._patience if is_name else min(self._patience, _FOR_AN_ADDRESS)
+            self._address_due = time.monotonic() + patience
+            logger.warning("%s. Waiting up to %g s, in case it still leads to an earlier node 0", error, patience)
+        if time.monotonic() > self._address_due:
+            raise error
+        time.sleep(nodes.BEAT)
+
+    def gives_up_its_place(self) -> bool:
+        """After the ranks have ended: whether this launcher has to `arrive` again."""
+        if self.failover is None or not self.failover.is_displaced or any(each._stops for each in self._supervisors):
+            return False
+        self._say("the job runs already, and has its store elsewhere: this launcher asks for a place there")
+        self._ranks_ended.set()
+        self._left.wait()
+        self._ranks_ended.clear()
+        self._supervisors.clear()
+        self._me, self._deadline = self._me._replace(beat=0, flags=frozenset()), time.monotonic() + self._patience
+        return True
+
     def _check_store(self) -> None:
-        if self.store != self._connected_to:
+        if self.store != self._connected_to or (self.failover is not None and self.failover.is_displaced):
             raise StoreMovedError
 
     def _finds_job(self) -> bool:
@@ -282,7 +335,7 @@ class _Node:
         if own is None and (not serves or self._finds_job()):
             return
         if own is None and listen is None:
-            raise AddressError(
+            raise _NotThisMachineError(
                 f"node 0 runs the store, but {endpoint.host} is not an address of this machine: give this one's as "
                 "--master-addr, or add --host 0.0.0.0 if that address leads here"
             )
@@ -307,7 +360,7 @@ class _Node:
             self.failover.found(self._first_store, server.server.address)
 
     def _connect(self, limit: timedelta) -> Connection:
-        store = connect(self.store, timeout=limit)
+        store = (self.failover.access.connect if self.failover else connect)(self.store, timeout=limit)
         self._closing.callback(close_store, store)
         connection = quiet_connection(store, self._prefix)
         self._closing.callback(connection.close)
@@ -380,7 +433,10 @@ class _Node:
         with connection.within(""), contextlib.suppress(CorruptStoreError):
             self._announced = connection.read(present_run(connection) + keys.published(bulletin.IDENTITY))
             if self._line and self._announced:
-                why = identity.refusal(decoded(bulletin.Announcement, self._announced).identity, self._line)
+                announced = decoded(bulletin.Announcement, self._announced).identity
+                why = identity.refusal(announced, self._line)
+                if self.failover is not None and not why:
+                    self.failover.identity = announced
         if why and before and self._announced != before:
             raise ValueError(f"this launcher cannot join the job: {why}")
         return bool(why)

@@ -220,9 +220,10 @@ class Supervisor:
             self._watcher.keeps_savepoints = on_linux and is_told
             if on_linux and not alone:
                 self._watcher.listing = Listing(self.store_address, prefix_of(self.run_id), self._first_rank, token)
+            opener = self._watcher.opener = self._failover.access.connect if self._failover else None
             self._watcher.start(cancelled=lambda: self._stop_code is not None)
             if self._given_store is not None:
-                expect_ranks(self._given_store, self.run_id, self._ranks)
+                expect_ranks(self._given_store, self.run_id, self._ranks, opener)
             self._forwarder = (self._console.forwarder if self._console else OutputForwarder)(self._forward)
             self._folder = Path(tempfile.mkdtemp(prefix="coxless-run-"))
             if on_linux:
@@ -252,7 +253,7 @@ class Supervisor:
             for rank in () if planned else self._ranks:
                 if self._stop_code is None:  # a signal may have stopped the run meanwhile
                     self._launch(rank)
-            self._marker = DeadMarker(self.store_address, self._marked, run_id=self.run_id)
+            self._marker = DeadMarker(self.store_address, self._marked, run_id=self.run_id, opener=opener)
             for state in self._ranks.values():
                 state.marker = self._marker
         except BaseException:
@@ -271,6 +272,8 @@ class Supervisor:
             return False
         if self._failover is not None and self._marker is not None:
             self._watcher.address = self._marker.address = self._failover.store
+        if self._is_displaced:
+            self._stop_code = self._stop_code or TERMINATED
         if self._keeper is not None and self._restarts_warm and not self._closed:
             self._keeper.check(trains=self._group is not None and self._group.is_calm)
         if self._pins is not None and not self._closed and (refusal := self._pins.poll()) and self._savepoints:
@@ -464,7 +467,7 @@ class Supervisor:
             self._forwarder.close()
         if self._savepoints is not None:
             self._savepoints.say_last_words()
-        if self._group is not None and self._group.reason:  # after the traceback
+        if self._group is not None and self._group.reason and not self._is_displaced:  # after the traceback
             logger.error("the %s ends: %s", "launcher" if self._vacates else "job", printable(self._group.reason))
         if self._folder is not None:
             if self._outcome() == ALL_ENDED_WELL and lacks_last_checkpoint(self._folder):
@@ -528,6 +531,10 @@ class Supervisor:
     def _moves(self) -> bool:
         """Whether the plans of several machines give the processes here their ranks."""
         return self._group is not None and self.world_size > len(self._ranks)
+
+    @property
+    def _is_displaced(self) -> bool:
+        return self._failover is not None and self._failover.is_displaced
 
     @property
     def _vacates(self) -> bool:

@@ -27,6 +27,7 @@ from coxless.protocol import keys
 from coxless.protocol.operations import ConnectionBroken
 from coxless.protocol.values import corrupt
 from coxless.stores.blocking_calls import Attempt
+from coxless.stores.guards import guard_of
 from coxless.stores.outage import Outage
 from coxless.stores.torch_stores import (
     CLONE_TIMEOUT,
@@ -101,6 +102,7 @@ class Connection:
         self.prefix = ""
         """The prefix of each key: that of the run (`run_identity.py`). Set by the owner of the connection."""
         self._owned = False
+        self._slack = guard_of(store).slack
         self._refuses_writes: Callable[[], str] = str
         """Says why the store takes no writes although it answers; "" if it does."""
         self._socket: socket.socket | None = None
@@ -109,7 +111,7 @@ class Connection:
         self._outage = Outage() if outage is None else outage
         watchdog.watch(self)
         try:
-            self.reconnect(time.monotonic() + limit.total_seconds())
+            self.reconnect(time.monotonic() + limit.total_seconds() + self._slack())
         except BaseException:
             self.close()
             raise
@@ -325,6 +327,8 @@ class Connection:
         Args:
             silent: How long (s) the store has not answered. A short time is no outage; 0: there was another reason.
         """
+        if 0.0 < silent < self._slack():
+            return
         if silent > _SLOW:
             self._hold_off()
             self._outage.noticed(address(self.store), time.monotonic() - silent, f"no answer for {silent:.1f} s")
@@ -352,7 +356,7 @@ class Connection:
                     f"the store at {address(self.store)} did not answer in time, and is not asked again at once"
                 )
             attempt = self._attempt
-            if attempt is None or time.monotonic() - attempt.began > self._attempt_limit:
+            if attempt is None or time.monotonic() - attempt.began > self._attempt_limit + self._slack():
                 self._attempt_limit = min(ATTEMPT_LIMIT, 2 * (self._attempt_limit if attempt else self.reply_limit))
                 self._abandon_attempt()
                 self._attempt = attempt = Attempt(partial(fresh_clone, self.store))

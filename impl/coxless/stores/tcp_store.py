@@ -19,6 +19,7 @@ from coxless.errors import CoxlessError, StoreUnreachableError, UnfitStoreError
 from coxless.protocol import keys
 from coxless.stores.address import TcpAddress, host_and_port, not_an_address
 from coxless.stores.blocking_calls import Attempt
+from coxless.stores.guards import NO_GUARD, Guard, guarded
 from coxless.stores.kinds import StoreKind, address_forms
 from coxless.stores.torch_stores import CLONE_TIMEOUT, base_of, fresh_clone
 
@@ -42,6 +43,10 @@ _NO_BARRIER = (
     "was started by an older torch, which has no barrier command; "
     f"start it with the one that the ranks have ({torch_version})"
 )
+
+
+class NoAnswerError(StoreUnreachableError):
+    """Something has accepted the connection, and has not answered in time."""
 
 
 class TcpStoreKind(StoreKind):
@@ -113,6 +118,12 @@ class TcpStoreKind(StoreKind):
         return None if match is None else socket.socket(fileno=os.dup(int(match.group(1))))
 
 
+def connect_guarded(address: str, timeout: timedelta, guard: Guard, *, only_reads: bool) -> TCPStore:
+    """As `TcpStoreKind.connect`, with a guard. only_reads: leave out its questions, one of which makes a key."""
+    where = TcpStoreKind().parse(address)
+    return _connected(where, timeout, (lambda client: client) if only_reads else _refuse_unfit_server, guard)
+
+
 @contextlib.contextmanager
 def reply_within(client: TCPStore, limit: timedelta = LOCKED_LIMIT) -> Iterator[None]:
     """Have the kernel end a call whose reply does not come within `limit`.
@@ -161,12 +172,16 @@ def _wait_for_listener(where: TcpAddress, deadline: float, timeout: timedelta) -
         pause = min(2 * pause, 0.5)
 
 
-def _connected(where: TcpAddress, timeout: timedelta, checked: Callable[[TCPStore], TCPStore]) -> TCPStore:
+def _connected(
+    where: TcpAddress, timeout: timedelta, checked: Callable[[TCPStore], TCPStore], guard: Guard = NO_GUARD
+) -> TCPStore:
     """Return what `checked` makes of a new client."""
     deadline = time.monotonic() + timeout.total_seconds()
     # TCPStore applies its own time limit to each phase of connecting (3 s took 7.9 s), and not at all if the server is
     # stopped. So a plain socket finds out first whether anything listens, and the client is made under a deadline.
     _wait_for_listener(where, deadline, timeout)
+    slack = guard.slack()
+    deadline, timeout = deadline + slack, timeout + timedelta(seconds=slack)
     limit = max(timedelta(seconds=1), timeout)  # of later calls of this client
 
     def connect() -> TCPStore:
@@ -175,7 +190,7 @@ def _connected(where: TcpAddress, timeout: timedelta, checked: Callable[[TCPStor
             where.host, where.port, is_master=False, wait_for_workers=False, timeout=first, use_libuv=True
         )
         client.set_timeout(limit)
-        return checked(client)
+        return checked(guarded(client, guard))
 
     listens = partial(_wait_for_listener, where, deadline, timeout)
     return _within(deadline, timeout, connect, str(where), before_another=listens)
@@ -248,7 +263,7 @@ def _within(
         time.sleep(pause)
         pause = min(2 * pause, _LONGEST_PAUSE)
         before_another()
-    raise StoreUnreachableError(
+    raise NoAnswerError(
         f"something listens at {address} but does not answer as a store within {timeout.total_seconds():g} s: "
         f"is it hung, or another kind of server?{reason and f' An earlier connection ended with: {reason}'}"
     )

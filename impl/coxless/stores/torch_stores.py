@@ -8,6 +8,7 @@ from torch.distributed import PrefixStore, Store
 
 from coxless.errors import CoxlessError
 from coxless.protocol import keys
+from coxless.stores.guards import guard_of, guarded
 from coxless.stores.kinds import StoreKind, kind_owning
 
 CONNECT_TIMEOUT = timedelta(seconds=10)
@@ -39,6 +40,7 @@ def fresh_clone(origin: Store) -> Store:
     clone = kind_of(origin).clone(origin)
     try:
         clone.check([keys.REGISTER])  # only a reply proves that the server serves
+        guarded(clone, guard_of(origin))
     except BaseException:
         close_store(clone)
         raise

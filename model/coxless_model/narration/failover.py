@@ -27,7 +27,7 @@ _SAID = {
     "thaw": "thaws",
     "leave": "gets SIGTERM",
     "replace": "comes at the first address, and finds {}",
-    "add_spare": "joins the store of {}",
+    "add_spare": "comes as a spare, and finds {}",
     "step_in": "takes a vacant place",
 }
 _TO_THE_FOLDER = ("record", "write_folder", "read_folder", "checkpoint")

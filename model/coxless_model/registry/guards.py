@@ -116,6 +116,10 @@ FAILOVER = {
         "adopt_accepted": Mutation("propose one's own term although a voter has accepted another"),
         "keep_promises": Mutation("grant a ballot below the one that was promised"),
         "stay_to_vote": Mutation("exit at SIGTERM before voting on the next store", {"leaves": 1}),
+        "take_over": Mutation(
+            "wait for the lost voters of a term that has left this machine out",
+            {"crashes": 1, "link_faults": 1, "restarts": 1},
+        ),
     }.items()
 }
 HOSTS = {

@@ -183,7 +183,10 @@ class FailoverEntry(_OfMachines):
     random_bounds = _random(3, 12, crashes=1, hangs=2, link_faults=3, leaves=1, restarts=2)
     killers, mutations = failover_state.GUARDS, guards.FAILOVER
     examples, lockstep_examples = 8, 4
-    rare: ClassVar[Mapping[str, Bounds]] = {"stay_to_vote": Bounds({"ranks": 2, "iterations": 3}, {"leaves": 1})}
+    rare: ClassVar[Mapping[str, Bounds]] = {
+        "stay_to_vote": Bounds({"ranks": 2, "iterations": 3}, {"leaves": 1}),
+        "take_over": Bounds({"ranks": 2, "iterations": 3}, {"crashes": 1, "link_faults": 1, "restarts": 1}),
+    }
     frequent = ("restarts",)
     decides = "terms"
     course = Course(lambda state: state.shared.ghost.committed.generation, _has_a_store, warm_up=0)

@@ -46,7 +46,7 @@ FAULTS: tuple[Fault, ...] = (
         "self._options.auth_token is None", "True",
         "UDP tells the secret to anyone",
         (f"{TOKEN}test_discovery_tells_no_secret_and_leads_only_the_right_token_to_the_job",)),
-    Fault("launcher.failover.service:Failover._read_beat",
+    Fault("launcher.failover.service:Failover._hear",
         "self._has_other_token(published)", "False",
         "a launcher follows a host with another token",
         (f"{TOKEN}test_before_the_first_start_the_token_of_the_stores_host_counts",)),

@@ -8,9 +8,38 @@ WITNESS = "impl/savepoints/checkpoints/test_witness.py::"
 OWNERSHIP = "impl/savepoints/checkpoints/test_ownership.py::"
 MODEL = "traces/training/test_failover.py::"
 FORCED = "traces/training/test_forced_terms.py::"
+SIMULATED = "traces/simulation/test_launchers.py::"
 
 # fmt: off
 FAULTS: tuple[Fault, ...] = (
+    Fault("launcher.failover.access:Access._check",
+        "is_store_of(self._term(), beat)", "True",
+        "an old launcher joins the next job at its endpoint",
+        (f"{SIMULATED}test_a_launcher_that_finds_another_job_at_its_endpoint_stays_out_and_keeps_its_state",)),
+    Fault("launcher.failover.election:decide",
+        "_take_over(survey)", "Wait()",
+        "the survivor and the replacement of a sick host wait for ever",
+        (f"{SIMULATED}test_a_machine_that_a_sick_host_has_left_out_goes_on_with_its_replacement",)),
+    Fault("launcher.failover.election:_take_over",
+        "not survey.leases_expired", "False",
+        "a machine that was left out forks a job that trains",
+        (f"{SIMULATED}test_it_does_not_while_the_lease_shows_that_the_host_trains",)),
+    Fault("launcher.failover.slowness:Slowness.for_host",
+        "_LONGEST", "0.0",
+        "a slow store is moved again and again",
+        (f"{SIMULATED}test_with_a_slow_name_server_the_store_moves_once_and_the_log_names_the_cause",)),
+    Fault("launcher.drivers.cluster.membership:Membership._join",
+        "self._answered_at + self._timeout", "math.inf",
+        "each move of the store restarts --advance-timeout",
+        (f"{SIMULATED}test_a_store_that_keeps_moving_does_not_put_the_advance_timeout_off",)),
+    Fault("launcher.failover.service:Failover._adopt",
+        "self.access.is_barred = True", "pass",
+        "the first host returns, and ousts the spare",
+        (f"{SIMULATED}test_the_first_host_returns_as_the_spare",)),
+    Fault("launcher.rendezvous:_Node._await_address",
+        "time.monotonic() > self._address_due", "True",
+        "a stale name ends a new node 0",
+        (f"{SIMULATED}test_a_new_node_0_waits_for_its_name",)),
     Fault("launcher.failover.terms:is_majority",
         "(term.tiebreaker in side)", "1",
         "both halves of a job go on",

@@ -135,7 +135,7 @@ FAULTS: tuple[Fault, ...] = (
         "one attempt to connect to a dead store takes minutes",
         (f"{CONNECTION}test_a_client_has_a_time_limit_of_its_own",)),
     Fault("stores.connection:Connection.reconnect",
-        "attempt is None or time.monotonic() - attempt.began > self._attempt_limit", "True",
+        "attempt is None or time.monotonic() - attempt.began > self._attempt_limit + self._slack()", "True",
         "while a store hangs, each call starts a thread that never ends",
         (f"{CONNECTION}test_an_attempt_that_has_not_ended_is_taken_up_by_the_next_call",)),
     Fault("stores.connection:Connection.reconnect",

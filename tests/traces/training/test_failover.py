@@ -24,6 +24,7 @@ long = pytest.mark.long
 SMALL = (Failover(2, 3, Budgets(link_faults=1)), Failover(2, 3, Budgets(crashes=1, leaves=1, restarts=1)))
 LARGER = (
     Failover(2, 3, Budgets(link_faults=1, restarts=1)),
+    Failover(2, 2, Budgets(crashes=1, link_faults=1, restarts=1)),
     Failover(2, 3, Budgets(hangs=1, restarts=1)),
     Failover(3, 2, Budgets(link_faults=1, restarts=1)),
     Failover(3, 3, Budgets(hangs=1)),

@@ -42,7 +42,7 @@ FOUR, HALVES = (ENVIRONMENT, "start", (3, False)), cut((0, 2), (0, 3), (1, 2), (
 FORKS = {
     "a forced ballot adopts an unforced value": Fork(
         Failover(3, 3, Budgets(link_faults=1, restarts=1)),
-        [(ENVIRONMENT, "start", (2, True)), cut((0, 1), (0, 2)), (3, "add_spare"),
+        [(ENVIRONMENT, "start", (2, True)), cut((0, 1), (0, 2)), (3, "add_spare", 0),
          (1, "propose"), (1, "prepare", 2), (1, "write_folder"), (0, "force"), *ask_folder(0)],
         [*ask_folder(0), (0, "accept", 0), *ballot(2, "propose", 1)],
     ),

@@ -9,6 +9,7 @@ election.py     when a launcher proposes a term, or why it has to wait
 voter.py        a launcher's acceptor, and its calls to the others
 witness.py      the checkpoint folder as a further acceptor, and as a fence for writes
 board.py        the keys in the store: the host's heartbeat, the term, and the crew that asks for one
+access.py       checks that a store is the job's own, and slowness.py how long it may take
 admissions.py   the voters that the host reads from those keys
 finder.py       how a newcomer finds a store that has moved, and discovery.py how any member tells where it is
 candidate.py    the thread that surveys the acceptors, and proposes

@@ -2,15 +2,18 @@
 
 import json
 import logging
+from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
 from typing import NamedTuple, TypeVar
+
+from torch.distributed import Store
 
 from coxless.errors import CoxlessError
 from coxless.launcher.failover.terms import Peer, Roster
 from coxless.protocol.operations import ConnectionBroken
 from coxless.savepoints.codec import typed
-from coxless.stores.connect import connect
+from coxless.savepoints.identity import Line
 from coxless.stores.connection import Connection, LazyConnection
 from coxless.stores.outage import Outage
 
@@ -25,6 +28,7 @@ PEER = "coxless_failover:peer:{}"
 SPARE = "coxless_failover:spare"
 CALLER = "coxless_failover:caller"
 """At the job's first address: a `Peer` that looks for a replacement there."""
+FOUNDER = "coxless_failover:founder"
 STORE_ERRORS = (CoxlessError, ConnectionBroken, RuntimeError)
 _CONNECT = timedelta(seconds=1)
 
@@ -40,6 +44,14 @@ class Beat(NamedTuple):
     obstacle: str
     """Why it cannot choose the term that its crew waits for."""
     serial: int
+
+
+class Founder(NamedTuple):
+    """In `FOUNDER`: what tells a replacement at the endpoint from the first launcher of another job."""
+
+    run: str
+    line: Line
+    has_trained: bool
 
 
 class Application(NamedTuple):
@@ -68,22 +80,25 @@ def parsed(kind: type[T], text: str | bytes | None) -> T | None:
 class Board:
     """A connection for one thread, made at its first use. Its methods raise one of `STORE_ERRORS`."""
 
-    def __init__(self, address: str) -> None:
-        self.address = address
+    def __init__(self, address: str, connect: Callable[[str, timedelta], Store]) -> None:
+        self.address, self._open = address, connect
+        self.founder: Founder | None = None
+        """What its user has last written to `FOUNDER`."""
+        self._last_read: Connection
         self._connection = LazyConnection(self._connect, _CONNECT.total_seconds())
 
     def _connect(self) -> Connection:
-        return Connection(connect(self.address, timeout=_CONNECT), limit=_CONNECT, outage=Outage(logging.DEBUG))
+        return Connection(self._open(self.address, _CONNECT), limit=_CONNECT, outage=Outage(logging.DEBUG))
 
     def get(self, kind: type[T], key: str) -> T | None:
         """Read a record."""
-        return parsed(kind, self._connection.get().read(key))
+        self._last_read = self._connection.get()
+        return parsed(kind, self._last_read.read(key))
 
     def put(self, key: str, record: tuple[object, ...] | None) -> None:
-        """Write a record, and wait until it has arrived."""
-        connection = self._connection.get()
-        connection.set(key, json.dumps(record))
-        connection.ping()
+        """Write a record to the server that `get` has last read, and wait until it has arrived."""
+        self._last_read.set(key, json.dumps(record))
+        self._last_read.ping()
 
     def close(self) -> None:
         """Close the connection."""

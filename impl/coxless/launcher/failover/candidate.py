@@ -11,6 +11,7 @@ from coxless.launcher.failover.election import GiveUp, Propose, Role, Survey, Wa
 from coxless.launcher.failover.paxos import Request
 from coxless.launcher.failover.terms import Replacement, Term
 from coxless.launcher.failover.voter import CALL_TIMEOUT, Reply, Voter
+from coxless.launcher.failover.witness import LeaseWatch
 from coxless.stores.address import TcpAddress
 from coxless.stores.listening import bind, listen
 from coxless.stores.server import allow_many_clients
@@ -75,6 +76,7 @@ class Candidate:
         self.poll: Poll | None = None
         self.obstacle = ""
         """See `election.Wait`."""
+        self.leases = LeaseWatch()
         self._voter, self._not_before = voter, 0.0
         self._servers: dict[int, tuple[str, Any]] = {}
         """The stores that this launcher has proposed, by generation. Another proposer may complete its ballot."""
@@ -101,6 +103,9 @@ class Candidate:
                 answers=answers,
                 refusing=poll.refusing,
                 replacement=replacement if is_recent else Replacement.NONE,
+                has_offer=time.monotonic() - self._voter.offered_at < 2 * CALL_TIMEOUT,
+                leases_expired=self.leases.expired == due.term,
+                own=self._voter.me,
                 nonce=_random.randrange(1, _NONCES),
             )
         )

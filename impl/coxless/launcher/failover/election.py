@@ -55,6 +55,14 @@ class Survey(NamedTuple):
     """This launcher has just stood still for longer than the timeout."""
     nonce: int = 1
     """A new random number above 0, by which a forced term raises `Term.forced`."""
+    has_offer: bool = False
+    """A new launcher or a spare waits for this one to have a store."""
+    leases_expired: bool = False
+    """No voter renews a lease in the checkpoint folder. Only a launcher that is no voter looks."""
+    own: Peer = Peer("")
+    """This launcher, for a term that lacks it."""
+    slack: float = 0.0
+    """How much longer the store may take, since it is known to be slow."""
 
 
 class Propose(NamedTuple):
@@ -85,23 +93,16 @@ def decide(survey: Survey) -> Propose | Wait | GiveUp:
         value = term._replace(number=term.number + 1, voters=voters, roster=roster)
         missing = set(term.members) - set(value.members)
         if not term.roster.digest and any(answers.get(each) is not Role.BYSTANDER for each in missing):
-            delay = 1.0  # they are on their way to the new store
+            delay = 1.0 + survey.slack  # they are on their way to the new store
     elif Role.FOLLOWER in answers.values():
         cut = (
             f"this machine cannot reach the store on {term.peer(term.host).host}, although others can. Check that link"
         )
-        return Wait(cut * (survey.overdue >= _HALF_WAITS))
+        return Wait(cut * (survey.overdue >= _HALF_WAITS + survey.slack))
     elif survey.me not in term.members:
-        return Wait("the job has gone on without this machine, and its store cannot be reached. Check the network")
+        return _take_over(survey)
     else:
-        voters = tuple(each for each in term.voters if answers.get(each.member) is Role.CANDIDATE)
-        value = term._replace(
-            number=term.number + 1,
-            generation=term.generation + 1,
-            host=survey.me,
-            voters=voters,
-            roster=Roster(least=term.roster.least, owner=term.roster.owner),
-        )
+        value = _moved(survey, tuple(each for each in term.voters if answers.get(each.member) is Role.CANDIDATE))
         delay = _TURN * value.members.index(survey.me)
     if is_quorum(term, answers):
         if not is_majority(term, answers):
@@ -116,6 +117,30 @@ def decide(survey: Survey) -> Propose | Wait | GiveUp:
     return Propose(value._replace(forced=term.forced + survey.nonce), frozenset(answers))
 
 
+def _moved(survey: Survey, voters: tuple[Peer, ...]) -> Term:
+    term = survey.term
+    roster = Roster(least=term.roster.least, owner=term.roster.owner)
+    return term._replace(
+        number=term.number + 1, generation=term.generation + 1, host=survey.me, voters=voters, roster=roster
+    )
+
+
+def _take_over(survey: Survey) -> Propose | Wait:
+    """A launcher that was left out succeeds voters that are replaced, and that the folder does not show to train."""
+    term, answers = survey.term, survey.answers
+    text = "the job has gone on without this machine, and its store cannot be reached. Check the network"
+    if WITNESS not in answers or any(answers.get(each) is Role.CANDIDATE for each in term.members):
+        return Wait(text)
+    if can_train(term, term.members) and not survey.leases_expired:
+        return Wait(text)
+    if not may_force(survey):
+        return Wait(f"{text}, or if the other machines are gone, start their replacements")
+    if survey.overdue < (_HALF_WAITS if survey.has_state else _FORCE_WAITS):
+        return Wait()
+    value = _moved(survey, (survey.own,))
+    return Propose(value._replace(forced=term.forced + survey.nonce), frozenset(answers))
+
+
 def may_force(survey: Survey) -> bool:
     """Whether a side without a quorum goes on, since the others were replaced and nothing shows that they train.
 
@@ -126,6 +151,8 @@ def may_force(survey: Survey) -> bool:
         roster, voters = survey.crew
         are_enough = sum(each.ranks for each in voters) >= roster.least
         newcomers = {each.replaces for each in voters if are_enough and each.ranks and each.member not in term.members}
+    elif survey.has_offer and term.roster.owner:
+        newcomers.add(Replacement.NONE)
     if not newcomers or term.roster.owner:
         return bool(newcomers) and WITNESS in survey.answers
     others = set(term.members) - set(survey.answers)
@@ -153,7 +180,7 @@ def _obstacle(survey: Survey) -> str:
     newcomer = Peer("", ranks=term.roster.least, replaces=Replacement.SAME_ADDRESS)
     crew = survey.crew and (survey.crew[0], (newcomer,))
     if may_force(survey._replace(crew=crew, replacement=Replacement.SAME_ADDRESS)):
-        where = "" if survey.crew and term.roster.owner else f", one of them at {term.endpoint}"
+        where = "" if term.roster.owner else f", one of them at {term.endpoint}"
         return f"{text}. Restore the network, or if they are gone, start their replacements{where}"
     training = [each.member in survey.answers for each in term.voters if each.ranks]
     if 2 * sum(training) < len(training):

@@ -17,7 +17,7 @@ _ASKED = 8
 
 
 class Finder:
-    """Each method blocks, and returns the term of a running job that would admit this launcher, or None."""
+    """Each search blocks, and returns the term of a running job that would admit this launcher, or None."""
 
     def __init__(
         self,
@@ -31,6 +31,9 @@ class Finder:
         self._refused = refused
         self.refusal = ""
         """Why the last job that has answered is not this launcher's."""
+        self.is_awaited = False
+        """Whether a member of the job has answered lately, although the voters of its term may not."""
+        self._known: tuple[Peer, ...] = ()
         self._voter, self._endpoint, self._run, self._line = voter, endpoint, run, line
 
     def through_peers(self, peers: Iterable[Peer]) -> Term | None:
@@ -51,10 +54,24 @@ class Finder:
                     self.refusal = f"the job on {peer.host} does not admit this launcher: {why}"
                 else:
                     found.append(acceptor.term)
+                    self.remember([peer])
+                    self.is_awaited = True
 
         with suppress(OSError):
             call_all(list(peers), ask)
         return max(found, key=lambda each: each.position, default=None)
+
+    def remember(self, peers: Iterable[Peer]) -> None:
+        """Note members of the job that its term may lack."""
+        others = {each.member: each for each in (*peers, *self._known) if each.member != self._voter.me.member}
+        self._known = tuple(others.values())[:_ASKED]
+
+    def offer_to_join(self) -> None:
+        """Tell those members that this launcher waits for a store: see `election.may_force`."""
+        answers: list[bool] = []
+        with suppress(OSError):
+            call_all(self._known, lambda peer: answers.append(self._voter.offer(peer)))
+        self.is_awaited = any(answers)
 
     def through_member(self) -> Term | None:
         """Ask the machine at the endpoint, which may be any member of the job."""

@@ -11,18 +11,21 @@ from typing import NamedTuple
 
 from coxless.launcher.auth_token import AuthToken, NotAdmittedError, TokenMismatchError
 from coxless.launcher.failover import board, discovery
+from coxless.launcher.failover.access import Access, is_store_of
 from coxless.launcher.failover.admissions import Admissions
-from coxless.launcher.failover.board import STORE_ERRORS, Application, Beat, Board, Offer
+from coxless.launcher.failover.board import STORE_ERRORS, Application, Beat, Board, Founder, Offer
 from coxless.launcher.failover.candidate import Candidate
 from coxless.launcher.failover.election import Role, Survey
 from coxless.launcher.failover.finder import Finder
+from coxless.launcher.failover.paxos import Request
+from coxless.launcher.failover.slowness import Slowness
 from coxless.launcher.failover.terms import Peer, Replacement, Roster, Term
 from coxless.launcher.failover.voter import CALL_TIMEOUT, Standing, Voter
 from coxless.launcher.peers import within
 from coxless.launcher.wire import Wire, greet
 from coxless.protocol.text import printable
 from coxless.savepoints.checkpoints.files import Place
-from coxless.savepoints.identity import Identity, Line
+from coxless.savepoints.identity import Identity, Line, refusal
 from coxless.stores.address import TcpAddress
 from coxless.stores.blocking_calls import start_in_torch
 
@@ -36,6 +39,8 @@ _FOR_CALLERS = 1.5
 """Seconds for which a launcher at the endpoint waits to hear of a job that has moved away from there."""
 _HAND_OVER = 10.0
 """Seconds for which a launcher that leaves stays to vote on the next term."""
+_MEASURE_EVERY = 10.0
+"""Seconds between two timed lookups, while the store or the name server is slow."""
 _EARLY_VOTERS = 16
 """In a large job only so many survey the others at first. Their number doubles four times in each timeout."""
 
@@ -79,10 +84,17 @@ class Failover:
         self.is_spare = False
         self.has_trained = False
         """From then on it stays with its job, whoever comes to the endpoint."""
+        self.identity: Identity | None = None
+        """What the lines of the job have in common, as a spare has read it."""
         listen = partial(Wire, token=options.auth_token, run=options.run)
         self.voter = Voter(options.token, options.address, options.folder, self._standing, listen)
         self._options, self._say = options, say
+        self.slowness = Slowness(options.timeout)
+        self.access = Access(lambda: self.voter.term, self.slowness)
         self._candidate = Candidate(self.voter)
+        self._read_folder_at = -math.inf
+        self._stranger = ""
+        """The other job that was last seen at the endpoint."""
         self._admissions = Admissions(options.timeout)
         self._finder = Finder(self.voter, options.endpoint, options.run, options.line, self._refused)
         self._first_store, self._own_store = str(options.endpoint), ""
@@ -100,7 +112,7 @@ class Failover:
         answer = partial(discovery.answer_until, self._closed, where, self._directions)
         for run in (self._watch_store, self._elect, self._watch_endpoint):
             start_in_torch(partial(self._guarded, run), "coxless-failover")
-        for may_hang in (self._search, answer):
+        for may_hang in (self._search, self._watch_folder, self._watch_names, answer):
             threading.Thread(target=may_hang, name="coxless-discovery", daemon=True).start()
 
     def _guarded(self, run: Callable[[], None]) -> None:
@@ -126,6 +138,11 @@ class Failover:
     def is_host(self) -> bool:
         """Whether this launcher runs that store."""
         return (term := self.voter.term) is not None and term.host == self._options.token
+
+    @property
+    def is_displaced(self) -> bool:
+        """Whether this launcher has found a running job only after it had asked for a node rank in another store."""
+        return self.access.is_barred
 
     @property
     def obstacle(self) -> str:
@@ -156,6 +173,10 @@ class Failover:
 
     def arrive(self) -> str:
         """Wait a moment for news of the job. Returns why `store` cannot be used yet; "" if it may be tried."""
+        if self.is_displaced:
+            self.seat, self.has_arrived, self.has_trained, self.is_spare = None, False, False, False
+            self.voter.me = self.voter.me._replace(first_rank=0, ranks=0)
+            self.access.is_barred = self._is_leaving = self._has_ended = False
         self._closed.wait(max(0.0, self._founded_at + _FOR_CALLERS - time.monotonic()))
         self._searched.wait(max(0.0, self._founded_at + 4 * _FOR_CALLERS - time.monotonic()))
         looks = self._looks
@@ -237,7 +258,11 @@ class Failover:
         return beat is not None and beat.resigned
 
     def _hears_host(self) -> bool:
-        return self._silence < self._options.timeout / 2 and not self._has_resigned()
+        return self._overdue() < -0.5 and not self._has_resigned()
+
+    def _overdue(self) -> float:
+        """In heartbeat timeouts. The others wait for as long as the host says that it hears its store."""
+        return (self._silence - (self.slowness.for_host if self.is_host else 0.0)) / self._options.timeout - 1
 
     def _standing(self) -> Standing:
         if (seat := self.seat) is None:
@@ -252,6 +277,8 @@ class Failover:
         return discovery.Directions(term.store, me, self.obstacle[: discovery.LONGEST_OBSTACLE])
 
     def _adopt(self, term: Term | None) -> None:
+        if self.has_arrived and term and (own := self.voter.term) and own.job != term.job and term.number:
+            self.access.is_barred = True
         self.voter.adopt(term)
         if term is not None and self._founding is not None:
             has_ended = term.peer(term.tiebreaker).process.is_alive() is False
@@ -261,18 +288,19 @@ class Failover:
     # --- The thread on the job's store
 
     def _watch_store(self) -> None:
-        present = Board(self.store)
+        present = Board(self.store, self.access.look_into)
         while self.pause(self._interval()):
             term = self.voter.term
             address = term.store if term and term.generation else self._own_store or self._first_store
             if present.address != address:
                 present.close()
-                present = Board(address)
+                present = Board(address, self.access.look_into)
             with suppress(*STORE_ERRORS):
                 if term is not None and term.host == self._options.token:
                     self._publish(present, term)
-                self._read_beat(present, term)
-                if term is not None:
+                if (beat := present.get(Beat, board.BEAT)) is not None:
+                    self._hear(present, term, beat)
+                if term is not None and beat is not None and is_store_of(term, beat):
                     self._apply(present, term)
                     self._crew = self._admissions.due(present, term) if term.host == self._options.token else None
             self._looks += 1
@@ -287,15 +315,34 @@ class Failover:
         last = store.get(Beat, board.BEAT)
         if last is None or (last.job, last.position) != (term.job, term.position):
             store.put(board.TERM, term)
-        state = self._is_leaving and bool(term.voters[1:]), self._candidate.obstacle, last.serial + 1 if last else 0
+        founder = Founder(self._options.run, self._options.line, self.has_trained)
+        if last is None or store.founder != founder:
+            store.put(board.FOUNDER, founder)
+            store.founder = founder
+        # The first store is known by the endpoint's name. If a replacement has that, the store needs another address.
+        has_lost_name = not term.generation and self.voter.replacement[0] is not Replacement.NONE
+        resigns = (self._is_leaving and bool(term.voters[1:])) or has_lost_name
+        state = resigns, self._candidate.obstacle, last.serial + 1 if last else 0
         store.put(board.BEAT, Beat(self._options.token, term.job, term.position, *state))
 
-    def _read_beat(self, store: Board, term: Term | None) -> None:
-        if (beat := store.get(Beat, board.BEAT)) is None:
-            return
+    def _is_replacement(self, store: Board, beat: Beat) -> bool:
+        """Whether the first launcher of another job has this job's line, and has not trained yet."""
+        if (founder := store.get(Founder, board.FOUNDER)) is None:  # it runs 0.5.0
+            return True
+        identity = (seat.identity if (seat := self.seat) else None) or self.identity
+        fits = founder.run == self._options.run and not refusal(identity, founder.line)
+        if fits and not (founder.has_trained and self.seat):
+            return True
+        if self._stranger != beat.job:
+            self._stranger = beat.job
+            logger.warning("another job has its store at %s now: this launcher stays out of it", store.address)
+        return False
+
+    def _hear(self, store: Board, term: Term | None, beat: Beat) -> None:
         if term is None or beat.job != term.job:
             is_free = term is None or self._options.token not in term.members or beat.member == term.host
             is_news = is_free and not self.has_trained and beat.member != self._options.token
+            is_news = is_news and (term is None or self.identity is None or self._is_replacement(store, beat))
         else:
             is_news = beat.position > term.position
         if is_news and (published := store.get(Term, board.TERM)) is not None:
@@ -326,6 +373,11 @@ class Failover:
                 self._silence = 0.0
                 if term is not None and term.generation and self.has_arrived:
                     self._tell_move(term)
+                    self.slowness.moved()
+            if term is not None and term.roster.digest:
+                self.slowness.crew_formed()
+            if term and known and term is not known and term.job == known.job:
+                self._finder.remember(each for each in known.voters if each.member not in term.members)
             if term and known and term.job == known.job and term.forced > known.forced:
                 logger.warning("the job goes on without a quorum, since its missing machines were replaced")
             known = term
@@ -344,9 +396,13 @@ class Failover:
 
     def _campaign(self, term: Term) -> None:
         me, timeout, candidate = self._options.token, self._options.timeout, self._candidate
-        seat, crew, overdue = self.seat, self._crew, self._silence / self._options.timeout - 1
+        seat, crew, overdue = self.seat, self._crew, self._overdue()
         has_thawed = time.monotonic() - self._thawed_at < 4 * timeout + CALL_TIMEOUT
-        due = Survey(term, me, {}, overdue, has_state=seat is None or seat.has_state, has_thawed=has_thawed)
+        # Machines that had gone on after the first start would have recorded a term with the folder's owner.
+        has_just_begun = not term.roster.owner and time.monotonic() - self._read_folder_at < timeout / 2
+        has_state = (seat is None or seat.has_state) and not (has_just_begun and (self.is_host or overdue > 1))
+        due = Survey(term, me, {}, overdue, has_state=has_state, has_thawed=has_thawed)
+        due = due._replace(slack=self.slowness.for_host / timeout)
         place = term.members.index(me) if me in term.members else 0
         is_late = overdue > -0.5 and math.log2(1 + place // _EARLY_VOTERS) <= 4 * max(overdue, 0.0)
         if self._is_leaving:
@@ -360,7 +416,7 @@ class Failover:
                 due = due._replace(overdue=(time.monotonic() - poll.began) / timeout)
             if seat is not None and due.overdue >= 0:
                 candidate.campaign(due)
-            elif not self.has_arrived and poll.is_deserted:  # the job that this newcomer has found has ended
+            elif not self.has_arrived and poll.is_deserted and not self._finder.is_awaited:  # that job has ended
                 self._adopt(self._founding)
         else:
             candidate.rest()
@@ -369,11 +425,11 @@ class Failover:
 
     def _watch_endpoint(self) -> None:
         """A replacement at the endpoint starts an empty store there, and would begin a second job."""
-        endpoint = Board(self._first_store)
+        endpoint = Board(self._first_store, self.access.look_into)
         while self.pause(_TICK):
             if endpoint.address != (address := self._own_store or self._first_store):
                 endpoint.close()
-                endpoint = Board(address)
+                endpoint = Board(address, self.access.look_into)
             if (term := self.voter.term) is None:
                 continue
             misses_host = self._silence > self._interval() + 3 * _TICK
@@ -382,9 +438,12 @@ class Failover:
                     self._answer_callers(endpoint, term)
                 elif self.seat is not None and (self.is_host or misses_host):
                     beat = endpoint.get(Beat, board.BEAT)
-                    if beat is not None and (beat.job != term.job or beat.position < term.position):
+                    if beat is not None and self._has_to_hear_of(term, endpoint, beat):
                         endpoint.put(board.CALLER, self.voter.me)
         endpoint.close()
+
+    def _has_to_hear_of(self, term: Term, endpoint: Board, beat: Beat) -> bool:
+        return beat.position < term.position if beat.job == term.job else self._is_replacement(endpoint, beat)
 
     def _answer_callers(self, endpoint: Board, term: Term) -> None:
         if term.server != (self._options.token, 0):
@@ -395,11 +454,40 @@ class Failover:
                 self._adopt(found)
 
     def _search(self) -> None:
-        while not (self.has_arrived or self.seat or self._closed.is_set()):
-            found = self._finder.through_member() or self._finder.through_folder()
-            with self.voter.changed:
-                if found is not None and self.voter.term in (None, self._founding):
-                    self._first_store = self._first_store if self._founding else found.endpoint
-                    self._adopt(found)
+        while not self._closed.is_set():
+            if not (self.has_arrived or self.seat):
+                self._search_once()
+            if self.seat is None and not self._is_leaving and not self._hears_host():
+                self._finder.offer_to_join()
             self._searched.set()
             self._closed.wait(4 * _TICK)
+
+    def _search_once(self) -> None:
+        found = self._finder.through_member() or self._finder.through_folder()
+        with self.voter.changed:
+            if found is not None and self.voter.term in (None, self._founding):
+                self._first_store = self._first_store if self._founding else found.endpoint
+                self._adopt(found)
+
+    # --- The threads that may hang with the folder or the name server
+
+    def _watch_folder(self) -> None:
+        """A host may have been replaced without a word, and a member that was left out needs to see the leases."""
+        while not self._closed.wait(self._options.timeout if self.is_host else self._options.timeout / 8):
+            term, witness, seat = self.voter.term, self.voter.witness, self.seat
+            if term is None or witness is None or seat is None or not (term.roster.owner or seat.roster.owner):
+                continue
+            if self.is_host or not term.roster.owner:
+                with suppress(OSError):
+                    self.voter.apply(Request(witness.read(term).term))
+                    self._read_folder_at = time.monotonic()
+            elif self._options.token not in term.members and not self._hears_host():
+                self._candidate.leases.look(witness, term)
+
+    def _watch_names(self) -> None:
+        while not self._closed.wait(2 * _TICK):
+            if self._silence > self._interval() + 3 * _TICK or self.slowness.for_calls:
+                voters = term.voters if (term := self.voter.term) else ()
+                others = (each.address for each in voters if each.address != self._options.address)
+                self.slowness.measure(next(others, self._options.address), max(len(voters), 2))
+                self._closed.wait(_MEASURE_EVERY)

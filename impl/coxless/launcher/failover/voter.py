@@ -1,5 +1,6 @@
 """A launcher's acceptor, and its calls to the other acceptors."""
 
+import math
 import queue
 import socket
 import threading
@@ -64,6 +65,8 @@ class Voter:
         """Why the job is over for this launcher."""
         self.replacement = Replacement.NONE, 0.0
         """The last caller at the endpoint that is no voter, and when it has called."""
+        self.offered_at = -math.inf
+        """When a launcher without a place has last offered to join."""
         self._standing, self._round = standing, 0
         self._wire = listen(address, self._answer, CALL_TIMEOUT)
         host = printable(socket.gethostname())
@@ -97,18 +100,28 @@ class Voter:
         acceptor = self.apply(typed(Request | None, call["request"]))
         if (replaces := Replacement(call["replaces"])) is not Replacement.NONE:
             self.replacement = replaces, time.monotonic()
+        if call.get("joins") == acceptor.term.job:
+            self.offered_at = time.monotonic()
         return {"reply": Reply(acceptor, self._standing())}, ()
 
-    def ask(self, peer: Peer, request: Request | None = None) -> Reply:
-        """Call a launcher of any job. Raises OSError."""
+    def ask(self, peer: Peer, request: Request | None = None, joins: str = "") -> Reply:
+        """Call a launcher of any job. joins: the job that this one offers to join. Raises OSError."""
         is_new = request is not None and self.me.member not in request.term.members
         replaces = self.me.replaces if is_new else Replacement.NONE
-        answer = self._wire.call(peer, {"request": request, "replaces": replaces}, within(CALL_TIMEOUT))
+        answer = self._wire.call(peer, {"request": request, "replaces": replaces, "joins": joins}, within(CALL_TIMEOUT))
         try:
             reply: Reply = typed(Reply, answer.get("reply"))
         except ValueError:
             raise ConnectionError(f"{peer.host} runs another version of coxless") from None
         return reply
+
+    def offer(self, peer: Peer) -> bool:
+        """Offer to join, and learn from the reply. Returns whether that is a member of this job. Raises OSError."""
+        if (term := self.term) is None:
+            return False
+        acceptor, standing = self.ask(peer, joins=term.job)
+        self.apply(Request(acceptor.term))
+        return acceptor.term.job == term.job and standing.role is not Role.BYSTANDER
 
     def call(self, acceptor: str, request: Request) -> Reply:
         """Send a request to an acceptor of its term, and learn from the reply. Raises OSError."""

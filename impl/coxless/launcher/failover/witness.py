@@ -5,6 +5,7 @@ It needs a listing that shows all files that were written before it, as on POSIX
 
 import json
 import re
+import time
 from contextlib import suppress
 from pathlib import Path
 
@@ -13,13 +14,15 @@ from coxless.launcher.failover.paxos import Acceptor, Request
 from coxless.launcher.failover.terms import Term
 from coxless.savepoints.checkpoints import files
 from coxless.savepoints.checkpoints.files import Place
-from coxless.savepoints.checkpoints.ownership import read_owner
+from coxless.savepoints.checkpoints.ownership import Lease, read_leases, read_owner
 from coxless.savepoints.codec import typed
 
 FOLDER = ".terms"
 _NAME = re.compile(r"(\w+)-(\d{1,24})-(\d{1,9})-\d+-\w*-(?:prepare|accept)\.json")
 _RESERVE, _RESERVED_BYTES = "reserve", 64 << 10
 """This file is deleted when the disk is full, so that the job can still choose a term."""
+_WITHOUT_A_LEASE = 10.0
+"""Seconds in which a voter that trains would write one."""
 
 
 class Witness:
@@ -75,6 +78,11 @@ class Witness:
         terms = [each.term for each in self._requests(list(self._list())) if each.term.roster.owner == owner.job]
         return None if owner.ended else max(terms, key=lambda each: each.position, default=None)
 
+    def leases(self, term: Term) -> list[Lease]:
+        """Those of the term's voters."""
+        voters = {each.process for each in term.voters}
+        return [each for each in read_leases(self._root).values() if each.process in voters]
+
     def _check_owner(self, term: Term) -> None:
         owner = read_owner(self._root)
         if not owner.job:
@@ -102,3 +110,27 @@ class Witness:
         for name, (job, position) in stored.items():
             if job == term.job and position < kept:
                 files.remove(self._folder / name)
+
+
+class LeaseWatch:
+    """Tells whether the voters of a term have stopped renewing their leases. No clocks are compared."""
+
+    def __init__(self) -> None:
+        self.expired: Term | None = None
+        """The term of which that holds."""
+        self._seen: tuple[Term, list[Lease]] | None = None
+        self._changed_at = 0.0
+
+    def look(self, witness: Witness, term: Term) -> None:
+        """Read the leases. It blocks for as long as the storage does."""
+        began = time.monotonic()
+        try:
+            leases = witness.leases(term)
+        except OSError:
+            self._seen = self.expired = None
+            return
+        timeout = max((each.timeout for each in leases), default=_WITHOUT_A_LEASE)
+        # The voters may have met the same outage as this read.
+        if self._seen != (term, leases) or time.monotonic() - began > timeout / 2:
+            self._seen, self._changed_at = (term, leases), time.monotonic()
+        self.expired = term if began - self._changed_at >= timeout else None

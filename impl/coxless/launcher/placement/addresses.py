@@ -1,12 +1,22 @@
 """At which of its addresses a launcher listens."""
 
 import contextlib
+import ipaddress
 import socket
 
 from coxless.errors import CoxlessError
 from coxless.launcher import peers
 from coxless.stores.address import TcpAddress, is_loopback
 from coxless.stores.listening import resolve, wildcard
+
+
+def is_ip_address(host: str) -> bool:
+    """Whether this is no name."""
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        return False
+    return True
 
 
 def address_for_store(host: str) -> str | None:

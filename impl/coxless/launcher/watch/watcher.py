@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable
 
 from coxless.errors import CorruptStoreError, CoxlessError, StoreUnreachableError
 from coxless.launcher.contacts import Listing
-from coxless.launcher.dead_marks import connection_to, present_run
+from coxless.launcher.dead_marks import Opener, connection_to, present_run
 from coxless.launcher.drivers.cluster.membership import SCRIPT
 from coxless.launcher.rank import Rank
 from coxless.launcher.watch.claims import Claims
@@ -42,6 +42,8 @@ class Watcher:
         """A finding: other launchers of the run keep savepoints of the `script`. Set it if that is known before."""
         self.listing: Listing | None = None
         """Set it before `start` in a job of several machines."""
+        self.opener: Opener | None = None
+        """Set it before `start` where the store can move."""
         self._script, self._prefix = script, prefix_of(run_id) if run_id else ""
         self._ranks = list(ranks)
         self.address = address
@@ -63,7 +65,7 @@ class Watcher:
         """
         try:
             # The ranks log an outage.
-            connection = connection_to(self.address, outage=Outage(logging.DEBUG))
+            connection = connection_to(self.address, outage=Outage(logging.DEBUG), opener=self.opener)
             # The thread releases the claims, so it runs whatever happens here.
             self._thread = threading.Thread(target=self._run, args=(connection,), name="coxless-watcher", daemon=True)
             try:
@@ -138,7 +140,10 @@ class Watcher:
                 break
             try:
                 if (address := self.address) != self._connected_to:
-                    old, connection = connection, connection_to(address, outage=Outage(logging.DEBUG))
+                    old, connection = (
+                        connection,
+                        connection_to(address, outage=Outage(logging.DEBUG), opener=self.opener),
+                    )
                     self._connected_to = address
                     old.close()
                 if connection.broken:

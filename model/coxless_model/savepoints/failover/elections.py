@@ -36,9 +36,29 @@ def is_replaced(job: Job, who: int) -> bool:
     """Whether a new machine at the first store's address calls this one."""
     term = job.machines[who].term
     return any(
-        own.replaces and own.term == term and each not in term.voters and job.reaches(who, each)
+        own.replaces and own.term == term and each not in (who, *term.voters) and job.reaches(who, each)
         for each, own in enumerate(job.machines)
     )
+
+
+def has_offer(job: Job, who: int) -> bool:
+    """Whether any new machine calls this one."""
+    term, first = job.machines[who].term, len(job.ghost.chosen[0].voters)
+    return any(
+        own.term == term and each not in (who, *term.voters) and job.reaches(who, each)
+        for each, own in enumerate(job.machines[first:], first)
+    )
+
+
+def leases_expired(job: Job, term: Term) -> bool:
+    return not any(job.machines[each].at == RUNNING and job.reaches(each, FOLDER) for each in term.voters)
+
+
+def _may_take_over(job: Job, who: int) -> bool:
+    """Whether a machine that was left out succeeds the voters of its term, none of which answers."""
+    term = job.machines[who].term
+    may_train = len(term.voters) >= job.least and not leases_expired(job, term)
+    return job.reaches(who, FOLDER) and has_offer(job, who) and not may_train
 
 
 def wanted(job: Job, who: int, missing: str = "") -> tuple[Term, frozenset[int]] | None:
@@ -52,10 +72,12 @@ def wanted(job: Job, who: int, missing: str = "") -> tuple[Term, frozenset[int]]
     else:
         side = tuple(each for each in term.voters if each in answering and job.machines[each].at == RUNNING)
         side = tuple(each for each in side if not job.machines[each].is_spare)
+        value = value._replace(host=who, voters=side or (who,), generation=term.generation + 1, crew=())
+        if not side and _may_take_over(job, who) and missing != "take_over":
+            return value._replace(forced=term.forced + 1), answering
         if who not in side or any(map(job.hears_host, side)):
             return None
-        value = value._replace(host=who, voters=side, generation=term.generation + 1, crew=())
-        replaced = is_replaced(job, who)
+        replaced = has_offer(job, who) if job.folder else is_replaced(job, who)
     if is_quorum(job, term, answering, missing):
         return value, frozenset()
     others = len({*term.voters} - answering)

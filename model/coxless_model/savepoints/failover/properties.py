@@ -35,7 +35,7 @@ def after_checkpoint(job: Job, who: int, term: Term) -> Job:
 def _one_part_commits(state: State) -> str | None:
     """Two parts of a job never both commit, unless a part that still trains was replaced.
 
-    That is the replacement clause. With a folder it needs a majority that has not recorded its term there. Without one
+    That is the replacement clause. With a folder it needs a part that is frozen or cut off from it. Without one
     it needs two halves that are each too small to train, and a new machine on each side.
     """
     return dict(state.shared.ghost.wrong).get("F1")
@@ -56,11 +56,19 @@ def _agreement(state: State) -> str | None:
 SAFETY = (Invariant("F1", _one_part_commits), Invariant("F2", _one_part_writes), Invariant("F3", _agreement))
 
 
+def _is_refilled(job: Job, term: Term) -> bool:
+    """Whether a job with a folder has enough machines, among them a new one that the term lacks."""
+    running = [who for who, own in enumerate(job.machines) if own.at == RUNNING]
+    present = job.crew(term.host) if term.host in running else running
+    has_new = any(who not in (*term.voters, *job.ghost.chosen[0].voters) for who in present)
+    return job.folder is not None and has_new and len(present) >= max(job.least, 2)
+
+
 def progress(budgets: Budgets, steps: Callable[[Job], Iterable[Move]]) -> Invariant:
     def check(state: State) -> str | None:
         """A job whose links work gets a store after any drains, and after the loss of one machine of three or more.
 
-        With a folder it also does after the loss of one of two.
+        With a folder it also does after the loss of one of two, and after any faults once new machines have come.
         """
         job = state.shared
         term = job.ghost.chosen[-1]
@@ -68,11 +76,11 @@ def progress(budgets: Budgets, steps: Callable[[Job], Iterable[Move]]) -> Invari
         only_drains = (job.budgets.crashes, job.budgets.hangs) == (budgets.crashes, budgets.hangs)
         one_loss = len(running) >= len(term.voters) - 1 and (len(term.voters) >= 3 or job.folder)
         is_known = any(job.machines[who].term == term and not job.machines[who].is_spare for who in running)
-        if not job.least or job.cut or not is_known or not (only_drains or one_loss):
+        if not job.least or job.cut or not (_is_refilled(job, term) or (is_known and (only_drains or one_loss))):
             return None
         if (term.crew and job.crew(term.host) == term.crew) or any(steps(job)):
             return None
-        return f"the machines {running} wait for ever"
+        return f"the machines {[who for who, own in enumerate(job.machines) if own.at == RUNNING]} wait for ever"
 
     return Invariant("F4", check)
 

@@ -14,6 +14,7 @@ GUARDS = {
     "adopt_accepted": "F3",
     "keep_promises": "F3",
     "stay_to_vote": "F4",
+    "take_over": "F4",
 }
 """Each guard, and the property that breaks without it."""
 DUTIES = ("stay_to_vote",)

@@ -163,7 +163,7 @@ def _newcomers(job: Job, who: int, size: int) -> Iterator[Move]:
     cut = job.cut | {(sum(link) - who, new) for link in job.cut if who in link}
     kinds = {
         "replace": not any(job.at_endpoint(each) and job.reaches(who, each) for each in range(new)),
-        "add_spare": who == term.host and len(job.crew(who)) < size,
+        "add_spare": len(job.crew(who)) < size if who == term.host else job.folder and not job.hears_host(who),
     }
     for name in filter(kinds.get, kinds):
         machines = (*job.machines, Machine(Acceptor(term), replaces=name == "replace"))

@@ -75,7 +75,7 @@ def test_the_job_survives_a_restart_of_the_launcher_that_runs_the_store(cluster:
 @pytest.mark.long
 def test_a_store_that_cannot_come_is_an_error_and_a_signal_ends_the_wait(cluster: Cluster) -> None:
     h0, h1, h2 = cluster.hosts
-    wrong_machine = h0.start(f"coxless run --nnodes 2 --node-rank 0 --master-addr store {SAY}")
+    wrong_machine = h0.start(f"coxless run --nnodes 2 --node-rank 0 --master-addr store --join-timeout 1 {SAY}")
     misspelt = h1.start(f"coxless run --nnodes 2 --rdzv-endpoint hO:29400 --rdzv-conf join_timeout=1 {SAY}")
     stopped = h2.start(f"coxless run --nnodes 2 --node-rank 1 --master-addr store {SAY}")
     cluster.until(lambda: "waiting up to" in stopped.output, "it waits")

@@ -159,7 +159,7 @@ def test_without_a_machine_and_its_mirror_the_checkpoint_is_used(machines):
     assert (machines.folder / "saved/savepoint-000000150/model/.metadata").exists()
 
 
-@pytest.mark.long_after_first
+@pytest.mark.long
 @pytest.mark.parametrize(("lost", "how"), [(2, "a machine and its mirror"), (3, "all machines")])
 def test_without_a_checkpoint_a_lost_savepoint_is_an_error(machines, lost, how):
     start = machines.job("paced.py", "--nnodes 3 --savepoint-every 1")

@@ -78,6 +78,7 @@ def start(machines):
     return machines.job("paced.py", f"--ranks 1 --savepoint-every 2 --checkpoint {machines.folder}/checkpoints")
 
 
+@pytest.mark.long
 def test_a_second_job_on_the_folder_is_refused_before_its_first_step_and_a_resubmitted_one_resumes(machines, start):
     first = start(None)
     first.until("checkpoint of step")

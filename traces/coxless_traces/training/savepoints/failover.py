@@ -111,6 +111,11 @@ class FailoverLockstep:
             survey = survey._replace(crew=(_roster(job, job.crew(who)), self._electorate(job, who)))
         if elections.is_replaced(job, who):
             survey = survey._replace(replacement=Replacement.SAME_ADDRESS)
+        survey = survey._replace(
+            has_offer=elections.has_offer(job, who),
+            leases_expired=elections.leases_expired(job, job.machines[who].term),
+            own=self._voters[who].me._replace(ranks=_RANKS),
+        )
         return step if isinstance(step := election.decide(survey._replace(nonce=nonce)), Propose) else None
 
     def _propose(self, job: model.Job, who: int, nonce: int) -> None:

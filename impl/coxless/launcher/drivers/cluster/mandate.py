@@ -11,7 +11,7 @@ from coxless.errors import CoxlessError, SupersededError
 from coxless.launcher.drivers.driver import Driver
 from coxless.launcher.failover import board
 from coxless.launcher.failover.service import Failover, Seat
-from coxless.launcher.failover.terms import Roster
+from coxless.launcher.failover.terms import Roster, Term
 from coxless.launcher.lifecycle.events import QuorumLost
 from coxless.runtime.iteration import Iteration
 from coxless.stores.connection import Connection
@@ -42,6 +42,9 @@ class Mandate:
         self._launcher, self._failover, self._server = launcher, failover, term and term.server
         self._roster, self._nonces = Roster(), tuple[str, ...]()
         self._told_at = -math.inf
+        self._recorded: Term | None = None
+        ranks, voter = launcher.job.ranks, failover.voter
+        voter.me = voter.me._replace(first_rank=ranks.start, ranks=len(ranks))
         self.update()
 
     def refuse_replaced(self) -> None:
@@ -52,8 +55,7 @@ class Mandate:
 
     def introduce(self, connection: Connection, nonce: str) -> None:
         """Leave this launcher's address for the host, before the crew can list it."""
-        ranks = self._launcher.job.ranks
-        me = self._failover.voter.me._replace(first_rank=ranks.start, ranks=len(ranks), nonce=nonce)
+        me = self._failover.voter.me._replace(nonce=nonce)
         with connection.within(""):
             connection.set(board.PEER.format(nonce), json.dumps(me))
         connection.ping()
@@ -88,6 +90,8 @@ class Mandate:
         voter = self._failover.voter
         if voter.dismissal is not None:
             raise voter.dismissal
+        if self._failover.is_displaced:
+            raise CoxlessError("this launcher has its node rank from another store than the job's")
         if (term := voter.term) is not None and term.server != self._server:
             if self._server is not None or term.generation:
                 raise StoreMovedError
@@ -99,7 +103,11 @@ class Mandate:
         voter = self._failover.voter
         with voter.changed:
             granted = voter.changed.wait_for(lambda: voter.term is None or voter.term.admits(self._roster), patience)
+            term = voter.term
         self.check()
+        if granted and term is not None and term is not self._recorded:
+            self._recorded, crew = term, [each.nonce for each in term.voters if each.nonce]
+            self._launcher.journal("term", job=term.job, position=term.position, host=term.host, crew=crew)
         self._told_at = -math.inf if granted else self._told_at
         return granted
 

@@ -1,6 +1,7 @@
 """A launcher's place in the crew of a job with several machines. Its rank there is its first rank in the full job."""
 
 import json
+import math
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
@@ -74,22 +75,33 @@ class Membership:
         self._mandate: Mandate | None = None
         self._present: Iteration
         self.view: View
+        self._answered_at, self._deadline = time.monotonic(), math.inf
         self._join()
 
     def _join(self) -> None:
-        """Join the crew in the job's present store."""
+        """Join the crew in the job's present store. However often that moves, the time counts from its last answer."""
         job = self._launcher.job
+        self._deadline = self._answered_at + self._timeout
         while True:
             self._mandate = Mandate(self._launcher, job.failover) if job.failover else None
             if self._mandate and self._launcher.state.ring.start:
                 self._mandate.refuse_replaced()
             with suppress(StoreMovedError):
-                return self._join_at(self._mandate.store if self._mandate else job.store)
+                self._join_at(self._mandate.store if self._mandate else job.store)
+                self._deadline = math.inf
+                return
+            self._check_deadline()
+
+    def _check_deadline(self) -> None:
+        if (failover := self._launcher.job.failover) is not None and time.monotonic() > self._deadline:
+            why = failover.obstacle or failover.slowness.cause or "check the load and the network of its host"
+            raise NoQuorumError(f"no crew has formed in the store for {self._timeout:g} s (--advance-timeout): {why}")
 
     def _join_at(self, address: str) -> None:
         launcher, job = self._launcher, self._launcher.job
         with ExitStack() as opened:
-            store = self._retried(lambda: connect(address, timeout=timedelta(seconds=_HURRIED)))
+            opener = job.failover.access.connect if job.failover else connect
+            store = self._retried(lambda: opener(address, timeout=timedelta(seconds=_HURRIED)))
             opened.callback(close_store, store)
             world, run = World(job.ranks.start, job.world_size, 1), _JobsRun(*wanted_run(job.run_id or None))
             self.crew = self._retried(lambda: Crew(store, world, self._timing, run=run, of_hosts=True))
@@ -245,16 +257,17 @@ class Membership:
             raise VoteNeededError from None  # which waits for the store, and restores its data
 
     def _retried(self, attempt: Callable[[], T]) -> T:
-        answered = time.monotonic()
+        answered = self._answered_at = time.monotonic()
         while True:
             if self._mandate is not None:
                 self._mandate.check()
             try:
                 return attempt()
             except IterationTimeoutError:  # those who are missing are alive
-                answered = time.monotonic()
+                answered = self._answered_at = time.monotonic()
             except StoreUnreachableError:
                 left = answered + (_HURRIED if self._is_hurried() else self._timeout) - time.monotonic()
+                self._check_deadline()
                 if self._mandate is not None:
                     self._mandate.explain(left)
                 if left < 0:

@@ -57,11 +57,12 @@ class Line(NamedTuple):
     static: bool = False
     """It has --master-addr and --node-rank, and not --rdzv-endpoint."""
     named: bool = False
+    token: bool = False
 
     @classmethod
     def of(cls, seed: int) -> Self:
         chance = random.Random(f"line {seed}")
-        return cls(*(chance.random() < share for share in (0.7, 0.5, 0.3, 0.3, 0.2)))
+        return cls(*(chance.random() < share for share in (0.7, 0.5, 0.3, 0.3, 0.2, 0.2)))
 
 
 class Site:
@@ -120,10 +121,10 @@ class Site:
         process = self.scheduler.process(name, lambda: self._run(launchers[self.scheduler.running()]), {})
         launchers[process] = launcher = Launcher(job, number, machine, process, self.scheduler.now)
         self.lan.place(process, machine)
-        process.at_end.append(lambda: launcher.is_replaced or self.replace(launcher, self.scheduler.now + _RESTART))
+        process.at_end.append(lambda: self.replace(launcher, self.scheduler.now + _RESTART))
 
     def replace(self, old: Launcher, at: float, address: str = "") -> None:
-        """Start the same line again at that time: on a new machine if the old one is off."""
+        """Start the same line again at that time: on a new machine if the old one is off. The first call counts."""
 
         def start() -> None:
             if old.process.code is None:
@@ -132,8 +133,9 @@ class Site:
                 machine = old.machine if old.machine.is_on else self.lan.add(old.machine.name, address)
                 self.launch(old.job, old.place, machine)
 
-        old.is_replaced = True
-        self.scheduler.call_at(at, start)
+        if not old.is_replaced:
+            old.is_replaced = True
+            self.scheduler.call_at(at, start)
 
     def stop(self, launcher: Launcher) -> None:
         if not launcher.is_stopped:
@@ -209,18 +211,19 @@ class Site:
         """As `coxless run --savepoints`."""
         placement, command = place(self._flags(launcher), {}, len), ["train.py", "--name", launcher.job.name]
         variables = {
-            **placement.defaults,
             config.REJOIN_TIMEOUT: "4",
             config.SAVEPOINT_EVERY: "3",
             supervising._USES_SAVEPOINTS: "1",
         }
         if launcher.job.folder is not None:
             variables[config.CHECKPOINT] = str(launcher.job.folder)
+        if self.line.token:
+            variables["COXLESS_AUTH_TOKEN"] = launcher.job.name * 8
         if launcher.place >= self.nodes:
             self.scheduler.sleep(_RESTART)  # so the last machine is the spare
         try:
             with rendezvous.met(placement, variables, logger.info, with_spares=True, command=command) as here:
-                code = self._supervise(launcher, command, variables, here)
+                code = here.run(partial(self._supervise, launcher, command, {**placement.defaults, **variables}))
                 group = here.supervisors[-1]._group
                 self.observer.ended(launcher, group.reason if group else "")
         except (CoxlessError, ValueError) as error:

@@ -38,7 +38,8 @@ class SiteStrikes:
 
     def _aim(self, fault: Fault, messages: int) -> None:
         site, now = self._site, self._scheduler.now
-        if (target := self._at(fault.rank)) is not None and messages > 0:
+        target = self._at(fault.rank) or next(reversed(site.running(site.job)), None)
+        if target is not None and messages > 0:
             self._lan.at_message(target.process, messages, partial(self._aim, fault, 0))
         elif target is not None and not site.is_over and self._do(fault, target, now + fault.lasts):
             self.done[fault.kind] += 1
@@ -56,11 +57,11 @@ class SiteStrikes:
                 self._scheduler.kill(target.rank)
             case "kill supervisor" | "lose host" | "reuse address":
                 machine.is_on = fault.kind == "kill supervisor"
-                self._replace(target, over, machine.address if fault.kind == "reuse address" else "")
+                site.replace(target, over, machine.address if fault.kind == "reuse address" else "")
                 self._kill(target)
             case "notice" | "preempt":
                 for each in [target] if fault.kind == "notice" else site.running(site.job):
-                    self._replace(each, over)
+                    site.replace(each, over)
                     site.stop(each)
             case "freeze host":
                 self._cut([machine], None, over)
@@ -101,10 +102,6 @@ class SiteStrikes:
         setattr(self._lan, name, value)
         self._scheduler.call_at(over, partial(setattr, self._lan, name, usual))
 
-    def _replace(self, launcher: Launcher, at: float, address: str = "") -> None:
-        if not launcher.is_replaced:
-            self._site.replace(launcher, at, address)
-
     def _kill(self, launcher: Launcher) -> None:
         launcher.job.losses += 1
         self._scheduler.kill(launcher.process)
@@ -134,7 +131,7 @@ class SiteStrikes:
             site.storage.strike("hang disk", survivor.machine, over)
             self._without_folder(over)
         for each in site.running(site.job):
-            self._replace(each, math.inf)
+            site.replace(each, math.inf)
             if each is not survivor:
                 self._kill(each)
         site.job, site.submitted_at = job, self._scheduler.now

@@ -1,0 +1,145 @@
+"""Whole launchers in the simulation: a job keeps to itself, never forks, and trains again after its faults."""
+
+import re
+import sys
+from datetime import timedelta
+from unittest.mock import patch
+
+import pytest
+
+from coxless.launcher.drivers import job
+from coxless.launcher.drivers.cluster.mandate import Mandate
+from coxless.launcher.failover import election, terms
+from coxless.launcher.failover.slowness import Slowness
+from coxless.launcher.lifecycle import evidence
+from coxless_traces.simulation.loops.launchers import site
+from coxless_traces.simulation.sweep import Task
+from coxless_traces.simulation.world import Setup
+from tests.traces.simulation import scenarios
+from tests.traces.simulation.apart import apart
+from tests.traces.simulation.mutants import Mutant
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="savepoints need Linux")]
+long = pytest.mark.long
+
+
+def log_of(task, run=Task.run):
+    outcome = apart(run, task)
+    assert (outcome.wrong, sum(outcome.faults.values())) == ([], len(task.faults))
+    assert "training after the faults" in outcome.reached and "replacement clause" not in outcome.reached
+    return "\n".join(outcome.log)
+
+
+def test_a_launcher_that_finds_another_job_at_its_endpoint_stays_out_and_keeps_its_state():
+    log = log_of(scenarios.NEXT_JOB)
+    assert "job0 on h1.1: another job has its store at h0:29400" in log
+    assert not re.search("job1 .* restarted", log)
+
+
+@pytest.mark.long_after_first
+@pytest.mark.parametrize("name", ["SICK_HOST", "TRAINED_ALONE", "STAYS_SICK"])
+def test_a_machine_that_a_sick_host_has_left_out_goes_on_with_its_replacement(name):
+    assert "h1.1: the job goes on without a quorum" in log_of(getattr(scenarios, name))
+
+
+def test_it_does_not_while_the_lease_shows_that_the_host_trains():
+    log = log_of(scenarios.TRAINS_BEHIND_A_CUT)
+    assert "gone on without this machine" in log and "without a quorum" not in log
+
+
+def test_with_a_slow_name_server_the_store_moves_once_and_the_log_names_the_cause():
+    log = log_of(scenarios.SLOW_DNS)
+    assert log.count("h1.1: the job's store has moved") == 1 and "the name server takes 0.4 s" in log
+
+
+def of_an_unknown_cause(task):
+    with patch.object(Slowness, "measure"):
+        return task.run()
+
+
+@long
+def test_the_limits_back_off_for_a_store_that_is_slow_of_an_unknown_cause():
+    assert log_of(scenarios.SLOW_DNS, of_an_unknown_cause).count("h1.1: the job's store has moved") <= 4
+
+
+def without_backoff(task):
+    with (
+        patch.multiple(Slowness, for_host=0.0, for_calls=0.0),
+        patch.dict(job._TIMING, timeout=timedelta(seconds=35)),
+        patch.object(site, "BOUND", 50.0),
+    ):
+        return task.run()
+
+
+def test_a_store_that_keeps_moving_does_not_put_the_advance_timeout_off():
+    log = apart(without_backoff, scenarios.SLOW_DNS).log
+    ended = next(line for line in log if "the job ends" in line)
+    assert sum("h1.1: the job's store has moved" in line for line in log) > 1
+    assert 12 + 35 <= float(ended.split()[0]) < 12 + 35 + 15 and "the name server takes" in ended
+
+
+def test_the_first_host_returns_as_the_spare():
+    assert "h0.4: this launcher is a spare" in log_of(scenarios.HOST_RETURNS)
+
+
+def test_a_new_node_0_waits_for_its_name():
+    assert "h0.2: node 0 runs the store, but h0 is not an address" in log_of(scenarios.STALE_NAME)
+
+
+def test_a_second_job_on_the_folder_is_refused_before_its_first_step():
+    log = log_of(scenarios.SECOND_JOB)
+    assert re.search("job1 .* is using", log) and not re.search("job1 .*: rank . started", log)
+
+
+def test_a_drained_host_of_two_hands_the_store_over():
+    log = log_of(scenarios.DRAINED_HOST)
+    assert "store has moved" in log and "quorum" not in log
+
+
+def test_of_two_halves_without_a_folder_the_one_at_the_endpoint_goes_on():
+    log = log_of(scenarios.HALVES)
+    assert "h1.1: the job has no quorum" in log and re.search("h0.0: 1 machines? starts? 1 of 2", log)
+
+
+@long
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("name", ["NAME_GIVEN_AWAY", "FROZEN_HOST", "LARGE"])
+def test_the_store_moves_away_from_a_host_that_the_others_cannot_reach(name):
+    assert "store has moved" in log_of(getattr(scenarios, name))
+
+
+@long
+def test_without_a_machine_and_its_mirror_the_checkpoint_is_resumed():
+    assert "resuming the checkpoint" in log_of(scenarios.LOST_MIRROR)
+
+
+@long
+def test_a_seed_gives_the_same_run_twice():
+    task = Task(7, Setup(3, loop="launchers"), 30.0)
+    one, other = apart(task.run), apart(task.run)
+    assert (one.turns, one.hours, one.faults) == (other.turns, other.hours, other.faults)
+
+
+BUGS = {
+    "two parts commit": (terms.is_majority, "(term.tiebreaker in side)", "1", scenarios.HALVES),
+    "does not train again": (election._take_over, "not may_force(survey)", "True", scenarios.SICK_HOST),
+    "last copy is deleted": (evidence.needs_state, "ending = state.end.ending", "return False", scenarios.NEXT_JOB),
+    "the term has not admitted": (
+        Mandate.is_granted,
+        "voter.term.admits(self._roster)",
+        "True",
+        scenarios.DRAINED_HOST,
+    ),
+}
+
+
+def with_bug(name):
+    *change, task = BUGS[name]
+    with Mutant(*change, lambda _: task).applied():
+        return task.run().wrong
+
+
+@long
+@pytest.mark.parametrize("name", BUGS)
+def test_the_observer_notices_a_broken_promise(name):
+    assert name in " ".join(apart(with_bug, name))
