@@ -12,7 +12,7 @@ from pathlib import Path
 import click
 
 from coxless_traces.provenance import machine
-from coxless_traces.simulation.faults import KINDS
+from coxless_traces.simulation.faults import KINDS, kinds_in
 from coxless_traces.simulation.run import Outcome
 from coxless_traces.simulation.sweep import Task
 from coxless_traces.simulation.world import Setup
@@ -78,6 +78,10 @@ def all_series() -> list[Series]:
         Series(Setup(3, loop="savepoints"), 0.5, 2),
         Series(Setup(4, "etcd", "savepoints", 2), 0.5, 1),
         Series(Setup(12, loop="savepoints"), 0.5, 1),
+        Series(Setup(2, loop="launchers"), 0.5, 2),
+        Series(Setup(3, loop="launchers"), 0.5, 2),
+        Series(Setup(5, loop="launchers"), 0.5, 0.5),
+        Series(Setup(64, loop="launchers"), 0.3, 0.5),
     ]
 
 
@@ -85,6 +89,7 @@ def markdown(series: list[Series], command: str, first_seed: int) -> str:
     """The text of simulation.md."""
     ran = [outcome for each in series for outcome in each.outcomes]
     faults = sum((Counter(outcome.faults) for outcome in ran), Counter[str]())
+    kinds = [kind for kind in KINDS if any(kind in kinds_in(each.setup) for each in series)]
     lines = [
         f"Measured on {datetime.date.today().isoformat()} with `{command}` on {machine()}.",
         "",
@@ -97,7 +102,7 @@ def markdown(series: list[Series], command: str, first_seed: int) -> str:
         "|---|---|",
         f"| seeds | {len(ran)}, from {first_seed} in each set-up |",
         f"| CPU time | {sum(each.seconds for each in series) / 60:.1f} min |",
-        f"| faults by kind | {', '.join(f'`{kind}` {faults[kind]}' for kind in KINDS)} |",
+        f"| faults by kind | {', '.join(f'`{kind}` {faults[kind]}' for kind in kinds)} |",
         f"| seeds beyond the store-loss clause, without safety checks from then on | {sum(e.void for e in ran)} |",
         f"| seeds with a violation | {sum(bool(outcome.wrong) for outcome in ran)} |",
     ]
@@ -113,21 +118,25 @@ def markdown(series: list[Series], command: str, first_seed: int) -> str:
     help="CPU time for all set-ups. Each runs at least one seed.",
 )
 @click.option("--seed", type=click.IntRange(min=0), default=1, show_default=True, help="The first seed of each set-up.")
-@click.option("--out", type=click.Path(file_okay=False, path_type=Path), help="Write simulation.md to this folder.")
-def main(minutes: float, seed: int, out: Path | None) -> None:
+@click.option("--out", type=click.Path(file_okay=False, path_type=Path), help="Write the result to this folder.")
+@click.option(
+    "--loop", type=click.Choice(sorted({each.setup.loop for each in all_series()})), help="Run only its set-ups."
+)
+def main(minutes: float, seed: int, loop: str | None, out: Path | None) -> None:
     """Run the set-up that is furthest behind its share, until the budget is spent."""
-    series = all_series()
+    series = [each for each in all_series() if loop in (None, each.setup.loop)]
     while sum(each.seconds for each in series) < minutes * 60 or not all(each.outcomes for each in series):
         behind = min(series, key=lambda each: (bool(each.outcomes), each.seconds / each.share))
         outcome = behind.run_next(seed)
         if outcome.wrong:
             again = f"coxless simulate --seed {outcome.seed} --seeds 1 {behind.options}"
             click.echo(f"{again}: {outcome.wrong[0]}", err=True)
-    text = markdown(series, f"python -m {__spec__.name} --minutes {minutes:g} --seed {seed}", seed)
+    only = f" --loop {loop}" if loop else ""
+    text = markdown(series, f"python -m {__spec__.name} --minutes {minutes:g} --seed {seed}{only}", seed)
     click.echo(text, nl=False)
     if out is not None:
         out.mkdir(parents=True, exist_ok=True)
-        (out / "simulation.md").write_text(text, encoding="utf-8")
+        (out / (f"simulation-{loop}.md" if loop else "simulation.md")).write_text(text, encoding="utf-8")
     raise SystemExit(1 if any(outcome.wrong for each in series for outcome in each.outcomes) else 0)
 
 
