@@ -20,15 +20,21 @@ def is_quorum(job: Job, term: Term, acceptors: frozenset[int], missing: str = ""
     return wins if missing == "ask_folder" else here >= size - lone_is_barred
 
 
+def follows(job: Job, who: int) -> bool:
+    """Whether this machine hears a host that stays. The first one resigns when a replacement has its name."""
+    term = job.machines[who].term
+    return job.hears_host(who) and not (job.edition > 1 and not term.generation and is_replaced(job, term.host))
+
+
 def is_due(job: Job, who: int) -> bool:
     """Whether this machine surveys the acceptors, and has learnt all that they know."""
     own = job.machines[who]
     if own.at != RUNNING or own.proposal:
         return False
-    if who == own.term.host:
+    if who == own.term.host and follows(job, who):
         has_cause = (job.crew(who), job.electorate(who)) != (own.term.crew, own.term.voters)
     else:
-        has_cause = not own.is_spare and not job.hears_host(who)
+        has_cause = not own.is_spare and not follows(job, who)
     return has_cause and all(job.acceptor(each).term == own.term for each in job.answering(who))
 
 
@@ -65,7 +71,7 @@ def wanted(job: Job, who: int, missing: str = "") -> tuple[Term, frozenset[int]]
     """The term, and those who force it if they are no quorum. None: the machine waits."""
     term, answering = job.machines[who].term, job.answering(who)
     value = term._replace(number=term.number + 1, parent=term)
-    if who == term.host:
+    if who == term.host and follows(job, who):
         value = value._replace(voters=job.electorate(who), crew=job.crew(who))
         newcomers = [each for each in value.crew if each not in term.voters and (job.folder or job.at_endpoint(each))]
         replaced = len(value.crew) >= job.least and bool(newcomers)
@@ -75,7 +81,7 @@ def wanted(job: Job, who: int, missing: str = "") -> tuple[Term, frozenset[int]]
         value = value._replace(host=who, voters=side or (who,), generation=term.generation + 1, crew=())
         if not side and _may_take_over(job, who) and missing != "take_over":
             return value._replace(forced=term.forced + 1), answering
-        if who not in side or any(map(job.hears_host, side)):
+        if who not in side or any(follows(job, each) for each in side):
             return None
         replaced = has_offer(job, who) if job.folder else is_replaced(job, who)
     if is_quorum(job, term, answering, missing):

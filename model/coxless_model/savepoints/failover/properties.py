@@ -58,10 +58,9 @@ SAFETY = (Invariant("F1", _one_part_commits), Invariant("F2", _one_part_writes),
 
 def _is_refilled(job: Job, term: Term) -> bool:
     """Whether a job with a folder has enough machines, among them a new one that the term lacks."""
-    running = [who for who, own in enumerate(job.machines) if own.at == RUNNING]
-    present = job.crew(term.host) if term.host in running else running
+    present = [who for who, own in enumerate(job.machines) if own.at == RUNNING]
     has_new = any(who not in (*term.voters, *job.ghost.chosen[0].voters) for who in present)
-    return job.folder is not None and has_new and len(present) >= max(job.least, 2)
+    return job.edition > 1 and job.folder is not None and has_new and len(present) >= max(job.least, 2)
 
 
 def progress(budgets: Budgets, steps: Callable[[Job], Iterable[Move]]) -> Invariant:

@@ -104,10 +104,10 @@ class FailoverLockstep:
         def role(each: int) -> Role:
             if each == model.FOLDER or job.machines[each].at != model.RUNNING or job.machines[each].is_spare:
                 return Role.BYSTANDER
-            return Role.FOLLOWER if job.hears_host(each) else Role.CANDIDATE
+            return Role.FOLLOWER if elections.follows(job, each) else Role.CANDIDATE
 
         survey = Survey(self._term(who), _name(who), {_name(each): role(each) for each in job.answering(who)}, math.inf)
-        if who == job.machines[who].term.host:
+        if who == job.machines[who].term.host and elections.follows(job, who):
             survey = survey._replace(crew=(_roster(job, job.crew(who)), self._electorate(job, who)))
         if elections.is_replaced(job, who):
             survey = survey._replace(replacement=Replacement.SAME_ADDRESS)
