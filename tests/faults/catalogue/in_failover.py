@@ -12,6 +12,10 @@ SIMULATED = "traces/simulation/test_launchers.py::"
 
 # fmt: off
 FAULTS: tuple[Fault, ...] = (
+    Fault("launcher.failover.service:Failover._apply",
+        "not term.lists([me.nonce])", "False",
+        "a machine that returns to a restarted store gets no vote",
+        (f"{SIMULATED}test_of_two_halves_without_a_folder_one_goes_on_and_the_other_votes_again_when_it_returns",)),
     Fault("launcher.failover.access:Access._check",
         "is_store_of(self._term(), beat)", "True",
         "an old launcher joins the next job at its endpoint",

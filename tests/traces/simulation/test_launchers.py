@@ -96,7 +96,7 @@ def test_a_drained_host_of_two_hands_the_store_over():
     assert "store has moved" in log and "quorum" not in log
 
 
-def test_of_two_halves_without_a_folder_the_one_at_the_endpoint_goes_on():
+def test_of_two_halves_without_a_folder_one_goes_on_and_the_other_votes_again_when_it_returns():
     log = log_of(scenarios.HALVES)
     assert "h1.1: the job has no quorum" in log and re.search("h0.0: 1 machines? starts? 1 of 2", log)
 
@@ -126,7 +126,7 @@ BUGS = {
     "last copy is deleted": (evidence.needs_state, "ending = state.end.ending", "return False", scenarios.NEXT_JOB),
     "the term has not admitted": (
         Mandate.is_granted,
-        "voter.term.admits(self._roster)",
+        "self._is_admitted(voter.term)",
         "True",
         scenarios.DRAINED_HOST,
     ),

@@ -20,13 +20,14 @@ class Admissions:
         """This term with the crew and the voters of its successor; None if it needs none. Raises as `Board` does."""
         asked, roster, old_spare = store.get(Application, board.CREW), term.roster, term.spare
         voters = {each.member: each for each in term.voters if each != old_spare}
-        if asked is not None and asked.job == term.job and term.needs_successor(asked.roster):
+        if asked is not None and asked.job == term.job and term.needs_successor(asked.roster, asked.nonces):
             known = {each.nonce: each for each in term.voters}
             # A launcher that was given the store by --store has no acceptor, and so no vote.
             peers = (known.get(nonce) or store.get(Peer, board.PEER.format(nonce)) for nonce in asked.nonces)
             voters = {each.member: each for each in peers if each}
             voters.setdefault(term.host, term.peer(term.host)._replace(ranks=0, nonce=""))
-            roster = asked.roster._replace(owner=asked.roster.owner or roster.owner)
+            if term.needs_successor(asked.roster):
+                roster = asked.roster._replace(owner=asked.roster.owner or roster.owner)
         spare = None if roster.owner else self._spare(store)
         # Only the spare that votes renews its offer, so that of another one is from before this term.
         wanted = with_spare(tuple(voters.values()), spare and (old_spare or spare))

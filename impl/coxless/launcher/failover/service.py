@@ -175,7 +175,7 @@ class Failover:
         """Wait a moment for news of the job. Returns why `store` cannot be used yet; "" if it may be tried."""
         if self.is_displaced:
             self.seat, self.has_arrived, self.has_trained, self.is_spare = None, False, False, False
-            self.voter.me = self.voter.me._replace(first_rank=0, ranks=0)
+            self.voter.me = self.voter.me._replace(first_rank=0, ranks=0, nonce="")
             self.access.is_barred = self._is_leaving = self._has_ended = False
         self._closed.wait(max(0.0, self._founded_at + _FOR_CALLERS - time.monotonic()))
         self._searched.wait(max(0.0, self._founded_at + 4 * _FOR_CALLERS - time.monotonic()))
@@ -354,8 +354,10 @@ class Failover:
 
     def _apply(self, store: Board, term: Term) -> None:
         seat, me = self.seat, self.voter.me
-        if seat and seat.nonces and seat.server == term.server and term.needs_successor(seat.roster):
+        if seat and seat.nonces and seat.server == term.server and term.needs_successor(seat.roster, seat.nonces):
             store.put(board.CREW, Application(term.job, seat.roster, seat.nonces))
+        if seat and me.nonce and not term.lists([me.nonce]):  # the store may have lost the introduction
+            store.put(board.PEER.format(me.nonce), me)
         offers = self.is_spare and seat is None and self.voter.witness is None and me.member != term.host
         if offers and (term.spare or me).member == me.member:
             store.put(board.SPARE, None if self._is_leaving else Offer(me, self._looks))

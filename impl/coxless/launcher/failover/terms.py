@@ -106,11 +106,15 @@ class Term(NamedTuple):
         """Whether this crew may commit."""
         return roster.digest == self.roster.digest != ""
 
-    def needs_successor(self, roster: Roster) -> bool:
-        """Whether this is a later crew than the term's, or the same one after it has taken the checkpoint folder."""
+    def lists(self, nonces: Collection[str]) -> bool:
+        """Whether these members of a crew are all voters."""
+        return {each.nonce for each in self.voters}.issuperset(nonces)
+
+    def needs_successor(self, roster: Roster, nonces: Collection[str] = ()) -> bool:
+        """Whether this is a later crew than the term's, or the same one with a new folder or a missing voter."""
         own = self.roster
         if roster.digest == own.digest:
-            return roster.owner not in ("", own.owner)
+            return roster.owner not in ("", own.owner) or not self.lists(nonces)
         return roster.generation != own.generation or roster.iteration >= own.iteration
 
     def peer(self, member: str) -> Peer:

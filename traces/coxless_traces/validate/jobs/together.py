@@ -79,7 +79,7 @@ def _names(journals: Sequence[Journal]) -> Iterator[Flaw]:
 def _terms(journals: Sequence[Journal]) -> Iterator[Flaw]:
     """Each position has one term, and the machines of a commit are those of the term in which they have voted."""
     first: dict[object, tuple[object, str]] = {}
-    voters = {vote.me for each in journals if each.terms for vote in each.votes}  # one with --store is none
+    cast = {(vote.iteration, _nonce(vote.me)) for each in journals for vote in each.votes}
     for journal in journals:
         for line, term in journal.terms:
             known, where = first.setdefault((term.job, term.position), (term, f"line {line} of {journal.file}"))
@@ -87,10 +87,16 @@ def _terms(journals: Sequence[Journal]) -> Iterator[Flaw]:
                 yield Flaw(journal.file, line, f"the model cannot do this: F3: this is another term than in {where}")
                 return
         for line, vote, ring in journal.commits:
-            outside = (each for each in ring if vote.term and each.rpartition("-")[2] not in vote.term.crew)
-            if other := next(filter(voters.__contains__, outside), None):
-                yield Flaw(journal.file, line, f"the model cannot do this: F1: the term has not admitted {other}")
+            if vote.term is None:
+                continue
+            others = set(vote.term.crew) - set(map(_nonce, ring))  # `_votes` checks the ring
+            if _nonce(vote.me) not in vote.term.crew or any((vote.iteration, each) not in cast for each in others):
+                yield Flaw(journal.file, line, "the model cannot do this: F1: the term has not admitted this crew")
                 return
+
+
+def _nonce(member: str) -> str:
+    return member.rpartition("-")[2]
 
 
 def _votes(journals: Sequence[Journal]) -> Iterator[Flaw]:

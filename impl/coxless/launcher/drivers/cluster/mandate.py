@@ -55,7 +55,7 @@ class Mandate:
 
     def introduce(self, connection: Connection, nonce: str) -> None:
         """Leave this launcher's address for the host, before the crew can list it."""
-        me = self._failover.voter.me._replace(nonce=nonce)
+        me = self._failover.voter.me = self._failover.voter.me._replace(nonce=nonce)
         with connection.within(""):
             connection.set(board.PEER.format(nonce), json.dumps(me))
         connection.ping()
@@ -102,7 +102,7 @@ class Mandate:
         """Whether the crew may commit. patience: seconds to wait for that. Raises as `check`."""
         voter = self._failover.voter
         with voter.changed:
-            granted = voter.changed.wait_for(lambda: voter.term is None or voter.term.admits(self._roster), patience)
+            granted = voter.changed.wait_for(lambda: voter.term is None or self._is_admitted(voter.term), patience)
             term = voter.term
         self.check()
         if granted and term is not None and term is not self._recorded:
@@ -110,6 +110,9 @@ class Mandate:
             self._launcher.journal("term", job=term.job, position=term.position, host=term.host, crew=crew)
         self._told_at = -math.inf if granted else self._told_at
         return granted
+
+    def _is_admitted(self, term: Term) -> bool:
+        return term.admits(self._roster) and term.lists([self._failover.voter.me.nonce])
 
     def explain(self, left: float) -> None:
         """If the job has no quorum, save the state and say so. Raises NoQuorumError when no time (s) is left."""

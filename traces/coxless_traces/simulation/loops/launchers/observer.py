@@ -19,6 +19,8 @@ class Job:
     folder: Path | None
     losses: int = 0
     """Of launchers that could hand nothing over."""
+    is_lost: bool = False
+    """Its machines were lost during its first checkpoint, and it has refused to start from step 0."""
     archived: int = 0
     """The highest step that was seen whole in the folder."""
     latest: "Start | None" = None
@@ -42,6 +44,8 @@ class Launcher:
     position: int = 0
     """Of the last savepoint that it has committed or resumed."""
     is_stopped: bool = False
+    holds_until: float = math.inf
+    """Until when another launcher may count on its memory."""
     is_replaced: bool = False
     """Whoever has ended it starts its successor."""
 
@@ -161,10 +165,12 @@ class Observer:
         job, name = launcher.job, launcher.process.name
         peers = [each for each in self.launchers.values() if each.job is job]
         is_handed_over = launcher.is_stopped or "is left out" in reason
-        stays = any(each.process.code in (None, -9) for each in peers if each is not launcher)
+        launcher.holds_until = now = self._scheduler.now
+        stays = any(each.holds_until > now for each in peers)
         stored = max(_newest(folder, "part.json") for folder in (job.folder, *(each.rescue for each in peers)))
         if stored < launcher.position and not (is_handed_over and stays):
             self.say(f"the last copy is deleted: {name} ends with step {launcher.position}, and no disk has it")
+        job.is_lost |= job.losses > 1 and "can be read" in reason and not _newest(job.folder, "manifest.json")
         is_refused = job.latest is None and "is using" in reason
         self.reached.update(["second job refused"] if is_refused else [])
         is_alone = len({each.job for each in self.launchers.values()}) == 1

@@ -154,6 +154,8 @@ class Site:
                 return wrong
         if self._trains():
             self.reached["training after the faults"] += 1
+        elif self.job.is_lost:
+            self.reached["loss reported"] += 1
         elif self._may_wait():
             self.reached["no quorum without a folder"] += 1
         else:

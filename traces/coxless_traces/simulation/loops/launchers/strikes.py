@@ -12,6 +12,8 @@ from coxless_traces.simulation.loops.launchers.site import BOUND, PORT, Site
 
 LOOKUP = 0.4
 """Seconds for an answer of a slow name server."""
+_UNNOTICED = 30.0
+"""Seconds for which a launcher that has handed its state over may outlive the one that took it."""
 FOR_GOOD = 10 * BOUND
 """The job has to train during a fault that lasts so long."""
 
@@ -104,6 +106,7 @@ class SiteStrikes:
 
     def _kill(self, launcher: Launcher) -> None:
         launcher.job.losses += 1
+        launcher.holds_until = min(launcher.holds_until, self._scheduler.now + _UNNOTICED)
         self._scheduler.kill(launcher.process)
         self._site.sockets.expire()
 
