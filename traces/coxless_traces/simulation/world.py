@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from coxless import Iteration, StoreUnreachableError
 from coxless._internal.processes import pid_namespace
 from coxless._internal.stacks import STACK_SIGNAL
+from coxless.launcher.contacts import Listing
 from coxless.launcher.drivers.keeper import Keeper
 from coxless.launcher.events import RestartPolicy
 from coxless.launcher.output import OutputForwarder
@@ -152,6 +153,7 @@ class World:
             (meet_launcher, lambda: None),  # it would register handlers in the real process
             *Gloo(self.network).standins(),
             *Probes(self.network).standins(),
+            (Listing, lambda *_: None),  # this world has no tokens; that of `loops/launchers` runs their check
             *self.disk.standins(),
         ]
         """What the library has to find in place of its own."""
