@@ -325,13 +325,13 @@ class Failover:
         state = resigns, self._candidate.obstacle, last.serial + 1 if last else 0
         store.put(board.BEAT, Beat(self._options.token, term.job, term.position, *state))
 
-    def _is_replacement(self, store: Board, beat: Beat) -> bool:
+    def _is_replacement(self, store: Board, beat: Beat, seat: Seat | None) -> bool:
         """Whether the first launcher of another job has this job's line, and has not trained yet."""
         if (founder := store.get(Founder, board.FOUNDER)) is None:  # it runs 0.5.0
             return True
-        identity = (seat.identity if (seat := self.seat) else None) or self.identity
+        identity = (seat.identity if seat else None) or self.identity
         fits = founder.run == self._options.run and not refusal(identity, founder.line)
-        if fits and not (founder.has_trained and self.seat):
+        if fits and not (founder.has_trained and seat):
             return True
         if self._stranger != beat.job:
             self._stranger = beat.job
@@ -342,7 +342,9 @@ class Failover:
         if term is None or beat.job != term.job:
             is_free = term is None or self._options.token not in term.members or beat.member == term.host
             is_news = is_free and not self.has_trained and beat.member != self._options.token
-            is_news = is_news and (term is None or self.identity is None or self._is_replacement(store, beat))
+            is_news = is_news and (
+                term is None or self.identity is None or self._is_replacement(store, beat, self.seat)
+            )
         else:
             is_news = beat.position > term.position
         if is_news and (published := store.get(Term, board.TERM)) is not None:
@@ -438,14 +440,14 @@ class Failover:
             with suppress(*STORE_ERRORS):
                 if self._founding is not None:
                     self._answer_callers(endpoint, term)
-                elif self.seat is not None and (self.is_host or misses_host):
+                elif (seat := self.seat) is not None and (self.is_host or misses_host):
                     beat = endpoint.get(Beat, board.BEAT)
-                    if beat is not None and self._has_to_hear_of(term, endpoint, beat):
+                    if beat is not None and self._has_to_hear_of(term, endpoint, beat, seat):
                         endpoint.put(board.CALLER, self.voter.me)
         endpoint.close()
 
-    def _has_to_hear_of(self, term: Term, endpoint: Board, beat: Beat) -> bool:
-        return beat.position < term.position if beat.job == term.job else self._is_replacement(endpoint, beat)
+    def _has_to_hear_of(self, term: Term, endpoint: Board, beat: Beat, seat: Seat) -> bool:
+        return beat.position < term.position if beat.job == term.job else self._is_replacement(endpoint, beat, seat)
 
     def _answer_callers(self, endpoint: Board, term: Term) -> None:
         if term.server != (self._options.token, 0):
