@@ -78,6 +78,8 @@ _ALSO_LAUNCHERS = (
     *("kill", "kill supervisor", "lose host", "notice", "preempt", "freeze host", "cut host", "cut pair"),
     *("slow network", "lose store", "slow disk", "full disk", "hang disk"),
 )
+_OFTEN_LEFT_OUT = ("kill", "slow disk", "full disk", "hang disk", "lose folder", "next job", "requeue", "second job")
+"""With launchers they need a running rank, a checkpoint folder or a commit."""
 GRAY = ("hang", "drop peers", "refuse peers", "cut pair", "cut host")
 """Those after which every rank is alive, and reaches the store."""
 OF_A_JOB = ("kill all", "preempt", "slow disk", "full disk", "hang disk")
@@ -127,7 +129,7 @@ def plan(seed: int, setup: Setup, seconds: float) -> tuple[Fault, ...]:
     if setup.loop == SAVEPOINTS:
         return tuple(_of_savepoints(random.Random(f"faults {seed}"), setup, seconds))
     if setup.loop == LAUNCHERS:
-        return tuple(_of_launchers(random.Random(f"faults {seed}"), setup, seconds))
+        return tuple(_of_launchers(random.Random(f"faults {seed} {setup.ranks}"), setup, seconds))
     gray = _gray(random.Random(f"gray {seed}"), setup, seconds) if setup.evicts else ()
     return tuple(sorted((*_others(random.Random(f"faults {seed}"), setup, seconds), *gray), key=lambda each: each.at))
 
@@ -144,12 +146,13 @@ def _of_savepoints(chance: random.Random, setup: Setup, seconds: float) -> Itera
 
 def _of_launchers(chance: random.Random, setup: Setup, seconds: float) -> Iterator[Fault]:
     """Many strike the first machine, which has the endpoint, or come a heartbeat timeout after the last one."""
-    at = chance.uniform(4.0, 16.0)
+    at, kinds = chance.uniform(4.0, 16.0), kinds_in(setup)
+    weights = [1.5 if kind in _OFTEN_LEFT_OUT else 1.0 for kind in kinds]
     while at < seconds:
         lasts = round(chance.choice((3.0, 20.0, 40.0)) * chance.uniform(0.3, 1.0), 3)
         rank = 0 if chance.random() < 0.3 else chance.randrange(setup.ranks)
         message = chance.choice((0, chance.randrange(1, 12)))
-        yield Fault(round(at, 3), chance.choice(kinds_in(setup)), rank, lasts, message)
+        yield Fault(round(at, 3), chance.choices(kinds, weights)[0], rank, lasts, message)
         at += chance.uniform(*chance.choice(((0.0, 0.1), (0.0, 3.0), (0.0, 8.0), (9.0, 16.0))))
 
 

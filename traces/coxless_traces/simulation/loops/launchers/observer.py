@@ -166,7 +166,7 @@ class Observer:
         peers = [each for each in self.launchers.values() if each.job is job]
         is_handed_over = launcher.is_stopped or "is left out" in reason
         launcher.holds_until = now = self._scheduler.now
-        stays = any(each.holds_until > now for each in peers)
+        stays = any(each.holds_until > now and each.launch in (None, launcher.launch) for each in peers)
         stored = max(_newest(folder, "part.json") for folder in (job.folder, *(each.rescue for each in peers)))
         if stored < launcher.position and not (is_handed_over and stays):
             self.say(f"the last copy is deleted: {name} ends with step {launcher.position}, and no disk has it")
