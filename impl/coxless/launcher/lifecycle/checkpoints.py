@@ -15,6 +15,8 @@ STALLED = 60.0
 """Seconds without progress, after which a write is given up."""
 _STALLED_AT_A_STOP = 12.0
 """A scheduler kills the launcher soon after its SIGTERM, and the rescue has to come before that."""
+_FROZEN = 5.0
+"""Seconds without any event, beyond which the launcher itself has stood still."""
 _SLOWEST_FLUSH = 1e7
 """Bytes per second. A call that gives no sign of progress gets the time for its own bytes."""
 _REST = 9
@@ -97,6 +99,14 @@ def moved(state: Launcher, event: WriteMoved) -> Launcher:
         return state
     pins = write.pins and not event.released
     return _changed(state, write.number, write._replace(moved_at=state.now, pins=pins, silent_bytes=event.silent_bytes))
+
+
+def after_pause(state: Launcher, seconds: float) -> Launcher:
+    """Extend the writes' deadlines if the launcher was frozen for these seconds between two events."""
+    if seconds <= _FROZEN:
+        return state
+    writes = (each._replace(moved_at=each.moved_at + seconds - _FROZEN) for each in state.checkpoints.writes)
+    return state.with_checkpoints(writes=tuple(writes))
 
 
 def ended(state: Launcher, event: WriteEnded, out: Effects) -> Launcher:

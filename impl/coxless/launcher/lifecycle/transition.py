@@ -28,7 +28,7 @@ def transition(state: Launcher, event: on.Event) -> tuple[Launcher, Effects]:
     """Return the state after an event, and what the drivers have to do, in that order."""
     out: Effects = []
     if isinstance(event, on.Sampled):
-        return state._replace(now=event.now, ranks=event.ranks), out
+        return checkpoints.after_pause(state, event.now - state.now)._replace(now=event.now, ranks=event.ranks), out
     state = _apply(state, event, out)
     for rule in _RULES:
         state = rule(state, out)

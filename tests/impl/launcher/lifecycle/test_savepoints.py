@@ -10,6 +10,7 @@ from coxless.launcher.lifecycle import effects as do
 from coxless.launcher.lifecycle import events as on
 from coxless.launcher.lifecycle.effects import Target
 from coxless.launcher.lifecycle.notices import Fence, Request
+from coxless.launcher.lifecycle.transition import transition
 from coxless.savepoints.codec import encode
 from coxless.savepoints.records import Outcome
 from tests.impl.launcher.lifecycle.world import STALLS, Job
@@ -177,6 +178,16 @@ def test_a_refusal_keeps_a_whole_round_by_its_kind_and_not_by_its_words(obstacle
     after = commits.task_ended(state, state.ring.task, control.result_of(answer), [])
     assert state.rounds.facts.saved is not None
     assert (after.rounds == state.rounds) == (obstacle is notices.Obstacle.START_ENDED)
+
+
+@pytest.mark.parametrize(
+    ("seconds", "is_given_up"), [([3600], False), (range(1, 3600, 4), True)], ids=["frozen", "awake"]
+)
+def test_only_time_in_which_the_launcher_runs_counts_as_a_folders_silence(seconds, is_given_up):
+    state = first = Job(every=2, upload=STALLS).to_step(3)[0].state
+    for each in seconds:
+        state, _ = transition(state, on.Sampled(first.now + each, state.ranks))
+    assert transition(state, on.Tick())[0].checkpoints.writes[0].cancelled == is_given_up
 
 
 def test_a_job_has_not_finished_while_a_rank_of_another_machine_runs():
