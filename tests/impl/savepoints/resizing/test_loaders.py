@@ -48,7 +48,7 @@ def boundaries(size, accumulated, length, saved=None):
     things.add(DataLoader(data, 1, sampler=DistributedSampler(data, size, 0)))
     loaders = Loaders(SimpleNamespace(rank=0, size=size, full_size=size, resume=[saved]), things, lambda *_: None)
     (feed,) = loaders.feeds.values()
-    opened = feed.open(sys._getframe(), lazily=True)
+    opened = feed.open(sys._getframe(), lazily=True, is_for=False)
     if saved:
         old = Old([{"own": {"loaders": saved}}] * 4)
         loaders.load(resume := Resume(None, {"loaders": saved, "lengths": {}}, old, None, loop=(feed, opened)))
@@ -60,7 +60,7 @@ def boundaries(size, accumulated, length, saved=None):
                 yield saved_by(loaders, (feed, opened)) if loaders.check_accumulation() else None
         assert next(opened.iterator, None) is None
         loaders.check_accumulation()
-        opened = feed.open(sys._getframe(), lazily=True)
+        opened = feed.open(sys._getframe(), lazily=True, is_for=False)
 
 
 class Old(list):
