@@ -12,6 +12,7 @@ from torch.optim import Optimizer
 from coxless._internal.pytorch.dtensors import is_dtensor, local
 from coxless._internal.pytorch.private import buffers_of, non_persistent_buffers_of, own_parameters_of
 from coxless._internal.state.buffers import put_buffer
+from coxless._internal.trees.allocation import empty_like
 from coxless._internal.trees.bits import storage_of
 from coxless._internal.trees.mapping import mapped, mapped_with_paths
 from coxless._internal.trees.pieces import same_bits
@@ -83,7 +84,7 @@ class Saved:
             made = self._made.get(stored.name)
             if made is None or not trees.fits(made, stored):
                 made = self._made[stored.name] = self._meshes.whole(
-                    torch.empty_like(view, device=self._device(stored.device)), stored
+                    empty_like(view, self._device(stored.device)), stored
                 )
             local(made).detach().copy_(view)
             self._filled.add(stored.name)
