@@ -283,7 +283,8 @@ class Supervisor:
         if self._is_displaced:
             self._stop_code = self._stop_code or TERMINATED
         if self._keeper is not None and self._restarts_warm and not self._closed:
-            self._keeper.check(trains=self._group is not None and self._group.is_calm)
+            pids = [state.process.pid for state in self._ranks.values() if state.process is not None]
+            self._keeper.check(pids, trains=self._group is not None and self._group.is_calm)
         if self._pins is not None and not self._closed and (refusal := self._pins.poll()) and self._savepoints:
             self._savepoints.driver.dispatch(Fatal(refusal))
         held = self._keeper is not None and self._keeper.worth_waiting

@@ -10,7 +10,7 @@ imports under the same variables (`gate`). `hook` leads a process to `startup`.
 
 A job with savepoints has an *automatic* standby by default. That one is `cautious`: it imports only the script's
 `preamble`, each library after a `trial`, and is not used once its `files` have changed. `decisions` says when it
-starts, and why a restart is cold.
+starts, which depends on the ranks' `load`, and why a restart is cold.
 """
 
 ROLE = "COXLESS_STANDBY"

@@ -1,10 +1,16 @@
 """When a standby is started, and whether a restart is warm. These functions do no I/O, and read no clock."""
 
+import math
 from enum import Enum, auto
 from typing import NamedTuple
 
 START_AFTER = 5.0
 """Seconds of training before an automatic standby starts, so that it slows neither the set-up nor a short job."""
+BUSY_START_AFTER = 60.0
+"""The same if its imports would take a core from the ranks. They take several seconds, so about a tenth of this."""
+LOAD_WINDOW = 4.0
+"""Seconds over which the ranks' load is measured. The first window ends before `START_AFTER`."""
+_IDLE_CORE = 0.75
 LEAST_ROOM = 1 << 30
 """The bytes of free memory that an automatic standby needs. It holds modules, and none of the training state."""
 
@@ -29,6 +35,10 @@ class Facts(NamedTuple):
     has_room: bool = True
     stale: str = ""
     """Why its imports are not those that a new process would make."""
+    idle_cores: float = math.inf
+    """That the ranks leave."""
+    has_restarted: bool = False
+    """Whether the job has, since it began to train."""
 
 
 def why_not_started(facts: Facts) -> str:
@@ -37,6 +47,8 @@ def why_not_started(facts: Facts) -> str:
         return facts.dropped
     if facts.trained < START_AFTER:
         return f"the standby starts after {START_AFTER:g} s of training"
+    if facts.trained < BUSY_START_AFTER and facts.idle_cores < _IDLE_CORE and not facts.has_restarted:
+        return f"the ranks leave no core idle, so the standby starts after {BUSY_START_AFTER:g} s of training"
     return "" if facts.has_room else f"a standby needs {LEAST_ROOM >> 30} GiB of free memory"
 
 

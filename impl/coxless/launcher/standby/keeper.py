@@ -17,9 +17,10 @@ from typing import Any, NamedTuple, Protocol
 
 from coxless.launcher.drivers.memory import room
 from coxless.launcher.events import Kind
-from coxless.launcher.standby.decisions import LEAST_ROOM, Facts, Phase, why_cold, why_not_started
+from coxless.launcher.standby.decisions import LEAST_ROOM, LOAD_WINDOW, Facts, Phase, why_cold, why_not_started
 from coxless.launcher.standby.files import first_changed
 from coxless.launcher.standby.hook import hooked
+from coxless.launcher.standby.load import RankLoad
 from coxless.launcher.standby.process import Fork, StandbyProcess
 from coxless.launcher.standby.server import COMPLAINT, JOURNALS, STAMPS
 from coxless.protocol.variables import variable
@@ -58,7 +59,7 @@ class Standby:
     exclude: Sequence[str] = ()
     """Modules and packages not to import. Those that import them are left out too."""
     automatic: bool = False
-    """Behave as `coxless run` does by default: serve only a job with savepoints, after 5 seconds of training, and
+    """Behave as `coxless run` does by default: serve only a job with savepoints, once it has trained a while, and
     leave to the ranks each import that could turn out otherwise than in a new Python. Nothing raises if a standby
     cannot run the command: restarts are cold then."""
 
@@ -125,6 +126,7 @@ class Keeper:
         self._starts = self._deaths = self._forks = 0
         self._dropped = ""
         self._trained, self._checked_at, self._has_room = 0.0, time.monotonic(), True
+        self._load, self._has_restarted = RankLoad(), False
         self._stamps: dict[tuple[str, str], None] = {}
         self._cold: str | None = None
         """The decision for the ranks that start before the next `check`."""
@@ -141,11 +143,15 @@ class Keeper:
         except ValueError:
             self._dropped = "a standby needs a script or module that the launcher's Python runs"
 
-    def check(self, *, trains: bool) -> None:
-        """Do what is due. Does not block. trains: all ranks are in their tracked loops."""
+    def check(self, pids: Sequence[int], *, trains: bool) -> None:
+        """Do what is due. Does not block. pids: of the ranks. trains: all are in their tracked loops."""
         now, self._cold = time.monotonic(), None
         self._trained, self._checked_at = self._trained + (now - self._checked_at) * trains, now
         if self._dropped:
+            return
+        if trains and self._process is None:
+            self._load.sample(pids, now, LOAD_WINDOW)
+        if self._process is None and why_not_started(self._facts._replace(has_room=True)):  # `_learn` measures that
             return
         try:
             if self._process is not None and (answer := self._process.answer()) is not None:
@@ -169,7 +175,8 @@ class Keeper:
     def _facts(self) -> Facts:
         is_ready = self._answer is not None and self._asked_at is None
         phase = Phase.ABSENT if self._process is None else Phase.READY if is_ready else Phase.IMPORTING
-        return Facts(phase, self._wanted.automatic, self._dropped, self._trained, self._has_room)
+        facts = Facts(phase, self._wanted.automatic, self._dropped, self._trained, self._has_room)
+        return facts._replace(idle_cores=self._load.idle_cores, has_restarted=self._has_restarted)
 
     def _follow_ranks(self, now: float, *, trains: bool) -> None:
         with contextlib.suppress(FileNotFoundError):
@@ -196,8 +203,8 @@ class Keeper:
     def _learn(self, progress: _Progress, now: float) -> None:
         if self._process is None and self._wanted.automatic:
             self._has_room = room() >= LEAST_ROOM
-            if why_not_started(self._facts):
-                self._looked_at += 10 * _LOOK_EVERY * (not self._has_room)
+            if not self._has_room:
+                self._looked_at += 10 * _LOOK_EVERY
                 return
         if self._process is None and self._starts >= _MOST_STARTS:
             self._drop(f"it had to be started {self._starts} times{_left_out(self._unfit)}")
@@ -252,6 +259,7 @@ class Keeper:
 
     def _decide(self, environment: Mapping[str, str]) -> str:
         facts = self._facts._replace(stale=self._why_stale(environment))
+        self._has_restarted = self._trained > 0
         if facts.stale:
             self.close()
         if self._wanted.automatic and self._process is None:  # the next standby learns from the new ranks alone

@@ -1,6 +1,8 @@
 """When a restart is warm, and which imports a fork may have made before the script begins."""
 
 import math
+import os
+import time
 from datetime import timedelta
 from unittest.mock import Mock
 
@@ -9,6 +11,7 @@ from click.testing import CliRunner
 
 from coxless.cli import main
 from coxless.launcher import supervisor
+from coxless.launcher.standby import load
 from coxless.launcher.standby.decisions import Facts, Phase, why_cold, why_not_started
 from coxless.launcher.standby.preamble import first_effect
 from coxless.launcher.supervisor import Exited, Standby
@@ -30,7 +33,28 @@ def test_a_restart_is_warm_only_from_a_standby_that_is_ready_and_current(facts, 
 
 
 def test_a_standby_that_the_user_has_asked_for_waits_for_nothing():
-    assert why_not_started(Facts(Phase.ABSENT, has_room=False)) == ""
+    assert why_not_started(Facts(Phase.ABSENT, has_room=False, idle_cores=0)) == ""
+
+
+def test_beside_ranks_that_take_all_cores_the_standby_waits_for_a_minute_an_idle_core_or_a_restart():
+    busy = Facts(Phase.ABSENT, True, trained=59, idle_cores=0.4)
+    assert why_cold(busy) == "the ranks leave no core idle, so the standby starts after 60 s of training"
+    for change in ({"trained": 60}, {"idle_cores": 1}, {"has_restarted": True}):
+        assert why_not_started(busy._replace(**change)) == ""
+
+
+def test_the_load_is_that_of_the_last_whole_window_of_the_same_processes(monkeypatch):
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(3))
+    ranks, idle = load.RankLoad(), []
+    for now, seconds in [(0, {7: 9, 8: 9}), (1, {7: 9, 8: 9}), (5, {7: 14, 8: 14}), (10, {9: 2}), (20, {9: 7})]:
+        monkeypatch.setattr(load, "processor_seconds", seconds.get)
+        ranks.sample(seconds, now, 4)
+        idle.append(ranks.idle_cores)
+    assert idle == [math.inf, math.inf, 1, 1, 2.5]
+
+
+def test_the_processor_time_of_a_process_is_what_it_measures_itself():
+    assert time.process_time() - 0.1 < load.processor_seconds(os.getpid()) < time.process_time() + 0.1
 
 
 USUAL = """\
