@@ -23,7 +23,7 @@ from coxless.launcher.lifecycle import effects as do
 from coxless.launcher.lifecycle import events as on
 from coxless.launcher.lifecycle import rounds
 from coxless.launcher.lifecycle.state import Launcher
-from coxless.launcher.lifecycle.transition import transition
+from coxless.launcher.lifecycle.transition import is_idle, transition
 from coxless.metrics.catalogue import HANGS
 from coxless.metrics.counts import COUNTS
 from coxless.protocol.text import printable
@@ -37,6 +37,8 @@ logger = logging.getLogger(__name__)
 
 WriteEffect = do.Adopted | do.BeginWrite | do.TellWrite | do.TellRescue | do.DiscardBackup
 _FOR_THE_CALLER = do.ProcessEffect | do.CrewTask | do.ControlTask
+_IDLE_POLL = 1.0
+"""Seconds. The supervisor's own polls find a task that the time makes due, and end that wait."""
 
 
 class Driver:
@@ -61,6 +63,7 @@ class Driver:
         """What was read from a checkpoint, until the plan is decided."""
         self._held: dict[int, Held] = {}
         """The bytes of `state.copies`, by the number of their savepoint."""
+        self._is_idle = False
         self._publish_due()
 
     def dispatch(self, event: on.Event) -> list[Any]:
@@ -85,7 +88,8 @@ class Driver:
                 self._free_dropped()
             if after.rounds is not before.rounds or self.start is not start:
                 self._publish_due()
-            if effects or _awaited(after) != _awaited(before):
+            was_idle, self._is_idle = self._is_idle, is_idle(after)
+            if effects or (was_idle and not self._is_idle) or _awaited(after) != _awaited(before):
                 self.lock.notify_all()
             if after.fatal != before.fatal or after.training.halt != before.training.halt:
                 self.wakeup.set()
@@ -93,6 +97,10 @@ class Driver:
                 if answer is not None:
                     self.dispatch(answer)
             return [each for each in effects if isinstance(each, _FOR_THE_CALLER)]
+
+    def await_task(self, seconds: float) -> None:
+        """Wait so long for a change of the state, or longer while the launcher is idle. The caller has the lock."""
+        self.lock.wait(_IDLE_POLL if self._is_idle else seconds)
 
     def sample(self) -> Launcher:
         """Give the state the time and the numbers on the page. The caller has the lock."""

@@ -74,6 +74,11 @@ def next_task(state: Launcher, out: Effects) -> Launcher:
     return state.with_control(task=task)
 
 
+def is_idle(state: Launcher) -> bool:
+    """Whether `next_task` would do nothing."""
+    return not state.rounds.last_taken and _task(state) is None
+
+
 def _is_drained(state: Launcher) -> bool:
     return state.rounds.last_wanted or state.control.last_asked
 

@@ -35,6 +35,14 @@ def transition(state: Launcher, event: on.Event) -> tuple[Launcher, Effects]:
     return state, out
 
 
+def is_idle(state: Launcher) -> bool:
+    """Whether the only machine of a job trains, and `CrewIdle` and `ControlIdle` would find no task."""
+    if not state.config.alone or state.ring.phase is not Phase.TRAINING or state.group.phase is not GroupPhase.RUNNING:
+        return False
+    has_vote = state.training.halt is not None or state.ring.doomed or state.rounds.ledger.round is not None
+    return not has_vote and control.is_idle(state)
+
+
 def _apply(state: Launcher, event: on.Event, out: Effects) -> Launcher:
     match event:
         case on.Polled():

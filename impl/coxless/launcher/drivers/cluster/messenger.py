@@ -53,7 +53,7 @@ class Messenger:
         while driver.state.ring.phase is not Phase.LEFT:
             with driver.lock:
                 if not (tasks := driver.dispatch(on.ControlIdle())):
-                    driver.lock.wait(POLL)
+                    driver.await_task(POLL)
             for task in tasks:
                 self.perform(task)
 

@@ -130,7 +130,7 @@ class Node:
             with driver.lock:
                 before, tasks = driver.state, driver.dispatch(on.CrewIdle())
                 if not tasks and (before.ring, before.rounds) == (driver.state.ring, driver.state.rounds):
-                    driver.lock.wait(POLL)
+                    driver.await_task(POLL)
             self.perform(tasks[0] if tasks else None)
         self.leave(None)
 
