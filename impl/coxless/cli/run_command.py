@@ -2,6 +2,7 @@
 
 import contextlib
 import difflib
+import gc
 import logging
 import os
 import shlex
@@ -302,6 +303,9 @@ def run(
                 from coxless.metrics import serving
                 from coxless.metrics.catalogue import RUN
                 from coxless.metrics.counts import COUNTS
+
+                gc.freeze()  # or the next collections would visit all that
+                served.callback(gc.unfreeze)
 
             if savepoints or (not no_python and keeps_savepoints(script, module=module, folders=_path())):
                 chosen["COXLESS_USES_SAVEPOINTS"] = "1"

@@ -242,7 +242,7 @@ def _with_parts(things: Iterable[Any]) -> set[int]:
 
 def _preceded(kind: type, name: str, hook: Callable[[Any], None]) -> Any:
     """A context in which each call of a method is told to the hook first."""
-    original, hook = getattr(kind, name), torch.compiler.disable(hook)
+    original, hook = getattr(kind, name), uncompiled_hook(hook)
 
     @functools.wraps(original)
     def method(self: Any, *arguments: Any, **named: Any) -> Any:
