@@ -7,5 +7,6 @@ variables/   finds, saves and restores what a loop changes
 script/      reads the script's source, bytecode and frames
 linter/      names what explicit state would lose, for `--drill`
 data.py      the state within loaders and their workers
+generators.py  quick reads of the global RNG states
 handlers.py  what signal handlers assign
 """

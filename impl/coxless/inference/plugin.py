@@ -1,6 +1,8 @@
 """The classes that the inference plugs into the engine, by extension point."""
 
+from coxless._internal.trees.generators import StateReader
 from coxless.inference.data import InferredContents, InferredStreamFunctions, InferredWorkerContents
+from coxless.inference.generators import CachedStateReader
 from coxless.inference.handlers import InferredHandlerWrites
 from coxless.inference.layer import Inference
 from coxless.inference.linter.layer import Linter
@@ -25,6 +27,7 @@ INFERENCE: dict[type, type] = {
     Contents: InferredContents,
     WorkerContents: InferredWorkerContents,
     StreamFunctions: InferredStreamFunctions,
+    StateReader: CachedStateReader,
     Site: InferredSite,
 }
 LINTER: dict[type, type] = {Layer: Linter}

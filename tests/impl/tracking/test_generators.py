@@ -10,6 +10,7 @@ import torch
 from coxless._internal.trees import generators
 from coxless._internal.trees.numbers import generator_from
 from coxless._internal.trees.packing import pack, unpack
+from coxless.inference.generators import CachedStateReader
 from coxless.training.state.transfer import digest_of
 
 
@@ -105,3 +106,35 @@ def test_the_states_in_the_checkpoints_of_a_release_give_the_same_draws(make, dr
     generators.set_state(other, tracked)
     made = generator_from(variable)
     assert [draw(other), draw(other)] == [draw(made), draw(made)] == expected
+
+
+@pytest.mark.parametrize("module", [random, np.random], ids=["python", "numpy"])
+def test_a_global_generator_is_read_again_after_each_change_and_only_then(module, monkeypatch):
+    normal = lambda: (random.gauss if module is random else np.random.normal)(0, 1)  # noqa: E731
+
+    def reseed(deviates):
+        """One deviate and two leave the same words, and differ in the spare one."""
+        module.seed(0)
+        for _ in range(deviates):
+            normal()
+
+    read = CachedStateReader(module)
+    for change in (module.random, normal, normal, lambda: reseed(2), lambda: reseed(1), lambda: module.seed(1)):
+        before = read()
+        change()
+        assert before != read() == (expected := generators.state_of(module))
+        with monkeypatch.context() as patch:
+            patch.delattr(generators, "_read")
+            assert read() == expected
+
+
+def test_another_bit_generator_behind_numpy_is_read_in_full():
+    read, usual = CachedStateReader(np.random), np.random.get_bit_generator()
+    read()
+    np.random.set_bit_generator(np.random.PCG64(0))
+    try:
+        for _ in range(2):
+            np.random.random()
+            assert read() == generators.state_of(np.random)
+    finally:
+        np.random.set_bit_generator(usual)

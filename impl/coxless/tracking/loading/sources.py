@@ -19,6 +19,7 @@ import torch
 from coxless._internal.introspection.kinds import Kind, kind_of
 from coxless._internal.trees.generators import StateReader, is_generator, of_process, set_state
 from coxless.adapters.datasets import streams_among
+from coxless.tracking.extensions import extended
 
 State = dict[str, Any]
 
@@ -33,7 +34,8 @@ class Generators:
 
     def __init__(self, generators: Mapping[str, Any]) -> None:
         self._generators = dict(generators)
-        self._readers = {name: StateReader(each) for name, each in generators.items()}
+        reader = extended(StateReader)
+        self._readers = {name: reader(each) for name, each in generators.items()}
 
     @classmethod
     def of_process(cls, *, device: bool = False) -> Generators:

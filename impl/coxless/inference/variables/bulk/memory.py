@@ -187,6 +187,11 @@ def checksum_at(addresses: Integers, sizes: Integers) -> int:
     return xxhash.xxh3_64_intdigest(_space(1, f"V{width}", 1).at[starts - 1].data)
 
 
+def body_of(value: object) -> bytes:
+    """A copy of the native fields of an object, without its reference count."""
+    return ctypes.string_at(id(value) + _LENGTH, type(value).__basicsize__ - _LENGTH)
+
+
 def same(first: list[Any], second: list[Any]) -> bool:
     """Whether two lists hold the same objects."""
     length = len(first)

@@ -1,0 +1,60 @@
+"""Tells from their memory that the global generators of Python and numpy have not changed.
+
+A stream has them read twice for each batch, and `get_state` makes an object for each of their 624 words.
+"""
+
+import functools
+import random
+import sys
+from typing import Any
+
+from typing_extensions import override
+
+from coxless._internal.trees.generators import StateReader, state_of
+from coxless.inference.variables.bulk import memory
+
+
+class CachedStateReader(StateReader):
+    """Reads a global generator again only if its bytes have changed."""
+
+    def __init__(self, generator: Any) -> None:
+        super().__init__(generator)
+        is_global = generator is random or generator is sys.modules.get("numpy.random")
+        owner = getattr(generator.random, "__self__", None) if is_global else None
+        self._owner = owner if _bytes_of(owner) and _shows_each_change(type(owner)) else None
+        self._cached: tuple[object, str] = None, ""
+
+    @override
+    def __call__(self) -> str:
+        if self._owner is None or (before := _bytes_of(self._owner)) is None:
+            return super().__call__()
+        if before != (cached := self._cached)[0]:
+            cached = before, super().__call__()
+            if _bytes_of(self._owner) == before:  # else another thread has drawn
+                self._cached = cached
+        return cached[1]
+
+
+def _bytes_of(generator: Any) -> object:
+    """All state of a Mersenne Twister, with its spare normal deviate; None for any other generator."""
+    if not memory.IS_READABLE:
+        return None
+    if type(generator) is random.Random:
+        return memory.body_of(generator), generator.gauss_next  # type: ignore[attr-defined]
+    numpy, bits = sys.modules.get("numpy.random"), getattr(generator, "_bit_generator", None)
+    if numpy is not None and type(generator) is numpy.RandomState and type(bits) is numpy.MT19937:
+        return memory.body_of(generator), memory.body_of(bits)
+    return None
+
+
+@functools.cache
+def _shows_each_change(cls: type) -> bool:
+    """Whether this version keeps the words, the position and the deviate within the objects."""
+    probe, states = cls(0), dict[object, str]()
+    normal = functools.partial(probe.gauss if cls is random.Random else probe.normal, 0, 1)
+    for seed in (1, 2):
+        for change in (functools.partial(probe.seed, seed), probe.random, probe.random, normal, normal):
+            change()
+            if states.setdefault(_bytes_of(probe), state := state_of(probe)) != state:
+                return False
+    return True
