@@ -59,8 +59,8 @@ def turns(workload: Workload, seconds: float, *, tracked: bool, machines: int = 
     """
     with contextlib.ExitStack() as stack:
         jobs = [
-            Job(stack, workload, "--restarts", "0", tracked=False, trims=False),
-            Job(stack, workload, "--restarts", "0", tracked=tracked, trims=False, machines=machines),
+            Job(stack, workload, tracked=False, trims=False),
+            Job(stack, workload, "--max-restarts", "0", tracked=tracked, trims=False, machines=machines),
         ]
         for job in jobs:
             job.await_start()

@@ -64,6 +64,7 @@ class Job:
         self._listener.listen()
         self._ranks: list[Connection] = []
         self._left_behind: list[Connection] = []
+        self._tracked = tracked
         self._decorated = tracked and workload.decorated
         self._pid, self._size = 0, RANKS if machines == 1 else machines
         self._machines, self._port = machines, _free_port()
@@ -82,6 +83,9 @@ class Job:
         place = f"--nnodes {self._machines} --node-rank {machine} --master-addr 127.0.0.1 --master-port {self._port}"
         flags = f"--ranks {RANKS}" if self._machines == 1 else f"{place} --nproc-per-node 1 --savepoints"
         command = [sys.executable, "-m", "coxless", "run", "--events", str(self._folder / f"events{machine}")]
+        if not self._tracked:
+            command = [sys.executable, "-m", "torch.distributed.run"]
+            flags = f"--standalone --local-addr 127.0.0.1 --nproc-per-node {RANKS}"
         command = with_parent_death_signal([*command, *flags.split(), *self._arguments])
         with (self._folder / "log").open("a") as log:
             self._launchers[machine] = subprocess.Popen(command, env=self._environment, stdout=log, stderr=log)
@@ -184,7 +188,7 @@ class Job:
 
     def _close(self) -> None:
         for launcher in self._launchers.values():
-            launcher.kill()  # its ranks end with it
+            launcher.kill()  # its ranks end with it, or with their connections
             launcher.wait()
         for rank in (*self._ranks, *self._left_behind):
             rank.close()
