@@ -11,7 +11,7 @@ from coxless.launcher.lifecycle import events as on
 from coxless.launcher.lifecycle.effects import Target
 from coxless.launcher.lifecycle.notices import Fence, Request
 from coxless.launcher.lifecycle.rounds import chosen_interval
-from coxless.launcher.lifecycle.transition import transition
+from coxless.launcher.lifecycle.transition import is_idle, transition
 from coxless.savepoints.codec import encode
 from coxless.savepoints.interval import FaultHistory
 from coxless.savepoints.records import Outcome
@@ -37,6 +37,12 @@ def test_without_a_fixed_interval_savepoints_take_a_150th_of_the_time():
     gaps = [later - earlier for earlier, later in pairwise(job[1].times(do.Committed))]
     assert gaps[-3:] == pytest.approx([75] * 3, abs=3)
     assert max(gaps[:3]) < 12, "a young job takes them more often"
+
+
+def test_a_single_launcher_is_idle_until_the_next_savepoint_is_due_and_one_of_several_never():
+    alone, first = (Job(machines, pause=8.0, tick=1.0).run(30)[0].state for machines in (1, 2))
+    assert is_idle(alone) and not is_idle(first)
+    assert not is_idle(alone._replace(now=alone.rounds.next_at))
 
 
 def test_the_first_failure_shortens_the_wait_for_the_very_next_savepoint_and_all_later_ones():

@@ -14,7 +14,7 @@ from coxless.launcher.lifecycle.effects import Target
 from coxless.launcher.lifecycle.notices import Refused, Status
 from coxless.launcher.lifecycle.planning import Fallback, Limits
 from coxless.launcher.lifecycle.state import Launcher, Phase
-from coxless.launcher.lifecycle.transition import transition
+from coxless.launcher.lifecycle.transition import is_idle, transition
 from coxless.savepoints.faults import Raised
 from coxless.savepoints.records import Machine, Pause
 
@@ -103,7 +103,9 @@ class Host:
 
     def dispatch(self, event):
         self.state, _ = transition(self.state, on.Sampled(self.job.now, tuple(each.status for each in self.ranks)))
+        would_sleep = isinstance(event, on.CrewIdle | on.ControlIdle) and is_idle(self.state)
         self.state, effects = transition(self.state, event)
+        assert not (would_sleep and any(isinstance(each, do.CrewTask | do.ControlTask) for each in effects))
         self.log += [(self.job.now, each) for each in effects]
         for answer in [self._perform(each) for each in effects]:
             answer and self.dispatch(answer)

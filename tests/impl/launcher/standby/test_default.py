@@ -20,7 +20,7 @@ AUTOMATIC = Standby(automatic=True)
 def job(project, monkeypatch):
     """A project whose ranks count as training with savepoints, so that they need no torch."""
     check = keeper.Keeper.check
-    monkeypatch.setattr(keeper.Keeper, "check", lambda self, trains: check(self, trains=project.all_have_told()))
+    monkeypatch.setattr(keeper.Keeper, "check", lambda *given, trains: check(*given, trains=project.all_have_told()))
     monkeypatch.setattr(Supervisor, "_restarts_warm", True)
     monkeypatch.setattr(decisions, "START_AFTER", 0)
     project.library("later")

@@ -54,7 +54,7 @@ def added_calls(track, _, loop):
 
 
 @pytest.mark.parametrize("state", ["inferred", "explicit"])
-@pytest.mark.parametrize(("loop", "most"), [("range", 30), ("loader", 41)])
+@pytest.mark.parametrize(("loop", "most"), [("range", 29), ("loader", 40)])
 def test_a_step_between_savepoints_adds_few_calls_and_none_for_each_layer(loop, most, state, warned, monkeypatch):
     monkeypatch.setenv("COXLESS_STATE", state)
     added = disturbed(added_calls, loop, savepoint_every=1000)
