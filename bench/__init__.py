@@ -34,3 +34,8 @@ def command_line(module: str) -> str:
 def provenance(command: str) -> str:
     """The first words of a result: date, command, hardware and commit. The caller ends the sentence."""
     return f"Measured on {datetime.date.today().isoformat()} with `{command}` on {machine()}"
+
+
+def result_name(stem: str, state: str) -> str:
+    """The file of a result. Each mode of state has its own."""
+    return f"{stem}.md" if state == "inferred" else f"{stem}-{state}.md"

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 import click
 
-from bench import command_line, provenance
+from bench import command_line, provenance, result_name
 from bench.data.script import EPOCHS, EVERY, KILLED_AT, STEPS
 from bench.data.shapes import SHAPES
 
@@ -86,7 +86,7 @@ def main(only: tuple[str, ...], scale: float, workers: int, state: str, out: Pat
         for case in ((count // 10, 0), (count, 0), (count, workers)):
             lines.append(row(shape, *case, state))
             click.echo(lines[-1])
-            (out / "data.md").write_text("\n".join(lines) + "\n")
+            (out / result_name("data", state)).write_text("\n".join(lines) + "\n")
 
 
 if __name__ == "__main__":

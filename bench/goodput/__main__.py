@@ -1,7 +1,7 @@
 """Trains with each system, without kills and with them, and reports its goodput beside the plain script's.
 
 Each cell, one system in one setting, is kept as soon as it is measured. Run the command again to measure the cells that
-are missing, have failed, or were disturbed by other load. All cells take about 70 minutes.
+are missing, have failed, or were disturbed by other load. All cells take over an hour.
 
 All systems run in a network namespace that this command makes, because the servers of torchft and DLRover listen on
 every interface. That takes `unshare` and `ip`, and root or user namespaces.
@@ -111,7 +111,7 @@ def report(out: Path) -> None:
 @click.option("--again", is_flag=True, help="Also measure the cells that are done, as after a change of the library.")
 @click.option(
     "--kills",
-    type=click.IntRange(1, 8),  # by default coxless restarts each of the 3 ranks 3 times an hour
+    type=click.IntRange(1),
     default=1,
     help="Minutes of a row with a kill each minute. 2 give an interval.",
 )

@@ -24,12 +24,13 @@ def settings(*, kills: int = 1, seed: int = 0) -> dict[str, Setting]:
     """kills: the minutes that are measured for a row with a kill each minute."""
     small, large = Work(), Work(width=2048, depth=21)
     minutes = regular(seed, kills=kills, ranks=small.ranks, gap=MINUTE)
+    stress = draw(seed, kills=21, ranks=small.ranks, gap=12, calm=8)
     return {
         "ddp-108m": Setting("DDP, 108 MiB", small, minutes, calm=20, block=7),
         "fsdp-108m": Setting("FSDP2, 108 MiB", replace(small, sharded=True), minutes, calm=20, block=7),
         "ddp-1g": Setting("DDP, 1 GiB", large, minutes, calm=20, block=8),
         "fsdp-1g": Setting("FSDP2, 1 GiB", replace(large, sharded=True), minutes, calm=20, block=8),
-        STRESS: Setting("DDP, 108 MiB", small, draw(seed, kills=6, ranks=small.ranks, gap=12, calm=8), calm=0, block=7),
+        STRESS: Setting("DDP, 108 MiB", small, stress, calm=0, block=7),
     }
 
 

@@ -35,7 +35,9 @@ class System:
 
 REFERENCE = System("the plain script", "reference", "torchrun", "with_checkpoints none", shards=True)
 DEFAULT = "default"
-_AT_ONCE = "--restarts 1000 --backoff 0"
+_NO_LIMIT = "--restarts 1000"
+"""By default a rank's fourth failure within an hour ends the job. The limit changes no timing."""
+_AT_ONCE = f"{_NO_LIMIT} --backoff 0"
 _WARM, _COLD = f"--standby {_AT_ONCE}", f"--no-standby {_AT_ONCE}"
 _TRACK = System(
     "coxless, default flags",
@@ -44,17 +46,17 @@ _TRACK = System(
     "with_track",
     "savepoints",
     standby=True,
-    flags="--savepoints",
+    flags=f"--savepoints {_NO_LIMIT}",
     survivors=False,
     shards=True,
 )
-_ELASTIC = replace(_TRACK, title="`@coxless.elastic`", script="with_track elastic", flags="", survivors=True)
+_ELASTIC = replace(_TRACK, title="`@coxless.elastic`", script="with_track elastic", flags=_NO_LIMIT, survivors=True)
 # Published results name their systems by these keys, so a key never gets another set-up.
 SYSTEMS = {
     DEFAULT: _TRACK,
-    "elastic_default": replace(_ELASTIC, usual="in the stress"),
+    "elastic_default": replace(_ELASTIC, usual="on request"),
     "track": replace(_TRACK, title="coxless, `--standby`", flags=_WARM, usual="on request"),
-    "track_cold": replace(_TRACK, title="coxless, cold restarts", standby=False, flags=_COLD, usual="in the stress"),
+    "track_cold": replace(_TRACK, title="coxless, cold restarts", standby=False, flags=_COLD, usual="on request"),
     "elastic": replace(_ELASTIC, title="`@coxless.elastic`, `--standby`", flags=_WARM, usual="on request"),
     "data_parallel": System(
         "`DataParallel`, `--standby`",

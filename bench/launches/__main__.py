@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import click
 
-from bench import command_line, provenance
+from bench import command_line, provenance, result_name
 from bench.launches import script
 from bench.recovery.savepoints.__main__ import Row, table
 
@@ -97,7 +97,7 @@ def main(only: Sequence[str], state: str, pairs: int, steps: int, mib: int, out:
     rows = [measure(known[name], state, pairs) for name in only or known]
     text = f"{provenance(command_line('bench.launches'))}. Medians of {pairs} pairs.\n{table(COLUMNS, rows)}"
     out.mkdir(parents=True, exist_ok=True)
-    (out / "launches.md").write_text(text, encoding="utf-8")
+    (out / result_name("launches", state)).write_text(text, encoding="utf-8")
     click.echo(text)
 
 

@@ -18,6 +18,8 @@ from coxless.tracking.loading.cursor import Cursor, resumable
 
 BATCH, BUFFER, SHARD = 16, 1000, 1000
 """Rows."""
+TURN = 250
+"""Batches. The two loaders take turns, since the machine's speed drifts."""
 COLUMNS = "workers", "rows so far", "reading them again, s", "resume, s", "resume / again", "tracked / plain loading"
 
 
@@ -49,8 +51,10 @@ def measure(paths: list[str], workers: int, rows: int) -> Row:
         return DataLoader(stream.shuffle(seed=0, buffer_size=BUFFER).map(tokenize), BATCH, num_workers=workers)
 
     first, second = cursor_of(make()), cursor_of(make())
-    again = seconds_for(plain := iter(make()), rows // BATCH)
-    tracked = seconds_for(_open := first.begin(), rows // BATCH)
+    plain, opened, again, tracked = iter(make()), first.begin(), 0.0, 0.0
+    for left in range(rows // BATCH, 0, -TURN):
+        again += seconds_for(plain, min(left, TURN))
+        tracked += seconds_for(opened, min(left, TURN))
     state = first.state_dict()
     first.close()
     began = time.monotonic()

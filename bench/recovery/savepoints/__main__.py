@@ -6,7 +6,7 @@ from statistics import mean, median
 
 import click
 
-from bench import command_line, provenance
+from bench import command_line, provenance, result_name
 from bench.barriers.report import spread
 from bench.recovery.savepoints.figures import Costs, Turns, costs, ratio_of_totals, turns
 from bench.recovery.savepoints.frozen import LATER, BaseCosts, base_costs
@@ -121,7 +121,7 @@ def main(
             tables[PAUSES].append(named(workload) + pause_row(taken, workload.size))
             tables[KILLS] += [named(workload) + kill_row(taken)] if kills else []
         text = head + "".join(table(columns, rows) for columns, rows in tables.items() if rows)
-        (out / f"{stem}.md").write_text(text, encoding="utf-8")
+        (out / result_name(stem, state)).write_text(text, encoding="utf-8")
     click.echo(text)
 
 
