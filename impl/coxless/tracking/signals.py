@@ -19,6 +19,7 @@ _REQUESTS = (
     *(signal.SIGALRM, signal.SIGCONT, signal.SIGXCPU, signal.SIGURG),
 )
 """The signals with which schedulers, timers and people ask something of a script."""
+_MOST_NESTED = 2
 
 
 class _Handler:
@@ -40,6 +41,10 @@ class Signals:
         self.writes = extended(HandlerWrites)(left_alone)
         self._held: list[Callable[[], None]] | None = None
         """Within `undone`: the calls of handlers that have to wait."""
+        self._nested: list[object] = []
+        """The handlers that are being recorded."""
+        self._pending: set[int] = set()
+        """The signals whose handlers have not begun yet."""
         self.wrap()
         self._installed = ExitStack()
         self._installed.enter_context(wrapping_worker_signals(self._in_worker))
@@ -86,8 +91,21 @@ class Signals:
             self._call(handler.own, number, frame)
 
     def _call(self, own: Callable[..., object], number: int, frame: FrameType | None) -> None:
-        with self.writes.recording(own):
+        """A timer can fire faster than a recording takes, so their nesting is bounded."""
+        if number in self._pending:  # signals coalesce until their handler begins, as in the kernel
+            return
+        if self._nested.count(own) >= _MOST_NESTED:  # within the recordings around it
             own(number, frame)
+            return
+        try:
+            self._nested.append(own)
+            self._pending.add(number)
+            with self.writes.recording(own):
+                self._pending.discard(number)
+                own(number, frame)
+        finally:
+            self._pending.discard(number)
+            self._nested.remove(own)
 
     @contextmanager
     def undone(self) -> Iterator[None]:
