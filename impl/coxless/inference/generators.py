@@ -20,15 +20,14 @@ class CachedStateReader(StateReader):
     def __init__(self, generator: Any) -> None:
         super().__init__(generator)
         is_global = generator is random or generator is sys.modules.get("numpy.random")
-        owner = getattr(generator.random, "__self__", None) if is_global else None
-        self._owner = owner if _bytes_of(owner) and _shows_each_change(type(owner)) else None
+        self._owner = getattr(generator.random, "__self__", None) if is_global else None
         self._cached: tuple[object, str] = None, ""
 
     @override
     def __call__(self) -> str:
         if self._owner is None or (before := _bytes_of(self._owner)) is None:
             return super().__call__()
-        if before != (cached := self._cached)[0]:
+        if before != (cached := self._cached)[0] or not _shows_each_change(type(self._owner)):
             cached = before, super().__call__()
             if _bytes_of(self._owner) == before:  # else another thread has drawn
                 self._cached = cached

@@ -122,7 +122,7 @@ def test_a_global_generator_is_read_again_after_each_change_and_only_then(module
     for change in (module.random, normal, normal, lambda: reseed(2), lambda: reseed(1), lambda: module.seed(1)):
         before = read()
         change()
-        assert before != read() == (expected := generators.state_of(module))
+        assert before != read() == read() == (expected := generators.state_of(module))
         with monkeypatch.context() as patch:
             patch.delattr(generators, "_read")
             assert read() == expected

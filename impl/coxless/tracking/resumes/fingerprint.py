@@ -3,6 +3,7 @@
 import math
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import islice
 from typing import Any, NamedTuple
 
 import torch
@@ -91,7 +92,7 @@ def of_state(name: str, optimizer: Optimizer) -> Entry:
             tensors[key].append(value)
         elif type(value) is int:
             counters[key] += value**2
-    squares = counters | {key: _totals(own)[0] for key, own in tensors.items()}
+    squares = counters | {key: _totals(own, signed=False)[0] for key, own in tensors.items()}
     return {"optimizer": name, "norms": {key: math.sqrt(each) for key, each in squares.items()}}
 
 
@@ -150,7 +151,7 @@ def _buckets(gradients: Sequence[tuple[str, Tensor]]) -> Iterator[tuple[str, int
         yield group[0][0], len(group), math.sqrt(squares), total
 
 
-def _totals(tensors: Sequence[Tensor]) -> tuple[float, float]:
+def _totals(tensors: Sequence[Tensor], *, signed: bool = True) -> tuple[float, float]:
     """The `_sums` of all. Small ones are joined first, in double precision, so that none hides a change in another."""
     sums, small = list[Tensor](), defaultdict[object, list[Tensor]](list)
     with torch.no_grad():
@@ -158,36 +159,40 @@ def _totals(tensors: Sequence[Tensor]) -> tuple[float, float]:
             if each.dtype in _JOINED_TYPES and each.numel() <= _SMALL and not each.is_mps and storage_of(each):
                 small[each.device, each.dtype, each.shape].append(each)
             else:
-                sums += _sums(each)
+                sums += _sums(each, signed=signed)
         for alike in small.values():
             if len(alike) < _FEWEST:
-                sums += [one for each in alike for one in _sums(each)]
+                sums += [one for each in alike for one in _sums(each, signed=signed)]
                 continue
             with torch.autocast(alike[0].device.type, enabled=False):
                 for start in range(0, len(alike), _JOINED):
-                    sums += _sums(torch.stack(alike[start : start + _JOINED]).double())
+                    sums += _sums(torch.stack(alike[start : start + _JOINED]).double(), signed=signed)
     numbers = [each.item() for each in sums]  # after all are launched, so that a device is awaited once
-    return sum(numbers[::2]), sum(numbers[1::2])
+    return (sum(numbers[::2]), sum(numbers[1::2])) if signed else (sum(numbers), 0.0)
 
 
-def _sums(gradient: Tensor) -> tuple[Tensor, ...]:
-    """For each piece, the sum of the squares and the plain one, which shows a sign. It makes no collective."""
+def _sums(gradient: Tensor, *, signed: bool = True) -> tuple[Tensor, ...]:
+    """For each piece, the sum of the squares and, if `signed`, the plain one. It makes no collective."""
     own = local(gradient).detach()
     own = sparse_parts(own)[1] if own.is_sparse else own
     if not storage_of(own) or own.element_size() == 1:  # 8-bit floats have no sum
         return ()
     takes_device_memory = not own.is_cpu and (own.is_conj() or not own.is_contiguous())
     pieces = pieces_of(own, PIECE_BYTES if takes_device_memory else _LONGEST)
-    return tuple(each for piece in pieces for each in _sums_of_piece(piece))
+    return tuple(each for piece in pieces for each in islice(_sums_of_piece(piece), 1 + signed))
 
 
-def _sums_of_piece(own: Tensor) -> tuple[Tensor, Tensor]:
+def _sums_of_piece(own: Tensor) -> Iterator[Tensor]:
     own = torch.view_as_real(own.resolve_conj()) if own.is_complex() else own
     if own.dtype not in (torch.float32, torch.float64):
-        return torch.linalg.vector_norm(own, dtype=torch.float32).square(), own.sum(dtype=torch.float32)
+        yield torch.linalg.vector_norm(own, dtype=torch.float32).square()
+        yield own.sum(dtype=torch.float32)
+        return
     flat = own.reshape(-1)
     with torch.autocast(own.device.type, enabled=False):
-        return flat.dot(flat), flat.sum()
+        squares = flat.dot(flat)
+    yield squares
+    yield flat.sum(dtype=flat.dtype)
 
 
 def compared(then: Entry, now: Entry, *, resized: bool = False) -> Finding:
