@@ -13,7 +13,7 @@ Cell = Mapping[str, Any]
 
 NO_KILL, EACH_MINUTE = "no kill", "a kill each minute"
 PEERS = ("torchft", "async_save", "dlrover")
-FEWEST_KILLS = 6
+FEWEST_KILLS = 20
 """What the README's table needs."""
 
 
@@ -181,13 +181,19 @@ def headline(results: Mapping[str, Any], page: str) -> str:
     return _joined([text, comparison(shown)])
 
 
+def _figures(cell: Cell) -> tuple[str, str]:
+    """A system that is mostly late is killed at its first step, so its goodput says nothing about its checkpoints."""
+    if 2 * cell.get("overdue", 0) > cell["kills"]:
+        return "not back between two kills", f"a restart takes {cell['back_seconds']:.1f}"
+    return spread(cell["with_kills"], digits=0, times=100), spread(Estimate(*cell["lost"]).interval(), digits=1)
+
+
 def comparison(cells: Sequence[Cell]) -> str:
     """A table of the goodput and the cost of a kill, for cells of the stress."""
     rows = [
         [
             SYSTEMS[cell["system"]].title + " (disturbed run)" * bool(cell["disturbed"]),
-            spread(cell["with_kills"], digits=0, times=100),
-            spread(Estimate(*cell["lost"]).interval(), digits=1),
+            *_figures(cell),
         ]
         for cell in cells
     ]

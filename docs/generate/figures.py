@@ -60,6 +60,4 @@ def goodput() -> str:
         f"{first['title']} of state, {first['work']['ranks']} ranks, {kills} kills about {first['gap']:.0f} s apart."
     )
     text = textwrap.fill(f"{origin(cells)} {setting}", 110, break_on_hyphens=False)
-    # A cold restart takes about the time between two kills, so its figure is noise around 0. The page says so in words.
-    shown = [cell for cell in cells if cell["system"] != "track_cold"]
-    return f"{text}\n\n{comparison(shown)}"
+    return f"{text}\n\n{comparison(cells)}"

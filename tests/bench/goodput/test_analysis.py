@@ -158,9 +158,11 @@ def test_the_headline_shows_the_default_flags_beside_each_peer_and_needs_enough_
     run = results(default=stalled(10, 10), track=stalled(1, 1), **dict.fromkeys(PEERS, stalled(2, 2)))
     with pytest.raises(ValueError, match="has 2 kills"):
         headline(run, "")
-    text = headline({"cells": [cell | {"kills": 6} for cell in run["cells"]]}, "")
+    text = headline({"cells": [cell | {"kills": 20} for cell in run["cells"]]}, "")
     assert "| coxless, default flags | 75 (75 to 75) | 10.0 (10.0 to 10.0) |" in text  # 30 steps in 40 s
     assert text.count("| 94 (94 to 94) |") == 3 and "--standby" not in text
+    late = headline({"cells": [cell | {"kills": 20, "overdue": 11, "back_seconds": 13} for cell in run["cells"]]}, "")
+    assert "| DLRover | not back between two kills | a restart takes 13.0 |" in late
 
 
 def test_the_loss_per_failure_is_compared_with_the_peer_that_loses_least():
