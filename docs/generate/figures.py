@@ -34,7 +34,10 @@ def _overhead() -> str:
 def overhead() -> str:
     """The README's sentence on the cost without faults."""
     steps = _range(_tracked("unmodified step"), 0)
-    return f"Without faults, a script with savepoints takes {_overhead()} % longer, with steps of {steps} ms."
+    return (
+        f"Without faults, a script with savepoints takes {_overhead()} % longer in its first minutes, with steps of\n"
+        f"{steps} ms and no idle core."
+    )
 
 
 def summary() -> str:
@@ -43,7 +46,7 @@ def summary() -> str:
     barrier = _range(column(_read("advance.md"), "times the torch elastic"), 2)
     percent = spread(cell["with_kills"], digits=0, times=100)
     rows = {
-        "[Training without faults](#savepoints)": f"{_overhead()} % longer",
+        "[Training without faults](#savepoints)": f"{_overhead()} % longer, in the first minutes",
         "[The pause of a savepoint](#savepoints)": f"{_range(_tracked('later pauses'), 1)} times a plain copy",
         "[A warm restart](#savepoints)": f"{_range(_tracked('beyond the set-up'), 1)} s, plus the script's set-up",
         f"[Goodput](#goodput) with a kill every {cell['gap']:.0f} s": f"{percent} %",
