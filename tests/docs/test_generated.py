@@ -27,7 +27,7 @@ def requested(kind):
 
 
 def test_every_result_stands_in_the_manual_or_is_linked_from_its_method_once():
-    linked = re.findall(r"\]\(results/(\w+)\.md\)", (ROOT / "bench/README.md").read_text(encoding="utf-8"))
+    linked = re.findall(r"\]\(results/([\w-]+)\.md\)", (ROOT / "bench/README.md").read_text(encoding="utf-8"))
     assert Counter(requested("result") + linked) == Counter(path.stem for path in ROOT.glob("bench/results/*.md"))
 
 
@@ -40,7 +40,7 @@ def test_the_overhead_spans_the_tracked_scripts_without_the_control_and_the_deco
         "| FSDP2 | 200 | 1.020 (1.0 to 1.1) |\n"
     )
     monkeypatch.setattr(figures, "_RESULTS", tmp_path)
-    assert "takes 2 to 12 % longer, with steps of 5 to 200 ms" in figures.overhead()
+    assert "takes 2 to 12 % longer in its first minutes, with steps of\n5 to 200 ms" in figures.overhead()
 
 
 def test_every_public_name_of_the_package_has_a_section():

@@ -27,7 +27,8 @@ class CachedStateReader(StateReader):
     def __call__(self) -> str:
         if self._owner is None or (before := _bytes_of(self._owner)) is None:
             return super().__call__()
-        if before != (cached := self._cached)[0] or not _shows_each_change(type(self._owner)):
+        cls: type = type(self._owner)
+        if before != (cached := self._cached)[0] or not _shows_each_change(cls):
             cached = before, super().__call__()
             if _bytes_of(self._owner) == before:  # else another thread has drawn
                 self._cached = cached
