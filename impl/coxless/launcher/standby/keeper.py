@@ -203,8 +203,8 @@ class Keeper:
     def _learn(self, progress: _Progress, now: float) -> None:
         if self._process is None and self._wanted.automatic:
             self._has_room = room() >= LEAST_ROOM
-            if not self._has_room:
-                self._looked_at += 10 * _LOOK_EVERY
+            if why_not_started(self._facts):
+                self._looked_at += 10 * _LOOK_EVERY * (not self._has_room)
                 return
         if self._process is None and self._starts >= _MOST_STARTS:
             self._drop(f"it had to be started {self._starts} times{_left_out(self._unfit)}")

@@ -147,7 +147,8 @@ def test_a_generator_of_a_library_is_the_same_in_warm_ranks_only_if_it_is_seeded
     assert [len({each[name] for each in told}) for name in ("free", "seeded")] == [3, 1]
 
 
-def test_a_script_that_acts_before_it_imports_torch_is_told_the_line_and_the_flag(job):
+def test_a_script_that_acts_before_it_imports_torch_is_told_the_line_and_the_flag(job, monkeypatch):
+    monkeypatch.setattr(keeper, "_LOOK_EVERY", 0)  # the poll that drops the standby must not start another
     job.library("torch")
     job.script("os.nice(1)\nimport torch")
     job.start(standby=AUTOMATIC, ranks=1)
