@@ -19,29 +19,30 @@ class CachedStateReader(StateReader):
 
     def __init__(self, generator: Any) -> None:
         super().__init__(generator)
-        is_global = generator is random or generator is sys.modules.get("numpy.random")
-        self._owner = getattr(generator.random, "__self__", None) if is_global else None
+        is_numpy = generator is sys.modules.get("numpy.random") and hasattr(generator, "get_bit_generator")
+        self._owner = getattr(generator.random, "__self__", None) if is_numpy or generator is random else None
+        self._bits = generator.get_bit_generator if is_numpy else lambda: None
         self._cached: tuple[object, str] = None, ""
 
     @override
     def __call__(self) -> str:
-        if self._owner is None or (before := _bytes_of(self._owner)) is None:
+        if self._owner is None or (before := _bytes_of(self._owner, self._bits())) is None:
             return super().__call__()
         cls: type = type(self._owner)
         if before != (cached := self._cached)[0] or not _shows_each_change(cls):
             cached = before, super().__call__()
-            if _bytes_of(self._owner) == before:  # else another thread has drawn
+            if _bytes_of(self._owner, self._bits()) == before:  # else another thread has drawn
                 self._cached = cached
         return cached[1]
 
 
-def _bytes_of(generator: Any) -> object:
-    """All state of a Mersenne Twister, with its spare normal deviate; None for any other generator."""
+def _bytes_of(generator: Any, bits: object) -> object:
+    """All state of a Mersenne Twister, with its spare normal deviate; None for another kind. bits: numpy's."""
     if not memory.IS_READABLE:
         return None
     if type(generator) is random.Random:
         return memory.body_of(generator), generator.gauss_next  # type: ignore[attr-defined]
-    numpy, bits = sys.modules.get("numpy.random"), getattr(generator, "_bit_generator", None)
+    numpy = sys.modules.get("numpy.random")
     if numpy is not None and type(generator) is numpy.RandomState and type(bits) is numpy.MT19937:
         return memory.body_of(generator), memory.body_of(bits)
     return None
@@ -50,11 +51,12 @@ def _bytes_of(generator: Any) -> object:
 @functools.cache
 def _shows_each_change(cls: type) -> bool:
     """Whether this version keeps the words, the position and the deviate within the objects."""
-    probe, states = cls(0), dict[object, str]()
+    bits = None if cls is random.Random else sys.modules["numpy.random"].MT19937(0)
+    probe, states = cls(bits), dict[object, str]()
     normal = functools.partial(probe.gauss if cls is random.Random else probe.normal, 0, 1)
     for seed in (1, 2):
         for change in (functools.partial(probe.seed, seed), probe.random, probe.random, normal, normal):
             change()
-            if states.setdefault(_bytes_of(probe), state := state_of(probe)) != state:
+            if states.setdefault(_bytes_of(probe, bits), state := state_of(probe)) != state:
                 return False
     return True
