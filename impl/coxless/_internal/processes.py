@@ -35,9 +35,14 @@ class ProcessId(NamedTuple):
         return _start_time(self.pid) == self.started if self.scope and self.scope == self.own().scope else None
 
 
-def _start_time(pid: int) -> str:
+def stat_fields(pid: int) -> list[str]:
+    """The fields of `/proc/PID/stat` after the name, beginning with the state; empty if there is no such process."""
     try:
-        fields = Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()
-        return "" if fields[0] == "Z" else fields[19]
-    except (OSError, IndexError):
-        return ""
+        return Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()
+    except OSError:
+        return []
+
+
+def _start_time(pid: int) -> str:
+    fields = stat_fields(pid)
+    return fields[19] if len(fields) > 19 and fields[0] != "Z" else ""

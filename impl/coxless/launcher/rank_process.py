@@ -15,6 +15,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Protocol
 
+from coxless._internal.processes import stat_fields
 from coxless.launcher.affinity import binding_children
 from coxless.launcher.events import COLD, WARM
 from coxless.launcher.output import OutputForwarder
@@ -336,10 +337,7 @@ class RankProcess:
 
 def state_of(pid: int) -> str:
     """The kernel's letter for a process, such as T if it is stopped; "" if there is none, or no /proc."""
-    try:
-        return Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()[0]
-    except (OSError, IndexError):
-        return ""
+    return next(iter(stat_fields(pid)), "")
 
 
 def _living_in_group(group: int) -> tuple[int, ...]:

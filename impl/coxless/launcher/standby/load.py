@@ -3,7 +3,8 @@
 import math
 import os
 from collections.abc import Collection
-from pathlib import Path
+
+from coxless._internal.processes import stat_fields
 
 
 class RankLoad:
@@ -29,8 +30,4 @@ class RankLoad:
 
 def processor_seconds(pid: int) -> float:
     """Of all threads of a process; 0 if it is gone."""
-    try:
-        fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
-    except OSError:
-        return 0.0
-    return sum(map(int, fields[11:13])) / os.sysconf("SC_CLK_TCK")
+    return sum(map(int, stat_fields(pid)[11:13])) / os.sysconf("SC_CLK_TCK")
