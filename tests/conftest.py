@@ -91,6 +91,17 @@ def pytest_collection_finish() -> None:
     gc.enable()
 
 
+@pytest.fixture(autouse=True, scope="module")
+def frozen_heap():
+    """Keeps the millions of objects of imports and earlier tests out of each collection and each search of the heap."""
+    gc.collect()
+    gc.freeze()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(gc, "unfreeze", lambda: None)  # `coxless run` and the simulation would unfreeze these too
+        patch.setattr(gc, "get_freeze_count", lambda: 1)  # it visits each of them, for every elastic call
+        yield
+
+
 def pytest_runtest_setup() -> None:
     """Seed the global generators, so that no test depends on those before it."""
     random.seed(0)
