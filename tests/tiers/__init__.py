@@ -4,6 +4,7 @@ selection.py  the tier of a test
 durations.py  the recorded durations, and the budgets
 campaigns.py  the areas of `make test-long`, and the record of their last passes
 timing.py     wall-clock bounds, which only a campaign checks
+timeouts.py   the stacks of a test that times out in a worker
 """
 
 import os
@@ -11,7 +12,7 @@ from collections import Counter
 
 import pytest
 
-pytest_plugins = ["tests.tiers.selection", "tests.tiers.durations", "tests.tiers.timing"]
+pytest_plugins = ["tests.tiers.selection", "tests.tiers.durations", "tests.tiers.timing", "tests.tiers.timeouts"]
 
 QUICK_START = {"PYTHONPATH": os.path.join(os.path.dirname(__file__), "quick_start")}
 """Variables that make new Python processes cheaper. Not for tests of how a process starts or exits."""

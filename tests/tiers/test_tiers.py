@@ -5,6 +5,7 @@ import json
 import pytest
 
 from tests.tiers import durations
+from tests.tiers.campaigns import ROOT
 from tests.tiers.selection import Case
 
 pytestmark = pytest.mark.slow
@@ -100,3 +101,13 @@ def test_a_missing_program_gets_one_line_however_many_tests_need_it(pytester, mo
         "2 skipped: etcd is not installed",
         "1 skipped: spin is not installed",
     ]
+
+
+@pytest.mark.long
+@pytest.mark.processes
+def test_a_timeout_in_a_worker_is_reported_with_its_stack(pytester, monkeypatch):
+    monkeypatch.setenv("PYTHONPATH", str(ROOT))
+    pytester.makepyfile("import time\ndef test_hangs(): time.sleep(200)")
+    ended = pytester.runpytest_subprocess("-p", "tests.tiers", "-n1", "--timeout=2", "--timeout-method=thread")
+    ended.assert_outcomes(failed=1)
+    ended.stderr.fnmatch_lines(["*::test_hangs timed out after 2 s", "*line 2 in test_hangs"])
