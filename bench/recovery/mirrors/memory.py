@@ -1,4 +1,4 @@
-"""The peak of the slots' memory on any machine of a real job, in each phase of a loss."""
+"""The peak of the slots' memory on any machine of a real job, in each phase of several losses."""
 
 import contextlib
 from collections.abc import Callable
@@ -12,6 +12,7 @@ from bench.recovery.savepoints.workloads import Workload
 MACHINES = 3
 SAVEPOINTS = 3
 """Enough to fill both slots and both mirrors, and to use one again."""
+KILLS = 3
 SAMPLE = 0.01
 """Seconds between two looks."""
 
@@ -41,10 +42,11 @@ def peaks(workload: Workload) -> list[int]:
             job.launch(1)
             train()
 
-        found = [_peak(job, phase) for phase in (train, lose, replace)]
-        if [each["position"] for each in job.events("job_starting")] != [0, SAVEPOINTS * EVERY]:
+        calm, *later = (_peak(job, phase) for phase in (train, *(lose, replace) * KILLS))
+        positions = [number * SAVEPOINTS * EVERY for number in range(1 + KILLS)]
+        if [each["position"] for each in job.events("job_starting")] != positions:
             raise job.failure("has not resumed its last savepoint")
-        return found
+        return [calm, max(later[::2]), max(later[1::2])]
 
 
 def _peak(job: Job, phase: Callable[[], None]) -> int:
