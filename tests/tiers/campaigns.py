@@ -18,7 +18,8 @@ from typing import NamedTuple
 
 ROOT = Path(__file__).parents[2]
 RECORD = "tests/tiers/campaigns.json"
-PYTEST = "{python} -m pytest -n 3 --dist worksteal -r fE"
+PYTEST = "{python} -m pytest -n 3 --dist worksteal -r fE --timeout 900"
+"""A long test may start a dozen jobs, whose processes share 2 cores with those of two other tests."""
 _MODEL = ("model/coxless_model/spec/**/*.py", "model/coxless_model/checker/**/*.py")
 
 

@@ -27,7 +27,7 @@ ROOT = Path(__file__).resolve().parents[2]
 PYTEST = ("-m", "pytest", "-n", "3", "--dist", "worksteal", "-r", "fE", "-m", "not long")
 """Both tiers of the gate."""
 TRAINING = ("tests/impl/training", "tests/releases/distributed")
-SAVEPOINTS = ("tests/impl/savepoints", "-m", "")
+SAVEPOINTS = ("tests/impl/savepoints", "-m", "", "--timeout", "900")
 BYTECODE = (
     "tests/impl/tracking/variables",
     "tests/impl/tracking/tracked",
