@@ -67,7 +67,7 @@ test-gate: $(VENV)/compiled
 	$(GATE) --tier gate $(OPTIONS)
 
 test-long: $(STAMP)
-	$(BIN)/python -m tests.tiers.campaigns $(AREA)
+	$(BIN)/python -m tests.tiers.campaigns $(AREA) $(OPTIONS)
 
 campaigns: $(STAMP)
 	@$(BIN)/python -m tests.tiers.campaigns --list

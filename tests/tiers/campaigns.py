@@ -18,6 +18,8 @@ from typing import NamedTuple
 
 ROOT = Path(__file__).parents[2]
 RECORD = "tests/tiers/campaigns.json"
+FAILURES = "out/campaigns"
+"""For each area, pytest's cache, and AREA.json if only some of its tests have failed."""
 PYTEST = "{python} -m pytest -n 3 --dist worksteal -r fE --timeout 900"
 """A long test may start a dozen jobs, whose processes share 2 cores with those of two other tests."""
 _MODEL = ("model/coxless_model/spec/**/*.py", "model/coxless_model/checker/**/*.py")
@@ -134,28 +136,62 @@ def commands_of(area, seed):
     paths = " ".join(f"tests/{path}" for path in campaign.paths.split())
     lines = list(campaign.commands)
     if paths and not campaign.own_runner:
-        lines.insert(0, f"{PYTEST} --tier long --area {area} {paths}")
-    return [[word.format(python=sys.executable, seed=seed) for word in shlex.split(line)] for line in lines]
+        lines.insert(0, f"{PYTEST} --cache-clear -o cache_dir={FAILURES}/{area} --tier long --area {area} {paths}")
+    return [words_of(line, seed) for line in lines]
+
+
+def words_of(line, seed=0):
+    return [word.format(python=sys.executable, seed=seed) for word in shlex.split(line)]
+
+
+def execute(area, command):
+    print(f"== {area}: {shlex.join(command)}", flush=True)
+    # With CI=true a missing program fails its tests. Skipped, they would count as a pass.
+    return subprocess.run(command, cwd=ROOT, env=os.environ | {"CI": "true"}).returncode
+
+
+def record(area, entry, commit):
+    if not commit or commit != clean_commit():
+        print(f"{area} has passed, but not on the files of one commit. To record it, commit them and run it again.")
+        return
+    (ROOT / RECORD).write_text(json.dumps(last_passes() | {area: entry}, indent=2) + "\n", encoding="utf-8")
 
 
 def run(area):
     """Run all commands of a campaign, record a pass, and return whether it was one."""
-    commit, began, codes = clean_commit(), time.monotonic(), []
+    commit, began = clean_commit(), time.monotonic()
     if not commit:
         print(f"== {area}: `git status` shows changes, so a pass will not be recorded", flush=True)
-    for command in commands_of(area, random.randrange(1_000_000)):
-        print(f"== {area}: {shlex.join(command)}", flush=True)
-        # With CI=true a missing program fails its tests. Skipped, they would count as a pass.
-        codes.append(subprocess.run(command, cwd=ROOT, env=os.environ | {"CI": "true"}).returncode)
-    if any(codes):
-        return False
-    if not commit or commit != clean_commit():
-        print(f"{area} has passed, but not on the files of one commit. To record it, commit them and run it again.")
-        return True
+    failure, failed = ROOT / FAILURES / f"{area}.json", ROOT / FAILURES / area / "v/cache/lastfailed"
+    for earlier in (failure, failed):
+        earlier.unlink(missing_ok=True)
+    first, *others = (execute(area, command) for command in commands_of(area, random.randrange(1_000_000)))
     entry = {"commit": commit, "date": str(datetime.date.today()), "seconds": round(time.monotonic() - began)}
     if CAMPAIGNS[area].inputs:
         entry["inputs"] = digest_of(CAMPAIGNS[area])
-    (ROOT / RECORD).write_text(json.dumps(last_passes() | {area: entry}, indent=2) + "\n", encoding="utf-8")
+    if any(others):
+        return False
+    if first == 0:
+        record(area, entry, commit)
+    elif first == 1 and failed.exists() and commit and commit == clean_commit():
+        tests = sorted(json.loads(failed.read_text(encoding="utf-8")))
+        failure.write_text(json.dumps(entry | {"failed": tests}), encoding="utf-8")
+    return first == 0
+
+
+def run_mended(area):
+    """Repeat only the failed tests of a campaign. The record of a pass names them, and both commits."""
+    failure, commit = ROOT / FAILURES / f"{area}.json", clean_commit()
+    if not failure.exists():
+        print(f"{area} has no complete run in which only tests have failed: run it without --mended")
+        return False
+    entry = json.loads(failure.read_text(encoding="utf-8"))
+    if commit in ("", entry["commit"]):
+        print(f"{area} has failed at {entry['commit']}: find the cause, and commit its mend first")
+        return False
+    if execute(area, [*words_of(PYTEST), *entry["failed"]]):
+        return False
+    record(area, entry | {"mended": commit}, commit)
     return True
 
 
@@ -168,6 +204,8 @@ def listing():
             continue
         behind = git("rev-list", "--count", f"{last['commit']}..HEAD") or "?"
         notes = f", in {last['seconds']} s" if "seconds" in last else ""
+        if "mended" in last:
+            notes += f", but {len(last['failed'])} of its tests only at {last['mended']}"
         notes += ", and its inputs have changed" * (area in changed)
         yield f"{area:11} passed on {last['date']} at {last['commit']}, {behind} commits ago{notes}"
 
@@ -176,13 +214,14 @@ def main(arguments=None):
     parser = argparse.ArgumentParser(prog="python -m tests.tiers.campaigns", description=__doc__)
     parser.add_argument("areas", nargs="*", metavar="AREA", help=f"of {', '.join(CAMPAIGNS)} (all)")
     parser.add_argument("--list", action="store_true", help="print the last pass of each, and run nothing")
+    parser.add_argument("--mended", action="store_true", help="repeat only the tests that failed, at a later commit")
     given = parser.parse_args(arguments)
     if unknown := [area for area in given.areas if area not in CAMPAIGNS]:
         parser.error(f"there is no area {unknown[0]!r}: choose from {', '.join(CAMPAIGNS)}")
     if given.list:
         print(*listing(), sep="\n")
         return 0
-    passed = {area: run(area) for area in given.areas or CAMPAIGNS}
+    passed = {area: run_mended(area) if given.mended else run(area) for area in given.areas or CAMPAIGNS}
     print(*(f"{area:11} {'passed' if good else 'FAILED'}" for area, good in passed.items()), sep="\n")
     return 0 if all(passed.values()) else 1
 

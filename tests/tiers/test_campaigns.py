@@ -6,6 +6,12 @@ from tests.tiers import campaigns
 from tests.tiers.campaigns import Campaign, area_of, git, last_passes, main, outdated
 
 
+def commit():
+    git("add", ".")
+    git("-c", "user.name=test", "-c", "user.email=test@example.org", "commit", "--no-gpg-sign", "-m", "a change")
+    return git("rev-parse", "HEAD")[:10]
+
+
 @pytest.fixture
 def repository(tmp_path, monkeypatch):
     passes, fails = "{python} -S -c pass", "{python} -S -c 1/0"
@@ -19,8 +25,7 @@ def repository(tmp_path, monkeypatch):
     for name, text in {"record.json": "{}", "constraints.txt": "z3==1\nrich==1", "spec.py": "a = 1"}.items():
         (tmp_path / name).write_text(text)
     git("init")
-    git("add", ".")
-    git("-c", "user.name=test", "-c", "user.email=test@example.org", "commit", "--no-gpg-sign", "-m", "first")
+    commit()
     return tmp_path
 
 
@@ -49,6 +54,32 @@ def test_only_a_change_of_its_inputs_outdates_a_pass(repository, name, text, exp
     main(["proof"])
     (repository / name).write_text(text)
     assert outdated() == expected
+
+
+@pytest.mark.long
+@pytest.mark.processes
+def test_after_a_mend_only_the_failed_tests_are_repeated_and_the_record_says_so(repository, monkeypatch, capsys):
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    monkeypatch.setattr(campaigns, "PYTEST", "{python} -B -m pytest")
+    campaigns.CAMPAIGNS["some"] = Campaign("test_a.py")
+    (tests := repository / "tests").mkdir()
+    (repository / ".gitignore").write_text("out\nran\n")
+    (repository / "pytest.ini").touch()
+    (tests / "conftest.py").write_text("def pytest_addoption(parser): parser.addoption('--tier', '--area')")
+    source = "def test_good(): open('ran', 'x').close()\ndef test_bad(): assert {}"
+    (tests / "test_a.py").write_text(source.format(False))
+    first = commit()
+    assert [main(words) for words in (["some", "--mended"], ["some"], ["some", "--mended"])] == [1, 1, 1]
+    assert "commit its mend first" in capsys.readouterr().out
+    (tests / "test_a.py").write_text(source.format(None))
+    commit()
+    assert (main(["some", "--mended"]), last_passes()) == (1, {})
+    (tests / "test_a.py").write_text(source.format(True))
+    mend = commit()
+    assert main(["some", "--mended"]) == 0
+    last = last_passes()["some"]
+    assert (last["commit"], last["failed"], last["mended"]) == (first, ["tests/test_a.py::test_bad"], mend)
+    assert f"but 1 of its tests only at {mend}" in list(campaigns.listing())[-1]
 
 
 def test_a_wrong_area_is_named_before_anything_runs(repository, capsys):
