@@ -39,6 +39,7 @@ from coxless.tracking.resumes.names import Names
 from coxless.tracking.resumes.unplaced import Unplaced
 from coxless.tracking.signals import Signals
 from coxless.tracking.state import settings
+from coxless.tracking.state.aliases import Aliases
 from coxless.tracking.state.ddp import Wrappers
 from coxless.tracking.state.objects import Objects
 from coxless.tracking.state.tensors import Saved, Tensors
@@ -84,7 +85,11 @@ class SlotEngine:
         self._tensors = tensors = Tensors(things)
         devices = list(dict.fromkeys(each.device for each in tensors.parameters.values())) or [torch.device("cpu")]
         self._settings = settings.Settings(things, tensors)
-        self._objects = Objects(things, values, devices, in_place=client.is_explicit)
+        self._first_step, self._size_before = client.step, len(client.resume) or client.size
+        self.resized = self._size_before != client.size
+        may_differ = self.resized or client.is_new_launch
+        aliases = Aliases(values, tensors.state_dict, warn, is_explicit=client.is_explicit, may_differ=may_differ)
+        self._objects = Objects(things, values, devices, aliases)
         self._timeouts = Timeouts(Settings().duration(COLLECTIVE_TIMEOUT))
         self._apply_timeouts()
         try:
@@ -94,8 +99,6 @@ class SlotEngine:
         self.count = self._steps = self._last_savepoints = 0
         self._iterations: list[int] = []
         self.has_later_weights = self._resumes_checkpoint = self._is_set_up = False
-        self._first_step, self._size_before = client.step, len(client.resume) or client.size
-        self.resized = self._size_before != client.size
 
         self._loaders = installed.enter_context(closing(Loaders(client, things, warn)))
         self.feeds, self.gradients = self._loaders.feeds, Gradients(things.optimizers, warn)

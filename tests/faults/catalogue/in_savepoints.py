@@ -267,7 +267,7 @@ FAULTS: tuple[Fault, ...] = (
         "what an adapter cannot resume is trained all the same",
         (f"{ADAPTERS}test_a_refusal_comes_before_the_first_step",)),
     Fault("tracking.state.objects:Objects.unrestored",
-        "not _equal(read_state(each), saved[name])", "False",
+        "not same_trees(read_state(each), saved[name])", "False",
         "a resume is called exact although an adapter has lost state",
         (f"{ADAPTERS}test_the_check_of_a_resume_names_what_an_adapter_has_lost",)),
 )

@@ -13,6 +13,8 @@ import xxhash
 from torch import Tensor
 
 from coxless._internal.trees.bits import bytes_of, memory_of
+from coxless._internal.trees.mapping import mapped
+from coxless._internal.trees.packing import pack
 
 PIECE_BYTES = 8 << 20
 
@@ -89,3 +91,9 @@ def has_nan(tensor: Tensor) -> bool:
     if has_sum and cmath.isfinite(tensor.sum().item()):  # the quick way, which waits for a device once
         return False
     return any(piece.isnan().any() for piece in pieces_of(tensor))
+
+
+def same_trees(tree: object, other: object) -> bool:
+    """Whether two trees have the same structure and the same bits."""
+    (text, tensors), (other_text, others) = (pack(mapped(each, Tensor.cpu)) for each in (tree, other))
+    return text == other_text and all(map(same_bits, tensors, others))

@@ -17,7 +17,7 @@ from coxless.inference.script.restored import used_by
 from coxless.savepoints.calls import Untracked
 from coxless.tracking.extensions.layer import Layer, Training
 from coxless.tracking.parts.part import Draft, LoopStart, Part, Resume
-from coxless.tracking.state.objects import mutable_values
+from coxless.tracking.state.aliases import mutable_objects
 
 _LINTING = "look for untracked state"
 
@@ -32,7 +32,6 @@ class Linter(Layer, Part):
         self._lost: list[str] = []
         """The paths of what the inference could not carry either."""
         self._search = Search(training._replace(warn=self._note_losses))
-        self._values = list(mutable_values(training.values).values())
         self._open: list[Watch] = []
         self._reported: set[str] = set()
         self._is_marked = False
@@ -75,7 +74,7 @@ class Linter(Layer, Part):
 
     def _saved(self, of_trainer: list[object]) -> Iterator[object]:
         """The named values, and the attributes that the hooks of torch and of a Trainer restore."""
-        yield from self._values
+        yield from (each for _, each in mutable_objects(self.training.values))
         for _, module in self.training.things.named_modules():
             yield from used_by(module, ("set_extra_state", "on_load_checkpoint"))
         for each in of_trainer:

@@ -45,6 +45,8 @@ class Carrier:
         """What the roots reach outside of modules, loaders and the objects of libraries, by path."""
         self.stale: list[Callable[[], object]] = []
         """Each gives an object that may outlive the function and that `rewind` cannot put back, or else None."""
+        self.restored: Mapping[int, Any] = {}
+        """From a `load` to the next `tree`: the objects that it has made, by their saved ids."""
         self._encoder = Encoder(self.baseline, self.uncarried.resumes)
         self._in_place: InPlace | None = None
         self._undo: list[Watched] = []
@@ -86,6 +88,7 @@ class Carrier:
 
     def tree(self, variables: dict[str, Any]) -> dict[str, Any]:
         """These variables and all changes, as a tree that shares nothing with the objects."""
+        self.restored = {}
         changes, names = self._changes()
         tree: dict[str, Any] = {"variables": variables, "changes": changes, _IN_PLACE: None}
         if names:
@@ -121,6 +124,7 @@ class Carrier:
             if watched := baseline.mark(path):
                 undo(change, tree["changes"].get(path), watched)
         decoder = Decoder(baseline, tree["rare"], reuse=reuse)
+        self.restored = decoder.made
         for path, change in tree["changes"].items():
             try:
                 if watched := baseline.mark(path):
@@ -137,7 +141,7 @@ class Carrier:
     def close(self) -> None:
         """Lets go of the objects, except for what `rewind` needs."""
         self._undo += self.baseline.to_rewind()
-        self.baseline, self.objects, self._in_place = Baseline("", ()), {}, None
+        self.baseline, self.objects, self.restored, self._in_place = Baseline("", ()), {}, {}, None
         self._encoder = Encoder(self.baseline, self.uncarried.resumes)
 
     def rewind(self) -> None:
@@ -155,6 +159,14 @@ class CarriedVariables(Variables):
     @override
     def reached(self) -> Mapping[str, Any]:
         return self.carrier.baseline.objects
+
+    @override
+    def paths(self) -> Mapping[int, str]:
+        return self.carrier.baseline.paths
+
+    @override
+    def restored(self) -> Mapping[int, Any]:
+        return self.carrier.restored
 
     @override
     def modules(self) -> Mapping[str, nn.Module]:

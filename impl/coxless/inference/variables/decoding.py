@@ -47,7 +47,8 @@ class Decoder:
         self._baseline = baseline
         self._rare = rare
         self._reuse, self._counterparts = reuse, counterparts
-        self._made: dict[int, Any] = {}
+        self.made: dict[int, Any] = {}
+        """The mutable objects, by their ids in the tree."""
         self._taken: set[int] = set()
 
     def value(self, tree: Any, present: Any = None) -> Any:
@@ -90,10 +91,10 @@ class Decoder:
                     raise NotCarriedError("a layer with weights that the loop has made")
                 return self._with_settings(module, more[1:])
             case [str(), int(identity), *_]:
-                if identity not in self._made:
+                if identity not in self.made:
                     own = (self._counterparts or {}).get(identity, present)
-                    self._made[identity] = self._mutable(tree, own)
-                return self._made[identity]
+                    self.made[identity] = self._mutable(tree, own)
+                return self.made[identity]
             case list():
                 raise NotCarriedError(f"something unknown ({tree!a:.60})")
         return tree

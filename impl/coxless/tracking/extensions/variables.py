@@ -25,8 +25,16 @@ class Variables:
         """Return the watched objects by path."""
         return {}
 
+    def paths(self) -> Mapping[int, str]:
+        """Return the paths of the watched objects by id."""
+        return {}
+
+    def restored(self) -> Mapping[int, Any]:
+        """Return the objects that `load_state_dict` has just made, by the id that each had when it was saved."""
+        return {}
+
     def modules(self) -> Mapping[str, nn.Module]:
-        """Return the outermost modules among those."""
+        """Return the outermost modules among the watched objects."""
         return {}
 
     def state_dict(self) -> dict[str, Any]:

@@ -102,14 +102,25 @@ class ObjectsPart(Part):
 
     def load(self, resume: Resume) -> None:
         """Restore the values and the small objects."""
-        self._objects.load(resume.own["objects"])
+        self._objects.load(resume.own["objects"], in_set_up=True)
 
-    def restore(self, resume: Resume) -> None:
+    def end_set_up(self, resume: Resume | None) -> None:
+        """Note which objects the named values hold."""
+        self._objects.aliases.end_set_up()
+
+    def begin_loop(self, loop: LoopStart, resume: Resume | None) -> None:
+        """Note which objects the named values hold."""
+        self._objects.aliases.begin_loop(loop.depth, loop.name, loop.variables)
+
+    def preload(self, resume: Resume) -> None:
         """Restore the large objects too."""
         self._objects.load_large(resume.saved.copied(resume.shared["objects"]))
         self.load(resume)
 
-    preload = restore
+    def restore(self, resume: Resume) -> None:
+        """Restore all objects and values."""
+        self._objects.load_large(resume.saved.copied(resume.shared["objects"]))
+        self._objects.load(resume.own["objects"])
 
     def _optimizer_entries(self) -> dict[str, int]:
         """For each optimizer, the number of parameters that have a state."""

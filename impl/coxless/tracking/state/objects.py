@@ -14,9 +14,10 @@ from coxless._internal.state.values import Values
 from coxless._internal.trees import generators
 from coxless._internal.trees.mapping import copied, mapped
 from coxless._internal.trees.packing import pack
-from coxless._internal.trees.pieces import same_bits
+from coxless._internal.trees.pieces import same_trees
 from coxless.errors import StateMismatchError
 from coxless.tracking.state.adapters import AdapterState
+from coxless.tracking.state.aliases import Aliases
 from coxless.tracking.state.things import Things, is_a
 
 LARGE = 1 << 20
@@ -36,9 +37,8 @@ class _ExtraState(NamedTuple):
 class Objects:
     """Copies and restores them."""
 
-    def __init__(self, things: Things, values: Values, devices: list[torch.device], *, in_place: bool = False) -> None:
-        """in_place: restore into the containers and tensors that `track` was given, which the script may still use."""
-        self._given = mutable_values(values) if in_place else {}
+    def __init__(self, things: Things, values: Values, devices: list[torch.device], aliases: Aliases) -> None:
+        self.aliases = aliases
         self._generators, self._values, self.devices = things.generators, values, devices
         self._device = devices[0]
         self.skips_equal = False
@@ -75,9 +75,8 @@ class Objects:
             "own": copied(own),
             "on_device": [] if self._device.type == "cpu" else paths_on_device(own),
             "large": list(large),
+            "aliases": self.aliases.state_dict(),
         }
-        if self._given:
-            private["given"] = [name for name, each in self._given.items() if own["values"].get(name) is each]
         return private, large
 
     def generators(self) -> dict[str, Any]:
@@ -87,16 +86,14 @@ class Objects:
             "process": generators.capture(*self.devices),
         }
 
-    def load(self, private: Mapping[str, Any]) -> None:
-        """Restore the private part of `state_dicts`.
+    def load(self, private: Mapping[str, Any], *, in_set_up: bool = False) -> None:
+        """Restore the private part of `state_dicts`. in_set_up: no loop has resumed yet.
 
         Raises:
             StateMismatchError: An object has no state there.
         """
         own = moved(copied(private["own"]), private["on_device"], self._device)
-        for name in self._given.keys() & private.get("given", ()) & own["values"].keys():
-            own["values"][name] = _filled(self._given[name], own["values"][name])
-        self._values.load_state_dict(own["values"])
+        self._values.load_state_dict(self.aliases.restore(own["values"], private.get("aliases"), in_set_up=in_set_up))
         for kind, live in (("others", self._others), ("metrics", self._metrics)):
             if missing := [name for name in live if name not in own[kind]]:
                 raise StateMismatchError(
@@ -104,7 +101,9 @@ class Objects:
                     "objects in each call and on all ranks, or start with an empty checkpoint folder"
                 )
         for name, thing in self._others.items():
-            if not (name in private["large"] or (self.skips_equal and _equal(read_state(thing), own["others"][name]))):
+            if not (
+                name in private["large"] or (self.skips_equal and same_trees(read_state(thing), own["others"][name]))
+            ):
                 write_state(thing, own["others"][name])
         for name, metric in self._metrics.items():
             metric.reset()
@@ -115,7 +114,7 @@ class Objects:
         """Name an adapter whose `state_dict` is not the one that it has loaded; or return ""."""
         saved = private["own"]["others"] | large
         adapters = {name: each for name, each in self._others.items() if type(each) is AdapterState}
-        return next((name for name, each in adapters.items() if not _equal(read_state(each), saved[name])), "")
+        return next((name for name, each in adapters.items() if not same_trees(read_state(each), saved[name])), "")
 
     def rewind(self, private: Mapping[str, Any], streams: Mapping[str, Any]) -> None:
         """Put the small objects and the tracked generators back to an earlier `state_dicts` and `generators`."""
@@ -136,33 +135,6 @@ class Objects:
     def _load_tracked_generators(self, private: Mapping[str, Any]) -> None:
         for name in self._generators.keys() & private["generators"].keys():
             generators.set_state(self._generators[name], private["generators"][name])
-
-
-def mutable_values(values: Values) -> dict[str, Any]:
-    """Return the lists, dictionaries and tensors among the named values."""
-    return {name: each for name, each in vars(values).items() if isinstance(each, list | dict | torch.Tensor)}
-
-
-def _filled(given: Any, saved: Any) -> Any:
-    """Return `given` with the contents of `saved`; or `saved`, if the script gives another kind of value now."""
-    if isinstance(given, torch.Tensor) and isinstance(saved, torch.Tensor):
-        if (given.shape, given.dtype) == (saved.shape, saved.dtype):
-            given.data.copy_(saved)
-        else:
-            given.data = saved.to(given.device)
-    elif isinstance(given, list) and isinstance(saved, list):
-        given[:] = saved
-    elif isinstance(given, dict) and isinstance(saved, dict):
-        given.clear()
-        given.update(saved)
-    else:
-        return saved
-    return given
-
-
-def _equal(state: Any, other: Any) -> bool:
-    (text, tensors), (other_text, others) = (pack(mapped(each, torch.Tensor.cpu)) for each in (state, other))
-    return text == other_text and all(map(same_bits, tensors, others))
 
 
 def _refuse_unfit(name: str, state: Any) -> None:

@@ -1,0 +1,248 @@
+"""Restores the named values into the objects that the script's other variables refer to.
+
+A savepoint holds copies. So it also identifies each list, dictionary and tensor, in two ways:
+
+- Its *origin* is the point at which the script had newly put it into the state, and its path there. A resume passes
+  these points again: `track`, the end of the set-up, and the start of each loop.
+- Its *serial* is the same in each start. A resume loads several times, and the script can take the object in between.
+"""
+
+import os
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Collection, Iterator, Mapping
+from functools import cache
+from itertools import count
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from coxless._internal.pytorch.dtensors import local
+from coxless._internal.state.values import Values
+from coxless._internal.trees.bits import storage_of
+from coxless._internal.trees.checksum import checksum
+from coxless._internal.trees.mapping import ATOMS, mapped
+from coxless._internal.trees.pieces import same_bits, same_trees
+from coxless.tracking.extensions.variables import Variables
+
+_TRACK, _SET_UP, _VARIABLE = "track", "set-up", "variable"
+_MUTABLE = (list, dict, Tensor)
+_TWO_OBJECTS = (
+    "The script has two variables for `state.%s`: the one that it gave to track(), and one that it read from the "
+    "state before the loop. After this resume the second is a separate copy. Use only one of them."
+)
+
+
+class _Identity(NamedTuple):
+    serial: int
+    address: int
+    """The `id`, by which the inference knows an object that a loop has made."""
+    is_ordered: bool
+    point: str = ""
+    path: str = ""
+
+
+class Aliases:
+    """The identities of the named values' mutable objects.
+
+    Args:
+        values: As `track` was given them.
+        weights: Returns a tree of the tracked tensors, which are restored in another way.
+        warn: Called like `Logger.warning`.
+        is_explicit: Whether `track` fills its arguments. With inferred state they stay initial until the loop
+            resumes, as all variables do, and the state holds *stand-ins* meanwhile.
+        may_differ: Whether this start may have another script or number of ranks than its savepoint.
+    """
+
+    def __init__(
+        self,
+        values: Values,
+        weights: Callable[[], object],
+        warn: Callable[..., None],
+        *,
+        is_explicit: bool,
+        may_differ: bool,
+    ) -> None:
+        self._values, self._weights, self._warn, self._may_differ = values, weights, warn, may_differ
+        self._given = {name: each for name, each in vars(values).items() if type(each) not in ATOMS}
+        self._checksums = {} if is_explicit else {name: _checksum(each) for name, each in self._given.items()}
+        self._stand_ins: dict[str, Any] | None = None if is_explicit else {}
+        self._variables = Variables({}, warn=warn)
+        self._serials = count(int.from_bytes(os.urandom(6)))  # apart from those of other starts
+        self._by_serial: dict[int, Any] = {}
+        self._by_origin = {_TRACK: dict(mutable_objects(values))}
+
+    def end_set_up(self) -> None:
+        """Note the objects that the script has added since `track`."""
+        self._note_new(_SET_UP)
+
+    def begin_loop(self, depth: int, name: str, variables: Variables) -> None:
+        """Note the objects that the code before this loop has added."""
+        self._variables = variables
+        self._note_new(f"{depth} {name}")
+
+    def _note_new(self, point: str) -> None:
+        objects = dict(mutable_objects(self._values, from_end=True))  # a resume appends to a longer list
+        known = set(map(id, self._by_serial.values()))
+        self._by_origin[point] = {path: each for path, each in objects.items() if id(each) not in known}
+        self._register(objects.values())
+
+    def _register(self, objects: Collection[object]) -> dict[int, int]:
+        """Return the serials of these objects by id. Release all others, since they have left the state."""
+        known = {id(each): serial for serial, each in self._by_serial.items()}
+        serials = {key: known.get(key) or next(self._serials) for key in map(id, objects)}
+        self._by_serial = {serials[id(each)]: each for each in objects}
+        for point in [*self._by_origin][1:]:
+            if kept := {path: each for path, each in self._by_origin.pop(point).items() if id(each) in serials}:
+                self._by_origin[point] = kept
+        return serials
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the identities by path, and the checksums of the initial values."""
+        objects, of_variables = dict(mutable_objects(self._values)), self._variables.paths()
+        serials = self._register(objects.values())
+        origins = {key: (_VARIABLE, of_variables[key]) for key in serials if key in of_variables}
+        for point, then in reversed(self._by_origin.items()):
+            origins |= {id(each): (point, path) for path, each in then.items()}
+        identities = {
+            path: [serials[id(each)], id(each), type(each) is OrderedDict, *origins.get(id(each), ())]
+            for path, each in objects.items()
+        }
+        return {"checksums": self._checksums, "identities": identities}
+
+    def restore(self, copies: Mapping[str, Any], state: Mapping[str, Any] | None, *, in_set_up: bool) -> dict[str, Any]:
+        """Return the saved values, made of the script's own objects. One that was not saved stays as given.
+
+        state: the `state_dict` of the same moment; None in a checkpoint of 0.5.0 or earlier.
+        """
+        if state is None:
+            return dict(copies)
+        if not in_set_up:
+            self._replace_stand_ins()
+        done, weights = set[int](), cache(lambda: _storages(self._weights()))
+        unedited = {name for name, each in self._checksums.items() if state["checksums"].get(name) == each}
+
+        def items_of(copy: Any, path: str) -> dict[Any, Any]:
+            return {key: restored(each, f"{path}[{key!r}]") for key, each in _items(copy)}
+
+        def restored(copy: Any, path: str) -> Any:
+            if isinstance(copy, tuple):
+                return tuple(items_of(copy, path).values())
+            if not isinstance(copy, _MUTABLE) or path not in state["identities"]:
+                return copy
+            identity = _Identity(*state["identities"][path])
+            if identity.serial in done:
+                return self._by_serial[identity.serial]
+            done.add(identity.serial)
+            own = self._by_serial[identity.serial] = self._find(identity, copy)
+            if self._may_have_edits(own, identity, unedited):
+                return own
+            if not isinstance(own, Tensor):
+                _refill(own, items_of(copy, path))
+            elif own is not copy and storage_of(own) not in weights():
+                _overwrite(own, copy)
+            return own
+
+        return self._given | {name: restored(each, name) for name, each in copies.items()}
+
+    def _find(self, identity: _Identity, copy: Any) -> Any:
+        """The object of this start that takes the contents of a saved one."""
+        objects = self._by_origin.get(identity.point, {})
+        if identity.point == _TRACK and self._stand_ins is not None:
+            objects = self._stand_ins
+        own = objects.get(identity.path)
+        if identity.point == _VARIABLE and _equals(variable := self._variables.reached().get(identity.path), copy):
+            own = variable
+        of_loop = self._variables.restored().get(identity.address)  # a variable that a loop has assigned
+        _share_memory(of_loop, own)
+        candidates = of_loop, own, self._by_serial.get(identity.serial), OrderedDict() if identity.is_ordered else None
+        found = objects[identity.path] = next((each for each in candidates if _kind(each) is _kind(copy)), copy)
+        return found
+
+    def _may_have_edits(self, own: object, identity: _Identity, unedited: set[str]) -> bool:
+        """Whether the inference has restored this object already, with edits that its saved copy would undo."""
+        if not self._may_differ or id(own) not in self._variables.paths() or identity.point in ("", _VARIABLE):
+            return False
+        return identity.point != _TRACK or identity.path.partition("[")[0] not in unedited
+
+    def _replace_stand_ins(self) -> None:
+        """Go on with the arguments of `track`, unless the script has taken a stand-in, as in `log = state.log`."""
+        given, of_variables = self._by_origin[_TRACK], self._variables.paths()
+        for path, stand_in in (self._stand_ins or {}).items():
+            if id(stand_in) not in of_variables:
+                continue
+            if _share_memory(stand_in, original := given.get(path)):
+                given[path] = original if id(original) in of_variables else stand_in
+            elif id(original) in of_variables:
+                self._warn(_TWO_OBJECTS, path)
+            else:
+                given[path] = stand_in
+        self._stand_ins = None
+
+
+def mutable_objects(values: Values, *, from_end: bool = False) -> Iterator[tuple[str, Any]]:
+    """Yield the lists, dictionaries and tensors within the named values, with paths such as `curves['loss'][0]`."""
+    for name, value in vars(values).items():
+        yield from _within(value, name, from_end=from_end)
+
+
+def _within(value: Any, path: str, *, from_end: bool) -> Iterator[tuple[str, Any]]:
+    if isinstance(value, _MUTABLE):
+        yield path, value
+    for key, each in _items(value) if isinstance(value, list | tuple | dict) else ():
+        if type(each) not in ATOMS:
+            shown = key - len(value) if from_end and isinstance(value, list) else key
+            yield from _within(each, f"{path}[{shown!r}]", from_end=from_end)
+
+
+def _equals(variable: object, copy: object) -> bool:
+    try:
+        return same_trees(variable, copy)
+    except TypeError:  # after an edit it can be anything
+        return False
+
+
+def _items(container: Any) -> Iterator[tuple[Any, Any]]:
+    return iter(container.items()) if isinstance(container, dict) else enumerate(container)
+
+
+def _kind(value: object) -> type | None:
+    return next((each for each in (Counter, *_MUTABLE) if isinstance(value, each)), None)
+
+
+def _refill(container: Any, items: dict[Any, Any]) -> None:
+    if isinstance(container, list):
+        container[:] = items.values()
+    else:
+        container.clear()
+        container.update(items)
+
+
+def _overwrite(tensor: Tensor, saved: Tensor) -> None:
+    with torch.inference_mode(tensor.is_inference()), torch.no_grad():
+        target, source = local(tensor).data, local(saved)
+        if (target.shape, target.dtype) != (source.shape, source.dtype):
+            tensor.data = saved.to(tensor.device)
+        elif not same_bits(target, source):  # a constant may lie in a read-only file
+            once = tuple(slice(None if stride else 1) for stride in target.stride())  # after `expand`
+            target[once] = source[once]
+
+
+def _share_memory(tensor: object, original: object) -> bool:
+    """Make a tensor an alias of the original, which may be a view. Return whether both are tensors that allow it."""
+    if type(tensor) is not Tensor or type(original) is not Tensor or tensor.is_inference() or original.is_inference():
+        return False
+    if (tensor.shape, tensor.dtype, tensor.device) != (original.shape, original.dtype, original.device):
+        return False
+    tensor.data = original.data
+    return True
+
+
+def _storages(tree: object) -> set[int]:
+    found: set[int] = set()
+    mapped(tree, lambda tensor: found.add(storage_of(tensor)))
+    return found - {0}
+
+
+def _checksum(value: object) -> int:
+    return checksum(mapped(value, lambda tensor: local(tensor).detach()), thorough=True)[0]

@@ -1,0 +1,229 @@
+"""A named value stays the object that the script's other variables refer to, in both modes of state."""
+
+import copy
+import weakref
+from collections import Counter, OrderedDict
+
+import pytest
+import torch
+
+from tests.impl.tracking.tracked.kit import calm, disturbed, parts, untracked, update
+
+pytestmark = pytest.mark.slow
+
+
+def train(track, fault, script):
+    """The script gets `track`, a loader, and a function for one step, in some of which a fault strikes."""
+    model, optimizer, loader = parts()
+
+    def step(epoch, number, batch):
+        update(model, optimizer, batch)
+        if (epoch, number) in ((0, 2), (1, 1), (1, 2)):
+            fault(epoch, number)
+
+    return repr(script(lambda **named: track(model, optimizer, loader, **named), model, loader, step))
+
+
+def average_of_a_module(track, model, loader, step):
+    average = copy.deepcopy(model[0])
+    state = track(ema=average.state_dict())
+    for epoch in state.range(2):
+        for number, batch in state.enumerate(loader):
+            step(epoch, number, batch)
+            state.ema["bias"].lerp_(model[0].bias.detach(), 0.5)
+    return average.bias.tolist(), state.ema["bias"].tolist()
+
+
+def written_through_either_name(track, model, loader, step):
+    count, seen, kinds = torch.zeros(1), [], Counter()
+    state = track(stats=(count, {"seen": seen}), kinds=kinds)
+    for epoch in state.range(2):
+        for number, batch in state.enumerate(loader):
+            step(epoch, number, batch)
+            count.add_(1)
+            state.stats[1]["seen"].append(number)
+            kinds[number] += 1
+    return state.stats, state.kinds, count, seen, kinds
+
+
+def read_from_the_state(track, model, loader, step):
+    state = track(history=[], curves={})
+    history, curve = state.history, state.curves.setdefault("loss", [])
+    for epoch in state.range(2):
+        for number, batch in state.enumerate(loader):
+            step(epoch, number, batch)
+            history.append(number)
+            curve.append(epoch)
+    return state.history, state.curves, history, curve
+
+
+def made_in_each_epoch(track, model, loader, step):
+    state = track(rows=[], total=None)
+    for epoch in state.range(2):
+        row = []
+        state.rows.append(row)
+        state.total = total = torch.zeros(())
+        for number, batch in state.enumerate(loader):
+            step(epoch, number, batch)
+            row.append(number)
+            total += 1
+    return state.rows, state.total
+
+
+def swapped_and_replaced(track, model, loader, step):
+    zero, first, second = torch.zeros(()), torch.zeros(()), torch.ones(())
+    state = track(sums=[zero] * 3, pair=[first, second], recent=OrderedDict(a=1, b=2))
+    for epoch in state.range(2):
+        for number, batch in state.enumerate(loader):
+            step(epoch, number, batch)
+            state.sums[number] = state.sums[number] + number + 1
+            state.pair.reverse()
+            state.pair[0].add_(10**number + epoch)
+            state.recent.move_to_end("ab"[number % 2])
+    return state.sums, state.pair, state.recent, zero, first, second
+
+
+def shared_within_the_state(track, model, loader, step):
+    state = track(all=[], last=None)
+    for epoch in state.range(2):
+        for number, batch in state.enumerate(loader):
+            step(epoch, number, batch)
+            if number == 0:
+                state.last = []
+                state.all.append(state.last)
+            state.last.append(number)
+    return state.all
+
+
+def taken_from_the_state_as_views(track, model, loader, step):
+    total = torch.zeros(2)
+    state = track(parts={"first": total[:1]}, best=model.state_dict())
+    parts, initial = state.parts, model[0].bias.tolist()
+    for epoch in state.range(2):
+        for number, batch in state.enumerate(loader):
+            step(epoch, number, batch)
+            parts["first"].add_(1)
+    return total, state.parts, initial, state.best["0.bias"].tolist()
+
+
+def appended_before_each_loop(track, model, loader, step):
+    state = track(runs=[], rows=[[]])
+    run = []
+    state.runs.append(run)
+    for epoch in state.range(2):
+        row = state.rows[-1]
+        for number, batch in state.enumerate(loader):
+            step(epoch, number, batch)
+            run.append(number)
+            row.append(epoch)
+        state.rows.append([])
+    return state.runs, state.rows
+
+
+def variables_of_the_innermost_loop(track, model, loader, step):
+    buffers = [], []
+    state = track(rows=[], active=None)
+    for epoch in state.range(2):
+        for number, batch in state.enumerate(loader):
+            step(epoch, number, batch)
+            if number == 0:
+                row, state.active = [], buffers[epoch]
+                state.rows.append(row)
+            row.append(number)
+            state.active.append(number)
+    return state.rows, buffers
+
+
+def copied_after_track(track, model, loader, step):
+    total = torch.zeros(1)
+    state = track(total=total)
+    initial = total.item()
+    for epoch in state.range(2):
+        for number, batch in state.enumerate(loader):
+            step(epoch, number, batch)
+            state.total += 1
+    return initial, total
+
+
+def views(track, model, loader, step):
+    base, scale = torch.zeros(4), torch.ones(1)
+    with torch.inference_mode():
+        table = torch.ones(2)
+    state = track(views={"odd": base[1::2], "wide": scale.expand(2), "table": table})
+    for epoch in state.range(2):
+        for number, batch in state.enumerate(loader):
+            step(epoch, number, batch)
+            scale.mul_(2)
+            state.views["odd"].add_(state.views["wide"] + state.views["table"])
+    return base, scale, state.views
+
+
+ALL_NAMED = [
+    *(average_of_a_module, written_through_either_name, read_from_the_state, made_in_each_epoch, swapped_and_replaced),
+    *(shared_within_the_state, taken_from_the_state_as_views, appended_before_each_loop, views),
+]
+both_modes = pytest.mark.parametrize("mode", ["explicit", "inferred"])
+
+
+@pytest.mark.parametrize(
+    ("mode", "script"),
+    [
+        *(("explicit", each) for each in ALL_NAMED),
+        *(("inferred", each) for each in (*ALL_NAMED, variables_of_the_innermost_loop, copied_after_track)),
+    ],
+)
+def test_each_name_ends_with_the_value_of_the_unmodified_script(script, mode, monkeypatch, warned):
+    monkeypatch.setenv("COXLESS_STATE", mode)
+    assert disturbed(train, script, max_attempts=2) == train(untracked, calm, script)
+    assert warned() == []
+
+
+def counting(track, fault, steps, gain):
+    settings, seen = {"gain": gain, "total": 0}, []
+    state = track(settings=settings, seen=seen)
+    for step in state.range(steps):
+        settings["total"] += settings["gain"]
+        seen.append(step)
+    return state.settings, state.seen, state.settings is settings and state.seen is seen
+
+
+@pytest.mark.parametrize(("mode", "gain", "total"), [("inferred", 10, 22), ("explicit", 1, 4)])
+def test_an_edit_of_a_named_variable_applies_only_with_inferred_state(mode, gain, total, monkeypatch, tmp_path):
+    monkeypatch.setenv("COXLESS_STATE", mode)
+    disturbed(counting, 2, 1, checkpoint=tmp_path)
+    assert disturbed(counting, 4, 10, checkpoint=tmp_path) == ({"gain": gain, "total": total}, [0, 1, 2, 3], True)
+
+
+@both_modes
+def test_a_value_that_is_reset_stays_the_scripts_object(mode, monkeypatch, tmp_path):
+    monkeypatch.setenv("COXLESS_STATE", mode)
+    disturbed(counting, 2, 1, checkpoint=tmp_path)
+    monkeypatch.setenv("COXLESS_RESET", "state.seen")
+    assert disturbed(counting, 4, 1, checkpoint=tmp_path)[1:] == ([2, 3], True)
+
+
+def test_two_variables_that_cannot_be_one_object_again_are_reported(warned):
+    def script(track, fault):
+        given = []
+        state = track(log=given)
+        taken = state.log
+        for step in state.range(3):
+            fault(step // 2)
+            taken.append(step)
+        return given, taken
+
+    disturbed(script)
+    assert any("two variables for `state.log`" in each for each in warned())
+
+
+@both_modes
+def test_a_replaced_tensor_is_released_at_the_next_savepoint(mode, monkeypatch):
+    def script(track, fault):
+        state, freed = track(last=None), []
+        for _ in state.range(4):
+            state.last = torch.zeros(2)
+            freed.append(weakref.ref(state.last))
+        return [each() is None for each in freed]
+
+    monkeypatch.setenv("COXLESS_STATE", mode)
+    assert disturbed(script)[:2] == [True, True]
