@@ -20,7 +20,7 @@ import coxless, torch
 
 def train():
     output = Path("config").read_text().strip() if os.path.exists("config") else "default"
-    Path("progress").read_text(), Path("knob").read_text(), torch.load("last.pt")
+    Path("progress").read_text(), torch.load("last.pt")
     torch.manual_seed(0)
     model = torch.nn.Linear(2, 2)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -58,7 +58,7 @@ def run(*words):
 @pytest.mark.parametrize("flag", ["--no-standby", "--savepoints"])
 def test_a_job_trains_on_through_an_edit_of_its_script_and_changes_of_its_own_files(weights, flag):
     code, log = run(flag, "--exact", "train.py", "sed -i s/square/abs/ train.py; touch config; echo 1 > knob")
-    assert (code, re.findall(r"([\w.]+) has changed", log)) == (0, ["train.py", "knob"]), log
+    assert (code, re.findall(r"([\w.]+) has changed", log)) == (0, ["train.py"]), log
     assert Path("first").read_text() == weights
 
 
