@@ -117,7 +117,9 @@ def _so_far(search: Search, started: float) -> str:
     covered, seconds = search.coverage, max(time.monotonic() - started, 0.01)
     taken = sum(times > 0 for times in covered.actions.values())
     known = f" of {len(covered.actions)}" if expected_actions(search.system) else ""
-    pairs = f", {len(covered.pairs)} pairs of steps, {covered.lately()} of them new in the last {LATELY:.0f} s"
+    pairs = f", {len(covered.pairs)} pairs of steps"
+    if seconds > LATELY:
+        pairs += f", {covered.lately()} of them new in the last {LATELY:.0f} s"
     met = covered.situations - len(covered.missing)
     return (
         f"{search.runs} runs, {search.steps} steps, {search.steps / seconds:.0f} steps/s; {taken}{known} actions, "

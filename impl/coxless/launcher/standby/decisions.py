@@ -48,7 +48,7 @@ def why_not_started(facts: Facts) -> str:
     if facts.trained < START_AFTER:
         return f"the standby starts after {START_AFTER:g} s of training"
     if facts.trained < BUSY_START_AFTER and facts.idle_cores < _IDLE_CORE and not facts.has_restarted:
-        return f"the ranks leave no core idle, so the standby starts after {BUSY_START_AFTER:g} s of training"
+        return "the ranks have left no core idle for the standby's imports"
     return "" if facts.has_room else f"a standby needs {LEAST_ROOM >> 30} GiB of free memory"
 
 

@@ -38,7 +38,7 @@ def test_a_standby_that_the_user_has_asked_for_waits_for_nothing():
 
 def test_beside_ranks_that_take_all_cores_the_standby_waits_for_a_minute_an_idle_core_or_a_restart():
     busy = Facts(Phase.ABSENT, True, trained=59, idle_cores=0.4)
-    assert why_cold(busy) == "the ranks leave no core idle, so the standby starts after 60 s of training"
+    assert why_cold(busy) == "the ranks have left no core idle for the standby's imports"
     for change in ({"trained": 60}, {"idle_cores": 1}, {"has_restarted": True}):
         assert why_not_started(busy._replace(**change)) == ""
 
