@@ -29,6 +29,7 @@ from coxless.launcher.torch_environment import quiet_torch  # before torch, whic
 from torch import default_generator
 from torch.distributed import TCPStore
 
+from coxless.metrics.counts import COUNTS
 from coxless_model.hypothesis_machine import PROFILES
 from coxless_traces.testkit.fork_server import ForkServer
 from tests.forked import Forked
@@ -100,6 +101,12 @@ def frozen_heap():
         patch.setattr(gc, "unfreeze", lambda: None)  # `coxless run` and the simulation would unfreeze these too
         patch.setattr(gc, "get_freeze_count", lambda: 1)  # it visits each of them, for every elastic call
         yield
+
+
+@pytest.fixture(autouse=True, scope="module")
+def not_a_launcher():
+    """An earlier test may have run a launcher in this process, whose crews then measure no pace."""
+    COUNTS.of_savepoints = False
 
 
 def pytest_runtest_setup() -> None:
