@@ -1,1 +1,1 @@
-from tests.impl.savepoints.resumes.conftest import _frozen_heap, verdicts, warned  # noqa: F401
+from tests.impl.savepoints.resumes.conftest import verdicts, warned  # noqa: F401

@@ -4,7 +4,6 @@ from functools import partial
 import pytest
 
 from coxless import events
-from tests.impl.tracking.conftest import _frozen_heap  # noqa: F401
 from tests.impl.tracking.tracked.conftest import warned  # noqa: F401
 from tests.impl.tracking.tracked.kit import calm, disturbed
 
