@@ -155,7 +155,8 @@ class Aliases:
             own = variable
         of_loop = self._variables.restored().get(identity.address)  # a variable that a loop has assigned
         _share_memory(of_loop, own)
-        candidates = of_loop, own, self._by_serial.get(identity.serial), OrderedDict() if identity.is_ordered else None
+        new: Any = OrderedDict() if identity.is_ordered else copy
+        candidates = of_loop, own, self._by_serial.get(identity.serial), new
         found = objects[identity.path] = next((each for each in candidates if _kind(each) is _kind(copy)), copy)
         return found
 
@@ -230,11 +231,14 @@ def _overwrite(tensor: Tensor, saved: Tensor) -> None:
 
 def _share_memory(tensor: object, original: object) -> bool:
     """Make a tensor an alias of the original, which may be a view. Return whether both are tensors that allow it."""
-    if type(tensor) is not Tensor or type(original) is not Tensor or tensor.is_inference() or original.is_inference():
+    if not (
+        isinstance(tensor, Tensor) and isinstance(original, Tensor) and storage_of(tensor) and storage_of(original)
+    ):
         return False
-    if (tensor.shape, tensor.dtype, tensor.device) != (original.shape, original.dtype, original.device):
+    own, other = local(tensor), local(original)
+    if len({(each.shape, each.dtype, each.device, each.is_inference()) for each in (own, other)}) > 1:
         return False
-    tensor.data = original.data
+    own.data = other.data
     return True
 
 
