@@ -31,6 +31,10 @@ _TWO_OBJECTS = (
     "The script has two variables for `state.%s`: the one that it gave to track(), and one that it read from the "
     "state before the loop. After this resume the second is a separate copy. Use only one of them."
 )
+_OLD_CHECKPOINT = (
+    "The checkpoint is of coxless 0.5.0 or earlier, so `state.%s` is now a separate copy of the variable that the "
+    "script gave to track(). Use only one of them."
+)
 
 
 class _Identity(NamedTuple):
@@ -116,6 +120,9 @@ class Aliases:
         state: the `state_dict` of the same moment; None in a checkpoint of 0.5.0 or earlier.
         """
         if state is None:
+            for name in sorted(self._given.keys() & copies.keys()):
+                if any(id(each) in self._variables.paths() for _, each in _within(self._given[name], name)):
+                    self._warn(_OLD_CHECKPOINT, name)
             return dict(copies)
         if not in_set_up:
             self._replace_stand_ins()
@@ -187,7 +194,7 @@ def mutable_objects(values: Values, *, from_end: bool = False) -> Iterator[tuple
         yield from _within(value, name, from_end=from_end)
 
 
-def _within(value: Any, path: str, *, from_end: bool) -> Iterator[tuple[str, Any]]:
+def _within(value: Any, path: str, *, from_end: bool = False) -> Iterator[tuple[str, Any]]:
     if isinstance(value, _MUTABLE):
         yield path, value
     for key, each in _items(value) if isinstance(value, list | tuple | dict) else ():

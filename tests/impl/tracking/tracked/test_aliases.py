@@ -7,6 +7,7 @@ from collections import Counter, OrderedDict
 import pytest
 import torch
 
+from coxless.tracking.state.aliases import Aliases
 from tests.impl.tracking.tracked.kit import calm, disturbed, parts, untracked, update
 
 pytestmark = pytest.mark.slow
@@ -200,6 +201,14 @@ def test_a_value_that_is_reset_stays_the_scripts_object(mode, monkeypatch, tmp_p
     disturbed(counting, 2, 1, checkpoint=tmp_path)
     monkeypatch.setenv("COXLESS_RESET", "state.seen")
     assert disturbed(counting, 4, 1, checkpoint=tmp_path)[1:] == ([2, 3], True)
+
+
+def test_a_checkpoint_without_identities_gives_copies_and_says_so(monkeypatch, tmp_path, warned):
+    with monkeypatch.context() as released:
+        released.setattr(Aliases, "state_dict", lambda _: None)
+        disturbed(counting, 2, 1, checkpoint=tmp_path)
+    assert disturbed(counting, 2, 1, checkpoint=tmp_path) == ({"gain": 1, "total": 2}, [0, 1], False)
+    assert sum("`state.seen` is now a separate copy" in each for each in warned()) == 1
 
 
 def test_two_variables_that_cannot_be_one_object_again_are_reported(warned):
