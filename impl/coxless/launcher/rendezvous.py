@@ -402,6 +402,8 @@ class _Node:
             if (node := self._take_one(connection, sight, free)) is not None:
                 return node
             raise ValueError(f"the job has all its {size} machines already: count this one in --nnodes")
+        with contextlib.suppress(*_STORE_ERRORS):  # at once, or a job that ends now would not keep its store for it
+            nodes.write_spare(connection, size, self._me)
         self._say(
             f"this launcher is a spare: it takes over when one of the {size} machines is lost, or has not come "
             f"within {self._join_timeout:g} s"

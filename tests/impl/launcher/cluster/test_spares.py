@@ -6,9 +6,11 @@ import signal
 import pytest
 from torch.distributed import HashStore
 
-from coxless.launcher.placement import nodes
+from coxless.launcher.placement import Placement, Rendezvous, nodes
 from coxless.launcher.placement.nodes import FIXED, MET, STOPPING, Launcher, Left
 from coxless.launcher.placement.spares import Sight, candidates, check_size, outcome, vacancies
+from coxless.launcher.rendezvous import met
+from coxless.runtime.run_identity import prefix_of
 from coxless.stores.connection import Connection
 from tests.impl.launcher.cluster.hosts import Cluster
 
@@ -121,3 +123,17 @@ def test_spares_outlast_a_late_machine_and_a_restart_of_the_store_and_end_with_t
     (cluster.folder / "go").touch()
     assert [each.wait() for each in (first, successor, back)] == [0, 0, 0]
     assert "[rank" not in idle.output + back.output
+
+
+def test_a_spare_is_in_the_store_before_it_waits_so_the_host_of_a_job_that_ends_now_stays_for_it(store):
+    keys, said = [prefix_of("job") + nodes.key_of(each) for each in range(2)], []
+
+    def finish_the_job(line):
+        said.append((line.partition(":")[0], store.check(keys)))
+        store.set(keys[0], FINISHED)
+
+    store.set(keys[0], str(Launcher.here(1, 1)))
+    spare = Placement(1, store=f"127.0.0.1:{store.port}", run_id="job", rendezvous=Rendezvous(1, 1, 1, fixed=True))
+    with pytest.raises(SystemExit, match="0"), met(spare, {}, finish_the_job, with_spares=True):
+        pass
+    assert said == [("this launcher is a spare", True), ("the job has finished", True)]
