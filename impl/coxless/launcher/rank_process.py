@@ -342,10 +342,5 @@ def state_of(pid: int) -> str:
 
 def _living_in_group(group: int) -> tuple[int, ...]:
     """The processes of the group that still run."""
-    found = []
-    for stat in Path("/proc").glob("[0-9]*/stat"):
-        with contextlib.suppress(OSError):  # the process has ended in between
-            state, _, of = stat.read_text(errors="replace").rpartition(")")[2].split()[:3]
-            if int(of) == group and state not in "ZX":
-                found.append(int(stat.parent.name))
-    return tuple(found)
+    stats = {int(each.name): stat_fields(int(each.name)) for each in Path("/proc").glob("[0-9]*")}
+    return tuple(pid for pid, fields in stats.items() if fields and int(fields[2]) == group and fields[0] not in "ZX")
