@@ -257,7 +257,8 @@ class SlotEngine:
         """Copy the small state."""
         self._tensors.find()
         self._settings.find()
-        objects, large = self._objects.state_dicts()
+        with self._signals.undone():  # a stop flag may be an item of a named value
+            objects, large = self._objects.state_dicts()
         return Moment(self._settings.state_dict(), objects, self._objects.generators(), large)
 
     def generators(self) -> Tree:
@@ -280,6 +281,11 @@ class SlotEngine:
     def loop_ended(self, *, outermost: bool) -> None:
         """Ranks with uneven inputs count alike again from here."""
         self._client.loop_ended(outermost=outermost)
+        self._objects.aliases.end_loop()
+
+    def loop_skipped(self) -> None:
+        """Treat the objects that the loop's variables have restored as the loop's own."""
+        self._objects.aliases.end_loop()
 
     def check_end(self) -> None:
         """The training has run to its end."""

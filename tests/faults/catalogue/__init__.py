@@ -1,6 +1,7 @@
 """All faults."""
 
 from tests.faults.catalogue import (
+    in_aliases,
     in_authentication,
     in_devices,
     in_distributed,
@@ -42,5 +43,6 @@ FAULTS: tuple[Fault, ...] = (
     *in_health.FAULTS,
     *in_devices.FAULTS,
     *in_variables.FAULTS,
+    *in_aliases.FAULTS,
     *in_streams.FAULTS,
 )

@@ -134,6 +134,9 @@ class Engine(Protocol):
     def loop_ended(self, *, outermost: bool) -> None:
         """A range, or a pass that has trained, is over."""
 
+    def loop_skipped(self) -> None:
+        """A resume has skipped a completed loop, and restored its variables."""
+
 
 def own_pass(loop: tuple[Feed, Opened] | None, feed: Feed) -> Opened | None:
     """The pass of a savepoint, if it is over this loader."""

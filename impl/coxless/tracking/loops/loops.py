@@ -164,6 +164,7 @@ class Loops:
         assert loop.carried is not None
         loop.carried.load_state_dict(variables)
         loop.carried.close()
+        self.savepoints.loop_skipped()
         self.savepoints.load_generators(generators)
         outer.body.complete(loop.address, variables, generators)
         if not quietly:

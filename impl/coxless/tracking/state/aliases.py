@@ -13,8 +13,8 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import cache
 from itertools import count
 from typing import Any, NamedTuple
+from weakref import WeakValueDictionary
 
-import torch
 from torch import Tensor
 
 from coxless._internal.pytorch.dtensors import local
@@ -22,8 +22,9 @@ from coxless._internal.state.values import Values
 from coxless._internal.trees.bits import storage_of
 from coxless._internal.trees.checksum import checksum
 from coxless._internal.trees.mapping import ATOMS, mapped
-from coxless._internal.trees.pieces import same_bits, same_trees
+from coxless._internal.trees.pieces import same_trees
 from coxless.tracking.extensions.variables import Variables
+from coxless.tracking.state.views import overwrite, restore_views, shared_storages
 
 _TRACK, _SET_UP, _VARIABLE = "track", "set-up", "variable"
 _MUTABLE = (list, dict, Tensor)
@@ -74,6 +75,8 @@ class Aliases:
         self._variables = Variables({}, warn=warn)
         self._serials = count(int.from_bytes(os.urandom(6)))  # apart from those of other starts
         self._by_serial: dict[int, Any] = {}
+        self._copies = WeakValueDictionary[int, Tensor]()
+        """By id, the tensors that a resume has made, and not the script."""
         self._by_origin = {_TRACK: dict(mutable_objects(values))}
 
     def end_set_up(self) -> None:
@@ -85,11 +88,14 @@ class Aliases:
         self._variables = variables
         self._note_new(f"{depth} {name}")
 
+    def end_loop(self) -> None:
+        """Keep the objects that a loop has added from counting as new at the next one. A resume skips their code."""
+        self._register([each for _, each in mutable_objects(self._values)])
+
     def _note_new(self, point: str) -> None:
-        objects = dict(mutable_objects(self._values, from_end=True))  # a resume appends to a longer list
-        known = set(map(id, self._by_serial.values()))
-        self._by_origin[point] = {path: each for path, each in objects.items() if id(each) not in known}
-        self._register(objects.values())
+        known, values = set(map(id, self._by_serial.values())), vars(self._values).items()
+        self._by_origin[point] = {name + path: each for name, value in values for path, each in _new_in(value, known)}
+        self._register([each for _, each in mutable_objects(self._values)])
 
     def _register(self, objects: Collection[object]) -> dict[int, int]:
         """Return the serials of these objects by id. Release all others, since they have left the state."""
@@ -102,7 +108,7 @@ class Aliases:
         return serials
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the identities by path, and the checksums of the initial values."""
+        """Return the identities by path, the shared storages, and the checksums of the initial values."""
         objects, of_variables = dict(mutable_objects(self._values)), self._variables.paths()
         serials = self._register(objects.values())
         origins = {key: (_VARIABLE, of_variables[key]) for key in serials if key in of_variables}
@@ -112,7 +118,10 @@ class Aliases:
             path: [serials[id(each)], id(each), type(each) is OrderedDict, *origins.get(id(each), ())]
             for path, each in objects.items()
         }
-        return {"checksums": self._checksums, "identities": identities}
+        tensors = {id(each): (path, each) for path, each in reversed(objects.items()) if isinstance(each, Tensor)}
+        is_rebuilt = all(origins.get(key, ("",))[0] == _TRACK for key in tensors)
+        storages = [] if is_rebuilt else shared_storages(dict(tensors.values()), self._weights())
+        return {"checksums": self._checksums, "identities": identities, "storages": storages}
 
     def restore(self, copies: Mapping[str, Any], state: Mapping[str, Any] | None, *, in_set_up: bool) -> dict[str, Any]:
         """Return the saved values, made of the script's own objects. One that was not saved stays as given.
@@ -147,10 +156,20 @@ class Aliases:
             if not isinstance(own, Tensor):
                 _refill(own, items_of(copy, path))
             elif own is not copy and storage_of(own) not in weights():
-                _overwrite(own, copy)
+                overwrite(own, copy)
             return own
 
-        return self._given | {name: restored(each, name) for name, each in copies.items()}
+        values = {name: restored(each, name) for name, each in copies.items()}
+        if state["storages"]:
+            self._restore_views(state["storages"], values)
+        return self._given | values
+
+    def _restore_views(self, storages: list[dict[str, list[Any]]], values: Mapping[str, Any]) -> None:
+        objects = (each for name, value in values.items() for each in _within(value, name))
+        tensors = {path: each for path, each in objects if isinstance(each, Tensor)}
+        copies = {path: each for path, each in tensors.items() if self._copies.get(id(each)) is each}
+        built = {path: each for path, each in tensors.items() if path not in copies}
+        restore_views(storages, copies, built, self._weights(), self._warn)
 
     def _find(self, identity: _Identity, copy: Any) -> Any:
         """The object of this start that takes the contents of a saved one."""
@@ -165,6 +184,8 @@ class Aliases:
         new: Any = OrderedDict() if identity.is_ordered else copy
         candidates = of_loop, own, self._by_serial.get(identity.serial), new
         found = objects[identity.path] = next((each for each in candidates if _kind(each) is _kind(copy)), copy)
+        if isinstance(found, Tensor) and (found is copy or found is of_loop):
+            self._copies[id(found)] = found
         return found
 
     def _may_have_edits(self, own: object, identity: _Identity, unedited: set[str]) -> bool:
@@ -188,19 +209,32 @@ class Aliases:
         self._stand_ins = None
 
 
-def mutable_objects(values: Values, *, from_end: bool = False) -> Iterator[tuple[str, Any]]:
+def mutable_objects(values: Values) -> Iterator[tuple[str, Any]]:
     """Yield the lists, dictionaries and tensors within the named values, with paths such as `curves['loss'][0]`."""
     for name, value in vars(values).items():
-        yield from _within(value, name, from_end=from_end)
+        yield from _within(value, name)
 
 
-def _within(value: Any, path: str, *, from_end: bool = False) -> Iterator[tuple[str, Any]]:
+def _within(value: Any, path: str) -> Iterator[tuple[str, Any]]:
     if isinstance(value, _MUTABLE):
         yield path, value
     for key, each in _items(value) if isinstance(value, list | tuple | dict) else ():
         if type(each) not in ATOMS:
-            shown = key - len(value) if from_end and isinstance(value, list) else key
-            yield from _within(each, f"{path}[{shown!r}]", from_end=from_end)
+            yield from _within(each, f"{path}[{key!r}]")
+
+
+def _new_in(value: Any, known: set[int]) -> list[tuple[str, Any]]:
+    """The mutable objects whose ids are not known, with their paths below this value.
+
+    A resume adds them to lists that have grown meanwhile. So an index counts only the items with a new object, from
+    the end: that is the same for `rows.append(row)`, `rows.insert(0, row)` and `rows[0] = row`.
+    """
+    found = [("", value)] if isinstance(value, _MUTABLE) and id(value) not in known else []
+    items = _items(value) if isinstance(value, list | tuple | dict) else ()
+    below = [(key, new) for key, each in items if type(each) not in ATOMS and (new := _new_in(each, known))]
+    for index, (key, new) in enumerate(below, -len(below)):
+        found += [(f"[{index if isinstance(value, list) else key!r}]{path}", each) for path, each in new]
+    return found
 
 
 def _equals(variable: object, copy: object) -> bool:
@@ -224,16 +258,6 @@ def _refill(container: Any, items: dict[Any, Any]) -> None:
     else:
         container.clear()
         container.update(items)
-
-
-def _overwrite(tensor: Tensor, saved: Tensor) -> None:
-    with torch.inference_mode(tensor.is_inference()), torch.no_grad():
-        target, source = local(tensor).data, local(saved)
-        if (target.shape, target.dtype) != (source.shape, source.dtype):
-            tensor.data = saved.to(tensor.device)
-        elif not same_bits(target, source):  # a constant may lie in a read-only file
-            once = tuple(slice(None if stride else 1) for stride in target.stride())  # after `expand`
-            target[once] = source[once]
 
 
 def _share_memory(tensor: object, original: object) -> bool:

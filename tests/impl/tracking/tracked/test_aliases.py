@@ -1,6 +1,7 @@
 """A named value stays the object that the script's other variables refer to, in both modes of state."""
 
 import copy
+import signal
 import weakref
 from collections import Counter, OrderedDict
 
@@ -159,9 +160,40 @@ def views(track, model, loader, step):
     return base, scale, state.views
 
 
+def assigned_into_a_list_that_grows(track, model, loader, step):
+    state = track(rows=[None, None])
+    first, second, last = [], [], []
+    state.rows[0], state.rows[1] = first, second
+    state.rows.append(last)
+    for epoch in state.range(2):
+        for number, batch in state.enumerate(loader):
+            step(epoch, number, batch)
+            first.append(number)
+            second.append(-number)
+            last.append(epoch)
+            state.rows.append([])
+    return state.rows
+
+
+def views_of_the_innermost_loop(track, model, loader, step):
+    total = torch.zeros(4)
+    state = track(total=total, part=None, pair=None, best=None)
+    for epoch in state.range(2):
+        for number, batch in state.enumerate(loader):
+            step(epoch, number, batch)
+            if (epoch, number) == (0, 0):
+                state.part, state.best = state.total[1::2], model.state_dict()
+                state.pair = [torch.arange(6.0).view(2, 3)]
+                state.pair = [state.pair[0].t()[1:], state.pair[0][1]]
+            state.part.add_(1)
+            state.pair[1].mul_(2)
+    return total, state.part, state.pair, state.best["0.bias"].tolist()
+
+
 ALL_NAMED = [
     *(average_of_a_module, written_through_either_name, read_from_the_state, made_in_each_epoch, swapped_and_replaced),
     *(shared_within_the_state, taken_from_the_state_as_views, appended_before_each_loop, views),
+    *(assigned_into_a_list_that_grows, views_of_the_innermost_loop),
 ]
 both_modes = pytest.mark.parametrize("mode", ["explicit", "inferred"])
 
@@ -177,6 +209,23 @@ def test_each_name_ends_with_the_value_of_the_unmodified_script(script, mode, mo
     monkeypatch.setenv("COXLESS_STATE", mode)
     assert disturbed(train, script, max_attempts=2) == train(untracked, calm, script)
     assert warned() == []
+
+
+@both_modes
+def test_what_a_skipped_loop_has_added_is_not_taken_for_a_list_of_the_code_behind_it(mode, monkeypatch):
+    def script(track, fault):
+        state = track(rows=[None])
+        for _ in state.range(2):
+            state.rows.append(["first"])
+            break  # no savepoint has seen that list
+        state.rows[0] = row = []
+        for step in state.range(3):
+            fault(step // 2)
+            row.append(step)
+        return state.rows
+
+    monkeypatch.setenv("COXLESS_STATE", mode)
+    assert disturbed(script) == [[0, 1, 2], ["first"]]
 
 
 def counting(track, fault, steps, gain):
@@ -209,6 +258,34 @@ def test_a_checkpoint_without_identities_gives_copies_and_says_so(monkeypatch, t
         disturbed(counting, 2, 1, checkpoint=tmp_path)
     assert disturbed(counting, 2, 1, checkpoint=tmp_path) == ({"gain": 1, "total": 2}, [0, 1], False)
     assert sum("`state.seen` is now a separate copy" in each for each in warned()) == 1
+
+
+def test_a_stop_flag_that_a_signal_handler_sets_in_a_named_value_does_not_stop_the_next_launch(tmp_path):
+    def script(track, fault, steps):
+        state = track(flags=(flags := {"stop": False}), seen=[])
+        signal.signal(signal.SIGUSR1, lambda *_: flags.update(stop=True))
+        for step in state.range(steps):
+            state.seen.append(flags["stop"])
+            if not step:
+                signal.raise_signal(signal.SIGUSR1)
+        signal.signal(signal.SIGUSR1, signal.SIG_DFL)
+        return state.seen, state.flags
+
+    assert disturbed(script, 2, checkpoint=tmp_path) == ([False, True], {"stop": True})
+    assert disturbed(script, 3, checkpoint=tmp_path) == ([False, True, False], {"stop": False})
+
+
+def test_a_view_whose_base_has_another_layout_in_the_next_launch_is_reported(tmp_path, warned):
+    def script(track, fault, steps, stride):
+        state = track(total=torch.zeros(4)[::stride][:2], first=None)
+        for step in state.range(steps):
+            state.first = state.first if step else state.total[:1]
+            state.first += 1
+        return state.first.tolist()
+
+    disturbed(script, 2, 1, checkpoint=tmp_path)
+    assert disturbed(script, 3, 2, checkpoint=tmp_path) == [3]
+    assert any("`state.first` was a view of another tensor" in each for each in warned())
 
 
 def test_two_variables_that_cannot_be_one_object_again_are_reported(warned):
