@@ -214,14 +214,15 @@ def test_each_name_ends_with_the_value_of_the_unmodified_script(script, mode, mo
 @both_modes
 def test_what_a_skipped_loop_has_added_is_not_taken_for_a_list_of_the_code_behind_it(mode, monkeypatch):
     def script(track, fault):
-        state = track(rows=[None])
-        for _ in state.range(2):
-            state.rows.append(["first"])
-            break  # no savepoint has seen that list
-        state.rows[0] = row = []
-        for step in state.range(3):
-            fault(step // 2)
-            row.append(step)
+        state = track(rows=(rows := [None]))
+        for _ in state.range(1):
+            for _ in state.range(2):
+                rows.append(["first"])
+                break  # no savepoint has seen that list
+            state.rows[0] = row = []
+            for step in state.range(3):
+                fault(step // 2)
+                row.append(step)
         return state.rows
 
     monkeypatch.setenv("COXLESS_STATE", mode)
