@@ -1,7 +1,7 @@
 """Trains with each system, without kills and with them, and reports its goodput beside the plain script's.
 
 Each cell, one system in one setting, is kept as soon as it is measured. Run the command again to measure the cells that
-are missing, have failed, or were disturbed by other load. All cells take over an hour.
+are missing, have failed, or were disturbed by other load. All cells take hours.
 
 All systems run in a network namespace that this command makes, because the servers of torchft and DLRover listen on
 every interface. That takes `unshare` and `ip`, and root or user namespaces.
@@ -112,8 +112,8 @@ def report(out: Path) -> None:
 @click.option(
     "--kills",
     type=click.IntRange(1),
-    default=1,
-    help="Minutes of a row with a kill each minute. 2 give an interval.",
+    default=3,
+    help="Minutes of a row with a kill each minute. With 1, only the row without kills is reported.",
 )
 @click.option("--seed", default=0, help="Of the schedules.")
 @click.option("--torchft", type=PATH, default=".venv-torchft/bin/python", help="A Python that has torchft.")

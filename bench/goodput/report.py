@@ -15,6 +15,8 @@ NO_KILL, EACH_MINUTE = "no kill", "a kill each minute"
 PEERS = ("torchft", "async_save", "dlrover")
 FEWEST_KILLS = 20
 """What the README's table needs."""
+FEWEST_MINUTES = 2
+"""The kills that a row with a kill each minute needs for an interval. With fewer it is left out."""
 
 
 class Row(NamedTuple):
@@ -42,7 +44,18 @@ def rows_of(results: Mapping[str, Any]) -> Iterator[Row]:
             if calm := {cell["system"]: cell["without_kills"] for cell in cells if "without_kills" in cell}:
                 yield Row(title, NO_KILL, calm)
             kills = EACH_MINUTE if gap == MINUTE else f"a kill each {gap:.0f} s"
-            yield Row(title, kills, {cell["system"]: cell["with_kills"] for cell in cells})
+            if killed := {cell["system"]: cell["with_kills"] for cell in cells if has_goodput(cell)}:
+                yield Row(title, kills, killed)
+
+
+def is_late(cell: Cell) -> bool:
+    """Whether most kills have struck at the first step after a restart, which says nothing about the checkpoints."""
+    return bool(2 * cell.get("overdue", 0) > cell["kills"])
+
+
+def has_goodput(cell: Cell) -> bool:
+    """Whether its kills support a figure."""
+    return not is_late(cell) and (cell["setting"] == STRESS or cell["kills"] >= FEWEST_MINUTES)
 
 
 def spread(interval: Interval, *, digits: int = 2, times: float = 1) -> str:
@@ -69,19 +82,19 @@ def _goodput(results: Mapping[str, Any]) -> list[str]:
 def _stress(results: Mapping[str, Any]) -> list[str]:
     if not (cells := measured(results, STRESS)):
         return []
-    lost = {cell["system"]: Estimate(*cell["lost"]) for cell in cells}
+    lost = {cell["system"]: Estimate(*cell["lost"]) for cell in cells if has_goodput(cell)}
     rows = [
         [
             SYSTEMS[cell["system"]].title,
-            spread(cell["with_kills"], digits=1, times=100),
-            spread(lost[cell["system"]].interval()),
+            spread(cell["with_kills"], digits=1, times=100) if has_goodput(cell) else "-",
+            spread(lost[cell["system"]].interval()) if has_goodput(cell) else "-",
             f"{cell['step_seconds']:.3f}",
             f"{cell['longest_pause_seconds']:.1f}",
             f"{cell['back_seconds']:.1f}",
         ]
         for cell in cells
     ]
-    (row,) = rows_of({"cells": cells})
+    title = f"{cells[0]['title']}, a kill each {cells[0]['gap']:.0f} s"
     head = "goodput, %", "seconds lost per failure", "undisturbed step, s", "longest pause, s", "rank is back after, s"
     note = f"The stress has {cells[0]['kills']} kills, and its last two columns are medians."
     best = min((key for key in lost if SYSTEMS[key].side == "peer"), key=lambda key: lost[key].value, default=None)
@@ -91,7 +104,7 @@ def _stress(results: Mapping[str, Any]) -> list[str]:
             f' Per failure, "{SYSTEMS[DEFAULT].title}" loses {spread(times)} times as much as the best peer, '
             f'"{SYSTEMS[best].title}".'
         )
-    return [*_table([row.title, *head], rows), note]
+    return [*_table([title, *head], rows), note]
 
 
 def _saves(results: Mapping[str, Any]) -> list[str]:
@@ -104,7 +117,7 @@ def _saves(results: Mapping[str, Any]) -> list[str]:
             f"{cell['back_seconds']:.1f}",
         ]
         for cell in measured(results)
-        if cell["saves"]
+        if cell["saves"] and (cell["setting"] == STRESS or has_goodput(cell))
     ]
     head = "plain step, s", "saves without and with kills", "a checkpoint's cost, and best interval in steps"
     return _table(["", *head, "rank is back after, s"], rows)
@@ -141,7 +154,7 @@ def _section(results: Mapping[str, Any]) -> list[str]:
             f" {work['ranks']} ranks, in whose steps {work['batch'] * work['sample_seconds']:g} s of sleep stand for "
             "the accelerator. Brackets hold 95 % intervals."
         )
-    if minutes := [cell["kills"] for cell in cells if cell["setting"] != STRESS]:
+    if minutes := [cell["kills"] for cell in cells if cell["setting"] != STRESS and has_goodput(cell)]:
         head += f" Kills measured for each figure with {EACH_MINUTE}: {min(minutes)} or more."
     return [head, *_stress(results), *_goodput(results), *_saves(results), *_notes(results)]
 
@@ -182,8 +195,7 @@ def headline(results: Mapping[str, Any], page: str) -> str:
 
 
 def _figures(cell: Cell) -> tuple[str, str]:
-    """A system that is mostly late is killed at its first step, so its goodput says nothing about its checkpoints."""
-    if 2 * cell.get("overdue", 0) > cell["kills"]:
+    if is_late(cell):
         return "not back between two kills", f"a restart takes {cell['back_seconds']:.1f}"
     return spread(cell["with_kills"], digits=0, times=100), spread(Estimate(*cell["lost"]).interval(), digits=1)
 

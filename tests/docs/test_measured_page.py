@@ -50,8 +50,8 @@ def test_a_new_stress_needs_each_peer_and_leaves_the_other_settings_under_their_
     Path("goodput.json").write_text(json.dumps({"cells": cells}))
     assert CliRunner().invoke(main, ["--out", "."]).exit_code == 0
     _, new, old = (RESULTS / "goodput.md").read_text().split("Measured on ", 2)
-    assert new.startswith("2099-01-01 with") and "--standby" not in new and "each minute" not in new
-    assert "each minute" in old and "2099" not in old and "stress" not in old
+    assert new.startswith("2099-01-01 with") and "--standby" not in new and "no kill" not in new
+    assert "no kill" in old and "2099" not in old and "stress" not in old
     assert "| coxless, default flags" in README.read_text()
 
 

@@ -148,10 +148,22 @@ def test_a_cell_is_disturbed_by_other_processes_and_not_by_the_scatter_of_its_st
 
 def test_the_table_shows_that_a_peer_is_ahead():
     run = results(track=minute(6, [[0.95, 0.95]] * 2, [0.95] * 2), async_save=minute(3))
-    text = markdown(run)
+    text = markdown({"cells": [cell | {"kills": 2} for cell in run["cells"]]})
     assert "| DDP, 108 MiB, no kill | 95.0 (95.0 to 95.0) | 100.0 (100.0 to 100.0) |" in text
     assert "| DDP, 108 MiB, a kill each minute | 85.5 | 95.0 |" in text
     assert lacks(text) == []
+
+
+def test_a_single_kill_gives_no_figure():
+    text = markdown(results(track=minute(6), async_save=minute(3)))
+    assert "no kill" in text and "each minute" not in text
+
+
+def test_a_system_that_is_mostly_late_gets_only_the_time_of_its_restart():
+    run = results(default=stalled(1, 1), dlrover=stalled(2, 2), torchft=stalled(4, 4))
+    run["cells"][1] |= {"overdue": 2, "back_seconds": 13}
+    text = " ".join(markdown(run).split())
+    assert "| DLRover | - | - | 1.000 | 3.0 | 13.0 |" in text and 'the best peer, "torchft, tuned"' in text
 
 
 def test_the_headline_shows_the_default_flags_beside_each_peer_and_needs_enough_kills():

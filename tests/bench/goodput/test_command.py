@@ -30,7 +30,8 @@ def test_systems_train_through_kills_and_a_second_run_measures_only_what_is_not_
         assert len({commit["pid"] for commit in commits}) == 6
         assert sum(commit["position"] == 1 for commit in commits) == 3, "it has not resumed"
         # As on a quiet machine, which that of the tests is not.
-        path.write_text(json.dumps(record | {"foreign_load": 0, "reference": record["reference"][:1]}))
+        kills = [kill | {"overdue": False} for kill in record["kills"]]
+        path.write_text(json.dumps(record | {"foreign_load": 0, "reference": record["reference"][:1], "kills": kills}))
     again = goodput(*options)
     assert again.returncode == 0 and "stress, " not in again.stderr
     assert "| coxless, cold restarts |" in again.stdout and "async_save" in (tmp_path / "goodput.svg").read_text()
