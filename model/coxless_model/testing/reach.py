@@ -44,9 +44,8 @@ class Reach:
             "not reached": ", ".join(missed) or "nothing",
         }
         uncounted = {"iterations", "faults", "rejoins"} - {*self._model.counted}
-        labels = {
-            name: self._model.decides if name == "iterations" else name for name in lines if name not in uncounted
-        }
+        shown = {"iterations": self._model.decides, "faults": "injected"}  # the line of the bounds says "faults"
+        labels = {name: shown.get(name, name) for name in lines if name not in uncounted}
         return "\n".join(f"{label + ':':12} {lines[name] or 'none'}" for name, label in labels.items())
 
 

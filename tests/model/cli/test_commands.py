@@ -38,7 +38,7 @@ def test_what_holds_exits_with_0() -> None:
 
 
 def verdicts(output: str) -> dict[str, str]:
-    return dict(re.findall(r"^  (\S+(?: \(liveness\))?) +(holds|violated|undetermined) ", output, re.MULTILINE))
+    return dict(re.findall(r"^  (\S+(?: \(\w+\))?) +(holds|violated|undetermined) ", output, re.MULTILINE))
 
 
 @pytest.mark.slow
@@ -47,7 +47,7 @@ def test_a_verdict_comes_with_its_bounds_and_its_properties() -> None:
     output = run_check(*bounds).output
     assert "bounds: 1 rank, 2 iterations\nfaults: at most 1 crash, 2 lost replies; no other kind\n" in output
     safety = ("S1", "S2", "S3", "S4", "S5", "S6", "S7", "S8", "L2", "L3", "deadlock")
-    assert verdicts(output) == dict.fromkeys(safety, "holds")
+    assert verdicts(output) == {each.replace("L2", "L2 (safety)"): "holds" for each in safety}
     assert "At most one decision per iteration" in output
     assert "liveness not checked: L1, L2 (add --liveness" in output
     found = json.loads(run_check(*bounds, "--json").stdout)

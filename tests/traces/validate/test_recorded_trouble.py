@@ -405,5 +405,5 @@ def test_a_search_that_gives_up_is_no_verdict(folder: Path, monkeypatch: pytest.
     assert (verdict.word, verdict.code, verdict.holds) == ("undetermined", 3, False)
     result = CliRunner().invoke(command, [str(folder)])
     assert result.exit_code == 3
-    assert "the search gave up after 0 steps back, so nothing is claimed" in result.output
+    assert "the search gave up after 0 backtracks, so nothing is claimed" in result.output
     assert "verdict: undetermined\n" in result.output

@@ -37,7 +37,7 @@ def _of_run(verdict: Verdict, took: str, replay: str) -> Iterator[str]:
         return
     if not verdict.one_clock:
         yield "the processes had different clocks: the order is found from the replies, and no time is checked"
-    effort = f"{took}{verdict.steps_back} steps back"
+    effort = f"{took}{verdict.steps_back} backtracks in the search"
     if verdict.faults:
         yield f"{verdict.lines} lines: whether the crew did as it should is not claimed"
     elif verdict.admitted:

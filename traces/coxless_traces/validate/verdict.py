@@ -259,7 +259,7 @@ def _unexplained(verdict: Verdict, result: Result, folder: Path, ranks: list[int
         return verdict._replace(why="the store loss that the supervisor saw is not explained")
     why = "no order of the operations explains this line"
     if result.gave_up:
-        why = f"the search gave up after {result.steps_back} steps back, so nothing is claimed; it came to this line"
+        why = f"the search gave up after {result.steps_back} backtracks, so nothing is claimed; it came to this line"
     return verdict._replace(
         unexplained=item,
         text=text_of(folder / item.file, item.line),

@@ -160,7 +160,8 @@ class History:
             self._faults[-1].update(facts)
             self.costs.append((round(pause, 3), repeated))
             again = "1 step is" if repeated == 1 else f"{repeated} steps are"
-            text = f"all ranks have resumed at step {step}, after a pause of {pause:.1f} s: {again} repeated"
+            where = f"resumed at step {step}" if step else "begun the training again"
+            text = f"all ranks have {where}, after a pause of {pause:.1f} s: {again} repeated"
             self._report("savepoint_resumed", None, text, position=step, **facts)
 
     def sample(self, positions: Sequence[int], interval: float | None, first: int = 0) -> dict[str, Any]:

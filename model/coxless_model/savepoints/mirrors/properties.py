@@ -133,9 +133,9 @@ def _noted(name: str, meaning: str) -> Invariant:
 
 
 def _survives(state: State) -> str | None:
-    """The last savepoint stays whole and is chosen, unless two of its machines are lost before it is spread again.
+    """The job resumes its last savepoint, unless it loses two machines before that is mirrored again.
 
-    Hand-overs, failures of ranks, and losses of machines that have joined since do not count.
+    Only a lost machine that held a part of it counts: not a hand-over, a failed rank or a machine that joined later.
     """
     ghost = state.shared.ghost
     if ghost.tolerated >= 0 and not is_whole(state.shared, ghost.last):

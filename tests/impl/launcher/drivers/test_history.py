@@ -68,6 +68,9 @@ def test_two_faults_before_a_resume_are_one_outage(job, driver):
         history.fault(Fault(7, "", None), step, 0.0)
         history.running(40)
         assert told(job)[-1].endswith(text)
+    history.fault(Fault(7, "", None), 2, 999.0)
+    history.running(0)
+    assert told(job)[-1] == "all ranks have begun the training again, after a pause of 1.0 s: 2 steps are repeated"
 
 
 def test_a_new_machine_takes_over_the_outage_and_the_longer_record(driver):
