@@ -239,7 +239,7 @@ def in_processes(arguments: list[tuple[Any, ...]], processes: int) -> list[dict[
 @click.option("--processes", default="2,4,8,16,32", show_default=True, help="Numbers of rank processes.")
 @click.option(
     "--threads",
-    default="64,128,256,512,1024",
+    default="64",
     show_default=True,
     help="Numbers of threads in 64 processes, each with a connection; empty: none.",
 )
@@ -282,7 +282,7 @@ def main(processes: str, threads: str, iterations: int, out: Path, name: str) ->
         some = [name for name in names if name not in ("gloo barrier", "coxless, recording", "naive protocol")]
         if size > 256:  # each further method would need hundreds of connections, and minutes
             some = [name for name in some if name in (FLOOR, "torch elastic barrier", "Store.barrier", "coxless")]
-        elif size > 128:  # over a second for each, which is the time of Python and not of etcd
+        elif size > 64:  # that many clients on two cores would measure Python and not etcd
             some = [name for name in some if name not in ON_ETCD]
         try:
             data["threads"][size] = measure_all(size, max(4, iterations * 16 // size), some, threads=True)
