@@ -12,7 +12,7 @@
 # make verify       the model at its large bounds, the proof, every transition on a real store
 # make soak         a training run whose ranks, store and connections are killed, stopped and cut: MINUTES=30 SEED=7
 # make bench        one advance (recorded, too), the recovery from a crash and the start, measured beside others
-# make bench-goodput   goodput beside torchrun, torchft and DLRover, for hours: TORCHFT= and DLROVER= name their Pythons
+# make bench-goodput   goodput beside torchrun, torchft and DLRover, for over an hour: TORCHFT= and DLROVER= name their Pythons
 # make pages        publishes the new results in out/bench, and writes the generated parts of the manual
 # make docs         the documentation as a site: out/site/index.html
 # make bench-model  the checker, the simulation and the validation of recordings, measured

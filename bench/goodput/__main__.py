@@ -1,7 +1,7 @@
 """Trains with each system, without kills and with them, and reports its goodput beside the plain script's.
 
 Each cell, one system in one setting, is kept as soon as it is measured. Run the command again to measure the cells that
-are missing, have failed, or were disturbed by other load. All cells take hours.
+are missing, have failed, or were disturbed by other load. All cells take over an hour.
 
 All systems run in a network namespace that this command makes, because the servers of torchft and DLRover listen on
 every interface. That takes `unshare` and `ip`, and root or user namespaces.

@@ -49,12 +49,12 @@ def rows_of(results: Mapping[str, Any]) -> Iterator[Row]:
 
 
 def is_late(cell: Cell) -> bool:
-    """Whether most kills have struck at the first step after a restart, which says nothing about the checkpoints."""
+    """Whether the system was mostly not back before the next kill, which then struck at its first step."""
     return bool(2 * cell.get("overdue", 0) > cell["kills"])
 
 
 def has_goodput(cell: Cell) -> bool:
-    """Whether its kills support a figure."""
+    """Whether the goodput with kills is reported: not for a late system, or for too few kills."""
     return not is_late(cell) and (cell["setting"] == STRESS or cell["kills"] >= FEWEST_MINUTES)
 
 

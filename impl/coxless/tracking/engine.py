@@ -284,7 +284,7 @@ class SlotEngine:
         self._objects.aliases.end_loop()
 
     def loop_skipped(self) -> None:
-        """Treat the objects that the loop's variables have restored as the loop's own."""
+        """Register the named lists, dicts and tensors that a resume has restored for a skipped loop."""
         self._objects.aliases.end_loop()
 
     def check_end(self) -> None:

@@ -75,10 +75,10 @@ def bounds_of(system: System) -> dict[str, Any]:
 def scope(system: System, properties: Sequence[Judged]) -> RenderableType:
     """The bounds, a line for each property that was checked, and the names of the others."""
     lines = Table.grid(padding=(0, 2))
-    twofold = {each.id for each in properties if each.kind == "liveness"}
+    goals = {each.id for each in properties if each.kind == "liveness"}
     for each in properties:
         if each.verdict is not None:
-            name = f"{each.id} ({each.kind})" if each.id in twofold else each.id
+            name = f"{each.id} ({each.kind})" if each.id in goals else each.id
             sentence = each.meaning.partition(". ")[0].rstrip(".")
             lines.add_row(Text(f"  {name}"), Text(each.verdict, style=COLORS[each.verdict]), Text(sentence))
     return Group(*map(Text, bounds_in_words(system)), lines, *map(Text, _unchecked(properties)))

@@ -89,7 +89,7 @@ class Aliases:
         self._note_new(f"{depth} {name}")
 
     def end_loop(self) -> None:
-        """Keep the objects that a loop has added from counting as new at the next one. A resume skips their code."""
+        """Register the objects that a loop has added, so that the next loop does not take them for its head's."""
         self._register([each for _, each in mutable_objects(self._values)])
 
     def _note_new(self, point: str) -> None:

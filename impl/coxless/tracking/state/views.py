@@ -49,7 +49,9 @@ def restore_views(
     weights: object,
     warn: Callable[..., None],
 ) -> None:
-    """Move the copies into the storages that they shared. A tensor that the script has built stays where it is.
+    """Make restored tensors views of the storages that they shared at the savepoint.
+
+    A tensor that the script has built keeps its storage.
 
     Args:
         storages: What `shared_storages` has returned.
@@ -97,14 +99,14 @@ def _move(tensor: Tensor, storage: UntypedStorage, layout: _Layout, *, with_valu
 
 
 def _by_path(tree: object) -> dict[str, Tensor]:
-    """These paths begin with a bracket, unlike those of named values."""
+    """The tensors of a tree by path. These paths begin with a bracket, unlike those of named values."""
     found: dict[str, Tensor] = {}
     mapped_with_paths(tree, found.__setitem__)
     return found
 
 
 def _is_plain(tensor: Tensor) -> bool:
-    """Whether its storage holds the numbers that it shows."""
+    """Whether a tensor is dense, and no lazy conjugate or negation of its storage."""
     return bool(storage_of(tensor)) and not (local(tensor).is_conj() or local(tensor).is_neg())
 
 
