@@ -8,6 +8,7 @@ A savepoint holds copies. So it also identifies each list, dictionary and tensor
 """
 
 import os
+import re
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import cache
@@ -28,6 +29,12 @@ from coxless.tracking.state.views import overwrite, restore_views, shared_storag
 
 _TRACK, _SET_UP, _VARIABLE = "track", "set-up", "variable"
 _MUTABLE = (list, dict, Tensor)
+_POSITION = re.compile(r"\[\d+ of \d+\]")
+_OTHER_COUNT = (
+    "The code before the loop has added another number of lists, dicts or tensors to `state.%s` than in the start "
+    "that saved it. It has its saved items, and a variable for an added one is now a separate copy. Add the same "
+    "number in each start, or keep them in a dict."
+)
 _TWO_OBJECTS = (
     "The script has two variables for `state.%s`: the one that it gave to track(), and one that it read from the "
     "state before the loop. After this resume the second is a separate copy. Use only one of them."
@@ -78,6 +85,8 @@ class Aliases:
         self._copies = WeakValueDictionary[int, Tensor]()
         """By id, the tensors that a resume has made, and not the script."""
         self._by_origin = {_TRACK: dict(mutable_objects(values))}
+        self._patterns: dict[str, set[str]] = {}
+        """By point, the paths of this start's new objects, without their positions in lists."""
 
     def end_set_up(self) -> None:
         """Note the objects that the script has added since `track`."""
@@ -95,6 +104,7 @@ class Aliases:
     def _note_new(self, point: str) -> None:
         known, values = set(map(id, self._by_serial.values())), vars(self._values).items()
         self._by_origin[point] = {name + path: each for name, value in values for path, each in _new_in(value, known)}
+        self._patterns[point] = {_POSITION.sub("[]", path) for path in self._by_origin[point]}
         self._register([each for _, each in mutable_objects(self._values)])
 
     def _register(self, objects: Collection[object]) -> dict[int, int]:
@@ -177,6 +187,8 @@ class Aliases:
         if identity.point == _TRACK and self._stand_ins is not None:
             objects = self._stand_ins
         own = objects.get(identity.path)
+        if own is None and _POSITION.sub("[]", identity.path) in self._patterns.get(identity.point, ()):
+            self._warn(_OTHER_COUNT, _POSITION.split(identity.path)[0])
         if identity.point == _VARIABLE and _equals(variable := self._variables.reached().get(identity.path), copy):
             own = variable
         of_loop = self._variables.restored().get(identity.address)  # a variable that a loop has assigned
@@ -226,14 +238,15 @@ def _within(value: Any, path: str) -> Iterator[tuple[str, Any]]:
 def _new_in(value: Any, known: set[int]) -> list[tuple[str, Any]]:
     """The mutable objects whose ids are not known, with their paths below this value.
 
-    A resume adds them to lists that have grown meanwhile. So an index counts only the items with a new object, from
-    the end: that is the same for `rows.append(row)`, `rows.insert(0, row)` and `rows[0] = row`.
+    A resume adds them to lists that have grown meanwhile. So a position counts only the items with a new object,
+    as in `rows[0 of 2]`. With another total no path matches, since the order alone cannot tell which one is missing.
     """
     found = [("", value)] if isinstance(value, _MUTABLE) and id(value) not in known else []
     items = _items(value) if isinstance(value, list | tuple | dict) else ()
     below = [(key, new) for key, each in items if type(each) not in ATOMS and (new := _new_in(each, known))]
-    for index, (key, new) in enumerate(below, -len(below)):
-        found += [(f"[{index if isinstance(value, list) else key!r}]{path}", each) for path, each in new]
+    for index, (key, new) in enumerate(below):
+        position = f"{index} of {len(below)}" if isinstance(value, list) else repr(key)
+        found += [(f"[{position}]{path}", each) for path, each in new]
     return found
 
 

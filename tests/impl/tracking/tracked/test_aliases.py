@@ -175,6 +175,17 @@ def assigned_into_a_list_that_grows(track, model, loader, step):
     return state.rows
 
 
+def appended_before_and_behind_a_loop(track, model, loader, step):
+    state = track(rows=[])
+    for epoch in state.range(2):
+        state.rows.append(row := [])
+        for number, batch in state.enumerate(loader):
+            step(epoch, number, batch)
+            row.append(number)
+        state.rows.append({"epoch": epoch})
+    return state.rows
+
+
 def views_of_the_innermost_loop(track, model, loader, step):
     total = torch.zeros(4)
     state = track(total=total, part=None, pair=None, best=None)
@@ -193,7 +204,7 @@ def views_of_the_innermost_loop(track, model, loader, step):
 ALL_NAMED = [
     *(average_of_a_module, written_through_either_name, read_from_the_state, made_in_each_epoch, swapped_and_replaced),
     *(shared_within_the_state, taken_from_the_state_as_views, appended_before_each_loop, views),
-    *(assigned_into_a_list_that_grows, views_of_the_innermost_loop),
+    *(assigned_into_a_list_that_grows, appended_before_and_behind_a_loop, views_of_the_innermost_loop),
 ]
 both_modes = pytest.mark.parametrize("mode", ["explicit", "inferred"])
 
@@ -227,6 +238,25 @@ def test_what_a_skipped_loop_has_added_is_not_taken_for_a_list_of_the_code_behin
 
     monkeypatch.setenv("COXLESS_STATE", mode)
     assert disturbed(script) == [[0, 1, 2], ["first"]]
+
+
+@both_modes
+@pytest.mark.parametrize("index", [0, 1])
+def test_a_set_up_that_adds_fewer_lists_writes_into_no_other_and_says_so(index, mode, monkeypatch, warned):
+    def script(track, fault):
+        state = track(rows=[])
+        is_first, row = not state.rows, []
+        state.rows.append(row)
+        if is_first:
+            state.rows.insert(index, ["header"])
+        for step in state.range(4):
+            fault(step // 3)
+            row.append(step)
+        return state.rows[index], len(state.rows)
+
+    monkeypatch.setenv("COXLESS_STATE", mode)
+    assert disturbed(script) == (["header"], 2)
+    assert any("another number of lists, dicts or tensors to `state.rows`" in each for each in warned())
 
 
 def counting(track, fault, steps, gain):
