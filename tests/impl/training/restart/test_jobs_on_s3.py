@@ -132,5 +132,6 @@ def test_the_doctor_checks_a_bucket_and_leaves_nothing(s3):
     assert f"{s3.url} can be written and listed" in done.stdout and s3.keys() == []
     with s3.outage("^PUT", how=403):
         done = subprocess.run(command, capture_output=True, text=True, timeout=200)
-    assert done.returncode == 1 and f"{s3.url} cannot be written to" in done.stdout
+    assert done.returncode == 1
+    assert f"no checkpoint can be written to {s3.url}: a file cannot be created" in done.stdout
     assert KEY not in done.stdout + done.stderr
