@@ -30,7 +30,7 @@ def test_the_command_lines_of_the_four_uses_run_from_a_wheel(tmp_path):
     for line, command in re.findall(r"^    ((?:\w+=\S+ )?coxless (\w+).*)$", USES, re.MULTILINE):
         told[command] = told.get(command, "") + run(line, shell=True, cwd=empty, env=environment)
 
-    assert list(told) == ["run", "hypothesis", "fuzz", "check", "trace", "picture", "replay", "validate"]
+    assert list(told) == ["run", "hypothesis", "fuzz", "check", "trace", "picture", "replay", "validate", "report"]
     assert "epoch 9: loss" in told["run"]
     assert told["hypothesis"].count("no run failed") == USES.count("    coxless hypothesis")
     assert "with the library on the store tcp" in told["hypothesis"]
@@ -40,6 +40,7 @@ def test_the_command_lines_of_the_four_uses_run_from_a_wheel(tmp_path):
     assert "crashes" in (empty / "crash.svg").read_text(encoding="utf-8")
     assert "steps, no difference" in told["replay"]
     assert "admitted" in told["validate"]
+    assert "Steps over time" in (empty / "report.html").read_text(encoding="utf-8")
 
     listed = run("coxless trace --list", shell=True, cwd=empty, env=environment)
     corpus = {path.name.removesuffix(".itf.json") for path in (ROOT / "traces").rglob("*.itf.json")}

@@ -49,7 +49,7 @@ def test_a_run_is_taken_undone_found_and_saved(page: Any, own: str, explorer: Ex
     page.click("text=send heartbeat")
     page.wait_for_selector("text=All steps as a list (1)")
     page.click("#undo")
-    page.wait_for_selector("text=Other runs that you have tried")
+    page.wait_for_selector("text=Other runs, loaded or tried")
     page.click("text=Next step of this run")
     page.wait_for_selector("text=All steps as a list (1)")
     check(page, own)

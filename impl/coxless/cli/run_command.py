@@ -350,6 +350,7 @@ def run(
     if (rescued := place.supervisors[-1].rescued) is not None:
         folder = shlex.quote(str(rescued))
         log.say(f"the training state is saved in {folder}: to go on from it, add --checkpoint {folder}")
+        log.say(f"put that flag before {printable(script)}, since the script gets all that follows its name")
     sys.exit(code)
 
 

@@ -48,8 +48,8 @@ from coxless.tracking.state.things import Things
 _LAST_SAVEPOINTS = 8
 """So many outermost loops end with a savepoint. A script with more of them has short ones."""
 _FINISHED = (
-    "The checkpoint holds a finished training, so the script has got its result and made no step, whatever its "
-    "arguments are now. To train anew, give an empty checkpoint folder."
+    "The checkpoint holds a finished training. Its result is restored and no step has run, even if the script's "
+    "arguments have changed. To train anew, give an empty checkpoint folder."
 )
 _FIRST_BOUNDARIES = 6
 """At so many of each start, the batches of an update are counted."""

@@ -93,6 +93,7 @@ def bounds_in_words(system: System) -> Iterator[str]:
         sizes.append(f"at most {_counted(bounds['lag'], 'postponed_deletions')}")
     yield f"bounds: {', '.join(sizes)}"
     faults = ", ".join(_counted(most, model.term(name)) for name, most in bounds["budgets"].items())
+    faults += " besides restarts" if "in_all" in bounds["budgets"] else ""
     yield f"faults: at most {faults}; no other kind" if faults else f"faults: {model.unbounded_faults or 'none'}"
     if isinstance(system, Hardened) and system.budgets.store_losses and not system.beyond:
         yield "a run is not followed once the store has lost what no rank can restore (--beyond goes on)"

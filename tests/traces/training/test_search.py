@@ -120,7 +120,7 @@ def test_the_intact_machine_exits_0():
 
 
 def test_the_faults_that_happen_by_default_are_named():
-    faults = "faults: at most 1 crash, 2 restarts, 1 suspicion, 1 failed vote, 1 in all; no other kind"
+    faults = "faults: at most 1 crash, 2 restarts, 1 suspicion, 1 failed vote, 1 in all besides restarts; no other kind"
     assert faults in check("training", "--max-states", "1").stdout
 
 

@@ -203,6 +203,8 @@ def _replay_job(trace: Opened, asked: _Asked) -> int:
                 mismatch = f"step {number}, {lockstep.failure.why}"
                 break
     _tell(trace, asked.quiet)
+    if guards and mismatch:
+        click.echo(f"The model of this trace is a mutant: it lacks the guard {', '.join(guards)}.")
     click.echo(mismatch or f"{len(run.actions)} steps, no difference")
     if isinstance(system, Failover) and system.edition == 1 and not guards and (mismatch or file.broken == "F3"):
         click.echo("The trace is of 0.5.0, where a forced term could take the position of another. That is fixed")

@@ -43,7 +43,7 @@ def _of_run(verdict: Verdict, took: str, replay: str) -> Iterator[str]:
     elif verdict.admitted:
         suspected = f", {verdict.wrong_suspicions} wrong suspicions inferred" if verdict.wrong_suspicions else ""
         recorded = " that was recorded" if verdict.undetermined else ""
-        lines = "lines of the crew" if verdict.launchers else "lines"
+        lines = "lines of the protocol" if verdict.launchers else "lines"
         yield f"{verdict.explained} {lines}: the model could have done all of it{recorded} ({effort}{suspected})"
     else:
         yield f"{verdict.explained} of {verdict.lines} lines explained ({effort}): {verdict.why}"
