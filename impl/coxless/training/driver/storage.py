@@ -51,6 +51,8 @@ class Storage:
         self._waiting: Callable[[], object] = lambda: getattr(weak(), "send_heartbeat", lambda: None)()
         if saver is not None:
             saver.report, saver.waiting = lambda trouble: _publish(weak(), trouble), self._waiting
+            if self._rescue is not None and not isinstance(saver.checkpoints.folder, Url):  # a URL has to list it
+                saver.on_written = partial(_withdraw_unsaved, Path(str(self._rescue.folder), UNSAVED))
             if Settings().checkpoint_policy() != (None, None, None):
                 logger.warning("DataParallel ignores the --checkpoint-* flags: use its arguments `every` and `keep`")
 
@@ -162,6 +164,13 @@ def _publish(crew: Any, trouble: str) -> None:
     if iteration is not None:
         rank = iteration.participants[iteration.index].rank
         crew.publish(f"training_storage_of_rank_{rank}", trouble[:500].encode("ascii", "backslashreplace").decode())
+
+
+def _withdraw_unsaved(mark: Path, position: int) -> None:
+    """Delete the mark if this checkpoint covers it. A write that hung can complete while the process ends."""
+    with suppress(OSError, ValueError):
+        if int(mark.read_text()) <= position:
+            mark.unlink()
 
 
 def _name_of(crew: CrewLike) -> str:

@@ -73,6 +73,8 @@ class Saver:
         """Gets what is wrong with the folder whenever that changes; "" for nothing."""
         self.waiting: Callable[[], object] = lambda: None
         """Called a few times a second while the training waits for the disk."""
+        self.on_written: Callable[[int], object] = lambda position: None
+        """Called on the writing thread with the position of each complete checkpoint."""
         self._folder = printable(str(checkpoints.folder))
         self._every = every
         self.interval = max(1, every // 2)
@@ -314,6 +316,7 @@ class Saver:
             if copy.position == self._saved:
                 self._written = copy.position
             self._failure, self._given_up = "", False
+            self.on_written(copy.position)
             message, position = "saved the checkpoint of position %d", copy.position
             seconds = round(time.monotonic() - started, 3)
             happened("checkpoint_saved", logger, logging.INFO, message, position, position=position, seconds=seconds)

@@ -91,6 +91,21 @@ def test_the_training_survives_a_death_while_the_folder_hangs_and_its_state_is_k
     assert not kept.exists()
 
 
+def test_a_last_checkpoint_that_is_complete_after_its_rank_gave_up_does_not_fail_the_job(store, tmp_path, monkeypatch):
+    monkeypatch.setenv("COXLESS_RESCUE", str(tmp_path / "rescue"))
+    trainer = DataParallel(Crew(Harbour(store, 1), 0), *build(0), checkpoint=tmp_path / "saved")
+    storage, answers = trainer._driver.storage, threading.Event()
+    write, storage.saver._patience = storage.saver.checkpoints.write, 0.0
+    monkeypatch.setattr(storage.saver.checkpoints, "write", lambda *given: answers.wait(60) and write(*given))
+    storage.save(trainer.state_dict)
+    (mark,) = (tmp_path / "rescue").rglob(".unsaved")
+    storage.saver.on_written(-1)  # an older checkpoint
+    assert mark.exists()
+    answers.set()
+    written()
+    assert (positions(tmp_path / "saved"), mark.exists()) == ([0], False)
+
+
 @pytest.mark.slow
 def test_saving_resumes_although_the_calls_that_hung_never_return_and_threads_do_not_pile_up(
     store: Any, tmp_path: Path, hang: Hang, caplog: pytest.LogCaptureFixture
