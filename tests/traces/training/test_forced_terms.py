@@ -10,7 +10,7 @@ from coxless_model.checker.search import explore
 from coxless_model.checker.system import ENVIRONMENT
 from coxless_model.checker.ways import Continued
 from coxless_model.runs import itf
-from coxless_model.savepoints.failover.state import Budgets
+from coxless_model.savepoints.failover.state import FOLDER, Budgets
 from coxless_model.savepoints.failover.system import Failover
 from coxless_model.testing.run import Run
 from coxless_traces.cli.replay_command import replay
@@ -126,3 +126,20 @@ def test_a_machine_that_has_accepted_a_forced_term_ends_rather_than_join_the_oth
 @pytest.mark.timeout(1200)
 def test_every_state_with_such_a_machine_is_sound():
     assert explore(Continued(IN_DOUBT, run_of(IN_DOUBT, SIDES[:-3]).state)).verdict is Verdict.HOLDS
+
+
+TAKE_OVER = Failover(3, 4, Budgets(link_faults=1, hangs=1, restarts=1))
+ALONE = [(ENVIRONMENT, "start", (1, True)), cut((0, 1), (1, 2)), (1, "propose"), *ask_folder(1), (1, "accept", 1)]
+ALONE += [*ask_folder(1), (1, "record"), (3, "add_spare", 0), (1, "propose"), (1, "accept", 1), (1, "record")]
+ALONE += [(2, "learn", FOLDER), (3, "learn", 2)]
+"""Machine 1 trains alone. Machine 2 is left out, and a new machine calls it."""
+
+
+def test_a_host_that_is_replaced_while_it_is_frozen_falls_under_the_replacement_clause():
+    assert "force" not in {each.action.name for each in run_of(TAKE_OVER, ALONE).options()}  # its lease holds
+    forced = [(1, "freeze"), (2, "force"), *ask_folder(2), *ask_folder(2), (2, "record")]
+    commits = [(2, "propose"), (2, "accept", 2), (2, "commit"), (1, "thaw"), (1, "commit")]
+    run = run_of(TAKE_OVER, [*ALONE, *forced, *commits])
+    assert run.failure is None and run.state.shared.ghost.presumed_dead
+    assert (1, "checkpoint") not in {(each.action.rank, each.action.name) for each in run.options()}
+    assert replayed(FailoverLockstep(), run.trace.steps) == ""

@@ -17,8 +17,10 @@ def after_commit(job: Job, term: Term) -> Job:
 
 def _was_presumed_dead(job: Job, lower: Term, higher: Term) -> bool:
     common = [each for each in lower.history if each in higher.history][-1]
-    if higher.forced == common.forced or lower == common:
+    if higher.forced == common.forced:
         return False
+    if lower == common:  # a voter that stays ends the old term, so only a take-over from all of them leaves it open
+        return job.folder is not None and not {*common.voters} & {*higher.history[common.number + 1].voters}
     newcomers = {who for each in lower.history[common.number :] for who in each.voters} - {*common.voters}
     return job.folder is not None or bool(newcomers)
 
