@@ -29,7 +29,13 @@ SAFETY_MUTANTS = [
 ]
 # The replay does not run the thread that asks whether a term needs a successor. A forced ballot seldom adopts a value.
 UNREACHED = ("Term.needs_successor", "Proposal.value")
-OF_VOTERS = [each for each in FAULTS if ".failover." in each.place and not each.place.endswith(UNREACHED)]
+# Nor does it run the drivers around the voters, whose faults the simulation of whole launchers finds.
+AROUND_VOTERS = ("launcher.failover.service", "launcher.failover.access", "launcher.failover.slowness")
+OF_VOTERS = [
+    each
+    for each in FAULTS
+    if ".failover." in each.place and each.module not in AROUND_VOTERS and not each.place.endswith(UNREACHED)
+]
 
 
 def search(folder, *arguments):
