@@ -14,6 +14,7 @@ from coxless.launcher.drivers.cluster.mandate import Mandate
 from coxless.launcher.failover import election, terms
 from coxless.launcher.failover.slowness import Slowness
 from coxless.launcher.lifecycle import evidence
+from coxless_traces.simulation.faults import Fault
 from coxless_traces.simulation.loops.launchers import site
 from coxless_traces.simulation.sweep import Task
 from coxless_traces.simulation.world import Setup
@@ -192,3 +193,37 @@ def test_the_command_runs_until_the_last_fault_and_lets_too_few_machines_wait(tm
     words = f"-m coxless simulate --loop launchers --seeds 1 --ranks 2 --faults {tmp_path}/faults.json"
     output = subprocess.check_output([sys.executable, *words.split()], text=True, cwd=tmp_path)
     assert "seed 1: checkpoints\n" in output and "1 faults" in output and "too few machines 1" in output
+
+
+@long
+@pytest.mark.parametrize(
+    ("seed", "faults"),
+    [
+        (86123, [Fault(15.366, "lose store", 0, 18.672), Fault(22.508, "requeue", 1, 2.289)]),
+        (
+            86446,
+            [
+                Fault(15.126, "requeue", 0, 12.207, 2),
+                Fault(28.719, "notice", 0, 14.503),
+                Fault(32.394, "next job", 1, 16),
+            ],
+        ),
+    ],
+    ids=["as its ranks start", "while an older machine has the endpoint's name"],
+)
+def test_the_next_job_at_an_endpoint_is_left_alone_and_trains(seed, faults):
+    outcome = apart(Task(seed, Setup(2, loop="launchers"), 45.0, tuple(faults)).run)
+    assert (outcome.wrong, sum(outcome.faults.values())) == ([], len(faults))
+    assert "training after the faults" in outcome.reached
+
+
+def turns_around_a_run_of_launchers(task):
+    before = task.run().turns
+    Task(1, Setup(2, loop="launchers"), 5.0).run()
+    return before, task.run().turns
+
+
+@long
+def test_a_run_of_launchers_does_not_change_a_later_run_in_the_same_process():
+    before, after = apart(turns_around_a_run_of_launchers, Task(374739, Setup(3, loop="job"), 120.0))
+    assert before == after

@@ -14,6 +14,7 @@ from unittest.mock import patch
 from weakref import WeakKeyDictionary
 
 from coxless._internal.trees import pieces
+from coxless.metrics.counts import COUNTS, Counts
 from coxless.runtime.recording import Recorder, recorder_from_env
 from coxless.runtime.run_identity import wanted_run
 from coxless.stores import blocking_calls
@@ -128,6 +129,7 @@ def run(
         (recorder_from_env, record),
         (wanted_run, lambda given, environment=None: wanted_run(given, scheduler.running().environment)),
         (blocking_calls._threads, WeakKeyDictionary()),  # the real exit must not join simulated threads
+        (COUNTS, Counts()),  # or what an earlier run has set there would change this one
         *(cluster.standins if cluster else ()),
     ]
     with (

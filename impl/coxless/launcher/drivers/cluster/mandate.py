@@ -77,12 +77,13 @@ class Mandate:
             self._roster._replace(least=limits.least, owner=owner),
             has_trained and not limits.start_over,
         )
-        failover.has_trained = has_trained
+        had_trained, failover.has_trained = failover.has_trained, has_trained
         before, failover.seat = (
             failover.seat,
             Seat(roster, self._nonces, self._server, state.ring.past.identity, has_state),
         )
-        if before is None or (before.roster.digest, before.roster.owner) != (roster.digest, owner):
+        is_news = has_trained != had_trained  # until the store has it, a launcher of an earlier job calls this one
+        if is_news or before is None or (before.roster.digest, before.roster.owner) != (roster.digest, owner):
             failover.wake()
 
     def check(self) -> None:

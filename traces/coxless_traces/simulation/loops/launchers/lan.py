@@ -56,6 +56,10 @@ class Lan(Network):
         self.by_address[machine.address], self._names[name] = machine, machine.address
         return machine
 
+    def has_name(self, machine: Machine) -> bool:
+        """Whether its name still leads to this machine, and not to a later one."""
+        return self.by_address[self._names[machine.name]] is machine
+
     def place(self, process: Process, machine: Machine) -> None:
         self.ranks[process] = self.machines.index(machine)
         machine.processes.append(process)

@@ -141,4 +141,7 @@ class SiteStrikes:
             if each is not survivor:
                 self._kill(each)
         site.job, site.submitted_at = job, self._scheduler.now
-        site.submit(job, self._lan.add(job.endpoint) if first is None or first is survivor else first.machine)
+        if first is None or first is survivor or not self._lan.has_name(first.machine):
+            site.submit(job, self._lan.add(job.endpoint))
+        else:
+            site.submit(job, first.machine)
