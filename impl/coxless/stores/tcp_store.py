@@ -8,7 +8,6 @@ import struct
 import time
 from collections.abc import Callable, Iterator
 from datetime import timedelta
-from functools import partial
 from typing import TypeVar
 
 from torch import __version__ as torch_version
@@ -180,7 +179,7 @@ def _connected(
     # TCPStore applies its own time limit to each phase of connecting (3 s took 7.9 s), and not at all if the server is
     # stopped. So a plain socket finds out first whether anything listens, and the client is made under a deadline.
     _wait_for_listener(where, deadline, timeout)
-    slack = guard.slack()
+    slack, for_listener = guard.slack(), timeout
     deadline, timeout = deadline + slack, timeout + timedelta(seconds=slack)
     limit = max(timedelta(seconds=1), timeout)  # of later calls of this client
 
@@ -192,7 +191,10 @@ def _connected(
         client.set_timeout(limit)
         return checked(guarded(client, guard))
 
-    listens = partial(_wait_for_listener, where, deadline, timeout)
+    def listens() -> None:
+        """The slack is for a slow server. One that has ended meanwhile may have moved, which the caller has to see."""
+        _wait_for_listener(where, min(deadline, time.monotonic() + for_listener.total_seconds()), for_listener)
+
     return _within(deadline, timeout, connect, str(where), before_another=listens)
 
 
