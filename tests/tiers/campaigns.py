@@ -79,14 +79,14 @@ CAMPAIGNS = {
     "timing": Campaign(commands=("{python} -m pytest -r fE --timing",)),
     "seeds": Campaign(
         commands=(
-            "{python} -m coxless hypothesis --seed {seed}",
-            "{python} -m coxless hypothesis --seed {seed} --target tcp",
+            f"{{python}} -m coxless hypothesis --seed {{seed}} -o {FAILURES}",
+            f"{{python}} -m coxless hypothesis --seed {{seed}} -o {FAILURES} --target tcp",
             *(
-                f"{{python}} -m coxless hypothesis {model} --seed {{seed}} {options}"
+                f"{{python}} -m coxless hypothesis {model} --seed {{seed}} -o {FAILURES} {options}"
                 for model in ("savepoints", "mirrors", "failover")
                 for options in ("--max-examples 100", "--max-examples 25 --target tcp")
             ),
-            "{python} -m coxless fuzz --seed {seed} --seconds 30",
+            f"{{python}} -m coxless fuzz --seed {{seed}} -o {FAILURES} --seconds 30",
             "{python} -m coxless_traces.simulation.campaign --seed {seed} --minutes 5 --out out/bench",
         )
     ),
