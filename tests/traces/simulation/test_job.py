@@ -134,3 +134,10 @@ def test_ranks_that_wait_for_each_other_go_on_when_the_store_loses_its_data():
     outcome = apart(Task(46013, Setup(3, loop="job"), 24.0, faults).run)
     assert any("waiting up to 3600 s for ranks [0]" in line for line in outcome.log)
     assert (outcome.wrong, outcome.faults) == ([], {"partition": 1, "lose store at will": 1})
+
+
+@pytest.mark.long
+def test_a_rank_that_was_left_behind_finds_the_state_that_the_others_have_rescued():
+    outcome = apart(Task(738100, Setup(3, loop="job"), 120.0).run)
+    assert outcome.wrong == []
+    assert any("rank0" in line and "brings the checkpoint of position 480" in line for line in outcome.log)

@@ -1,13 +1,16 @@
 """The disk of a job: real checkpoints that take simulated time or fail, and the check that no progress is lost."""
 
+from collections import Counter
 from collections.abc import Collection, Mapping
 from errno import ENOSPC
 from pathlib import Path
 from typing import Any
 
+from coxless.training.driver import storage
 from coxless.training.restart.checkpoints import Checkpoints
 from coxless.training.state.structure import Words
 from coxless_traces.simulation.machine.scheduler import Process, Scheduler
+from coxless_traces.simulation.machine.standins import OfEachProcess
 from coxless_traces.simulation.observer import Observer
 
 EVERY = 4
@@ -43,7 +46,10 @@ class Disk:
 
     def standins(self) -> list[tuple[object, object]]:
         """What the library has to find in place of its own."""
-        return [(Checkpoints, type("Checkpoints", (_Checkpoints,), {"disk": self}))]
+        return [
+            (Checkpoints, type("Checkpoints", (_Checkpoints,), {"disk": self})),
+            (storage._named, OfEachProcess(self._scheduler, Counter)),  # or no process would find another's rescue
+        ]
 
     @property
     def has_failed_last(self) -> bool:

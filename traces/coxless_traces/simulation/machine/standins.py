@@ -179,8 +179,11 @@ class OfEachProcess:
             own[self] = self._make()
         return getattr(own[self], name)
 
+    def __getitem__(self, key: object) -> Any:
+        return self.__getattr__("__getitem__")(key)
+
     def __setitem__(self, key: object, value: object) -> None:
-        self.update({key: value})
+        self.__getattr__("__setitem__")(key, value)
 
     def __delitem__(self, key: object) -> None:
         self.pop(key)
