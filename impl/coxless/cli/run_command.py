@@ -349,8 +349,8 @@ def run(
         sys.exit(2)
     if (rescued := place.supervisors[-1].rescued) is not None:
         folder = shlex.quote(str(rescued))
-        log.say(f"the training state is saved in {folder}: to go on from it, add --checkpoint {folder}")
-        log.say(f"put that flag before {printable(script)}, since the script gets all that follows its name")
+        way_out = f"to go on from it, add --checkpoint {folder}"
+        log.say(f"the training state is saved in {folder} (flags go before the name of the script): {way_out}")
     sys.exit(code)
 
 

@@ -71,7 +71,7 @@ def test_an_edited_config_stops_a_job_without_checkpoints_and_nothing_is_lost(we
     code, log = run("train.py", edit)
     assert (code, Path("second").read_text(), Path("default").exists()) == (1, "kept", False), log
     assert f"the job ends: {Path('config').absolute()} has changed" in log
-    assert "put that flag before train.py" in log
+    assert "flags go before the name of the script" in log
     Path("config").write_text("first")
     code, log = run("--checkpoint", re.findall("add --checkpoint (.*)", log)[-1], "train.py", edit)
     assert (code, Path("first").read_text(), "at step 4" in log) == (0, weights, True), log
