@@ -12,7 +12,7 @@ STANDBY_FOLDER = "standby"
 
 def lacks_last_checkpoint(folder: Path) -> bool:
     """Whether a rank of `DataParallel` has noted that its checkpoint folder has not confirmed the last state."""
-    return any((folder / RESCUE_FOLDER).rglob(".unsaved"))
+    return any((folder / RESCUE_FOLDER).rglob(".unsaved-*"))
 
 
 def clean_up(folder: Path, *, finished: bool) -> Path | None:

@@ -225,6 +225,6 @@ def test_ranks_that_end_well_without_their_last_checkpoint_give_exit_code_1(run,
     ended = run(
         f"--store {address}",
         "rescue = pathlib.Path(os.environ['COXLESS_RESCUE']); rescue.mkdir(exist_ok=True)\n"
-        "(rescue / 'position-7.pt').touch(); (rescue / '.unsaved').touch()",
+        "(rescue / 'position-7.pt').touch(); (rescue / '.unsaved-7').touch()",
     )
     assert ended.exit_code == 1 and any((tmp_path / "t mp").rglob("position-7.pt"))

@@ -22,6 +22,7 @@ from coxless.protocol.variables import path_variable
 from coxless.runtime.config import RESCUE, Settings
 from coxless.stores.objects import Url
 from coxless.stores.torch_stores import address, base_of
+from coxless.training.driver.unsaved import UnsavedMarks
 from coxless.training.group.crew_interface import CrewLike
 from coxless.training.restart.checkpoints import Checkpoints
 from coxless.training.restart.mount import SLICE, Mount, suspect_of
@@ -32,8 +33,6 @@ from coxless.training.state.training_state import TrainingState
 
 logger = logging.getLogger(__name__)
 
-UNSAVED = ".unsaved"
-"""A file in a rescue folder with a position that the user's folder lacks. The launcher then keeps it, and fails."""
 _named: Counter[str] = Counter()
 
 
@@ -46,13 +45,14 @@ class Storage:
         self.set_up = SetUp(state, crew.run_id)
         rescue = path_variable(RESCUE, os.environ)
         self._rescue = Checkpoints(Path(rescue, _name_of(crew)), keep=1) if rescue else None
+        self._unsaved = None if self._rescue is None else UnsavedMarks(Path(str(self._rescue.folder)))
         weak = weakref.ref(crew)  # a write that hangs keeps the saver, which must not keep the crew's connection open
         # Waiting for a disk is bounded, and no hang of the loop for which the others should evict this rank.
         self._waiting: Callable[[], object] = lambda: getattr(weak(), "send_heartbeat", lambda: None)()
         if saver is not None:
             saver.report, saver.waiting = lambda trouble: _publish(weak(), trouble), self._waiting
-            if self._rescue is not None and not isinstance(saver.checkpoints.folder, Url):  # a URL has to list it
-                saver.on_written = partial(_withdraw_unsaved, Path(str(self._rescue.folder), UNSAVED))
+            if self._unsaved is not None and not isinstance(saver.checkpoints.folder, Url):  # a URL has to list it
+                saver.on_written = self._unsaved.withdraw  # a write that hung can complete while the process ends
             if Settings().checkpoint_policy() != (None, None, None):
                 logger.warning("DataParallel ignores the --checkpoint-* flags: use its arguments `every` and `keep`")
 
@@ -72,41 +72,39 @@ class Storage:
         if rescue is None or not self._write(rescue, state):
             self._keep_unless(saver.finish(), state)
             return
-        assert isinstance(rescue.folder, Path)
+        assert isinstance(rescue.folder, Path) and self._unsaved is not None
         with suppress(OSError):
-            (rescue.folder / UNSAVED).write_text(str(position))
+            self._unsaved.add(position)
         if not saver.finish():
             logger.error("the state of position %d is saved in %s instead", position, printable(str(rescue.folder)))
             return
         with suppress(OSError, CheckpointError):
             if position in saver.mount.call(saver.checkpoints.positions, grace=0.0, waiting=self._waiting):
-                for each in [*rescue.folder.glob(f"position-{position:09d}[.-]*"), rescue.folder / UNSAVED]:
+                for each in list(rescue.folder.glob(f"position-{position:09d}[.-]*")):
                     shutil.rmtree(each, ignore_errors=True) if each.is_dir() else each.unlink(missing_ok=True)
+                self._unsaved.withdraw()
 
     def _keep_unless(self, saved: bool, state: Callable[[], Mapping[str, Any]]) -> None:
         """Put a state that the user's folder lacks into the rescue folder, and have the launcher keep that."""
-        if (rescue := self._rescue) is None:
+        if (rescue := self._rescue) is None or self._unsaved is None:
             return
-        assert isinstance(rescue.folder, Path)
+        if saved:
+            self._unsaved.withdraw()
+            return
         with suppress(OSError):
-            if saved:
-                (rescue.folder / UNSAVED).unlink()
-                return
-            rescue.folder.mkdir(parents=True, exist_ok=True)
-            (rescue.folder / UNSAVED).write_text(str(self._state.position))
+            self._unsaved.add(self._state.position)
             if self._write(rescue, state):
                 folder = printable(str(rescue.folder))
                 logger.error("the state of position %d is saved in %s instead", self._state.position, folder)
 
     def recheck_unsaved(self) -> None:
-        """Withdraw `UNSAVED` if the folder now has a sound checkpoint as new. Another machine may have written it."""
-        if (rescue := self._rescue) is None or (saver := self.saver) is None or saver.mount.trouble():
+        """Withdraw the marks if the folder now has a sound checkpoint as new. Another machine may have written it."""
+        if self._unsaved is None or (saver := self.saver) is None or saver.mount.trouble():
             return
-        assert isinstance(rescue.folder, Path)
         with suppress(OSError, ValueError, CoxlessError):
-            position = int((rescue.folder / UNSAVED).read_text())
-            if self._read(saver.checkpoints, saver.mount, 0.0, position - 1) is not None:
-                (rescue.folder / UNSAVED).unlink()
+            marked = self._unsaved.positions()
+            if marked and self._read(saver.checkpoints, saver.mount, 0.0, marked[-1] - 1) is not None:
+                self._unsaved.withdraw(marked[-1])
 
     def rescue(self, state: Callable[[], Mapping[str, Any]], *, final: bool) -> None:
         """Save a state whose holders may all end now. Several ranks may do that at once.
@@ -164,13 +162,6 @@ def _publish(crew: Any, trouble: str) -> None:
     if iteration is not None:
         rank = iteration.participants[iteration.index].rank
         crew.publish(f"training_storage_of_rank_{rank}", trouble[:500].encode("ascii", "backslashreplace").decode())
-
-
-def _withdraw_unsaved(mark: Path, position: int) -> None:
-    """Delete the mark if this checkpoint covers it. A write that hung can complete while the process ends."""
-    with suppress(OSError, ValueError):
-        if int(mark.read_text()) <= position:
-            mark.unlink()
 
 
 def _name_of(crew: CrewLike) -> str:

@@ -19,8 +19,10 @@ import pytest
 import torch
 
 from coxless.errors import CheckpointError
+from coxless.launcher.run_folder import lacks_last_checkpoint
 from coxless.training import DataParallel
 from coxless.training.driver.storage import Storage
+from coxless.training.driver.unsaved import UnsavedMarks
 from coxless.training.restart import mount
 from coxless.training.restart.checkpoints import Checkpoints
 from coxless.training.restart.folder_check import check_folder
@@ -80,7 +82,7 @@ def test_the_training_survives_a_death_while_the_folder_hangs_and_its_state_is_k
     assert f"the checkpoint folder {folder} hangs: reading .runs got no answer" in caplog.text
     assert f"{folder} hangs" in trained.trainer.crew.published("training_storage_of_rank_1")
     assert f"the LAST checkpoint, of position {TOTAL}, is NOT saved in {folder}" in caplog.text
-    (kept,) = (tmp_path / "rescue").rglob(".unsaved")
+    (kept,) = (tmp_path / "rescue").rglob(f".unsaved-{TOTAL}")
     assert positions(kept.parent) == [TOTAL]
     storage = trained.trainer._driver.storage
     storage.saver.mount = mount.Mount(folder)
@@ -98,7 +100,7 @@ def test_a_last_checkpoint_that_is_complete_after_its_rank_gave_up_does_not_fail
     write, storage.saver._patience = storage.saver.checkpoints.write, 0.0
     monkeypatch.setattr(storage.saver.checkpoints, "write", lambda *given: answers.wait(60) and write(*given))
     storage.save(trainer.state_dict)
-    (mark,) = (tmp_path / "rescue").rglob(".unsaved")
+    (mark,) = (tmp_path / "rescue").rglob(".unsaved-*")
     storage.saver.on_written(-1)  # an older checkpoint
     assert mark.exists()
     answers.set()
@@ -264,3 +266,11 @@ def test_a_saver_that_a_hanging_write_keeps_alive_does_not_keep_the_crew_and_its
     saver.waiting()
     saver.report("the folder hangs")
     assert gone() is None
+
+
+def test_a_mark_that_is_added_while_an_older_one_is_withdrawn_stays(tmp_path, monkeypatch):
+    marks, unlink = UnsavedMarks(tmp_path / "rescue" / "crew"), Path.unlink
+    marks.add(4)
+    monkeypatch.setattr(Path, "unlink", lambda path, **options: (marks.add(8), unlink(path, **options)))
+    marks.withdraw(4)
+    assert marks.positions() == [8] and lacks_last_checkpoint(tmp_path)

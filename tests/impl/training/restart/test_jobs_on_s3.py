@@ -107,7 +107,7 @@ def test_a_job_stopped_in_an_upload_goes_on_from_its_rescued_state_after_an_outa
     job.flags = ["--grace=0.1"]
     with s3.hold(r"^PUT .*\.pt") as met, job.started() as process:
         wait_for(met, process)
-        while not any(Path((tmp_path / "where").read_text()).glob("*/.unsaved")):
+        while not any(Path((tmp_path / "where").read_text()).glob("*/.unsaved-*")):
             assert process.poll() is None
             time.sleep(0.05)
         process.terminate()
