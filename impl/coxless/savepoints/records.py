@@ -134,6 +134,8 @@ class Past(NamedTuple):
     entropy: Entropy = ()
     earlier_faults: FaultHistory = FaultHistory()
     """Of the launches before this one."""
+    completed: Saved | None = None
+    """The last checkpoint that the machines have tried to complete from their memory."""
 
 
 class Pause(NamedTuple):
@@ -244,13 +246,18 @@ class Plan(NamedTuple):
     """Of the first machine, where the ranks meet. 0: the ranks that run already go on."""
     pause: Pause | None = None
     uploads: tuple[tuple[Part, int], ...] = ()
-    """During a hand-over: the place of the machine that writes each part to the checkpoint folder at once."""
+    """Parts that go to the checkpoint folder at once, each with the place of its writer. See `completes`."""
     set_up: float = 0.0
     """The deadline (s) of the start's set-up; 0: none."""
     uptime: float = 0.0
     """Seconds for which the oldest launcher has run."""
     publisher: str = ""
     """The member that publishes the job's figures: the first that knows its earlier faults."""
+
+    @property
+    def completes(self) -> bool:
+        """Whether the uploads complete a checkpoint that has the lost parts. Other uploads are those of a hand-over."""
+        return bool(self.uploads) and not self.departures and self.action is Action.WAIT
 
     def kept_by(self, machine: Machine) -> tuple[Part, ...]:
         """The parts that a machine has to have."""

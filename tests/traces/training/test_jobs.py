@@ -12,7 +12,8 @@ from coxless.launcher.lifecycle import commits, ending
 from coxless.savepoints import machine
 from coxless_model import CounterexampleError, JobScenario, hypothesis_machine
 from coxless_model.savepoints.mirrors import rescue
-from coxless_model.savepoints.mirrors.state import FINISH, SET_UP, Budgets
+from coxless_model.savepoints.mirrors.planning import COMPLETING
+from coxless_model.savepoints.mirrors.state import FINISH, SET_UP, START, Budgets
 from coxless_model.savepoints.mirrors.system import Mirrors
 from coxless_model.testing.run import Run
 from coxless_traces import Library
@@ -68,10 +69,10 @@ def test_they_follow_the_runs_of_hypothesis_which_reach_each_kind_of_fault(libra
 
 
 @pytest.mark.long
-def test_hypothesis_reaches_each_situation_but_one_that_needs_the_search(tmp_path):
+def test_hypothesis_reaches_each_situation_but_two_that_need_the_search(tmp_path):
     reach = hypothesis_machine.check(MANY_FAULTS, hypothesis_machine.own_profile(60), tmp_path, seed=1)
     missed = {each.name for each in MANY_FAULTS.situations if not reach.situations[each.name]}
-    assert missed <= {"a yes for a torn mirror"}
+    assert missed <= {"a yes for a torn mirror", "a completed checkpoint"}
 
 
 @pytest.mark.long
@@ -222,3 +223,43 @@ def test_a_second_try_of_the_last_write_completes_a_checkpoint_whose_other_part_
     before, job = (each.shared for each in run.states[-2:])
     assert job.checkpoint is None and rescue.with_retries(job, before.plan).checkpoint.saved.tick == 1
     assert replayed(JobLockstep(3, library._opened()), run.trace.steps) == ""
+
+
+def up_to_a_completing_plan(budgets):
+    """Machines 0 and 1 have uploaded their parts and are lost. Machine 2 still uploads, and a new machine 0 plans."""
+    run = Run(Mirrors(3, 1, budgets))
+
+    def priority(option):
+        job, action = run.state.shared, option.action
+        if action.name == "finish" or (action.name, action.rank) == ("upload", 2):
+            return 0.5
+        is_victim = action.name == "crash" and action.rank != 2 and job.machines[action.rank].copies != ()
+        is_due = is_victim and any(len(each.parts) == 2 for each in job.stored)
+        is_due |= action.name == "decide" and job.present == (2,) and action.result[1] == (0,)
+        return (not option.fault) + 2 * (is_due or action.name == "archive" or action.result == COMPLETING)
+
+    while not (run.state.shared.plan and run.state.shared.plan.completes):
+        run.take(max(run.options(), key=priority))
+    return run
+
+
+def test_the_survivor_completes_a_checkpoint_that_has_the_lost_parts(library):
+    run = up_to_a_completing_plan(Budgets(crashes=2, restarts=1))
+    while run.state.shared.plan is None or run.state.shared.plan.action != START:
+        run.take(next(each for each in run.options() if not each.fault))
+    assert run.state.shared.plan.saved.tick == 1
+    assert check_journals(journals_of(library, 3, run.trace.steps)).flaws == []
+
+
+@pytest.mark.long
+def test_they_follow_the_model_through_any_fault_while_a_checkpoint_is_completed(library):
+    faults = set()
+    for chance in map(random.Random, range(60)):
+        run = up_to_a_completing_plan(Budgets(3, 2, suspicions=1, failed_votes=1, leaves=1, stalls=1))
+        while not run.state.shared.ended and (options := run.options()):
+            (option,) = chance.choices(options, [0.1 if each.fault else 1 for each in options])
+            if option.fault and (plan := run.state.shared.plan) and plan.completes:
+                faults.add(option.action.name)
+            run.take(option)
+        assert run.failure is None and check_journals(journals_of(library, 3, run.trace.steps)).flaws == []
+    assert faults >= {"crash", "suspect", "leave", "stall", "drop_upload", "fail_fetch"}

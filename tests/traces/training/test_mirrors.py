@@ -47,6 +47,7 @@ LONGER = Mirrors(2, 3, Budgets(crashes=1, restarts=1, hangs=1))
 LARGER = (
     *(Mirrors(3, 2, each) for each in ONE_FAULT),
     *(TWO_LOSSES, WITH_ITS_MIRROR, HAND_OVERS, CUT_SHORT, WAKES_ALONE, LOSS_IN_A_RESCUE, LONGER),
+    Mirrors(3, 1, Budgets(crashes=2, restarts=1)),
     Mirrors(4, 1, Budgets(crashes=1, restarts=1)),
 )
 BOUNDS = {

@@ -188,16 +188,21 @@ class Archiver:
         """Take the checkpoint folder over, and add its newest checkpoint to the fallback."""
         if self.folder is None:
             return fallback
-        self.folder.job = past.job
+        fallback = self._take(self.folder, past, fallback, progress)
+        parts = [(saved, each) for saved, stored in self.folder.incomplete.items() for each in stored]
+        return fallback._replace(incomplete=tuple((saved, Part(each.start, each.stop)) for saved, each in parts))
+
+    def _take(self, folder: Folder, past: Past, fallback: Fallback, progress: Progress) -> Fallback:
+        folder.job = past.job
         has_started = past.identity is not None
         resume_from = "" if has_started else self._driver.state.config.resume_from
         try:
-            found = self.folder.take(dict(past.damaged), progress, resume_from)
+            found = folder.take(dict(past.damaged), progress, resume_from)
         except CheckpointError as error:
             return fallback._replace(
                 error=str(error), unread=isinstance(error.__cause__ or error, OSError | FolderTakenError)
             )
-        if self._driver.job.entropy and not past.entropy and (not found.entropy if found else self.folder.released):
+        if self._driver.job.entropy and not past.entropy and (not found.entropy if found else folder.released):
             logger.warning("the checkpoint stores no random seed. %s", UNSEEDED)
         if found is None:
             return fallback

@@ -72,6 +72,8 @@ class Fallback(NamedTuple):
     entropy: Entropy = ()
     """That of the checkpoint, and so is `faults`."""
     faults: FaultHistory = FaultHistory()
+    incomplete: tuple[tuple[Saved, Part], ...] = ()
+    """The parts of newer checkpoints that lack others."""
 
 
 def plan(reports: Sequence[Report], limits: Limits, fallback: Fallback | None = None) -> Plan | None:
@@ -123,7 +125,9 @@ def plan(reports: Sequence[Report], limits: Limits, fallback: Fallback | None = 
         return draft._replace(note=note, delay=patience - waited)
     if whole is not None and whole == latest and _uploaded(reports, latest) is None and not _may_be_stale(reports):
         return _start(draft, reports, limits)
-    return None if fallback is None else _fall_back(draft, reports, limits, fallback)
+    if fallback is None:
+        return None
+    return _complete(draft, reports, fallback) or _fall_back(draft, reports, limits, fallback)
 
 
 def _may_be_stale(reports: Sequence[Report]) -> bool:
@@ -258,6 +262,20 @@ def _departures(reports: Sequence[Report], verdict: Verdict) -> dict[str, str]:
             e.machine.member: f"it cannot write to the checkpoint folder: {e.folder_trouble}" for e in unable
         } | foreign
     return {each.machine.member: "" for each in reports if each.leaving} | foreign | _unlike(reports) | broken
+
+
+def _complete(draft: Plan, reports: Sequence[Report], fallback: Fallback) -> Plan | None:
+    """Upload the rest of a savepoint whose lost parts the folder has. There is one attempt."""
+    latest, whole = savepoints_in(reports)
+    stored, sources = {part for saved, part in fallback.incomplete if saved == latest}, _sources(reports, latest)
+    if latest is None or whole or latest == draft.past.completed or not is_whole(latest, {*stored, *sources}):
+        return None
+    writers = _spread(sources, range(len(reports)), 1)
+    return draft._replace(
+        past=draft.past._replace(completed=latest),
+        uploads=tuple((each.part, each.keepers[0]) for each in writers if each.part not in stored),
+        note=f"the checkpoint of step {latest.step} has the lost parts, so the machines add theirs to it",
+    )
 
 
 def _fall_back(draft: Plan, reports: Sequence[Report], limits: Limits, fallback: Fallback) -> Plan:

@@ -57,6 +57,8 @@ def next_task(state: Launcher, out: Effects) -> Launcher:
     if ring.phase is Phase.PREPARING and (plan := state.recovery.plan) is not None:
         if plan.rendezvous_port and not _are_down(state):
             return control.halted(state, Halt())
+        if plan.completes and state.checkpoints.order is not None and not state.leaving:
+            return state  # the next plan looks into the folder
         number = plan.saved.number if plan.saved and plan.action is Action.COMMIT else None
         return tasks.begin(state, do.Vote(ok=True, number=number), out)
     return state
@@ -236,7 +238,7 @@ def _prepare(state: Launcher, plan: Plan, out: Effects) -> Launcher:
 
 
 def _upload(state: Launcher, plan: Plan, me: Machine) -> Launcher:
-    """Write the savepoint during a hand-over, which may outlast the grace of the machine that leaves."""
+    """Begin the plan's uploads at once: a hand-over may outlast the grace of the machine that leaves."""
     parts = tuple(part for part, place in plan.uploads if plan.machines[place] == me)
     if not (state.config.checkpoints and parts and plan.saved):
         return state

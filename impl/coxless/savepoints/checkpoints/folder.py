@@ -75,6 +75,8 @@ class Folder:
         """The step from which the replicas differ. The last checkpoint before it is not pruned."""
         self.released = False
         """Whether elastic functions of an earlier release have left checkpoints, to be resumed if no other is."""
+        self.incomplete: dict[Saved, list[range]] = {}
+        """The checkpoints that `take` has passed over for lack of parts, each with those that it has."""
         self._run_id = run_id
         self._warned: set[str] = set()
         self._bases = StoredBases(place)
@@ -94,6 +96,7 @@ class Folder:
         Raises:
             CheckpointError: The job cannot continue from the checkpoints, or cannot write.
         """
+        self.incomplete = {}
         try:
             try:
                 known = self._check_owner()
@@ -435,7 +438,8 @@ class Folder:
                 except OSError as error:
                     raise CheckpointError(unreadable(step.path, error)) from error
                 if found.parts:
-                    held = slots_of(step.records(found.parts))
+                    held = slots_of(records := step.records(found.parts))
+                    self.incomplete[found.saved] = list(map(ranks_of, records))
                     lack = f"it has only {len(held)} of {found.saved.ranks} ranks"
                     if found.flaw:
                         lack += f", since {found.flaw}"

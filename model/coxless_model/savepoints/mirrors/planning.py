@@ -9,9 +9,11 @@ from coxless_model.savepoints.mirrors.state import (
     FAIL,
     FINISH,
     LOAD,
+    NOBODY,
     START,
     STOP,
     WAIT,
+    Copy,
     Job,
     Machine,
     Placed,
@@ -20,6 +22,8 @@ from coxless_model.savepoints.mirrors.state import (
 )
 
 AT_ONCE, PATIENT, TRIAL = "at once", "patient", "trial"
+COMPLETING = "completing"
+"""The plan may complete a checkpoint from memory. The library tries that once, and the model any number of times."""
 
 
 class Report(NamedTuple):
@@ -45,11 +49,13 @@ class Question(NamedTuple):
     progress: bool
     uploads: bool = True
     """False in the first edition."""
+    incomplete: tuple[Copy, ...] = ()
 
 
 def question(job: Job, mode: str) -> Question:
     reports = tuple(_report(who, job.machines[who], job.edition) for who in job.members)
-    return Question(reports, mode, job.checkpoint.saved if job.checkpoint else None, job.progress, job.edition > 1)
+    checkpoint, incomplete = job.checkpoint.saved if job.checkpoint else None, job.stored if mode == COMPLETING else ()
+    return Question(reports, mode, checkpoint, job.progress, job.edition > 1, incomplete)
 
 
 def _report(who: int, own: Machine, edition: int) -> Report:
@@ -118,6 +124,11 @@ def plan(asked: Question, missing: str = "") -> Plan:
         stayers = [each for each in everybody if each not in leavers or missing == "keepers_stay"]
         uploads = () if any(each.uploaded == whole for each in reports) else uploads
         return Plan(WAIT, everybody, kept, _spread(_sources(reports, kept), stayers, copies), leavers, uploads)
+    written = {part for each in asked.incomplete if each.saved == latest for part in each.parts}
+    rest = {each.part: each.keepers[0] for each in writers if each.part not in written}
+    if latest and not whole and len(written) + len(rest) == latest.ranks:
+        uploads = tuple(rest.get(part, NOBODY) for part in range(latest.ranks))
+        return Plan(WAIT, everybody, latest, _spread(_sources(reports, latest), everybody, copies), uploads=uploads)
     stored = None if missing == "use_checkpoint" else asked.checkpoint
     if stored and in_doubt and (whole is None or whole < stored):
         return Plan(LOAD, everybody, stored, _spread(dict.fromkeys(range(stored.ranks), ()), everybody, 1))

@@ -30,7 +30,7 @@ def prepare(job: Job, who: int, plan: Plan, missing: str) -> Iterator[Move]:
     if job.edition > 1 and not own.has_plan:
         yield move(who, "read_plan", _read(job, who, plan))
         return
-    if plan.action in ENDINGS and own.writes and missing != "await_write":
+    if (plan.action in ENDINGS or plan.completes) and own.writes and missing != "await_write":
         return
     if plan.action == COMMIT and own.candidate and len(own.parts(plan.saved)) < min(own.candidate.saved.ranks, 2):
         yield from _mirror(job, who, own.candidate)

@@ -48,6 +48,8 @@ COMMIT, FINISH = "commit", "finished"
 ENDINGS = (STOP, FAIL, FINISH)
 # What a machine may wait for in vain.
 PULL, WRITE, KILL, SET_UP = "mirror", "checkpoint", "kill", "set-up"
+NOBODY = -1
+"""In `Plan.uploads`: the folder has that part."""
 EDITION = 2
 """The first is that of the traces of 0.4.0: it has no candidates, no last write and no stalls."""
 
@@ -148,7 +150,11 @@ class Plan(NamedTuple):
     parts: tuple[Placed, ...] = ()
     departures: tuple[int, ...] = ()
     uploads: tuple[int, ...] = ()
-    """During a hand-over: the machine that writes each part to the folder at once."""
+    """The machine that writes each part to the folder at once: in a hand-over, or to complete a checkpoint."""
+
+    @property
+    def completes(self) -> bool:
+        return NOBODY in self.uploads
 
     def written_by(self, machine: int) -> frozenset[int]:
         return frozenset(each.part for each in self.parts if each.keepers[0] == machine)

@@ -149,8 +149,11 @@ class Mirrors(NamedTuple):
         """A report stays true until the plan, so reading them all is one step."""
         size = len(job.members)
         modes = {planning.PATIENT: job.patient and size < self.ranks, planning.TRIAL: job.trial and size > 1}
+        modes[planning.COMPLETING] = bool(job.stored)
         for mode in (planning.AT_ONCE, *filter(modes.get, modes)):
             plan = planning.plan(asked := planning.question(job, mode), self.missing)
+            if mode == planning.COMPLETING and not plan.completes:
+                continue
             if _are_ready(job, plan, planning.choices(asked.reports, self.missing)):
                 after = job._replace(plan=plan, ghost=properties.after_planning(job, plan))
                 after = after if plan.action == COMMIT else after._replace(patient=False, trial=False)
@@ -219,7 +222,8 @@ def _are_ready(job: Job, plan: Plan, choices: planning.Choices) -> bool:
         )
         if own.stalled == KILL or (is_left_to_the_folder and any(each.saved == own.uploaded for each in own.writes)):
             return False
-    return not (choices.in_doubt and plan.action in (START, LOAD, FAIL) and job.machines[job.members[0]].writes)
+    looks = choices.in_doubt and (plan.action in (START, LOAD, FAIL) or plan.completes)
+    return not (looks and job.machines[job.members[0]].writes)
 
 
 def _joiners(job: Job, stayers: tuple[int, ...]) -> Iterator[tuple[int, ...]]:

@@ -156,3 +156,19 @@ def test_only_a_new_launch_takes_the_faults_of_a_checkpoint():
     assert planned([new], stored).past.earlier_faults == (3, 900)
     running = new._replace(past=planned([new]).past)
     assert (again := planned([running], stored)).action is Action.LOAD and again.past.earlier_faults == (0, 0)
+
+
+def test_a_checkpoint_with_the_lost_parts_is_completed_from_memory_in_one_attempt():
+    old, new = savepoint(2, 4), savepoint(6, 4)
+    reports = [report(0, [Copy(new, parts({3, 0}))]), report(1, [Copy(new, parts({0, 1}))]), report(2, [])]
+
+    def having(*places):
+        return Fallback(old, "old", parts(range(4)), incomplete=tuple((new, each) for each in parts(places)))
+
+    first = planned(reports, having(1, 2))
+    assert (first.completes, first.saved, first.delay) == (True, new, 0)
+    assert [part for part, _ in first.uploads] == list(parts({0, 3}))
+    assert all(part in held(reports[place], new) for part, place in first.uploads)
+    after_a_failed_upload = [each._replace(past=first.past) for each in reports]
+    for made in (planned(after_a_failed_upload, having(1, 2)), planned(reports, having(0, 1))):
+        assert (made.action, made.saved, made.completes) == (Action.LOAD, old, False)

@@ -67,7 +67,8 @@ def _library_plan(asked: Question, machines: int) -> Plan:
             asked.reports
         )
     ]
-    fallback = planning.Fallback(progress=1 if asked.progress else None)
+    incomplete = tuple((_saved(each.saved), part) for each in asked.incomplete for part in _parts(each.parts))
+    fallback = planning.Fallback(progress=1 if asked.progress else None, incomplete=incomplete)
     if stored := asked.checkpoint:
         fallback = fallback._replace(saved=_saved(stored), name="checkpoint", parts=_parts(range(stored.ranks)))
     made = planning.plan(reports, limits) or planning.plan(reports, limits, fallback)
@@ -95,11 +96,13 @@ def in_model_terms(real: Plan, saved: Callable[[Saved], model.Saved] = _model_sa
     def named(places: Iterable[int]) -> tuple[int, ...]:
         return tuple(numbers[real.machines[each].member] for each in places)
 
+    writers = {part.first // size: named([place])[0] for part, place in real.uploads}
+    parts = range(real.saved.ranks // size if real.saved and writers else 0)
     return model.Plan(
         str(real.ending.outcome if real.ending else real.action),
         named(range(len(real.machines))),
         real.saved and saved(real.saved),
         tuple(model.Placed(each.part.first // size, named(each.sources), named(each.keepers)) for each in real.parts),
         tuple(sorted(numbers[member] for member, _ in real.departures)),
-        named(place for _, place in real.uploads),
+        tuple(writers.get(part, model.NOBODY) for part in parts),
     )

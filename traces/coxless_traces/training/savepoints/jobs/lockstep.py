@@ -28,7 +28,7 @@ from coxless.stores import disks
 from coxless_model.checker.system import Action, State
 from coxless_model.savepoints.mirrors import evidence, rescue
 from coxless_model.savepoints.mirrors import state as model
-from coxless_model.savepoints.mirrors.planning import PATIENT, TRIAL
+from coxless_model.savepoints.mirrors.planning import COMPLETING, PATIENT, TRIAL
 from coxless_model.savepoints.mirrors.writes import is_stored
 from coxless_traces.replay.targets import Torch
 from coxless_traces.training.savepoints.jobs.crew import SteppedCrew
@@ -327,6 +327,7 @@ class JobLockstep:
         leader.dispatch(on.Reported(_in_mode(reported.reports, mode, self._size)))
         if isinstance(leader.state.recovery.agenda[-1], do.OpenFolder):
             fallback = leader.node.archiver.open(leader.task(do.OpenFolder).past, Fallback(), lambda: None)
+            fallback = fallback if mode == COMPLETING else fallback._replace(incomplete=())
             # The model has no error for a folder with parts alone.
             leader.dispatch(on.FolderOpened(fallback._replace(progress=1 if job.progress else None, error="")))
         leader.member.put(plan := leader.task(do.SendPlan).plan)
@@ -436,7 +437,7 @@ def _read_plan(launcher: SteppedLauncher) -> None:
 def _in_mode(reports: Sequence[Report], mode: str, machines: int) -> tuple[Report, ...]:
     """The reports with the times and the failures from which the model's choice follows."""
     past = max((each.past for each in reports), key=lambda each: each.plans)
-    past = past._replace(machines=len(reports), size=machines, errors=(_ERROR,), trial=None)
+    past = past._replace(machines=len(reports), size=machines, errors=(_ERROR,), trial=None, completed=None)
     failures = [Failure(reports[0].machine.member, 0, _ERROR, _ERROR), *[None] * len(reports[1:])]
     return tuple(
         each._replace(past=past, ran=mode == TRIAL, waited=0.0 if mode == PATIENT else 100.0, failure=failure)
