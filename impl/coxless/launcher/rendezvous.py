@@ -84,8 +84,8 @@ class Place:
     """Those that `supervisor` has made."""
     failover: Failover | None = None
     auth_token: AuthToken | None = None
-    meet_again: "Callable[[], Place | None]" = lambda: None
-    """Waits for another place if this one has turned out to be void: see `Failover.is_displaced`."""
+    meet_again: "Callable[..., Place | None]" = lambda outage=None: None
+    """Waits for another place if this one is void (`Failover.is_displaced`), or after this outage of its store."""
 
     @property
     def world_size(self) -> int:
@@ -96,8 +96,8 @@ class Place:
         """Call `supervise` with this place, and again with each that replaces it. Returns the last exit code."""
         try:
             code = supervise(self)
-        except StoreUnreachableError:
-            if (other := self.meet_again()) is None:
+        except StoreUnreachableError as outage:
+            if (other := self.meet_again(outage)) is None:
                 raise
             return other.run(supervise)
         return code if (other := self.meet_again()) is None else other.run(supervise)
@@ -167,8 +167,8 @@ def met(
                 first = node.arrive() * place.ranks
             return replace(place, first_rank=first, store=node.store, failover=node.failover, meet_again=meet_again)
 
-        def meet_again() -> Place | None:
-            return arrive() if node.gives_up_its_place() else None
+        def meet_again(outage: StoreUnreachableError | None = None) -> Place | None:
+            return arrive() if node.gives_up_its_place(outage) else None
 
         try:
             yield arrive()
@@ -225,6 +225,7 @@ class _Node:
         self._left.set()
         self._connected_to = ""
         self._address_due: float | None = None
+        self._outage_at = math.inf
         self.failover: Failover | None = None
         if rendezvous.endpoint is not None and self._line and sys.platform.startswith("linux"):
             timeout = max(silence.total_seconds() if silence else _SILENCE_WITH_SAVEPOINTS, _SHORTEST_FAILOVER)
@@ -302,11 +303,18 @@ class _Node:
             raise error
         time.sleep(nodes.BEAT)
 
-    def gives_up_its_place(self) -> bool:
-        """After the ranks have ended: whether this launcher has to `arrive` again."""
-        if self.failover is None or not self.failover.is_displaced or any(each._stops for each in self._supervisors):
+    def gives_up_its_place(self, outage: StoreUnreachableError | None = None) -> bool:
+        """Whether this launcher has to `arrive` again, after its ranks have ended or an outage has kept them down."""
+        if self.failover is None or any(each._stops for each in self._supervisors):
             return False
-        self._say("this launcher's node rank is from a store that no running job uses: it asks for a place again")
+        if self.failover.is_displaced:
+            why = "this launcher's node rank is from a store that no running job uses"
+        elif outage is not None and time.monotonic() < self._outage_at + self._patience:
+            why = f"this launcher has lost the store before its ranks started ({str(outage).partition('. ')[0]})"
+            self._outage_at = min(self._outage_at, time.monotonic())
+        else:
+            return False
+        self._say(f"{why}: it asks for a place again")
         self._ranks_ended.set()
         self._left.wait()
         self._ranks_ended.clear()
@@ -388,6 +396,8 @@ class _Node:
                 break
             if (free := spares.candidates(sight, wanted, fixed=fixed)) is None:
                 break
+            reserved = self._moving(watch) - watch.silent
+            free = [node for node in free if node not in reserved]
             if (node := self._take_one(connection, sight, free)) is not None:
                 return node
             if not free and not told:
@@ -494,8 +504,14 @@ class _Node:
         """The node ranks that have not moved with the store. The job has waited a heartbeat timeout for them."""
         if self.failover is None or (term := self.failover.voter.term) is None or not term.generation:
             return set()
-        moved = {each.first_rank // each.ranks for each in term.voters if each.ranks}
-        return {node for node, text in watch.values.items() if text is None and node not in moved}
+        return {node for node, text in watch.values.items() if text is None} - self._moving(watch)
+
+    def _moving(self, watch: nodes.Watch) -> set[int]:
+        """The node ranks of the other voters that have moved with the store, and have not written their keys yet."""
+        if self.failover is None or (term := self.failover.voter.term) is None or not term.generation:
+            return set()
+        moved = {each.first_rank // each.ranks for each in term.voters if each.ranks and each.member != self._me.token}
+        return {node for node, text in watch.values.items() if text is None and node in moved}
 
     # --- While they run
 

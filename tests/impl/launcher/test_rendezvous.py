@@ -300,3 +300,26 @@ def test_a_machine_that_is_both_silent_and_left_out_is_replaced_when_the_job_goe
     job.failover.voter.term = term_of(voters=tuple(Peer("", first_rank=n, ranks=3) for n in (0, 3, 9)), generation=1)
     clock.after(9, job.others, 0, 1, 3)
     assert job.run(1, 4, command=["train.py"], heartbeat=7) == 6
+
+
+def test_a_newcomer_leaves_a_machine_that_has_moved_with_the_store_its_node_rank_for_a_timeout(clock, job):
+    job.failover.voter.term = term_of(voters=tuple(Peer("", first_rank=n, ranks=3) for n in (0, 3)), generation=1)
+    assert job.run(1, command=["train.py"], heartbeat=7) == 6
+    began = clock.now
+    assert job.run(1, 1, command=["train.py"], heartbeat=7) == 3 and 7 <= clock.now - began < 8
+
+
+def test_a_store_that_is_lost_before_the_ranks_start_is_awaited_as_long_as_at_first(clock, job):
+    def fails(place):
+        clock.sleep(10)
+        raise StoreUnreachableError("the name is not known. Is it running?")
+
+    with job.met(1, command=["train.py"], join=70) as place:
+        clock.sleep(500)
+        assert place.run(Mock(side_effect=[StoreUnreachableError("the name is not known. Is it running?"), 5])) == 5
+        assert "(the name is not known): it asks for a place again" in job.said[-2]
+    with job.met(2, command=["train.py"], join=70) as place:
+        began = clock.now
+        with pytest.raises(StoreUnreachableError, match="not known"):
+            place.run(fails)
+        assert 10 + 70 <= clock.now - began < 10 + 70 + 11

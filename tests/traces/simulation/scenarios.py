@@ -34,3 +34,6 @@ FAILING_JOB = job(4, (9, "lose host", 1, 1), (9, "lose host", 2, 1), checkpoints
 LEFT_OUT_FOUNDER = job(2, (10, "lose folder", 0, 20), (10, "split", 0, 25), (33, "requeue", 0, 1))
 STORE_LOSS_AT_A_CLAIM = job(2, (8, "lose host", 1, 1), (10, "lose store", 0, 1), static=True)
 LARGE = job(64, (14, "lose host", 0, 3))
+DRAIN_DURING_A_LOSS = job(3, (20, "kill supervisor", 0, 1), (21, "notice", 2, 7))
+SLOW_SEARCH = job(3, (12, "lose host", 1, 20), (12.1, "requeue", 0, 1), static=True)
+NAME_LOST_AT_A_START = job(2, (8, "lose host", 1, 2), (18, "lose dns", 0, 25), checkpoints=False, elastic=True)

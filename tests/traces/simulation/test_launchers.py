@@ -227,3 +227,20 @@ def turns_around_a_run_of_launchers(task):
 def test_a_run_of_launchers_does_not_change_a_later_run_in_the_same_process():
     before, after = apart(turns_around_a_run_of_launchers, Task(374739, Setup(3, loop="job"), 120.0))
     assert before == after
+
+
+def test_a_checkpoint_that_a_drained_machine_has_begun_is_completed_by_the_survivor():
+    log = log_of(scenarios.DRAIN_DURING_A_LOSS)
+    last = re.findall(r"savepoint at step (\d+)", log[: log.index("kill supervisor")])[-1]
+    assert re.search(f"checkpoint of step {last} has the lost parts.*3 of 3 ranks from step {last}\n", log, re.DOTALL)
+
+
+def test_a_requeued_job_joins_a_survivor_although_calls_to_the_dead_machines_delay_its_search():
+    log = log_of(scenarios.SLOW_SEARCH)
+    assert "h0.0: the job goes on without a quorum" in log and "is using" not in log
+
+
+@long
+def test_a_new_launcher_waits_for_a_name_server_that_fails_after_it_has_got_its_node_rank():
+    log = log_of(scenarios.NAME_LOST_AT_A_START)
+    assert "has lost the store before its ranks started" in log and "exit code 2" not in log

@@ -91,7 +91,9 @@ def decide(survey: Survey) -> Propose | Wait | GiveUp:
     if survey.crew is not None:
         roster, voters = survey.crew
         value = term._replace(number=term.number + 1, voters=voters, roster=roster)
-        missing = set(term.members) - set(value.members)
+        # The host is a voter of each term, also before it has joined the crew.
+        missing = {each.member for each in term.voters if each.ranks} - {each.member for each in voters if each.ranks}
+        missing |= set(term.members) - set(value.members)
         if not term.roster.digest and any(answers.get(each) is not Role.BYSTANDER for each in missing):
             delay = 1.0 + survey.slack  # they are on their way to the new store
     elif Role.FOLLOWER in answers.values():
@@ -159,7 +161,16 @@ def may_force(survey: Survey) -> bool:
     if Replacement.SAME_HOST in newcomers:
         others.discard(term.tiebreaker)
     has_endpoint = newcomers != {Replacement.NONE}
-    return not survey.has_state or (has_endpoint and _is_half(survey) and not can_train(term, others))
+    if not survey.has_state:
+        return has_endpoint or not _may_begin_elsewhere(survey, others - survey.refusing)
+    return has_endpoint and _is_half(survey) and not can_train(term, others)
+
+
+def _may_begin_elsewhere(survey: Survey, silent: set[str]) -> bool:
+    """Whether these voters have a quorum, and some place of theirs is vacant. A late machine replaces nobody."""
+    taken = {each.first_rank for each in survey.crew[1] if each.ranks} if survey.crew else set()
+    voters = map(survey.term.peer, silent)
+    return is_majority(survey.term, silent) and any(each.ranks and each.first_rank not in taken for each in voters)
 
 
 def _is_half(survey: Survey) -> bool:
@@ -180,7 +191,7 @@ def _obstacle(survey: Survey) -> str:
     newcomer = Peer("", ranks=term.roster.least, replaces=Replacement.SAME_ADDRESS)
     crew = survey.crew and (survey.crew[0], (newcomer,))
     if may_force(survey._replace(crew=crew, replacement=Replacement.SAME_ADDRESS)):
-        where = "" if term.roster.owner else f", one of them at {term.endpoint}"
+        where = "" if term.roster.owner or term.tiebreaker in survey.answers else f", one of them at {term.endpoint}"
         return f"{text}. Restore the network, or if they are gone, start their replacements{where}"
     training = [each.member in survey.answers for each in term.voters if each.ranks]
     if 2 * sum(training) < len(training):

@@ -315,9 +315,14 @@ class Failover:
                     self._hear(present, term, beat)
                 if term is not None and beat is not None and is_store_of(term, beat):
                     self._apply(present, term)
-                    self._crew = self._admissions.due(present, term) if term.host == self._options.token else None
+                    admits = term.host == self._options.token and not self._may_find_a_job()
+                    self._crew = self._admissions.due(present, term) if admits else None
             self._looks += 1
         present.close()
+
+    def _may_find_a_job(self) -> bool:
+        """Whether a founder's first search still runs. After its first crew it could not follow what that finds."""
+        return not self._searched.is_set() and time.monotonic() < self._founded_at + 4 * _FOR_CALLERS
 
     def _interval(self) -> float:
         """Seconds between two looks, so that a large job does not load its store."""

@@ -124,3 +124,25 @@ def test_a_machine_that_thaws_gives_up_if_too_many_launchers_have_ended_but_a_fi
     seen = survey(term(), "c", refusing=frozenset("ab"), has_thawed=True)
     steps = map(decide, (seen, seen._replace(has_thawed=False), seen._replace(refusing=frozenset("a"))))
     assert list(map(type, steps)) == [GiveUp, Wait, Wait]
+
+
+def test_a_new_host_admits_no_crew_of_newcomers_before_it_has_had_the_time_to_join():
+    moved = decide(survey(term("ab", folder=True), "b", folder=True)).value
+    roster, (host, *newcomers) = crew(moved, "bxy")
+    seen = survey(moved, "b", overdue=0.0, folder=True, crew=(roster, (*newcomers, host._replace(ranks=0))))
+    assert decide(seen) == Wait()
+    assert decide(seen._replace(overdue=1.0)).value.members == ("x", "y", "b")
+    assert decide(seen._replace(crew=(roster, (host, *newcomers)))).value.members == ("b", "x", "y")
+
+
+def test_before_the_first_start_a_late_machine_is_no_replacement_for_a_side_with_a_quorum():
+    def placed(**places):
+        return tuple(Peer(name, ranks=8, first_rank=8 * place) for name, place in places.items())
+
+    def step(voters, **more):
+        old = term(least=2)._replace(voters=placed(a=0, b=1, c=2))
+        return decide(survey(old, "a", has_state=False, crew=(old.roster._replace(digest="new"), voters), **more))
+
+    for waiting in (placed(a=0, d=3), placed(a=0, x=1, d=3)):
+        assert step(waiting).obstacle.endswith("if they are gone, start their replacements")
+    assert step(placed(a=0, x=1, y=2)).forced_by == step(placed(a=0, d=3), refusing=frozenset("b")).forced_by == {"a"}
