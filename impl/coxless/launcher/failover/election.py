@@ -168,7 +168,8 @@ def may_force(survey: Survey) -> bool:
 
 def _may_begin_elsewhere(survey: Survey, silent: set[str]) -> bool:
     """Whether these voters have a quorum, and some place of theirs is vacant. A late machine replaces nobody."""
-    taken = {each.first_rank for each in survey.crew[1] if each.ranks} if survey.crew else set()
+    crew = survey.crew[1] if survey.crew else ()
+    taken = {each.first_rank for each in crew if each.ranks and each.member not in silent}
     voters = map(survey.term.peer, silent)
     return is_majority(survey.term, silent) and any(each.ranks and each.first_rank not in taken for each in voters)
 

@@ -143,6 +143,6 @@ def test_before_the_first_start_a_late_machine_is_no_replacement_for_a_side_with
         old = term(least=2)._replace(voters=placed(a=0, b=1, c=2))
         return decide(survey(old, "a", has_state=False, crew=(old.roster._replace(digest="new"), voters), **more))
 
-    for waiting in (placed(a=0, d=3), placed(a=0, x=1, d=3)):
+    for waiting in (placed(a=0, d=3), placed(a=0, x=1, d=3), placed(a=0, b=1, c=2, d=3)):
         assert step(waiting).obstacle.endswith("if they are gone, start their replacements")
     assert step(placed(a=0, x=1, y=2)).forced_by == step(placed(a=0, d=3), refusing=frozenset("b")).forced_by == {"a"}
