@@ -26,6 +26,8 @@ class Job:
     latest: "Start | None" = None
     """The latest start that has committed."""
     committed_at: float = -math.inf
+    launches: dict["Start | None", tuple["Start", float]] = field(default_factory=dict)
+    """The last commit of each launch. Without a folder, machines that hear nothing of the job begin a second one."""
 
 
 @dataclass(eq=False)
@@ -133,6 +135,9 @@ class Observer:
     def committed(self, launcher: Launcher, number: int) -> None:
         (start, launcher.position, at), job = self._savepoints[number], launcher.job
         start.committed_at = min(start.committed_at, self._scheduler.now)
+        before, then = job.launches.get(launcher.launch, (start, at))
+        if before.began <= start.began:
+            job.launches[launcher.launch] = start, max(at, then)
         if job.latest is None or job.latest.began <= start.began:
             self.reached["commit"] += at > job.committed_at
             job.latest, job.committed_at = start, max(at, job.committed_at)

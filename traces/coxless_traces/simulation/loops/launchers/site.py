@@ -199,13 +199,11 @@ class Site:
         """The start that commits with all machines, and its step. Of two jobs on one folder, either may have got it."""
         rivals = [each for each in self._jobs if each is self.job or (each.folder and each.folder == self.job.folder)]
         return {
-            job.latest: max(each.position for each in job.latest.launchers)
+            start: max(each.position for each in start.launchers)
             for job in rivals
-            if job.latest is not None
-            and job.committed_at > max(self.world.ends, self.calm) + _RESTART
-            and (
-                job is not self.job or job.latest.size >= min(self.nodes, len(self._peers_of(job.latest.launchers[0])))
-            )
+            for start, committed_at in job.launches.values()
+            if committed_at > max(self.world.ends, self.calm) + _RESTART
+            and (job is not self.job or start.size >= min(self.nodes, len(self._peers_of(start.launchers[0]))))
         }
 
     def _peers_of(self, one: Launcher) -> list[Launcher]:
