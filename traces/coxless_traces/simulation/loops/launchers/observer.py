@@ -45,6 +45,8 @@ class Launcher:
     """The first start of the launchers with which it has trained, and of those before them."""
     position: int = 0
     """Of the last savepoint that it has committed or resumed."""
+    is_keeper: bool = True
+    """False: it has joined after that savepoint, whose fewer parts may all stay on the other machines."""
     is_stopped: bool = False
     holds_until: float = math.inf
     """Until when another launcher may count on its memory."""
@@ -113,8 +115,9 @@ class Observer:
             if position < known and (not position or (self._is_simple(job) and not self._was_rescued(job, known))):
                 self.say(f"{start} fall back from step {known} to {position}")
             launch = launches.pop() if launches else next((e.launch for e in start.launchers if e.launch), start)
+            keepers = job.latest.launchers if job.latest and job.latest.size < start.size else start.launchers
             for each in start.launchers:
-                each.launch, each.position = launch, position
+                each.launch, each.position, each.is_keeper = launch, position, each in keepers
             start.position = position
             self.reached.update(["resume"] if position else [])
         elif position != start.position:
@@ -134,6 +137,7 @@ class Observer:
 
     def committed(self, launcher: Launcher, number: int) -> None:
         (start, launcher.position, at), job = self._savepoints[number], launcher.job
+        launcher.is_keeper = True
         start.committed_at = min(start.committed_at, self._scheduler.now)
         before, then = job.launches.get(launcher.launch, (start, at))
         if before.began <= start.began:
@@ -185,7 +189,7 @@ class Observer:
         launcher.holds_until = now = self._scheduler.now
         stays = any(each.holds_until > now and each.launch in (None, launcher.launch) for each in peers)
         stored = max(_newest(folder, "part.json") for folder in (job.folder, *(each.rescue for each in peers)))
-        if stored < launcher.position and not (is_handed_over and stays):
+        if stored < launcher.position and launcher.is_keeper and not (is_handed_over and stays):
             self.say(f"the last copy is deleted: {name} ends with step {launcher.position}, and no disk has it")
         has_cause = not self._is_simple(job) or self.without_folder_until > 0
         job.is_lost |= has_cause and "can be read" in reason and not _newest(job.folder, "manifest.json")

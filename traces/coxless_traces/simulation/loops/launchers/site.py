@@ -182,12 +182,12 @@ class Site:
 
     def _advance(self) -> list[str]:
         self.scheduler.run(self.scheduler.now + 1.0)
-        if self.job.is_lost:
+        if self.job.is_lost and not any(each.position for each in self.running(self.job)):
             self._begin_again(self.job)
         return self.world.errors() + self.observer.wrong
 
     def _begin_again(self, job: Job) -> None:
-        """Do what the error asks of the user: delete the incomplete checkpoints."""
+        """Do what the error asks of the user once the job has ended: delete the incomplete checkpoints."""
         assert job.folder is not None
         logger.info("the user deletes the incomplete checkpoints")
         for each in job.folder.glob("savepoint-*"):
