@@ -28,7 +28,7 @@ SAFETY_MUTANTS = [
     and mutant.killed_by in {each.id for each in mutant.system.invariants}
 ]
 # The replay does not run the thread that asks whether a term needs a successor. A forced ballot seldom adopts a value.
-UNREACHED = ("Term.needs_successor", "Proposal.value")
+UNREACHED = ("Term.needs_successor", "Proposal.value", "_may_begin_elsewhere")  # the model's job has always trained
 # Nor does it run the drivers around the voters, whose faults the simulation of whole launchers finds.
 AROUND_VOTERS = ("launcher.failover.service", "launcher.failover.access", "launcher.failover.slowness")
 OF_VOTERS = [
