@@ -72,7 +72,7 @@ def test_they_follow_the_runs_of_hypothesis_which_reach_each_kind_of_fault(libra
 def test_hypothesis_reaches_each_situation_but_two_that_need_the_search(tmp_path):
     reach = hypothesis_machine.check(MANY_FAULTS, hypothesis_machine.own_profile(60), tmp_path, seed=1)
     missed = {each.name for each in MANY_FAULTS.situations if not reach.situations[each.name]}
-    assert missed <= {"a yes for a torn mirror", "a completed checkpoint"}
+    assert missed <= {"a yes for a torn mirror", "lost parts are in the folder"}
 
 
 @pytest.mark.long

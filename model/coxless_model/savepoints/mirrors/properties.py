@@ -251,6 +251,9 @@ def situations(machines: int, ticks: int, budgets: Budgets) -> tuple[Situation, 
     def is_uploaded(job: Job, plan: Plan) -> bool:
         return any(own.uploaded == plan.saved for own in job.machines)
 
+    def completes(_: Job, plan: Plan) -> bool:
+        return plan.completes
+
     def times_out(wait: str) -> Callable[..., bool]:
         return at("deadline", lambda _, action: action.result == wait)
 
@@ -265,7 +268,7 @@ def situations(machines: int, ticks: int, budgets: Budgets) -> tuple[Situation, 
         ("a loss of the source of a fetch", both, at("fail_fetch", lambda job, _: job.present != job.members)),
         ("a checkpoint is loaded", both, plans(LOAD)),
         ("the error without a checkpoint", both, at("vote_ready", lambda job, _: job.plan and job.plan.action == FAIL)),
-        ("a completed checkpoint", both and machines > 2 and budgets.restarts, plans(WAIT, lambda _, p: p.completes)),
+        ("lost parts are in the folder", both and machines > 2 and budgets.restarts, plans(WAIT, completes)),
         ("a copy in doubt is resumed", budgets.suspicions, plans(START, in_doubt)),
         ("a trial", budgets.hangs, at("plan", lambda job, action: job.ghost.last and action.result == TRIAL)),
         ("a yes for a torn mirror", missed and ticks > 1 and machines > 2, at("vote_yes", is_torn)),
