@@ -102,7 +102,7 @@ def test_a_hang_is_counted_once(perform, counts):
 
 @pytest.fixture
 def archiver(driver, events, monkeypatch):
-    monkeypatch.setattr(archiver_module, "Folder", lambda path, run: Mock(path=path))
+    monkeypatch.setattr(archiver_module, "Folder", lambda path, run: Mock(path=path, incomplete={}))
     driver.state = driver.state.with_checkpoints(writes=(Write(1, ORDER, 1000.0, 1000.0),))
     return archiver_module.Archiver(driver, None)
 
@@ -174,6 +174,14 @@ def test_a_folder_that_fails_or_is_taken_may_hold_a_newer_checkpoint(archiver):
     for error, unread in ((outage, True), (FolderTakenError("why"), True), (CheckpointError("why"), False)):
         archiver.folder.take.side_effect = error
         assert archiver.open(Past("job"), Fallback(), bool) == Fallback(error="why", unread=unread)
+
+
+def test_the_parts_of_an_incomplete_checkpoint_are_reported_also_if_no_other_can_be_read(archiver):
+    archiver.folder.incomplete = {SAVED: [range(2), range(4, 6)]}
+    archiver.folder.take.side_effect = [Checkpoint("name", OLD, (range(8),), "seed"), CheckpointError("why")]
+    for older in (OLD, None):
+        found = archiver.open(Past("job"), Fallback(), bool)
+        assert (found.saved, found.incomplete) == (older, ((SAVED, Part(0, 2)), (SAVED, Part(4, 6))))
 
 
 def test_a_part_is_held_with_the_slots_of_its_own_ranks_until_the_state_drops_it(driver, perform):
