@@ -445,8 +445,9 @@ class Folder:
                         lack += f", since {found.flaw}"
                     damage.append(f"{step.path.name}: {lack}")
                     self._warn(
-                        f"the checkpoint {step.path} is passed over: {lack}. If other machines have saved the rest, "
-                        "stop the job and copy their folders into this one. A job that passes its step deletes it"
+                        f"the checkpoint {step.path} is incomplete: {lack}. If the job resumes an earlier step "
+                        "although other machines have saved the rest, stop it and copy their folders into this one. "
+                        "A job that passes the checkpoint's step deletes it"
                     )
             if step.damage and not step.found:
                 damage.append(self._pass_over(step, step.damage))
