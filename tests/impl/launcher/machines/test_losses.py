@@ -159,6 +159,25 @@ def test_without_a_machine_and_its_mirror_the_checkpoint_is_used(machines):
     assert (machines.folder / "saved/savepoint-000000150/model/.metadata").exists()
 
 
+@long
+@needs_fsdp2_on_cpu
+def test_a_survivor_completes_the_checkpoint_of_a_machine_that_was_drained_while_the_store_was_lost(machines):
+    machines.use_endpoint()
+    flags = f"--nnodes 3 --savepoint-every 20 --checkpoint-interval 600 --checkpoint {machines.folder}/saved"
+    start = machines.job("paced.py", flags, LAYOUT="fsdp")
+    host, survivor, drained = map(start, range(3))
+    for each in (survivor, drained):
+        each.until(lambda each=each: 40 in each.told("savepoint_committed", "position"))
+    survivor.process.send_signal(signal.SIGSTOP)  # or the store would move in time for a hand-over
+    host.kill()
+    drained.process.terminate()
+    drained.wait()
+    survivor.process.send_signal(signal.SIGCONT)
+    assert machines.finish(survivor, start(0), start(2)) == unmodified("paced.py", 3, LAYOUT="fsdp")
+    assert "the checkpoint of step 40 has the lost parts" in survivor.output
+    assert survivor.told("job_starting", "position") == [0, 40]
+
+
 @pytest.mark.long
 @pytest.mark.parametrize(("lost", "how"), [(2, "a machine and its mirror"), (3, "all machines")])
 def test_without_a_checkpoint_a_lost_savepoint_is_an_error(machines, lost, how):
