@@ -7,10 +7,12 @@ import pytest
 pytest.importorskip("cosmic_ray", reason="cosmic-ray is not installed")
 
 from tests.project.faults.sampling.__main__ import export
+from tests.project.faults.sampling.areas import AREAS, HYPOTHESIS
 from tests.project.faults.sampling.population import Mutant, mutants_of, shuffled
 from tests.project.faults.sampling.probes import Probes
 from tests.project.faults.sampling.report import Result, summary
 from tests.project.faults.sampling.trials import Trials
+from tests.project.tiers.campaigns import ROOT
 
 SOURCE = """
 Number = int | float
@@ -18,6 +20,12 @@ LIMIT = 7
 def clipped(value: int | None, *, strict):
     return LIMIT if strict else -value
 """
+
+
+def test_each_pattern_of_an_area_matches_a_file():
+    patterns = {f"impl/coxless/{each}" for area in AREAS.values() for each in area.files}
+    patterns |= {f"tests/{each}" for area in AREAS.values() for each in area.suites + HYPOTHESIS}
+    assert [each for each in patterns if not any(ROOT.glob(each))] == []
 
 
 def test_a_seed_orders_all_valid_mutants_outside_of_types():
@@ -45,6 +53,7 @@ def test_only_survivors_count_as_equivalent():
     score, *tables = summary([Result(mutant, *each) for each in verdicts])
     assert "3 of the 4 that change behaviour: 75.0 %" in score and "gives 60.0 %" in score and "for 1 of the 1" in score
     assert "| `launcher/failover` | 5 | 3 | 1 | 1 |" in tables
+    assert tables[-3:] == ["These survived:", "", f"- `{mutant.name}`"]
 
 
 @pytest.mark.long
@@ -57,7 +66,7 @@ def test_a_failure_and_a_hang_kill_and_the_tests_cannot_write_outside_their_copy
         "def test_it(): assert f(2) == 0 and os.getppid() == 1 and not os.access('/', os.W_OK)"
     )
     mutants = {each.operator.partition("_")[2]: each for each in mutants_of(path, source)}
-    with closing(Trials(copy)) as trials:
+    with closing(Trials(copy, [path])) as trials:
         trials.record_coverage(["test_sample.py"])
         wrong, endless, unnoticed = (
             trials.killer(mutants[name], trials.reaching(mutants[name])) for name in ("Gt_GtE", "Sub_Mul", "Gt_NotEq")

@@ -1,7 +1,7 @@
-"""Draws mutants of the launcher's side at random, and prints how many the gate's tests kill. It needs root.
+"""Draws mutants of a part of the library at random, and prints how many the tests kill. It needs root.
 
-The seed and the commit decide the draw. Coverage and verdicts are kept in out/mutants/COMMIT, so an interrupted run
-goes on, and a higher --cap tries only the further tests.
+The seed and the commit decide the draw. Coverage and verdicts are kept in out/mutants, so an interrupted run goes
+on, and a higher --cap tries only the further tests.
 """
 
 import argparse
@@ -18,6 +18,7 @@ from pathlib import Path
 
 from bench import provenance
 
+from tests.project.faults.sampling.areas import AREAS, HYPOTHESIS
 from tests.project.faults.sampling.population import Mutant, mutants_of, shuffled
 from tests.project.faults.sampling.report import Result, summary
 from tests.project.faults.sampling.trials import Trials, cached
@@ -52,19 +53,29 @@ def verdict_on(mutant, trials, cap, folder):
 def main():
     parser = argparse.ArgumentParser(prog=COMMAND, description=__doc__)
     parser.add_argument("--seed", type=int, required=True)
+    parser.add_argument("--area", choices=list(AREAS), default="launcher", help="see areas.py (launcher)")
+    parser.add_argument(
+        "--judge",
+        choices=("gate", "hypothesis"),
+        default="gate",
+        help="the gate's tests, or `coxless hypothesis --target tcp` alone (gate)",
+    )
     parser.add_argument("--commit", default="HEAD", help="whose library and tests are used (HEAD)")
     parser.add_argument("--count", type=int, default=200, help="mutants to draw (200)")
     parser.add_argument("--cap", type=float, default=20, help="CPU seconds after which no further test begins (20)")
-    parser.add_argument("--out", type=Path, metavar="FOLDER", help="write the score to random_mutants.md there")
+    parser.add_argument("--out", type=Path, metavar="FOLDER", help="write the score to random_mutants*.md there")
     given = parser.parse_args()
     if not (commit := git("rev-parse", "--short=8", "--verify", f"{given.commit}^{{commit}}")):
         parser.error(f"there is no commit {given.commit!r}")
     if given.count < 1 or given.cap <= 0:
         parser.error("--count and --cap must be above 0")
     warnings.simplefilter("ignore", SyntaxWarning)  # of mutants such as `name is ""`
-    export(commit, folder := ROOT / "out/mutants" / commit)
-    with closing(Trials(folder)) as trials:
-        trials.record_coverage()
+    area, by_gate = AREAS[given.area], given.judge == "gate"
+    export(commit, folder := ROOT / "out/mutants" / f"{commit}-{given.area}-{given.judge}")
+    with closing(Trials(folder, area.files)) as trials:
+        trials.record_coverage(area.suites if by_gate else HYPOTHESIS)
+        if not trials.tests:
+            raise SystemExit("no score, since no test passes without a mutant")
         sources = trials.sources
         every = cached(folder / "mutants.json", lambda: [it for file in sources.items() for it in mutants_of(*file)])
         drawn = islice(shuffled([Mutant(*each) for each in every], sources, given.seed), given.count)
@@ -74,14 +85,19 @@ def main():
             raise SystemExit(f"no score, since {failure[0]} fails without a mutant too: {failure[1]}")
     reasons = tomllib.loads(Path(__file__).with_name("equivalent.toml").read_text(encoding="utf-8")).get(commit, {})
     results = [Result(it, bool(killer), capped, reasons.get(it.name, "")) for it, (killer, capped) in verdicts.items()]
-    line = f"{COMMAND} --seed {given.seed} --commit {commit} --count {given.count} --cap {given.cap:g}"
+    line = f"{COMMAND} --area {given.area} --seed {given.seed} --commit {commit} --count {given.count}"
+    line += f" --cap {given.cap:g}" if by_gate else " --judge hypothesis"
     origin = re.sub(r"commit \S+$", f"commit {commit}", provenance(line))
     sample = f"{len(results)} of the {len(every):,} mutants of Cosmic Ray {version('cosmic-ray')}"
-    text = "\n".join([f"{origin}.", f"The sample is {sample}, against {len(trials.tests):,} tests.", *summary(results)])
+    judges = f"{len(trials.tests):,} tests" if by_gate else "`coxless hypothesis --target tcp --seed 0` alone"
+    text = "\n".join([f"{origin}.", f"The sample is {sample}, against {judges}.", *summary(results)])
     print(f"\n{text}")
     if given.out is not None:
         given.out.mkdir(parents=True, exist_ok=True)
-        (given.out / "random_mutants.md").write_text(f"{text}\n", encoding="utf-8")
+        name = "-".join(
+            each for each in ("random_mutants", given.area, given.judge) if each not in ("launcher", "gate")
+        )
+        (given.out / f"{name}.md").write_text(f"{text}\n", encoding="utf-8")
 
 
 if __name__ == "__main__":

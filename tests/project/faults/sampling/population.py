@@ -1,19 +1,15 @@
-"""Cosmic Ray's mutants of the launcher's side, and a uniform sample of them."""
+"""Cosmic Ray's mutants of some files, and a uniform sample of them."""
 
 import ast
 import random
 import re
+from functools import lru_cache
 from typing import NamedTuple
 
 from cosmic_ray.ast import ast_nodes, get_ast
 from cosmic_ray.mutating import mutate_code
 from cosmic_ray.operators.provider import OperatorProvider
 
-PATTERNS = (
-    *(f"launcher/{package}/**/*.py" for package in ("lifecycle", "failover", "drivers")),
-    *(f"launcher/{module}.py" for module in ("wire", "peers", "auth_token", "contacts", "rendezvous")),
-    "savepoints/checkpoints/**/*.py",
-)
 _PROVIDER = OperatorProvider()
 _OPERATORS = {name: _PROVIDER[name]() for name in _PROVIDER if not _PROVIDER[name].arguments()}
 
@@ -30,13 +26,18 @@ class Mutant(NamedTuple):
         return f"{self.path}:{self.line} {self.operator} {self.occurrence}"
 
     def applied(self, source):
-        mutated = mutate_code(source, _OPERATORS[self.operator], self.occurrence)
-        # Cosmic Ray does not import this class. The NameError would let any exception kill the mutant.
-        return re.sub(r"\bCosmicRayTestingException\b", "FloatingPointError", mutated)
+        return _mutated(source, self.operator, self.occurrence)
 
 
-def sources_in(library):
-    files = sorted(file for pattern in PATTERNS for file in library.glob(pattern))
+@lru_cache(maxsize=1)  # each mutant is compiled, tried and shown, and parsing is slow
+def _mutated(source, operator, occurrence):
+    mutated = mutate_code(source, _OPERATORS[operator], occurrence)
+    # Cosmic Ray does not import this class. The NameError would let any exception kill the mutant.
+    return re.sub(r"\bCosmicRayTestingException\b", "FloatingPointError", mutated)
+
+
+def sources_in(library, patterns):
+    files = sorted(file for pattern in patterns for file in library.glob(pattern))
     return {file.relative_to(library).as_posix(): file.read_text(encoding="utf-8") for file in files}
 
 

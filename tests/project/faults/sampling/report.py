@@ -19,7 +19,9 @@ class Result(NamedTuple):
 
 def _package(mutant):
     parts = mutant.path.split("/")
-    return f"`{parts[0]}/{parts[1]}`" if len(parts) > 2 else "the five modules"
+    if len(parts) > 2:
+        return f"`{parts[0]}/{parts[1]}`"
+    return f"`{parts[0]}/*.py`"
 
 
 def _kind(mutant):
@@ -51,3 +53,5 @@ def summary(results):
         yield from ("", f"| {title} | mutants | killed | equivalent | survived |", "|---|---:|---:|---:|---:|")
         for name, group in sorted(groups.items()):
             yield f"| {' | '.join(map(str, (name, len(group), *_counts(group))))} |"
+    if survivors := sorted(each.mutant.name for each in results if not (each.killed or each.equivalent)):
+        yield from ("", "These survived:", "", *(f"- `{name}`" for name in survivors))

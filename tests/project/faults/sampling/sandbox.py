@@ -28,9 +28,10 @@ rm -rf "$PWD/scratch"; mkdir "$PWD/scratch"; mount --bind "$PWD/scratch" /var/tm
 mount -t tmpfs -o size=2g tmpfs /dev/shm; ip link set lo up
 """
 _PRELOADED = (
-    "coxless.launcher.torch_environment torch._dynamo torch.distributed.checkpoint sklearn.datasets hypothesis.stateful"
-    " coxless.stores.server coxless_model.hypothesis_machine rich.console click fsspec"
+    "torch._dynamo torch.distributed.checkpoint sklearn.datasets hypothesis.stateful _pytest.pytester"
+    " coxless_model.hypothesis_machine rich.console click fsspec"
 )
+"""Nothing of the library, since any of its modules may import a mutated one."""
 _MEMORY = 6 << 30
 _TICK = 0.25
 _UNKNOWN = 300.0
@@ -68,7 +69,8 @@ class _Reporter:
             items[:] = [by_name[name] for name in self._limits if name in by_name]
 
     def pytest_runtest_logreport(self, report):
-        if report.failed:
+        # A test that plants a bug of its own may not find its place in a mutant. That kills nothing.
+        if report.failed and "so change the fault too" not in report.longreprtext:
             self._error = report.longreprtext[-400:] or "failed"
 
     @pytest.hookimpl(wrapper=True)
@@ -148,13 +150,12 @@ def _run(paths, limits):
     _test(paths, limits)
 
 
-def serve(mutated):
+def serve():
     gc.disable()
     for name in _PRELOADED.split():
         importlib.import_module(name)
-    assert Path(sys.modules["coxless"].__file__).is_relative_to(Path.cwd())
-    early = [name for name in mutated if name in sys.modules]
-    assert not early, f"{early} would be imported before their mutation"
+    assert Path(sys.modules["coxless_model"].__file__).is_relative_to(Path.cwd())
+    assert "coxless" not in sys.modules, "the library would be imported before its mutation"
     gc.freeze()
     gc.enable()
     while line := sys.stdin.readline():
@@ -166,4 +167,4 @@ def serve(mutated):
 
 
 if __name__ == "__main__":
-    serve(sys.argv[1:])
+    serve()

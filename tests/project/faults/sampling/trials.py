@@ -14,22 +14,6 @@ from tests.project.faults.sampling import sandbox
 from tests.project.faults.sampling.population import sources_in
 from tests.project.faults.sampling.probes import Probes
 
-SUITES = (
-    "impl/launcher/lifecycle",
-    "impl/launcher/failover",
-    "impl/launcher/drivers",
-    "impl/launcher/health/test_[!j]*.py",
-    "impl/launcher/machines/test_[!lo]*.py",
-    "impl/launcher/pinning/test_ledger.py",
-    "impl/launcher/test_rendezvous.py",
-    "impl/savepoints/checkpoints",
-    "impl/savepoints/test_decisions.py",
-    "impl/cli/test_savepoints.py",
-    "traces/simulation/test_launchers.py",
-    "traces/simulation/test_savepoints.py",
-    "conformance/failover",
-)
-"""The part of the gate that judges. Tests marked `processes` are left out: they cost much, and load can fail them."""
 _FIRST_BATCH = 0.3
 """CPU seconds. Most mutants fail one of their first tests, so the files of the others are collected only later."""
 _OVERHEAD = 0.01
@@ -45,15 +29,14 @@ def cached(file, compute):
 class Trials:
     """A copy of the project, with a sandbox in it."""
 
-    def __init__(self, folder):
+    def __init__(self, folder, patterns):
         self._folder, self._library = folder, folder / "impl/coxless"
-        self.sources = sources_in(self._library)
+        self.sources = sources_in(self._library, patterns)
         self.probes, self.tests = Probes(self.sources), {}
         (folder / sandbox.HITS).write_bytes(bytes(len(self.probes.nodes)))
         search = os.pathsep.join(str(folder / each) for each in ("", "impl", "model", "traces"))
-        modules = [f"coxless.{path.removesuffix('.py').replace('/', '.')}" for path in self.sources]
         self._server = subprocess.Popen(
-            [sys.executable, "-P", sandbox.__file__, *modules],
+            [sys.executable, "-P", sandbox.__file__],
             cwd=folder,
             env=os.environ | LOGS | {"PYTHONPATH": search, "OMP_NUM_THREADS": "1", "PYTHONDONTWRITEBYTECODE": ""},
             stdin=subprocess.PIPE,
@@ -93,7 +76,7 @@ class Trials:
             raise RuntimeError(f"the tests in {paths} did not run:\n{self._output()}")
         return events
 
-    def record_coverage(self, suites=SUITES):
+    def record_coverage(self, suites):
         """Run the tests without a mutant. Those that fail will not judge."""
         hits = self._folder / sandbox.HITS
         with self._changed({path: self.probes.instrumented(path, hits) for path in self.sources}):

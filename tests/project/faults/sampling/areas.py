@@ -1,0 +1,62 @@
+"""The parts of the library that mutants are drawn from, and the tests that judge them."""
+
+from typing import NamedTuple
+
+
+class Area(NamedTuple):
+    files: tuple[str, ...]
+    """Patterns below `impl/coxless`."""
+    suites: tuple[str, ...]
+    """The part of the gate that judges, as patterns below `tests`.
+
+    Tests marked `processes` are left out: they cost much, and load can fail them.
+    """
+
+
+_LAUNCHER = Area(
+    (
+        *(f"launcher/{package}/**/*.py" for package in ("lifecycle", "failover", "drivers")),
+        *(f"launcher/{module}.py" for module in ("wire", "peers", "auth_token", "contacts", "rendezvous")),
+        "savepoints/checkpoints/**/*.py",
+    ),
+    (
+        "impl/launcher/lifecycle",
+        "impl/launcher/failover",
+        "impl/launcher/drivers",
+        "impl/launcher/health/test_[!j]*.py",
+        "impl/launcher/machines/test_[!lo]*.py",
+        "impl/launcher/pinning/test_ledger.py",
+        "impl/launcher/test_rendezvous.py",
+        "impl/savepoints/checkpoints",
+        "impl/savepoints/test_decisions.py",
+        "impl/cli/test_savepoints.py",
+        "traces/simulation/test_launchers.py",
+        "traces/simulation/test_savepoints.py",
+        "conformance/failover",
+    ),
+)
+_CORE_SUITES = (
+    "impl/protocol",
+    "impl/runtime",
+    "impl/cli/test_[dkt]*.py",
+    "impl/cli/test_stragglers.py",
+    "impl/hosts/test_crew.py",
+    "impl/launcher/test_variables.py",
+    "impl/launcher/watch/test_claims.py",
+    "impl/metrics/test_metrics.py",
+    "impl/training/health/test_[ckl]*.py",
+    "conformance/protocol/test_[cfr]*.py",
+    "releases/versions/test_mixed_ranks.py",
+    "traces/simulation/test_gray.py",
+    "traces/validate/test_recorded_trouble.py",
+)
+_CREW = ("crew/*", "driver", "fast_path", "housekeeping", "failure_detector")
+
+AREAS = {
+    "launcher": _LAUNCHER,
+    "core": Area(("protocol/**/*.py", "runtime/**/*.py"), _CORE_SUITES),
+    "protocol": Area(("protocol/**/*.py",), _CORE_SUITES),
+    "crew": Area(tuple(f"runtime/{module}.py" for module in _CREW), _CORE_SUITES),
+}
+HYPOTHESIS = ("project/faults/sampling/hypothesis_judge.py",)
+"""The suite that runs only `coxless hypothesis --target tcp`."""
